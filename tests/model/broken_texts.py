@@ -1,4 +1,4 @@
-"""Texts under ``active_version`` that are no rendezvous documents, for the properties and for the examples."""
+"""Invalid values of the key ``active_version``, which both the contracts and the examples use."""
 
 from __future__ import annotations
 
@@ -43,4 +43,4 @@ BROKEN = {
     "version beyond int's reach": '{"status":"joinable","version":"' + "9" * 5000 + '","participants":[]}',
     "nested beyond any reader": '{"status":"setup","x":' + "[" * 100_000 + "]" * 100_000 + "}",
 }
-"""Texts that no protocol run can produce, by what is wrong with them."""
+"""Texts that no run of the protocol can produce. Each key names the text's flaw."""

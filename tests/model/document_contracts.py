@@ -1,7 +1,6 @@
-"""What every function of ``model/etcd/document.py`` promises, as properties over simple values.
+"""The contracts of ``model/etcd/document.py``.
 
-May live here: deterministic top-level functions that assert, and the strategies for their arguments. Must not live
-here: how they are run; the same properties serve hypothesis' own backend, crosshair and the mutation test.
+They are deterministic functions of simple values, so hypothesis, CrossHair and the mutation tests can all run them.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ STATUS_ROWS = {(row.source, row.name, row.target) for row in docs.TRANSITIONS}
 
 
 def grow(moves: list[int], places: int, owned: bool, extra: tuple[tuple[str, str], ...] = ()) -> list[Document]:
-    """The documents of one version, in order: each move is a step that the status allows; 7 closes."""
+    """Return the successive documents of one version. Each move is a step that the status allows, and 7 closes."""
     documents = [replace(docs.publish(1, (1, places) if owned else None), extra=extra)]
     for move in moves:
         documents.append(_grown(documents[-1], move, places, owned))
@@ -57,7 +56,7 @@ def frozen(size: int, confirmed: list[int]) -> Document:
 
 
 def round_trip(moves: list[int], places: int, owned: bool, extra: dict[str, Any]) -> None:
-    """What the protocol can produce is read back as it was, and its text is unique."""
+    """Every document that the protocol can produce is read back unchanged, and has only one text."""
     fields = tuple(sorted((f"x_{name}", json.dumps(value)) for name, value in extra.items()))
     for document in [docs.setup("0.0" if owned else None), *grow(moves, places, owned, fields)]:
         text = docs.render(document)
@@ -65,8 +64,8 @@ def round_trip(moves: list[int], places: int, owned: bool, extra: dict[str, Any]
         assert docs.render(docs.parse(text)) == text
 
 
-def wire_is_pytorchs(moves: list[int], places: int) -> None:
-    """Unowned documents are, byte for byte, what json.dumps makes of a dict that is changed field by field."""
+def the_text_is_compatible_with_pytorch(moves: list[int], places: int) -> None:
+    """A document without owners has the same bytes as a dictionary that is changed field by field and dumped."""
     assert docs.render(docs.setup(None)) == json.dumps({"status": "setup"})
     wire: dict[str, Any] = {"status": "joinable", "version": "1", "participants": []}
     document = docs.publish(1, None)
@@ -78,7 +77,7 @@ def wire_is_pytorchs(moves: list[int], places: int) -> None:
 
 
 def _pytorch(wire: dict[str, Any], move: int, places: int) -> None:
-    """One step on the wire dict, written down apart from the functions under test."""
+    """Apply one step to the dictionary, without using the functions under test."""
     members = wire["participants"]
     if move == 7:
         wire["status"] = "closed"
@@ -96,8 +95,8 @@ def _pytorch(wire: dict[str, Any], move: int, places: int) -> None:
         wire["num_workers_waiting"] += 1
 
 
-def only_broken_is_raised(text: str) -> None:
-    """Any text is a document or a BrokenDocumentError; what is accepted has one normal form."""
+def parsing_raises_only_broken_document_errors(text: str) -> None:
+    """Any text either parses or raises BrokenDocumentError. A text that parses has one normal form."""
     try:
         document = docs.parse(text)
     except BrokenDocumentError:
@@ -105,7 +104,7 @@ def only_broken_is_raised(text: str) -> None:
     assert docs.parse(docs.render(document)) == document
 
 
-def known_breaks_are_broken(which: str) -> None:
+def known_invalid_texts_are_rejected(which: str) -> None:
     try:
         document = docs.parse(BROKEN[which])
     except BrokenDocumentError:
@@ -113,11 +112,11 @@ def known_breaks_are_broken(which: str) -> None:
     raise AssertionError(f"{which}: taken as {document}")
 
 
-def strange_fields_are_broken(moves: list[int], field: str, value: Any) -> None:
-    """A known field with a value that the protocol cannot produce is an error, not a guess."""
+def impossible_values_are_rejected(moves: list[int], field: str, value: Any) -> None:
+    """A known field with a value that the protocol cannot produce is an error."""
     wire = json.loads(docs.render(last(moves, 3, True)))
     wire[field] = value
-    only_broken_is_raised(json.dumps(wire))
+    parsing_raises_only_broken_document_errors(json.dumps(wire))
     try:
         document = docs.parse(json.dumps(wire))
     except BrokenDocumentError:
@@ -151,8 +150,8 @@ def _plausible(field: str, value: Any) -> bool:
     )
 
 
-def missing_fields_are_broken(moves: list[int], field: str) -> None:
-    """A document without a field that its status needs is not taken."""
+def missing_fields_are_rejected(moves: list[int], field: str) -> None:
+    """A document is rejected if it lacks a field that its status needs."""
     document = last(moves, 3, False)
     wire = json.loads(docs.render(document))
     if field not in wire:
@@ -176,18 +175,18 @@ def missing_fields_are_broken(moves: list[int], field: str) -> None:
 
 
 def unknown_fields_survive(moves: list[int], places: int, owned: bool, name: str, value: Any) -> None:
-    """A field that nobody here knows is in the text after every transition, unchanged."""
+    """An unknown field stays in the text, unchanged, after every transition."""
     for document in grow(moves, places, owned, ((f"x_{name}", json.dumps(value)),)):
         assert json.loads(docs.render(document)).get(f"x_{name}", ...) == value
 
 
 def bounds_stay(moves: list[int], places: int) -> None:
-    """What a version was opened for is in every later document."""
+    """The bounds with which a version was opened are in all its later documents."""
     for document in grow(moves, places, True):
         assert docs.parse(docs.render(document)).bounds == (1, places)
 
 
-def steps_are_rows(moves: list[int], places: int, owned: bool) -> None:
+def every_step_is_in_the_table(moves: list[int], places: int, owned: bool) -> None:
     """Every change is a row of TRANSITIONS."""
     documents = grow(moves, places, owned)
     for before, after in pairwise(documents):
@@ -203,14 +202,14 @@ def steps_are_rows(moves: list[int], places: int, owned: bool) -> None:
 
 
 def setup_and_publish(version: int, owned: bool) -> None:
-    """A marker carries its maker only; a new version is joinable and empty."""
+    """A setup marker names only its creator. A new version is joinable and empty."""
     assert docs.setup("0.0" if owned else None) == Document("setup", creator="0.0" if owned else None)
     bounds = (1, version) if owned else None
     assert docs.publish(version, bounds) == Document("joinable", version, (), bounds=bounds)
 
 
 def join_takes_the_next_rank(size: int, places: int, owned: bool) -> None:
-    """A join takes rank ``size``, adds exactly that, freezes at the last place, and is refused beyond."""
+    """A join takes the rank ``size`` and adds only that. The last place freezes the version, and no join follows."""
     owners = tuple((rank, f"w{rank}") for rank in range(size)) if owned else None
     before = Document("joinable", 4, tuple(range(size)), owners=owners)
     try:
@@ -230,7 +229,7 @@ def join_takes_the_next_rank(size: int, places: int, owned: bool) -> None:
 
 
 def rank_is_remembered(moves: list[int], places: int) -> None:
-    """An owner finds its rank in every later document; whoever did not join finds none."""
+    """The owner of a slot finds its rank in every later document. A node that has not joined finds none."""
     documents = grow(moves, places, True)
     for before, after in pairwise(documents):
         assert docs.rank_of(after, "stranger") is None
@@ -239,14 +238,14 @@ def rank_is_remembered(moves: list[int], places: int) -> None:
 
 
 def first_slot_counts(first: int, second: int) -> None:
-    """Whoever holds two slots (which no HARDENED worker does) has the rank of the first."""
+    """A node with two slots has the rank of the first. Under the HARDENED rules, no node has two."""
     owners = tuple((rank, "me" if rank in (first, second) else "other") for rank in range(4))
     found = docs.rank_of(Document("frozen", 1, (0, 1, 2, 3), (), owners=owners), "me")
     assert found == (min(first, second) if min(first, second) < 4 else None)
 
 
 def the_first_owner_leads(first: int, second: int) -> None:
-    """PyTorch's participants own no slot, and do not lead."""
+    """PyTorch's nodes own no slot, so they never lead."""
     owners = tuple((rank, f"{rank}.0") for rank in sorted({first, second}))
     document = Document("frozen", 1, tuple(range(6)), (), owners=owners)
     assert docs.leader(document) == f"{min(first, second)}.0"
@@ -254,7 +253,7 @@ def the_first_owner_leads(first: int, second: int) -> None:
 
 
 def all_confirm_at_once(size: int, confirmed: list[int]) -> None:
-    """As if each of the keys had been added alone."""
+    """The result is the same as if the keys had been added one by one."""
     one, keys = frozen(size, confirmed), [f"k{rank}" for rank in range(size)]
     after = docs.confirm(one, *keys, once=True)
     assert after.keep_alives == (*(one.keep_alives or ()), *(key for key in keys if key not in (one.keep_alives or ())))
@@ -268,7 +267,7 @@ def freeze_keeps_the_participants(size: int) -> None:
 
 
 def confirm_once(size: int, confirmed: list[int], key: int) -> None:
-    """HARDENED: a key counts once; final exactly when as many different keys as participants are listed."""
+    """Under the HARDENED rules a key counts once. The version is final when each participant has its own key."""
     after = docs.confirm(frozen(size, confirmed), f"k{key}", once=True)
     assert after.keep_alives is not None
     assert f"k{key}" in after.keep_alives
@@ -278,7 +277,7 @@ def confirm_once(size: int, confirmed: list[int], key: int) -> None:
 
 
 def confirm_counting(size: int, confirmed: list[int], key: int) -> None:
-    """PyTorch: every confirmation counts; final exactly when there are as many as participants."""
+    """Under PyTorch's rules repetitions count. The version is final at as many confirmations as participants."""
     after = docs.confirm(frozen(size, confirmed), f"k{key}", once=False)
     assert after.keep_alives == tuple(f"k{other}" for other in [*confirmed, key])
     _is_final_iff(after, len(confirmed) + 1 == size)
@@ -290,18 +289,18 @@ def _is_final_iff(document: Document, done: bool) -> None:
 
 
 def confirm_twice_is_once(size: int, confirmed: list[int], key: int) -> None:
-    """Repeating a confirmation changes nothing (unless it was the last, which leaves nothing to confirm)."""
+    """Repeating a confirmation changes nothing. The last one cannot be repeated, because the version is then final."""
     once = docs.confirm(frozen(size, confirmed), f"k{key}", once=True)
     if once.status == "frozen":
         assert docs.confirm(once, f"k{key}", once=True) == once
 
 
-def covered_counts_different_keys(size: int, confirmed: list[int]) -> None:
+def full_confirmation_needs_distinct_keys(size: int, confirmed: list[int]) -> None:
     assert docs.is_fully_confirmed(frozen(size, confirmed)) == (len(set(confirmed)) == size)
 
 
 def announce_counts_once(waiting: list[int], me: int) -> None:
-    """With an id: counted and listed once, however often; without: one more each time."""
+    """A node with an id is counted and listed once. A node without one is counted at each announcement."""
     listed = tuple(dict.fromkeys(f"{waiter}.0" for waiter in waiting))
     before = Document("final", 1, (0,), ("k",), len(listed), waiters=listed or None)
     after = docs.announce(before, f"{me}.0")
@@ -314,7 +313,7 @@ def announce_counts_once(waiting: list[int], me: int) -> None:
 
 
 def close_changes_only_the_status(moves: list[int], owned: bool) -> None:
-    """Also from no document; closing twice is closing once."""
+    """A run without a document can be closed, too. Closing twice has the same result as closing once."""
     document = last(moves, 3, owned)
     assert docs.close(document) == replace(document, status="closed")
     assert docs.close(docs.close(document)) == docs.close(document)
@@ -322,7 +321,7 @@ def close_changes_only_the_status(moves: list[int], owned: bool) -> None:
 
 
 def wrong_status_is_refused(status: int, size: int) -> None:
-    """A transition that the status does not allow is a ValueError."""
+    """A transition that the status does not allow raises ValueError."""
     name = docs.STATUSES[status]
     document = Document(name, 1, tuple(range(size)), (), 0)
     calls: tuple[tuple[str, Callable[[], Document]], ...] = (
@@ -402,7 +401,7 @@ _text = (
 
 
 def numbers_are_short_decimal_texts(number: int, sign: int) -> None:
-    """is_number: what int() reads back unchanged, and nothing signed, empty or longer than a count."""
+    """``is_number`` accepts what ``int`` reads back unchanged, and no signed, empty or overlong text."""
     assert docs.is_number(str(number))
     assert not docs.is_number(("-", "+", " ")[sign] + str(number))
     assert not docs.is_number("")
@@ -416,11 +415,11 @@ CONTRACTS = (
         {"moves": _moves, "places": _places, "owned": _flag, "extra": st.dictionaries(_names, _json, max_size=2)},
         symbolic=False,
     ),
-    Contract(wire_is_pytorchs, {"moves": _moves, "places": _places}, symbolic=False),
-    Contract(only_broken_is_raised, {"text": _text}, symbolic=False),
-    Contract(known_breaks_are_broken, {"which": st.sampled_from(sorted(BROKEN))}, symbolic=False),
-    Contract(strange_fields_are_broken, {"moves": _moves, "field": _fields, "value": _strange}, symbolic=False),
-    Contract(missing_fields_are_broken, {"moves": _moves, "field": _fields}, symbolic=False),
+    Contract(the_text_is_compatible_with_pytorch, {"moves": _moves, "places": _places}, symbolic=False),
+    Contract(parsing_raises_only_broken_document_errors, {"text": _text}, symbolic=False),
+    Contract(known_invalid_texts_are_rejected, {"which": st.sampled_from(sorted(BROKEN))}, symbolic=False),
+    Contract(impossible_values_are_rejected, {"moves": _moves, "field": _fields, "value": _strange}, symbolic=False),
+    Contract(missing_fields_are_rejected, {"moves": _moves, "field": _fields}, symbolic=False),
     Contract(
         unknown_fields_survive,
         {"moves": _moves, "places": _places, "owned": _flag, "name": _names, "value": _json},
@@ -428,7 +427,7 @@ CONTRACTS = (
     ),
     Contract(bounds_stay, {"moves": _moves, "places": _places}, symbolic=False),
     Contract(
-        steps_are_rows,
+        every_step_is_in_the_table,
         {"moves": _moves, "places": _places, "owned": _flag},
     ),
     Contract(setup_and_publish, {"version": st.integers(1, 99), "owned": _flag}),
@@ -441,7 +440,7 @@ CONTRACTS = (
     Contract(confirm_once, {"size": _size, "confirmed": _keys, "key": st.integers(0, 4)}),
     Contract(confirm_counting, {"size": _size, "confirmed": _keys, "key": st.integers(0, 4)}),
     Contract(confirm_twice_is_once, {"size": _size, "confirmed": _keys, "key": st.integers(0, 4)}),
-    Contract(covered_counts_different_keys, {"size": _size, "confirmed": _keys}),
+    Contract(full_confirmation_needs_distinct_keys, {"size": _size, "confirmed": _keys}),
     Contract(announce_counts_once, {"waiting": _keys, "me": st.integers(0, 4)}),
     Contract(close_changes_only_the_status, {"moves": _moves, "owned": _flag}),
     Contract(wrong_status_is_refused, {"status": st.integers(0, 4), "size": _size}),

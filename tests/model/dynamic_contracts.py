@@ -35,7 +35,10 @@ def document_of(places: Places, **fields: object) -> Document:
 
 
 def a_node_is_in_one_place(places: Places, node: int, low: int) -> None:
-    """Joining, asking and standing by move this node only, and give it a heartbeat. The min-th starts the last call."""
+    """Joining, waiting and standing by move only this node, and give it a heartbeat.
+
+    The node that reaches the minimum starts the last call.
+    """
     if places[node] == INSIDE:
         return
     before, name = document_of(places), NAMES[node]
@@ -45,8 +48,8 @@ def a_node_is_in_one_place(places: Places, node: int, low: int) -> None:
     assert docs.add_participant(before, name, low, 3) == document_of(moved(places, node, INSIDE), last_call=is_enough)
 
 
-def who_leaves_is_forgotten(places: Places, node: int, low: int) -> None:
-    """Below min nodes, the last call is off. Removing a node that is not there changes nothing at all."""
+def a_node_that_leaves_is_forgotten(places: Places, node: int, low: int) -> None:
+    """The last call ends when fewer than min nodes remain. Removing an absent node changes nothing."""
     goes_on = places[node] == ABSENT or len(having(moved(places, node, ABSENT), INSIDE)) >= low
     left = docs.remove_nodes(document_of(places, last_call=True), (NAMES[node],), low)
     assert left == document_of(moved(places, node, ABSENT), last_call=goes_on)
@@ -67,7 +70,7 @@ def members_are_listed_by_rank(first: int) -> None:
 
 
 def a_round_ends_with_its_last_participant(size: int, gone: int, number: int) -> None:
-    """Until then the others keep their ranks, and the round its size."""
+    """Until then, the remaining nodes keep their ranks and the round keeps its size."""
     ranked = tuple((name, rank) for rank, name in enumerate(NAMES[:size]))
     before = Document(number, True, participants=ranked, beating=NAMES[:size], size=size)
     rest = before._replace(participants=ranked[gone:], beating=NAMES[gone:size])
@@ -79,13 +82,13 @@ def closing_keeps_the_nodes(places: Places, has_failed: bool) -> None:
     assert docs.close_run(document_of(places), outcome) == document_of(places, closed=True, outcome=outcome)
 
 
-def plain_nodes_are_known_by_their_suffix(node: int) -> None:
+def pytorch_nodes_are_known_by_their_suffix(node: int) -> None:
     assert docs.is_pytorch_node(NAMES[node] + docs.PYTORCH_SUFFIX)
     assert not docs.is_pytorch_node(docs.PYTORCH_SUFFIX + NAMES[node])
 
 
 def a_swap_compares(seen: int, keeps_lost: bool) -> None:
-    """It writes only over what its author has seen. Either way the reply says what is there, and who of it is lost."""
+    """A swap replaces only the document that its author has seen. The reply has the current one and its lost nodes."""
     store = Store(Document(1, beating=("a", "b")), silent=("b",))
     request = Swap(store.document._replace(round=seen), Document(7, beating=("a", "b") if keeps_lost else ("a",)))
     view, lost = View(store.document, ("b",)), ("b",) if keeps_lost else ()
@@ -95,7 +98,7 @@ def a_swap_compares(seen: int, keeps_lost: bool) -> None:
 
 
 def confirmations_count_in_their_round(confirmed: list[tuple[int, int]], wanted: list[int]) -> None:
-    """A gather ends when each wanted rank has confirmed this very round, in whichever order and however often."""
+    """A gather ends when each wanted rank has confirmed this round. Order and repetitions do not matter."""
     store, view = Store(), View(Document())
     for number, rank in confirmed:
         store, reply = stores.apply(store, Confirm(number, rank), view)
@@ -108,7 +111,7 @@ def confirmations_count_in_their_round(confirmed: list[tuple[int, int]], wanted:
 
 
 def a_wait_ends_with_news(published: int, seen: int) -> None:
-    """News is the address of this round, or a view other than the one that was seen. ``seen`` 2 stands for none."""
+    """A wait ends with this round's address or with a changed view. If ``seen`` is 2, the node has seen no view."""
     view, known = View(Document()), (View(Document()), View(Document(), ("a",)), None)[seen]
     store, _ = stores.apply(Store(), Publish(published, "host:1"), view)
     assert stores.enabled(store, Await(known), view) == (seen != 0)
@@ -117,8 +120,8 @@ def a_wait_ends_with_news(published: int, seen: int) -> None:
     assert stores.apply(store, Find(0, known), view) == (store, Found("host:1" if published == 0 else None, view))
 
 
-def a_loss_is_never_unlearnt(silent: int, known: int) -> None:
-    """Node a may take any of the other silent nodes for lost, at least those that it did before, and first all."""
+def a_known_loss_is_never_forgotten(silent: int, known: int) -> None:
+    """Node a may consider any other silent nodes lost, including all that it did before. The largest set is first."""
     store = Store(silent=NAMES[:silent])
     told = [view.lost for view in stores.views(store, "a", View(Document(), NAMES[1 : known + 1]))]
     options = [lost for lost in (("b", "c"), ("b",), ("c",), ()) if set(lost) <= set(store.silent)]
@@ -133,19 +136,19 @@ CONTRACTS = (
         a_node_is_in_one_place,
         {"places": _places, "node": _three, "low": _few},
     ),
-    Contract(who_leaves_is_forgotten, {"places": _places, "node": _three, "low": _few}),
+    Contract(a_node_that_leaves_is_forgotten, {"places": _places, "node": _three, "low": _few}),
     Contract(ranks_follow_the_names, {"places": _places, "size": _three}),
     Contract(members_are_listed_by_rank, {"first": _three}),
     Contract(a_round_ends_with_its_last_participant, {"size": _few, "gone": _few, "number": _three}),
     Contract(closing_keeps_the_nodes, {"places": _places, "has_failed": st.booleans()}),
-    Contract(plain_nodes_are_known_by_their_suffix, {"node": _three}),
+    Contract(pytorch_nodes_are_known_by_their_suffix, {"node": _three}),
     Contract(a_swap_compares, {"seen": _three, "keeps_lost": st.booleans()}),
     Contract(
         confirmations_count_in_their_round,
         {"confirmed": st.lists(st.tuples(_two, _three), max_size=3), "wanted": st.lists(_three, max_size=2)},
     ),
     Contract(a_wait_ends_with_news, {"published": _two, "seen": _three}),
-    Contract(a_loss_is_never_unlearnt, {"silent": st.integers(0, 3), "known": _three}),
+    Contract(a_known_loss_is_never_forgotten, {"silent": st.integers(0, 3), "known": _three}),
 )
 
 _PLACE, _RANKS = "a_node_is_in_one_place", "ranks_follow_the_names"
@@ -158,7 +161,7 @@ PLANTS = (
         "remove_nodes",
         "leaves the last call on",
         after(lambda it: it._replace(last_call=True)),
-        "who_leaves_is_forgotten",
+        "a_node_that_leaves_is_forgotten",
     ),
     Plant(
         docs,
@@ -178,7 +181,7 @@ PLANTS = (
         "is_pytorch_node",
         "looks anywhere",
         instead(lambda node: docs.PYTORCH_SUFFIX in node),
-        "plain_nodes_are_known_by_their_suffix",
+        "pytorch_nodes_are_known_by_their_suffix",
     ),
     Plant(
         stores,
@@ -200,6 +203,6 @@ PLANTS = (
         "views",
         "forgets losses",
         lambda right: lambda store, node, known: right(store, node, None),
-        "a_loss_is_never_unlearnt",
+        "a_known_loss_is_never_forgotten",
     ),
 )

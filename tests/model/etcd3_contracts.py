@@ -19,7 +19,7 @@ STATUSES = (JOINABLE, FROZEN, FINAL, "other")
 
 
 def each_transition_changes_its_own_fields(size: int, low: int, waiting: int) -> None:
-    """The leader and the bounds stay for the life of a version, and thawing takes back all that freezing did."""
+    """A version keeps its leader and its bounds. Thawing undoes all that freezing has done."""
     members = NAMES[:size]
     opened = docs.open_round("a", low, 3)
     assert opened == Document(JOINABLE, "a", low, 3, (), "", 0)
@@ -32,7 +32,7 @@ def each_transition_changes_its_own_fields(size: int, low: int, waiting: int) ->
 
 
 def documents_survive_their_text(size: int, low: int, waiting: int) -> None:
-    """The text is also what earlier releases read: these names in this order, without spaces."""
+    """Earlier releases read the same text, which has these names in this order and no spaces."""
     document = Document(FINAL, "a", low, 3, NAMES[:size], "h:1", waiting)
     members = ",".join(f'"{name}"' for name in NAMES[:size])
     text = f'{{"status":"final","leader":"a","min":{low},"max":3,"members":[{members}],'
@@ -42,7 +42,7 @@ def documents_survive_their_text(size: int, low: int, waiting: int) -> None:
 
 
 def only_what_a_leader_writes_is_read(status: int, members: list[int], low: int, high: int) -> None:
-    """A joinable version has no members. Any other has the leader first, nobody twice, and no more than max."""
+    """A joinable version has no members. Any other lists the leader first, no node twice, and at most max nodes."""
     names = [NAMES[place] for place in members]
     is_list_right = names[:1] == ["a"] and len(set(names)) == len(names) <= high
     is_sound = 1 <= low <= high and (not names if status == 0 else status < 3 and is_list_right)
@@ -57,7 +57,7 @@ def only_what_a_leader_writes_is_read(status: int, members: list[int], low: int,
 KEYS = ("/a/x", "/a/y", "/b")
 LEASES = (None, "l", "m")
 Write = tuple[int, int]
-"""A write in numbers: the key, and the lease of a put or 3 for a delete."""
+"""A write, encoded as two numbers: the key, and the lease of a put or 3 for a delete."""
 
 
 def write_of(write: Write, value: str = "new") -> etcd.Write:
@@ -83,7 +83,7 @@ def a_write_changes_one_key(writes: list[Write], write: Write) -> None:
 
 
 def compares_choose_the_branch(place: int, created: int, modified: int) -> None:
-    """All compares must hold for ``then``, and an absent key has revision 0. The read sees the transaction's writes."""
+    """``then`` runs only if all comparisons hold. An absent key has revision 0, and the read sees the writes."""
     compares = (Created(KEYS[place], created), Modified(KEYS[place], modified))
     txn = Txn(compares, (Put("/b", "then", None),), (Put("/b", "otherwise", None),), "/b")
     held = (created, modified) == ((1, 2) if place == 1 else (0, 0))
@@ -92,7 +92,7 @@ def compares_choose_the_branch(place: int, created: int, modified: int) -> None:
 
 
 def a_transaction_is_atomic(first: int, second: int, is_revoked: bool) -> None:
-    """Its writes share one revision, and none is done if one of them names a lease that is gone."""
+    """The writes share one revision. None is applied if one of them names a lease that has ended."""
     store = replace(store_after([]), leases=("l",) if is_revoked else ("l", "m"))
     changed, reply = etcd.apply(store, Txn((), (write_of((0, first)), write_of((2, second)))))
     if is_revoked and 2 in (first, second):
@@ -102,7 +102,7 @@ def a_transaction_is_atomic(first: int, second: int, is_revoked: bool) -> None:
 
 
 def a_lease_takes_its_keys_along(writes: list[Write], lease: int) -> None:
-    """They go in one revision, whether it is revoked or runs out. Granting it again does not bring them back."""
+    """The keys are deleted in one revision when the lease is revoked or expires. A new grant does not restore them."""
     store, name = store_after(writes), ("l", "m")[lease]
     kept = tuple(node for node in store.nodes if node.lease != name)
     ended = Store(kept, (("m",), ("l",))[lease], store.revision + (len(kept) < len(store.nodes)))

@@ -1,8 +1,4 @@
-"""What every function of ``model/etcd/store.py`` promises, as properties over simple values.
-
-May live here: deterministic top-level functions that assert, their strategies, and a second, plainer description of
-the key space (a dict) to compare with. Must not live here: how the properties are run.
-"""
+"""The contracts of ``model/etcd/store.py``. Some compare it with a second, simpler model of the keys: a dictionary."""
 
 from __future__ import annotations
 
@@ -18,11 +14,11 @@ KINDS = 10
 CODES = {"missing": 100, "compare": 101, "not a file": 102, "not a directory": 104, "exists": 105}
 
 Ask = tuple[int, int, int, bool]
-"""A request in numbers: kind, key, value, with a TTL."""
+"""A request, encoded as numbers: its kind, its key, its value, and whether it has a TTL."""
 
 
 def request(ask: Ask) -> Request:
-    """The request that the numbers stand for."""
+    """Return the request that the numbers encode."""
     kind, place, what, timed = ask
     key, value, ttl = KEYS[place], VALUES[what % 2], 5.0 if timed else None
     prev = VALUES[what // 2]
@@ -55,7 +51,7 @@ STARTS: tuple[tuple[Ask, ...], ...] = (
     ((2, 2, 1, False), (2, 3, 0, True)),  # /a/b/c = y; /ab = x with a TTL
     ((2, 0, 0, False), (6, 3, 0, False)),  # /a is a file, /ab a directory
 )
-"""Stores to begin with, as requests: random requests alone seldom meet in one key."""
+"""The requests that build some initial stores. Random requests alone seldom use the same key twice."""
 
 
 def store_after(start: int, asks: list[Ask]) -> Store:
@@ -70,7 +66,7 @@ def _above(key: str) -> list[str]:
 
 
 Plain = dict[str, tuple[str | None, bool]]
-"""key -> (value, None for a directory; has a TTL)."""
+"""Map each key to its value and whether it has a TTL. The value of a directory is None."""
 
 
 def plain(store: Store) -> Plain:
@@ -78,7 +74,7 @@ def plain(store: Store) -> Plain:
 
 
 def expected(before: Plain, ask: Ask) -> tuple[Plain, Reply]:
-    """etcd's documentation, once more and plainly."""
+    """Return what etcd's documentation prescribes for the request, without using the model."""
     it = request(ask)
     if isinstance(it, etcd.Await):
         now = before.get(it.key, (None, False))[0]
@@ -111,8 +107,8 @@ def expected(before: Plain, ask: Ask) -> tuple[Plain, Reply]:
     return {**parents, **before, it.key: (it.value, it.ttl is not None)}, Done(it.value)
 
 
-def apply_is_total_and_right(start: int, asks: list[Ask], ask: Ask) -> None:
-    """Every request gets the reply, and leaves the keys, that etcd's documentation gives it."""
+def every_request_has_its_documented_effect(start: int, asks: list[Ask], ask: Ask) -> None:
+    """Every request has the reply and the effect that etcd's documentation describes."""
     store = store_after(start, asks)
     after, reply = etcd.apply(store, request(ask))
     keys, want = expected(plain(store), ask)
@@ -121,7 +117,7 @@ def apply_is_total_and_right(start: int, asks: list[Ask], ask: Ask) -> None:
 
 
 def refusals_change_nothing(start: int, asks: list[Ask], ask: Ask) -> None:
-    """A refused request, and one that only reads, leaves the very same store, its index included."""
+    """A read or a refused request leaves the store unchanged, including its index."""
     store = store_after(start, asks)
     after, reply = etcd.apply(store, request(ask))
     if isinstance(reply, Failed) or not isinstance(request(ask), (*etcd.WRITES, etcd.Refresh)):
@@ -133,7 +129,7 @@ def refusals_change_nothing(start: int, asks: list[Ask], ask: Ask) -> None:
 
 
 def one_index_per_change(start: int, asks: list[Ask], ask: Ask) -> None:
-    """The index grows by exactly one per write that is carried out; what was written bears it, the rest does not."""
+    """Each successful write increases the index by one. Only the written keys get the new index."""
     store = store_after(start, asks)
     it = request(ask)
     after, reply = etcd.apply(store, it)
@@ -146,7 +142,7 @@ def one_index_per_change(start: int, asks: list[Ask], ask: Ask) -> None:
 
 
 def swaps_compare(held: int, prev: int, value: int, timed: bool) -> None:
-    """A compare-and-swap or compare-and-delete goes through exactly when the key holds what it names."""
+    """A compare-and-swap or compare-and-delete succeeds exactly when the key has the expected value."""
     store, _ = etcd.apply(Store(), etcd.Put("/a", VALUES[held]))
     ttl = 5.0 if timed else None
     swapped, reply = etcd.apply(store, etcd.Cas("/a", VALUES[prev], VALUES[value], ttl))
@@ -158,7 +154,7 @@ def swaps_compare(held: int, prev: int, value: int, timed: bool) -> None:
 
 
 def index_swaps_compare(writes: int, index: int, timed: bool) -> None:
-    """A compare-and-swap on the index goes through exactly when it names the key's last write."""
+    """A compare-and-swap on the index succeeds exactly when it names the key's last write."""
     store = Store()
     for _ in range(writes):
         store, _ = etcd.apply(store, etcd.Put("/a", "x"))
@@ -171,8 +167,8 @@ def index_swaps_compare(writes: int, index: int, timed: bool) -> None:
         assert reply == Done("y")
 
 
-def directories_are_no_files(kind: int, value: int, timed: bool) -> None:
-    """Nothing that is meant for a file touches a directory."""
+def a_directory_is_not_a_file(kind: int, value: int, timed: bool) -> None:
+    """A request for a file never changes a directory."""
     store, _ = etcd.apply(Store(), etcd.Put("/a/b", "x"))
     after, reply = etcd.apply(store, request((kind, 0, value, timed)))
     assert after == store
@@ -180,7 +176,7 @@ def directories_are_no_files(kind: int, value: int, timed: bool) -> None:
 
 
 def lists_are_direct(start: int, asks: list[Ask]) -> None:
-    """A directory lists the keys right below it, not those further down."""
+    """Listing a directory returns only its direct children."""
     store = store_after(start, asks)
     for place, key in enumerate(KEYS):
         _, reply = etcd.apply(store, request((8, place, 0, False)))
@@ -189,7 +185,7 @@ def lists_are_direct(start: int, asks: list[Ask]) -> None:
 
 
 def keys_form_a_tree(start: int, asks: list[Ask]) -> None:
-    """Keys are sorted, different, and stand below directories; a directory has no TTL of its own."""
+    """The keys are sorted and distinct, and their parents are directories. A directory has no TTL."""
     store = store_after(start, asks)
     names = [key for key, _ in store.nodes]
     assert names == sorted(set(names))
@@ -210,7 +206,7 @@ def get_finds_what_is_there(start: int, asks: list[Ask], place: int) -> None:
 
 
 def get_is_exact(kept: int, place: int) -> None:
-    """A key is found under its own name only, and under those of the directories above it as a directory."""
+    """A key is found only under its own name. Its parents are found as directories."""
     store, _ = etcd.apply(Store(), etcd.Put(KEYS[kept], "x"))
     node = store.get(KEYS[place])
     if place == kept:
@@ -220,7 +216,7 @@ def get_is_exact(kept: int, place: int) -> None:
 
 
 def expiry_takes_one_key(start: int, asks: list[Ask], place: int) -> None:
-    """Only a key with a TTL expires; it is gone, nothing else is, and the index counts it."""
+    """Only a key with a TTL expires. Its expiry removes no other key, and increases the index."""
     store, key = store_after(start, asks), KEYS[place]
     node = store.get(key)
     try:
@@ -234,14 +230,14 @@ def expiry_takes_one_key(start: int, asks: list[Ask], place: int) -> None:
     assert after.index == store.index + 1
 
 
-def only_waits_wait(start: int, asks: list[Ask], ask: Ask) -> None:
-    """Everything else is answered at once."""
+def only_a_wait_blocks(start: int, asks: list[Ask], ask: Ask) -> None:
+    """Every other request is answered at once."""
     it = request(ask)
     assert isinstance(it, etcd.Await) or etcd.enabled(store_after(start, asks), it)
 
 
 def waits_end_with_news(start: int, place: int, what: int, timed: bool) -> None:
-    """A wait is enabled exactly when its answer is news."""
+    """A wait is enabled exactly when its reply would differ from what the client has seen."""
     store, it = store_after(start, []), request((KINDS - 1, place, what, timed))
     assert isinstance(it, etcd.Await)
     _, reply = etcd.apply(store, it)
@@ -250,7 +246,7 @@ def waits_end_with_news(start: int, place: int, what: int, timed: bool) -> None:
 
 
 def indices_do_not_matter(start: int, asks: list[Ask], ask: Ask, floor: int) -> None:
-    """Forgetting indices keeps every answer and every later key; what remains of etcd's own index is as told."""
+    """Forgetting the indices changes no later reply or key. The store's own index is reduced as requested."""
     store = store_after(start, asks)
     bare = etcd.forget_indices(store, floor)
     assert bare.index == floor
@@ -276,12 +272,12 @@ CONTRACTS = (
         {"writes": st.integers(0, 2), "index": st.integers(1, 3), "timed": st.booleans()},
     ),
     Contract(
-        directories_are_no_files,
+        a_directory_is_not_a_file,
         {"kind": st.sampled_from([2, 3, 4, 5, 7]), "value": st.integers(0, 3), "timed": st.booleans()},
     ),
     Contract(lists_are_direct, {"start": _start, "asks": _asks}),
     Contract(
-        apply_is_total_and_right,
+        every_request_has_its_documented_effect,
         {"start": _start, "asks": _asks, "ask": _ask},
     ),
     Contract(refusals_change_nothing, {"start": _start, "asks": _asks, "ask": _ask}),
@@ -290,7 +286,7 @@ CONTRACTS = (
     Contract(get_finds_what_is_there, {"start": _start, "asks": _asks, "place": _place}),
     Contract(get_is_exact, {"kept": _place, "place": _place}),
     Contract(expiry_takes_one_key, {"start": _start, "asks": _asks, "place": _place}),
-    Contract(only_waits_wait, {"start": _start, "asks": _asks, "ask": _ask}),
+    Contract(only_a_wait_blocks, {"start": _start, "asks": _asks, "ask": _ask}),
     Contract(
         waits_end_with_news,
         {"start": _start, "place": _place, "what": st.integers(0, 3), "timed": st.booleans()},

@@ -1,4 +1,4 @@
-"""Planted bugs for ``document.py`` and ``store.py`` of ``model/etcd/``: one at least for each function and contract."""
+"""Bugs that show that the contracts of ``document.py`` and ``store.py`` in ``model/etcd`` can fail."""
 
 from __future__ import annotations
 
@@ -102,18 +102,24 @@ def _ignores_the_index(right: Faulty) -> Faulty:
 
 
 PLANTS = (
-    Plant(docs, "parse", "guesses at what is broken", _guesses, "known_breaks_are_broken"),
-    Plant(docs, "parse", "guesses at a strange field", _guesses, "strange_fields_are_broken"),
-    Plant(docs, "parse", "guesses at a missing field", _guesses, "missing_fields_are_broken"),
+    Plant(docs, "parse", "guesses at what is broken", _guesses, "known_invalid_texts_are_rejected"),
+    Plant(docs, "parse", "guesses at a strange field", _guesses, "impossible_values_are_rejected"),
+    Plant(docs, "parse", "guesses at a missing field", _guesses, "missing_fields_are_rejected"),
     Plant(
         docs,
         "parse",
         "takes any text for a number",
         instead(lambda text: docs.Document(docs.CLOSED, len(text))),
-        "only_broken_is_raised",
+        "parsing_raises_only_broken_document_errors",
     ),
     Plant(docs, "join", "drops unknown fields", after(lambda d: replace(d, extra=())), "unknown_fields_survive"),
-    Plant(docs, "freeze", "skips the confirmations", after(lambda d: replace(d, status=docs.FINAL)), "steps_are_rows"),
+    Plant(
+        docs,
+        "freeze",
+        "skips the confirmations",
+        after(lambda d: replace(d, status=docs.FINAL)),
+        "every_step_is_in_the_table",
+    ),
     Plant(docs, "rank_of", "knows nobody", instead(lambda d, me: None), "rank_is_remembered"),
     Plant(docs, "confirm", "is never final", after(lambda d: replace(d, status=docs.FROZEN)), "confirm_counting"),
     Plant(docs, "confirm", "counts a second time", _counts_repetitions, "confirm_twice_is_once"),
@@ -136,7 +142,7 @@ PLANTS = (
         docs, "parse", "drops unknown fields", lambda right: lambda text: replace(right(text), extra=()), "round_trip"
     ),
     Plant(docs, "parse", "no bounds", lambda right: lambda text: replace(right(text), bounds=None), "bounds_stay"),
-    Plant(docs, "render", "another byte", _renders_sorted, "wire_is_pytorchs"),
+    Plant(docs, "render", "another byte", _renders_sorted, "the_text_is_compatible_with_pytorch"),
     Plant(
         docs,
         "is_number",
@@ -162,7 +168,7 @@ PLANTS = (
         "is_fully_confirmed",
         "repetitions count",
         lambda right: lambda d: len(d.keep_alives or ()) == docs.size(d),
-        "covered_counts_different_keys",
+        "full_confirmation_needs_distinct_keys",
     ),
     Plant(docs, "announce", "counts again", _counts_again, "announce_counts_once"),
     Plant(
@@ -182,8 +188,8 @@ PLANTS = (
     Plant(docs, "rank_of", "the last slot", _finds_the_last, "first_slot_counts"),
     Plant(etcd, "apply", "swaps blindly", _swaps_blindly, "swaps_compare"),
     Plant(etcd, "apply", "forgets where it refused", _forgets_where, "refusals_change_nothing"),
-    Plant(etcd, "_snapshot", "never finds", _waits_for_less, "apply_is_total_and_right"),
-    Plant(etcd, "_apply_write", "overwrites a directory", _overwrites_directories, "directories_are_no_files"),
+    Plant(etcd, "_snapshot", "never finds", _waits_for_less, "every_request_has_its_documented_effect"),
+    Plant(etcd, "_apply_write", "overwrites a directory", _overwrites_directories, "a_directory_is_not_a_file"),
     Plant(etcd, "_write", "forgets parents", _forgets_parents, "keys_form_a_tree"),
     Plant(
         etcd,
@@ -198,7 +204,7 @@ PLANTS = (
     Plant(etcd, "expire", "without a TTL too", lambda right: etcd._delete, "expiry_takes_one_key"),
     Plant(etcd, "enabled", "deaf to what it waits for", _waits_for_less, "waits_end_with_news"),
     Plant(etcd, "enabled", "always", lambda right: lambda store, request: True, "waits_end_with_news"),
-    Plant(etcd, "enabled", "never", lambda right: lambda store, request: False, "only_waits_wait"),
+    Plant(etcd, "enabled", "never", lambda right: lambda store, request: False, "only_a_wait_blocks"),
     Plant(
         etcd,
         "forget_indices",

@@ -1,4 +1,4 @@
-"""The wire format is strict, and the explorer exercises every row of the protocol's table, and nothing else."""
+"""The wire format is strict, and the explorer exercises exactly the transitions in the protocol's table."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from rallypoint.model.explorer import Code, Explorer
 
 
 @pytest.mark.parametrize("text", BROKEN.values(), ids=BROKEN)
-def test_anything_else_is_a_broken_document(text: str) -> None:
+def test_an_invalid_text_is_rejected(text: str) -> None:
     with pytest.raises(BrokenDocumentError, match="not a rendezvous document: "):
         docs.parse(text)
 
 
-# Each of PyTorch's documents, as its workers write them.
+# PyTorch's nodes write these documents.
 WIRE = (
     '{"status": "setup"}',
     '{"status": "joinable", "version": "12", "participants": []}',
@@ -53,7 +53,7 @@ STEP_OF = {
     "Close": "close",
     "CloseCreate": "close",
 }
-"""Action -> step of the document. A lost reply is one of these writes with another reader, so it adds no row."""
+"""Maps each action to its step of the document. A write whose reply is lost is one of these steps, too."""
 
 SPACES = (
     Config(Rules(1, 2), 2, Budget(closes=1, expiries=1)),
@@ -65,7 +65,7 @@ SPACES = (
 
 
 def rows_of(config: Config) -> set[tuple[str, str, str]]:
-    """(status, step, status) of every change of the document in the whole space."""
+    """Return every change of the document in the whole space, as (old status, step, new status)."""
     explorer = Explorer(config)
     status: dict[Store, docs.Document | None] = {}
     rows = set()

@@ -1,4 +1,4 @@
-"""The machines on PyTorch's shared state: every line alive, ours holds, PyTorch's does not, and each rule is needed."""
+"""The dynamic protocol: our nodes keep all properties, PyTorch's nodes do not, and each rule is needed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ BOUNDS = ((1, 2), (2, 2), (1, 3))
 
 
 def violated(config: Config, *, ttls: bool = True) -> set[str]:
-    """Everything that does not hold, safety and progress."""
+    """Return the names of all violated invariants and liveness properties."""
     found = Explorer(config).explore(INVARIANTS)
     assert found.complete
     verdicts = liveness.check(config, LIVENESS.values(), ttls=ttls)
@@ -55,7 +55,7 @@ def violated(config: Config, *, ttls: bool = True) -> set[str]:
     [pytest.param(budget, id=name, marks=[pytest.mark.ci] * (name != "none")) for name, budget in FAULTS.items()],
 )
 @pytest.mark.parametrize(("low", "high"), BOUNDS)
-def test_ours_holds_for_two_nodes(low: int, high: int, budget: Budget) -> None:
+def test_two_of_our_nodes_keep_all_properties(low: int, high: int, budget: Budget) -> None:
     assert violated(Config(Rules(low, high), 2, budget)) == set()
 
 
@@ -70,7 +70,7 @@ PLAIN = {
 
 @pytest.mark.ci
 @pytest.mark.parametrize(("budget", "sharing", "broken"), PLAIN.values(), ids=PLAIN)
-def test_pytorchs_handler_does_not(budget: Budget, sharing: bool, broken: set[str]) -> None:
+def test_pytorchs_handler_violates_the_known_properties(budget: Budget, sharing: bool, broken: set[str]) -> None:
     assert violated(Config(Rules(1, 2), 2, budget, theirs=(0, 1), sharing=sharing)) >= broken
 
 
@@ -85,7 +85,7 @@ def test_each_rule_is_needed(rule: str) -> None:
     assert violated(model_config(replace(entry, without=())), ttls=entry.specification != "FairWithoutTtl") == set()
 
 
-def test_each_rule_can_be_taken_away_and_all_that_must_be_violated_is_in_the_manifest() -> None:
+def test_each_rule_has_a_variant_and_the_manifest_has_each_expected_violation() -> None:
     methods = {name for name, value in vars(Rules).items() if inspect.isfunction(value) and name[0] != "_"}
     assert methods == {variants.METHODS.get(name, name) for name in VARIANTS}
     assert {*NEVER, *LIVENESS} <= {it.expected.property for it in MANIFEST}
@@ -110,7 +110,7 @@ def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pyt
             assert name in Explorer(hasty).explore({name: INVARIANTS[name]}, stop_at_first=True).violations
 
 
-def test_the_page_offers_each_step_of_ours_and_of_pytorchs() -> None:
+def test_the_page_offers_the_steps_of_both_kinds_of_nodes() -> None:
     """Node 1 may or may not know yet that node 0 is lost."""
     walker = Walker(next(it for it in MANIFEST if it.name == "dynamic-mixed"), ())
     shown = walker.look(["Sync 0", "Write 0", "Crash 0"])
@@ -143,7 +143,7 @@ def every_state(config: Config, note: Callable[[State], None]) -> None:
 
 
 @pytest.mark.ci
-def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
+def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
     reached: set[str] = set()
     for config in SMALL.values():
         every_state(
@@ -152,7 +152,7 @@ def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
     assert reached == {*machine.TABLE, *machine.ENDED, *agent.HERE}
 
 
-def test_every_state_has_words() -> None:
+def test_every_state_has_a_description() -> None:
     told: set[str] = set()
 
     def note(state: State) -> None:
@@ -182,7 +182,7 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
         assert taken == Counter((step.action, explorer.encode(step.state)) for step in steps)
 
 
-def test_two_nodes_meet_request_by_request() -> None:
+def test_two_nodes_form_a_round_with_the_expected_requests() -> None:
     rules, one, two = Rules(2, 2), machine.fresh("a"), machine.fresh("b")
     alone = docs.add_participant(Document(bounds=(2, 2)), "a", 2, 2)
     both = docs.complete_round(docs.add_participant(alone, "b", 2, 2), 2)
@@ -195,7 +195,7 @@ def test_two_nodes_meet_request_by_request() -> None:
             "b",
             Swap(Document(), docs.add_participant(Document(bounds=(2, 2)), "b", 2, 2)),
             View(alone),
-        ),  # refused: a was first
+        ),  # This is refused, because node a has written first.
         ("b", Swap(alone, both), View(both)),
         ("b", Confirm(0, 1), Done()),
         ("a", Await(View(alone)), View(both)),
@@ -224,8 +224,8 @@ def test_two_nodes_may_see_a_loss_at_different_moments() -> None:
     assert told == {("a", ()), ("a", ("c",)), ("b", ()), ("b", ("c",)), ("c", ())}
 
 
-def test_a_plain_node_that_was_paused_takes_itself_for_dead() -> None:
-    """Ours does not."""
+def test_a_pytorch_node_that_was_paused_considers_itself_dead() -> None:
+    """One of our nodes does not."""
     met = Document(complete=True, participants=(("a", 0),), beating=("a",), size=1)
     view = View(met, ("a",))
     rules, plain = pytorch.Rules(1, 2), Worker("a", "sync", then="exit")

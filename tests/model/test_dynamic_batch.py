@@ -30,7 +30,7 @@ def one_by_one(rules, now, nodes):
 @settings(max_examples=300)
 @given(st.integers(1, 3), st.integers(0, 2), st.lists(st.tuples(NODES, st.booleans()), max_size=5))
 @pytest.mark.ci
-def test_a_batch_is_its_nodes_one_by_one(low, more, batches):
+def test_a_batch_equals_the_writes_of_its_nodes_in_sequence(low, more, batches):
     rules, now = Rules(low, low + more), Document()
     for nodes, last_call_ends in batches:
         expected = one_by_one(rules, now, nodes)
@@ -49,7 +49,7 @@ def test_one_write_ends_a_round_and_completes_the_next_with_its_members_first():
     assert (second.round, second.complete, docs.members_by_rank(second), second.spares) == (1, True, ("b", "c"), ("a",))
 
 
-def test_the_batch_that_ends_a_round_takes_those_along_that_have_left_before():
+def test_the_batch_that_ends_a_round_includes_the_nodes_that_have_already_left():
     rules = Rules(2, 2)
     broken = batch.apply_batch(rules, batch.apply_batch(rules, Document(), "ab"), "a")
     after = batch.apply_batch(rules, broken, batch.batch_members(broken, "b"))
@@ -59,7 +59,7 @@ def test_the_batch_that_ends_a_round_takes_those_along_that_have_left_before():
 @pytest.mark.parametrize(
     ("pc", "lost", "may"), [("enter", (), True), ("leave", ("b",), False), ("complete", (), False)]
 )
-def test_only_plain_entries_and_departures_wait_for_a_batch(pc, lost, may):
+def test_only_ordinary_entries_and_departures_wait_for_a_batch(pc, lost, may):
     assert batch.may_batch(Worker("a", pc, View(Document(), lost))) == may
 
 

@@ -1,4 +1,4 @@
-"""Examples of single decisions in the dynamic rendezvous. They also judge mutants, so they use no fixtures."""
+"""Examples of single decisions in the dynamic rendezvous. The mutation tests call them, so they use no fixtures."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def member(roster: str = "ab", **fields: object) -> Worker:
         (member("abcde"), round_of("a"), (1, True, "round 4 has lost b, c, d and others")),
     ],
 )
-def test_what_a_member_is_told(worker: Worker, document: Document, status: tuple[int, bool, str]) -> None:
+def test_a_member_gets_the_right_membership_status(
+    worker: Worker, document: Document, status: tuple[int, bool, str]
+) -> None:
     assert machine.membership_status(RULES, worker, View(document)) == status
 
 
@@ -64,7 +66,7 @@ def test_what_a_member_is_told(worker: Worker, document: Document, status: tuple
         ("wait", round_of("a", complete=False), "waiting for nodes: 1 of at least 2 nodes joined"),
     ],
 )
-def test_what_a_node_says_that_it_waits_for(pc: str, document: Document | None, reason: str) -> None:
+def test_a_node_describes_what_it_waits_for(pc: str, document: Document | None, reason: str) -> None:
     worker = Worker("a", pc, None if document is None else View(document), roster=("b", "a"))
     assert machine.reason(RULES, worker).startswith(reason)
 
@@ -79,7 +81,7 @@ def test_what_a_node_says_that_it_waits_for(pc: str, document: Document | None, 
         ("barrier", "", "waiting until the other nodes have finished"),
     ],
 )
-def test_what_is_said_of_a_plain_node(pc: str, then: str, reason: str) -> None:
+def test_the_state_of_a_pytorch_node_is_described(pc: str, then: str, reason: str) -> None:
     config = Config(RULES, 1, Budget())
     assert system.reason(config, Worker("0.0" + docs.PYTORCH_SUFFIX, pc, then=then)) == reason
 
@@ -93,11 +95,11 @@ def test_a_node_that_withdraws_or_closes_is_leaving() -> None:
     assert [pc for pc in machine.TABLE if machine.is_leaving(Worker("a", pc))] == ["withdraw", "close"]
 
 
-def test_a_plain_member_is_never_told_that_its_round_is_stale() -> None:
+def test_a_pytorch_member_never_learns_that_its_round_is_stale() -> None:
     assert pytorch.membership_status(pytorch.Rules(2, 6), member(), View(Document(waiting=("x",)))) == (1, False, "")
 
 
-def test_the_bounds_of_a_run_do_not_count_once_only_plain_nodes_are_left() -> None:
+def test_the_bounds_of_a_run_do_not_count_once_only_pytorch_nodes_are_left() -> None:
     left = Document(beating=("a", "x" + docs.PYTORCH_SUFFIX), bounds=(1, 3))
     assert RULES.bounds_agreed(Worker("a"), left)
     assert not RULES.bounds_agreed(Worker("b"), left)
@@ -114,12 +116,12 @@ def test_only_a_member_of_an_open_run_removes_lost_nodes() -> None:
     assert machine.upkeep(RULES, member(pc="closed"), View(round_of("ab"), ("b",))) is None
 
 
-def test_who_waits_behind_a_full_round_is_made_a_standby() -> None:
+def test_a_node_that_waits_for_a_full_round_becomes_a_standby() -> None:
     asked = docs.add_waiting(round_of("ab"), "x")
     assert machine.upkeep(Rules(2, 2), member(), View(asked)) == Swap(asked, docs.add_standby(asked, "x"))
 
 
-def test_a_plain_node_that_waits_writes_with_its_heartbeat_who_is_dead() -> None:
+def test_the_heartbeat_of_a_waiting_pytorch_node_removes_the_dead_nodes() -> None:
     view = View(round_of("ab", complete=False), ("b",))
     assert pytorch.decide(pytorch.Rules(2, 6), Worker("a", "sync", then="join"), view).pc == "keep"
 
@@ -210,14 +212,14 @@ def test_a_node_is_silent_after_exactly_one_ttl() -> None:
 
 FIRST = member(id="0.0")
 DESERTED = round_of("b")._replace(participants=(("0.0", 0),), beating=("0.0",))
-"""A round of which the node FIRST is the only one left."""
+"""Return a round in which only the node FIRST is left."""
 
 
 def test_a_node_with_other_bounds_has_both_of_them() -> None:
     assert system.rules_of(Config(RULES, 1, Budget(), others=(0,), other_bounds=(1, 3)), FIRST) == Rules(1, 3)
 
 
-def test_a_batch_of_the_model_takes_along_any_nodes_of_ours_with_the_same_bounds() -> None:
+def test_a_batch_may_include_any_of_our_nodes_with_the_same_bounds() -> None:
     config = Config(RULES, 5, Budget(), theirs=(3,), others=(4,), batches=True)
     moves = system.moves(config, Store(), Worker("0.0", "enter", View(Document())))
     batches = [docs.participant_names(move.store.document) for move in moves if move.action == "Batch"]
@@ -247,7 +249,7 @@ def test_a_member_learns_nothing_from_a_store_that_hangs(away: str) -> None:
     ],
 )
 def test_the_history_notices_a_closed_run_that_goes_on(before: Document, after: Document, is_reopened: bool) -> None:
-    """The right rules never do this, so no state space with them shows that the invariants could see it."""
+    """The correct rules never do this, so no state space shows that the invariants would detect it."""
     assert system.remember(RULES, History(), Store(before), Store(after)) == History(reopened=is_reopened)
 
 
@@ -259,7 +261,7 @@ def test_the_history_notices_an_address_before_all_have_confirmed(confirmed: tup
 
 
 def test_each_node_that_comes_or_goes_is_a_reason_for_one_more_round() -> None:
-    """A pause is both."""
+    """A paused node both leaves and arrives."""
     reasons = {"restarts": 1, "pauses": 2, "crashes": 1, "rejoins": 1, "deadlines": 1, "lost_runs": 1, "hangs": 1}
     assert {name: fair.max_round(Config(RULES, 3, Budget(**{name: 1}))) - 2 for name in reasons} == reasons
 
@@ -273,22 +275,20 @@ def test_each_node_that_comes_or_goes_is_a_reason_for_one_more_round() -> None:
         (Store(DESERTED, silent=("0.0",)), 4, False),
     ],
 )
-def test_a_member_meets_again_if_it_can_be_told_and_there_is_a_reason(
-    store: Store, rejoins: int, meets_again: bool
-) -> None:
+def test_a_member_joins_again_if_it_can_learn_of_a_reason(store: Store, rejoins: int, meets_again: bool) -> None:
     config = Config(RULES, 1, Budget(rejoins=rejoins))
     state = system.State(store, (FIRST,), Budget(), History())
     assert ("MeetAgain" in [step.action for _, step in fair.steps(config, state, True)]) == meets_again
 
 
-def test_nobody_owes_a_fault_and_the_store_owes_its_answer() -> None:
+def test_fairness_requires_the_stores_answer_and_no_fault() -> None:
     config = Config(RULES, 1, Budget(crashes=1))
     state = system.State(Store(DESERTED, away=HUNG), (FIRST,), config.budget, History())
     owed = {step.action: who for who, step in fair.steps(config, state, True)}
     assert owed == {"Crash": None, "AnswerAgain": fair.STORE}
 
 
-def test_the_wait_of_a_plain_node_times_out_when_nothing_else_is_owed() -> None:
+def test_the_wait_of_a_pytorch_node_times_out_when_no_other_step_is_due() -> None:
     config = Config(RULES, 2, Budget(), theirs=(1,))
     state = start = system.initial(config)
     for action in ("Sync", "Write", "TimesOut"):

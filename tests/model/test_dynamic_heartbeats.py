@@ -1,4 +1,4 @@
-"""Who leads, and who counts as silent, when heartbeats are outside the shared state."""
+"""Which node leads, and which nodes count as silent, when the heartbeats are kept outside the shared state."""
 
 import pytest
 from hypothesis import given
@@ -72,12 +72,12 @@ def first_loss(last_beat, skew, takeover, in_contact_since):
 
 
 @given(st.floats(0, 3 * TICK))
-def test_who_dies_with_the_leader_is_lost_after_one_ttl(takeover):
+def test_a_node_that_dies_with_the_leader_is_lost_after_one_ttl(takeover):
     assert first_loss(0, 0, takeover, -100) == pytest.approx(TTL)
 
 
 @given(st.floats(-1000, 1000), st.floats(2 * TICK, 30))
-def test_clocks_that_are_apart_move_a_loss_by_one_tick_at_most(skew, last_beat):
+def test_clock_skew_moves_a_loss_by_one_tick_at_most(skew, last_beat):
     assert abs(first_loss(last_beat, skew, 0, -100) - last_beat - TTL) <= TICK + 1e-6
 
 

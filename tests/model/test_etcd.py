@@ -1,4 +1,4 @@
-"""The modelled key space against examples from etcd's documentation, one line each; properties: test_contracts."""
+"""Compares the model of etcd's keys with examples from its documentation. etcd_contracts.py has the properties."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ DIALOGUE: tuple[tuple[Request, Reply, int], ...] = (
     (etcd.Delete("/r/v_1"), Failed(etcd.NOT_A_FILE), 6),
     (etcd.Delete("/r/v_1/rank_0"), Done(None), 7),
 )
-"""Request, reply, and etcd's index after it."""
+"""Each row has a request, its reply, and etcd's index afterwards."""
 
 
-def test_a_dialogue_with_every_kind_of_request() -> None:
+def test_every_kind_of_request_gets_the_expected_reply() -> None:
     store = Store()
     for number, (request, reply, index) in enumerate(DIALOGUE):
         store, got = etcd.apply(store, request)

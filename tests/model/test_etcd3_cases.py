@@ -1,4 +1,4 @@
-"""Examples of single decisions on etcd v3. They also judge mutants, so they use no fixtures."""
+"""Examples of single decisions on etcd v3. The mutation tests call them, so they use no fixtures."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ DIALOGUE: tuple[tuple[etcd3.Request, etcd3.Reply, int], ...] = (
     (Revoke("l"), ONE, 3),
     (Await("/", None), Done(view=(Node("/s", "", 2, 2),)), 3),
 )
-"""Request, reply, and etcd's revision after it."""
+"""Each row has a request, its reply, and etcd's revision afterwards."""
 
 
-def test_a_dialogue_with_every_kind_of_request() -> None:
+def test_every_kind_of_request_gets_the_expected_reply() -> None:
     store = etcd3.Store()
     for number, (request, reply, revision) in enumerate(DIALOGUE):
         store, got = etcd3.apply(store, request)
@@ -79,7 +79,7 @@ def test_a_document_survives_its_text() -> None:
     ],
     ids=str,
 )
-def test_what_no_leader_writes_is_refused(changes: dict[str, Any]) -> None:
+def test_a_document_that_no_leader_can_write_is_refused(changes: dict[str, Any]) -> None:
     text = json.dumps({**json.loads(docs.render(docs.freeze(docs.open_round("a", 1, 2), ["a"]))), **changes})
     with pytest.raises(BrokenDocumentError, match="not a rendezvous document"):
         docs.parse(text)
@@ -94,7 +94,7 @@ def test_other_texts_are_refused(text: str) -> None:
 # --- the machine --------------------------------------------------------------------------------------------------
 
 
-def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too() -> None:
+def test_a_finished_node_waits_only_for_a_version_whose_members_may_finish_too() -> None:
     rules, finished = Rules(1, 2), machine.Worker("a", machine.MEMBER, version=4)
     final = docs.render(docs.finalise(docs.freeze(docs.open_round("a", 1, 2), ("a", "b")), "h:1"))
 
@@ -114,7 +114,7 @@ PAIR = docs.finalise(docs.freeze(OPENED, "ab"), "h:1")
 
 
 def view_of(document: docs.Document | None, workers: str = "", mark: str | None = None) -> etcd3.View:
-    """Return version 4 with this document, and these workers, who have asked since it was opened."""
+    """Return version 4 with this document, and with these nodes, which have registered since it was opened."""
     nodes = [Node(machine.worker_key(RULES, name), '{"min":2,"max":6}', 5, 5) for name in workers]
     if document is not None:
         nodes.append(Node(machine.version_key(RULES), docs.render(document), 4, 6))
@@ -140,7 +140,9 @@ def member(name: str = "b", rank: int = 1, version: int = 4) -> machine.Worker:
         (member("b", 0), view_of(PAIR), (1, True, "version 4 is another one of this number: etcd was set back")),
     ],
 )
-def test_what_a_member_is_told(worker: machine.Worker, view: etcd3.View, status: tuple[int, bool, str]) -> None:
+def test_a_member_gets_the_right_membership_status(
+    worker: machine.Worker, view: etcd3.View, status: tuple[int, bool, str]
+) -> None:
     assert machine.membership_status(RULES, worker, view) == status
 
 
@@ -173,7 +175,7 @@ def test_a_member_that_a_late_registration_has_put_into_the_next_version_leaves(
         ("gather", view_of(docs.freeze(OPENED, "abcde")), "waiting for b, c, d and others to confirm"),
     ],
 )
-def test_what_a_node_says_that_it_waits_for(pc: str, view: etcd3.View | None, reason: str) -> None:
+def test_a_node_describes_what_it_waits_for(pc: str, view: etcd3.View | None, reason: str) -> None:
     assert machine.reason(RULES, machine.Worker("a", pc, view, 4)) == reason
 
 
@@ -199,7 +201,7 @@ def test_a_node_of_an_older_release_closes_without_looking() -> None:
 def test_the_history_notices_a_version_that_must_not_have_become_final(
     published: int, confirmed: str, mark: str | None, history: system.History
 ) -> None:
-    """The right rules never do this, so no state space with them shows that the invariants could see it."""
+    """The correct rules never do this, so no state space shows that the invariants would detect it."""
     confirmation = Node(machine.confirmed_key(RULES, "b"), confirmed, 7, 7)
     before, after = (
         system.Etcd(etcd3.Store((confirmation, *view_of(document, "ab", mark))))

@@ -1,4 +1,4 @@
-"""Examples of single decisions on etcd v2. They also judge mutants, so they use no fixtures."""
+"""Examples of single decisions on etcd v2. The mutation tests call them, so they use no fixtures."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_counter_that_no_worker_wrote_is_an_error(text: str | None) -> None:
 
 
 def test_the_final_document_has_the_address_that_rank_0_was_told() -> None:
-    """And who reads it there does not go on to wait for it."""
+    """A node that reads the address there does not wait for it again."""
     rules = Rules(2, 2, bootstrap=True)
     owners, leases = ((0, "0.0"), (1, "1.0")), ("/v_1/alive_0.0", "/v_1/alive_1.0")
     frozen = docs.render(docs.Document("frozen", 1, (0, 1), (), owners=owners))
@@ -45,7 +45,7 @@ def test_the_final_document_has_the_address_that_rank_0_was_told() -> None:
 
 
 def test_rank_0_publishes_in_the_store_for_members_that_look_there() -> None:
-    """PyTorch's have no owner in the document."""
+    """PyTorch's nodes have no owner entry in the document."""
     lease = "/v_1/alive_0.0"
     final = docs.Document("final", 1, (0, 1), (lease, "theirs"), 0, owners=((0, "0.0"),), address="host:1")
     seen = Worker("0.0", "wait_final", docs.render(replace(final, status="frozen")), 1, 0, lease=lease)
@@ -56,42 +56,42 @@ def test_rank_0_publishes_in_the_store_for_members_that_look_there() -> None:
 
 
 def by_hand(document: docs.Document, worker: Worker) -> system.State:
-    """One worker, and etcd with nothing but this document."""
+    """Return a state with one node, in which etcd has only this document."""
     start = system.initial(Config(ONE_OR_TWO, 1, Budget()))
     store, _ = etcd.apply(start.store, etcd.Create(machine.active_version_key(ONE_OR_TWO), docs.render(document)))
     return start._replace(store=store, workers=(worker,))
 
 
-def test_ClosedIsFinal_tells_who_is_about_to_take_the_mark_away() -> None:
+def test_ClosedIsFinal_detects_a_node_that_is_about_to_remove_the_mark() -> None:
     closed = docs.Document("closed", 1, (0,))
     about_to = Worker("0.0", "destroy", seen=docs.render(closed), version=1)
     assert not INVARIANTS["ClosedIsFinal"](Config(ONE_OR_TWO, 1, Budget()), by_hand(closed, about_to))
 
 
 @pytest.mark.parametrize(("counted", "right"), [(0, False), (1, True), (2, False)])
-def test_CountMatchesWaiters_tells_one_too_few_and_one_too_many(counted: int, right: bool) -> None:
+def test_CountMatchesWaiters_detects_one_too_few_and_one_too_many(counted: int, right: bool) -> None:
     final = docs.Document("final", 1, (0,), ("/v_1/rank_0",), counted)
     state = by_hand(final, Worker("0.0", "monitor", seen=docs.render(final), version=1))
     assert INVARIANTS["CountMatchesWaiters"](Config(ONE_OR_TWO, 1, Budget()), state) == right
 
 
-def test_members_count_the_waiters_whose_lease_stands() -> None:
+def test_members_count_the_waiting_nodes_that_have_a_lease() -> None:
     document = docs.Document("final", 1, (0,), ("k",), 3, waiters=("1.0", "2.0"))
     dead, both = ("/v_1/waiter_2.0",), ("/v_1/waiter_1.0", "/v_1/waiter_2.0")
-    assert machine.count_waiting(ONE_OR_TWO, document, both) == 3  # one of PyTorch's workers waits, too
+    assert machine.count_waiting(ONE_OR_TWO, document, both) == 3  # One of PyTorch's nodes waits, too.
     assert machine.count_waiting(ONE_OR_TWO, document, dead) == 2
     assert machine.count_waiting(ONE_OR_TWO, document, ()) == 1
     assert machine.count_waiting(upstream(ONE_OR_TWO), document, ()) == 3
 
 
-# --- what no invariant and no graph shows -------------------------------------------------------------------------
+# --- decisions that no invariant or graph covers ------------------------------------------------------------------
 
 TTLS = {"setup": 1.0, "joinable": 2.0, "frozen": 3.0, "keep-alive": 4.0, "closed": 5.0}
 TIMED = Rules(1, 2, setup_ttl=1, joinable_ttl=2, frozen_ttl=3, keep_alive_ttl=4, closed_ttl=5)
 
 
 def kind_of(rules: Rules, request: etcd.Create | etcd.Put | etcd.Cas) -> str | None:
-    """Which TTL a write is to carry, None for none."""
+    """The TTL that a write must carry, or None if it has none."""
     if request.key == machine.active_version_key(rules):
         document = docs.parse(request.value)
         enough = document.status == "joinable" and docs.size(document) >= rules.min_workers
@@ -117,7 +117,7 @@ def test_each_write_carries_the_ttl_of_what_it_writes(budget: Budget) -> None:
     assert seen >= {None, "setup", "joinable", "keep-alive", "closed" if budget.closes else "frozen"}
 
 
-def test_the_document_is_kept_alive_by_the_one_for_whom_the_others_wait() -> None:
+def test_the_node_that_the_others_wait_for_keeps_the_document_alive() -> None:
     text = docs.render(docs.Document("joinable", 1, (0, 1), owners=((0, "0.0"), (1, "1.0"))))
     leader = Worker("0.0", "peers", text, 1, 0, lease="/v_1/alive_0.0")
     own, document = machine.Lease("/v_1/alive_0.0", 4), machine.Lease("/active_version", 2, text)
@@ -152,7 +152,7 @@ def test_a_withdrawal_that_takes_too_long_is_given_up() -> None:
     assert machine.deadline(ONE_OR_TWO, replace(leaving, lease=None)) == Worker("0.0", "timed_out")
 
 
-def test_who_waits_for_an_address_is_told_that_the_run_is_closed() -> None:
+def test_a_node_that_waits_for_an_address_learns_that_the_run_is_closed() -> None:
     waiting = Worker("1.0", "await_address", version=1, rank=1, world=2, lease="/v_1/alive_1.0")
     closed = docs.render(docs.close(docs.Document("final", 1, (0, 1), ("a", "b"), 0), FAILED))
     after = machine.step(replace(BOTH, bootstrap=True), waiting, etcd.Snapshot(closed, ()))
@@ -166,14 +166,14 @@ def test_a_member_of_the_closed_run_is_told_nothing_more() -> None:
 
 
 @pytest.mark.parametrize(("third", "pc"), [("/v_1/rank_2", "member"), ("/v_1/rank_1", "destroy")])
-def test_a_confirmation_that_stands_twice_does_not_count_for_a_third_worker(third: str, pc: str) -> None:
+def test_a_repeated_confirmation_does_not_count_for_a_third_node(third: str, pc: str) -> None:
     mine = "/v_1/alive_0.0"
     final = docs.Document("final", 1, (0, 1, 2), (mine, "/v_1/rank_1", third), 0, owners=((0, "0.0"),))
     worker = Worker("0.0", "read", version=1, rank=0, lease=mine)
     assert machine.step(Rules(3, 3), worker, Done(docs.render(final))).pc == pc
 
 
-def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too() -> None:
+def test_a_finished_node_waits_only_for_a_version_whose_members_may_finish_too() -> None:
     mine = docs.Document("final", 4, (0, 1), ("a", "b"), 0)
     others = replace(mine, version=5)
     useful = [mine, docs.close(mine), docs.close(mine, SUCCEEDED), replace(others, status="joinable")]
@@ -184,7 +184,7 @@ def test_who_has_finished_waits_only_for_a_version_whose_members_may_finish_too(
 
 
 @pytest.mark.parametrize(("before_the_end", "fits"), [(2, True), (1, False)])
-def test_the_last_version_number_is_the_last(before_the_end: int, fits: bool) -> None:
+def test_no_version_follows_the_highest_number(before_the_end: int, fits: bool) -> None:
     counter, reply = Worker("0.0", "counter"), Done(str(docs.NUMBER_LIMIT - before_the_end))
     if fits:
         assert machine.step(BOTH, counter, reply).version == docs.NUMBER_LIMIT - 1
@@ -194,15 +194,13 @@ def test_the_last_version_number_is_the_last(before_the_end: int, fits: bool) ->
 
 
 @pytest.mark.parametrize(("count", "made_at", "number"), [(0, 7, 8), (8, 7, 9), (40, 7, 41)])
-def test_L_A_the_next_number_is_above_the_counter_and_the_index_at_which_it_was_made(
-    count: int, made_at: int, number: int
-) -> None:
+def test_the_next_number_is_above_the_counter_and_its_creation_index(count: int, made_at: int, number: int) -> None:
     after = machine.step(Rules(1, 1), Worker("a", "counter"), Done(str(count), made_at))
     assert (after.version, after.seen) == (number, str(count))
 
 
 @pytest.mark.parametrize("rules", [ONE_OR_TWO, upstream(ONE_OR_TWO)], ids=["ours", "PyTorch's"])
-def test_a_member_is_told_who_waits_and_stays_current(rules: Rules) -> None:
+def test_a_member_learns_of_waiting_nodes_and_stays_current(rules: Rules) -> None:
     lease = "/v_1/alive_0.0"
     member, final = (
         Worker("0.0", "member", version=1, rank=0, world=1, lease=lease),
@@ -217,7 +215,7 @@ def test_nobody_leads_without_a_rule_that_a_leader_needs(switch: str) -> None:
     assert not without(BOTH, switch).led
 
 
-def test_PyTorchs_worker_renews_its_lease_once_it_has_one() -> None:
+def test_a_pytorch_node_renews_its_lease_once_it_has_one() -> None:
     assert machine.leases(upstream(TIMED), Worker("0.0", "member", lease="/v_1/rank_0")) == (
         machine.Lease("/v_1/rank_0", 4),
     )

@@ -1,4 +1,4 @@
-"""The search itself: states held as numbers lose nothing, its bounds are kept, and walks are runs."""
+"""The explorer: encoding states as numbers loses nothing, searches keep their bounds, and walks are valid runs."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_the_search_ends_at_the_first_violation_if_asked_to() -> None:
 
 
 def test_more_values_than_fit_end_the_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rallypoint.model.explorer.WORKER", 15)  # a mask of four bits
+    monkeypatch.setattr("rallypoint.model.explorer.WORKER", 15)  # The mask has four bits.
     found = Explorer(THREE).explore()
     assert not found.complete
     assert found.states > 1
@@ -94,7 +94,7 @@ def test_more_values_than_fit_are_an_error() -> None:
 
 
 @pytest.mark.parametrize("was_on", [True, False])
-def test_the_collector_is_as_it_was(was_on: bool) -> None:
+def test_a_search_restores_the_garbage_collector(was_on: bool) -> None:
     def broken(config: Config, state: State) -> bool:
         assert not gc.isenabled()
         raise RuntimeError("a check that fails")

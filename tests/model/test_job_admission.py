@@ -1,4 +1,4 @@
-"""When a last call ends, and who gives way."""
+"""When a last call ends, and which nodes give way."""
 
 import pytest
 
@@ -37,7 +37,7 @@ ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell
         (RUNNING, {"living": 3, "stopping": 1}, LastCall.AS_CONFIGURED),
     ],
 )
-def test_a_last_call_that_expects_three_nodes(phase, change, verdict):
+def test_a_last_call_waits_for_the_three_nodes_that_it_expects(phase, change, verdict):
     assert judge_last_call(Record(phase=phase, expected=3), ONE_IS_GONE._replace(**change)) is verdict
 
 

@@ -1,6 +1,6 @@
 """The job's pure functions at larger sizes, and in the cases that its state spaces leave out.
 
-The examples also judge mutants, so they use no fixtures.
+The mutation tests call these examples, so they use no fixtures.
 """
 
 import pytest
@@ -125,7 +125,7 @@ def test_bounds_that_no_job_can_have_are_refused(low, high):
 
 
 @pytest.mark.parametrize("came_late", [True, False])
-def test_a_job_without_a_record_of_its_command_is_the_own_only_for_a_node_that_saw_it_run(came_late):
+def test_a_job_without_a_recorded_command_belongs_only_to_nodes_that_saw_it_run(came_late):
     why = why_another_job(Launch("r", ("train",)), (), came_late=came_late, ran_before=False)
     assert why == ("it left no record of its command" if came_late else "")
 

@@ -1,6 +1,6 @@
 """Root causes, fencing and repeated losses, in the cases that the job's state spaces leave out.
 
-The examples also judge mutants, so they use no fixtures.
+The mutation tests call these examples, so they use no fixtures.
 """
 
 import pytest

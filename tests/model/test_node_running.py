@@ -173,7 +173,7 @@ def test_a_broken_rendezvous_alone_stops_no_workers(lost, had_outage, is_member)
 @pytest.mark.parametrize("saver", ["nobody", "a", "b", "unknown"])
 @pytest.mark.parametrize("slack_s", [0.0, 3.0])
 @pytest.mark.parametrize("is_notified", [False, True])
-def test_a_newcomer_waits_for_a_save_but_not_for_ever(saver, slack_s, is_notified):
+def test_a_newcomer_waits_for_a_save_but_not_forever(saver, slack_s, is_notified):
     node = make_member(rules=Rules(2, 4), link={"slack_s": slack_s})
     status = {"b": SaveStatus.SAVING, "unknown": SaveStatus.UNKNOWN}.get(saver, SaveStatus.NOT_SAVING)
     saves = {"ticket-b": status, "ticket-c": SaveStatus.NOT_SAVING}

@@ -272,7 +272,7 @@ def test_a_timeout_counts_unless_a_takeover_has_kept_the_others_away(phase, is_d
 @pytest.mark.parametrize("owner", ["member", "member after an outage", "stranger"])
 @pytest.mark.parametrize("slack_s", [0.0, 2.0])
 @pytest.mark.parametrize("has_ids", [False, True])
-def test_a_last_call_waits_for_every_member_that_lives(third, owner, slack_s, has_ids):
+def test_a_last_call_waits_forevery_member_that_lives(third, owner, slack_s, has_ids):
     """Only a node that knows the round and has had no outage takes a member without a lease for lost."""
     link = {"node_id": lease(0, 1), "slack_s": slack_s, "had_outage": owner == "member after an outage"}
     node = make_node(link=link) if owner == "stranger" else make_member(link=link)
@@ -392,7 +392,7 @@ def test_a_job_with_a_restart_left_waits_for_its_whole_join_timeout():
 
 @pytest.mark.parametrize("has_ids", [False, True])
 @pytest.mark.parametrize("is_member_missing", [False, True])
-def test_a_left_over_node_holds_a_regrouping_open_for_a_member_but_not_for_ever(is_member_missing, has_ids):
+def test_a_left_over_node_holds_a_regrouping_open_for_a_member_but_not_forever(is_member_missing, has_ids):
     node = make_node(rules=Rules(2, 6, 2)).with_place(may_have_to_give_way=True)
     play = Play(phases.Joining(), node, record=RECORD._replace(phase=REGROUPING, expected=4), roster=LEASED)
     ids = frozenset(lease(rank, 1) for rank in (9, *range(3 - is_member_missing)))

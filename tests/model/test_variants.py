@@ -1,4 +1,4 @@
-"""A variant is made from outside: our workers and their specifications know of none, and stay as they are."""
+"""A variant replaces functions from outside. The real model and its specification do not refer to any variant."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from rallypoint.tla.tools.manifest import load_manifest
     ("folder", "module", "names", "table"),
     [("etcd", "Rendezvous", HARDENING, variants.VARIANTS), ("etcd3", "Rendezvous3", SWITCHES, variants3.VARIANTS)],
 )
-def test_each_rule_has_a_variant_and_nobody_else_asks_for_it(folder, module, names, table):
+def test_each_rule_has_a_variant_and_no_other_code_reads_its_switch(folder, module, names, table):
     assert set(table) == set(names)
     asks = re.compile(rf'(rules\.|")({"|".join(names)}|reread|led)\b')
     files = [*(ROOT / "model" / folder).glob("*.py"), ROOT / "tla" / f"{module}.tla"]
     assert {file.name for file in files if asks.search(file.read_text())} - {"rules.py"} == {"variants.py"}
 
 
-def test_a_replacement_reaches_the_callers_of_a_function_and_leaves_ours_alone():
+def test_a_replacement_reaches_all_callers_and_leaves_the_real_model_unchanged():
     rules, member = Rules(1, 1), worker.Worker("0.0", "member", lease="/v_1/alive_0.0")
     assert variants.machine.reenter(without(rules, "leave_at_once"), member, "0.1") == worker.Worker("0.1", "create")
     assert worker.reenter(rules, member, "0.1").pc == "leave"

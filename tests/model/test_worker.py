@@ -1,4 +1,4 @@
-"""The worker's machine: every line alive, the explorer equal to the definition, and each hardening needed."""
+"""The protocol on etcd v2: every row is reached, the explorer follows the definition, and each rule is needed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SMALL = {
     "address": Config(Rules(2, 2, bootstrap=True), 2, Budget(crashes=1, deadlines=1)),
     "other bounds": Config(ONE_OR_TWO, 2, Budget(), others=(1,), other_bounds=(2, 2)),
     "mixed": Config(BOTH, 2, Budget(), theirs=(1,)),
-    # with min 1, spaces under PyTorch's rules have no end
+    # With a minimum of 1, the spaces under PyTorch's rules are infinite.
     "lost reply, UPSTREAM": Config(upstream(BOTH), 2, Budget(lost_replies=1)),
     "crash, UPSTREAM": Config(upstream(BOTH), 2, Budget(crashes=1)),
     "outage, UPSTREAM": Config(upstream(BOTH), 2, Budget(outages=1)),
@@ -38,7 +38,7 @@ SMALL = {
 
 
 def lines_reached(config: Config) -> set[str]:
-    """The lines of the table, and the endings, at which some worker stands somewhere in the space."""
+    """Return the rows of the table and the final states that some node reaches in this space."""
     seen: set[str] = set()
 
     def note(_: Config, state: system.State) -> bool:
@@ -50,8 +50,8 @@ def lines_reached(config: Config) -> set[str]:
 
 
 @pytest.mark.ci
-def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
-    # Under PyTorch's rules and with a world of one, two workers can take turns for ever: that space has no end.
+def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
+    # Under PyTorch's rules and with a world size of one, two nodes can take turns forever, so that space is infinite.
     more = (
         Config(ONE_OR_TWO, 2, Budget(closes=1, lost_leases=1)),
         Config(upstream(ONE_OR_TWO), 2, Budget(deadlines=1)),
@@ -85,7 +85,7 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 ALL = tuple(
     config
     for config in manifest.load_manifest()
-    if config.module in twin.MODULES and not config.name.startswith("reach-")  # which speak of formulas of TLA+ only
+    if config.module in twin.MODULES and not config.name.startswith("reach-")  # Only TLA+ has their formulas.
 )
 
 
@@ -120,14 +120,14 @@ def test_the_explorer_gives_the_manifests_verdict_and_counts(config: manifest.Co
     assert (counts.states, counts.edges, counts.depth) == (found.states, found.edges, found.depth)
 
 
-def test_every_invariant_is_judged_and_every_one_but_TypeOK_is_violated_somewhere() -> None:
+def test_every_invariant_is_checked_and_all_but_the_listed_ones_are_violated_somewhere() -> None:
     judged = {name for config in ALL for name in config.invariants if config.expected.verdict == "holds"}
     assert judged == set(INVARIANTS)
     violated = {config.expected.property for config in ALL}
     assert set(INVARIANTS) - violated == {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
 
 
-# --- each hardening is needed, and each defect of PyTorch's class is gone -----------------------------------------
+# --- each hardening rule is needed, and each defect of PyTorch's class is fixed -----------------------------------
 
 
 def switched_off(config: manifest.Config) -> set[str]:
@@ -137,12 +137,12 @@ def switched_off(config: manifest.Config) -> set[str]:
 
 
 def hardened(config: manifest.Config) -> manifest.Config:
-    """The same configuration under HARDENED."""
+    """Return the same configuration under the HARDENED rules."""
     return replace(config, constants={**config.constants, "Rules": list(HARDENING)})
 
 
 KILLS = {config.name: config for config in ALL if config.name.startswith("without-")}
-"""The kill table: each hardening off alone, and what fails then."""
+"""The configurations that each turn off one hardening rule."""
 
 DEFECTS = [
     config
@@ -153,9 +153,9 @@ DEFECTS = [
 ]
 
 
-def test_the_kill_table_has_a_line_for_every_hardening() -> None:
+def test_every_hardening_rule_has_a_configuration_that_fails_without_it() -> None:
     off = {name: switched_off(config) for name, config in KILLS.items()}
-    # early_lease cannot be on without owned_slots
+    # The rule early_lease needs owned_slots.
     alone = {switch: {switch, "early_lease"} if switch == "owned_slots" else {switch} for switch in HARDENING}
     assert off == {"without-" + switch.replace("_", "-"): switches for switch, switches in alone.items()}
     assert {config.expected.verdict for config in KILLS.values()} == {"violated"}
@@ -166,14 +166,14 @@ def test_the_kill_table_has_a_line_for_every_hardening() -> None:
     "config", [config for config in KILLS.values() if config.specification == "Spec"], ids=lambda config: config.name
 )
 def test_with_the_switch_on_the_property_holds(config: manifest.Config) -> None:
-    """That it fails without is in the manifest, and judged above; liveness: tests/spec."""
+    """The manifest says that it fails without the rule, which a test above checks. tests/spec covers liveness."""
     found = explored(twin.model_config(hardened(config)), tuple(INVARIANTS), False)
     assert found.complete
     assert not found.violations
 
 
 @pytest.mark.parametrize("config", DEFECTS, ids=lambda config: config.name)
-def test_each_defect_of_PyTorchs_class_has_a_twin_that_holds(config: manifest.Config) -> None:
+def test_each_defect_of_pytorch_has_a_hardened_configuration_that_holds(config: manifest.Config) -> None:
     same = [
         other
         for other in ALL

@@ -1,4 +1,4 @@
-"""The machine on etcd v3: every line alive, the manifest's verdicts, each decision needed, and what a meeting costs."""
+"""The protocol on etcd v3: its table, the manifest's verdicts, the need for each rule, and the cost of a round."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def every_state(config: Config, note: Callable[[State], None]) -> None:
 
 
 @pytest.mark.ci
-def test_every_line_of_the_table_is_reached_and_every_ending() -> None:
+def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
     reached: set[str] = set()
     for config in SMALL.values():
         every_state(config, lambda state: reached.update(worker.pc for worker in state.workers))
     assert reached == {*machine.TABLE, *machine.ENDED}
 
 
-def test_every_state_has_words() -> None:
+def test_every_state_has_a_description() -> None:
     told: set[str] = set()
     for config in SMALL.values():
         every_state(
@@ -99,7 +99,7 @@ def test_the_model_has_the_manifests_verdict_and_counts(config: manifest.Config)
 @pytest.mark.parametrize("switch", SWITCHES)
 @pytest.mark.ci
 def test_each_decision_is_needed(switch: str) -> None:
-    """The manifest shows what is violated without it; with it, the same space is sound."""
+    """The manifest says what is violated without the rule. With the rule, the same space has no violation."""
     (without,) = manifest.select(ALL, [f"v3-without-{switch.replace('_', '-')}"])
     assert without.expected.verdict == "violated"
     on = twin3.model_config(replace(without, constants={**without.constants, "Rules": list(SWITCHES)}))
@@ -112,12 +112,12 @@ def test_each_decision_is_needed(switch: str) -> None:
         assert Explorer(on).explore(checks).violations == {}
 
 
-# --- what it costs ------------------------------------------------------------------------------------------------
+# --- the number of requests ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("workers", [1, 2, 16, 64])
-def test_a_meeting_costs_four_requests_a_worker(workers: int) -> None:
-    """With one watch for each, and a second one and its first reading for the leader."""
+def test_a_round_costs_four_requests_for_each_node(workers: int) -> None:
+    """The count includes one watch for each node, and the leader's second watch with its first read."""
     rules, store = Rules(workers, workers), etcd3.Store()
     all_workers, requests = [machine.fresh(f"{slot}.0") for slot in range(workers)], workers + 2
     moved = True

@@ -1,7 +1,7 @@
 """Count how many random mutants of the agent, its model and the drivers the tests kill.
 
-First come the property tests of `rallypoint check`: its contracts and its simulated jobs. Then the survivors meet the
-tests of CI, the most promising first. Run the same command again to go on after an interruption or a time limit.
+The contracts and the simulated jobs of `rallypoint check` run first. The tests of CI then run against the survivors,
+the most promising first. Run the same command again to go on after an interruption or a time limit.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ JOBS_PER_PROCESS = 25
 CONTRACT_TIMEOUT_S = 8.0
 """Many mutants make a case with real processes wait until its deadline. Without a mutant, one takes about a second."""
 AGENT_TESTS = (
-    *("impl/agent/", "model/test_job", "model/test_limits", "tla/test_job"),
+    *("impl/agent/", "model/test_job", "model/test_node", "model/test_workers", "model/test_limits", "tla/test_job"),
     *("simulation/", "torchrun/", "differential/test_agent", "differential/test_composed_jobs"),
 )
 LIKELY_TESTS = 150
-"""So many of those are chosen for each survivor, before all other tests run file by file."""
+"""Each survivor first gets this many of those tests. All other tests then run file by file."""
 TESTS_PER_TURN = 3
 SPARE_TEST_S = 20
 """A test that takes so much longer than expected is cut short, and run again without a mutant to learn its time."""
@@ -68,7 +68,7 @@ PROPERTIES, SUITE = "the property tests of check", "the whole suite"
 
 @dataclass
 class Progress:
-    """All that is known of one draw. It is saved after each kill, each file of tests, and each group of jobs."""
+    """The results for one sample of mutants. They are saved after each kill, file of tests, and group of jobs."""
 
     commit: str
     possible: int
@@ -131,7 +131,7 @@ def _read_code_around(file: str, mutant: Mutant) -> str:
 
 
 class Measurement:
-    """It runs in the copy, where it is also a plugin of pytest."""
+    """Runs the tests in the copy of the working tree, where it is also a plugin of pytest."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

@@ -1,13 +1,13 @@
-"""Judge a mutant of the model: which of the project's checks tells it from the right code.
+"""Finds out which layer of checks kills a mutant of the model.
 
-* ``graph``: in some state of a small space, its steps are not those in TLC's graph.
-* ``contracts``: a function breaks its contract on one of the arguments that hypothesis has drawn.
+* ``graph``: in some state of a small space, the mutant's steps differ from those in TLC's graph.
+* ``contracts``: a function breaks its contract on one of the arguments that hypothesis has generated.
 * ``tests``: one of the protocol's examples in tests/model fails.
-* ``counts``, ``invariants`` (with liveness) and ``hypothesis`` (drawn jobs, on etcd v2 only) need a search for each
-  mutant. They are asked only on request.
+* ``counts``, ``invariants`` (with liveness) and ``hypothesis`` (random jobs, on etcd v2 only) need a search for each
+  mutant, so they run only on request.
 
-The first three layers consist of many small probes. Each runs once on the right code, to record the lines it executes.
-A mutant is then planted in a child process, and meets only the probes that execute its statement.
+The first three layers consist of many small probes. Each runs once on the correct code, to record the lines that it
+executes. A mutant is then planted in a child process, where only the probes that execute its statement run.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ LAYER_LIMIT_S = 120.0
 """Both are processor time. A mutant that needs more counts as one that does not end."""
 
 Outcome = dict[str, str]
-"""Maps each layer that has told the mutant to where it did so."""
+"""Maps each layer that has killed the mutant to the check that did so."""
 Probe = Callable[[], bool]
-"""Returns whether the code behaves as the right one does."""
+"""Returns whether the code behaves like the correct code."""
 
 
 class EndlessError(BaseException):
@@ -128,7 +128,7 @@ class Space:
 
 
 class Judge:
-    """The checks of one protocol. Raises AssertionError if they reject the right code."""
+    """The checks of one protocol. Raises AssertionError if they reject the correct code."""
 
     def __init__(self, subject: Subject, references: Sequence[Reference]) -> None:
         self._subject = subject
@@ -146,7 +146,7 @@ class Judge:
             self._record_check("tests", name, example)
 
     def judge(self, mutant: Mutant | None, *, every_layer: bool = False) -> Outcome:
-        """Return the first of the quick layers that tells the mutant, or all layers that do. None is the right code."""
+        """Return the first quick layer that kills the mutant, or all layers that do. None is the unchanged code."""
 
         def ask() -> Outcome:
             if mutant is not None:
@@ -204,7 +204,7 @@ class Judge:
             cache.cache_clear()
 
     def _ask(self, layer: str, mutant: Mutant | None) -> str:
-        """Return where the layer tells the planted mutant, or "" if it does not."""
+        """Return the check with which the layer kills the planted mutant, or "" if it survives."""
         if layer in QUICK_LAYERS:
             return next(filter(None, (_tell(*it, PROBE_LIMIT_S) for it in self._reaching(layer, mutant))), "")
         if layer == "hypothesis":

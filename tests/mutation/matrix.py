@@ -1,4 +1,4 @@
-"""The stored kill matrix: one record for each mutant, and for each protocol when and on what it was computed."""
+"""The stored kill matrix. It has a record for each mutant, and the date and sources of each protocol's run."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def store(file: Path, protocol: str, records: list[Record], *, possible: int, he
 
 
 def summary(protocol: str, records: list[Record]) -> Table:
-    """One row for each mutated module: how many mutants each layer has told, and how many none has."""
+    """Return a table with a row for each mutated module: how many mutants each layer has killed, and how many live."""
     table = Table("mutated", "mutants", *LAYERS, "killed", "survive", title=f"Kill matrix of {protocol}")
     groups = {side: [one for one in records if one["side"] == side] for side in (one["side"] for one in records)}
     for name, group in {**groups, "all": records}.items():

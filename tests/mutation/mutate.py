@@ -1,7 +1,7 @@
-"""Single mutations of the source of the model or of impl/: which there are, and how to plant one.
+"""Lists and plants single mutations of the source in model/ and impl/.
 
 A mutant is named ``module.function kind n``, such as "etcd3.worker.notice and-or 1". It is numbered within its
-function, so its name outlives changes elsewhere. Only the bodies of functions and methods are mutated.
+function, so changes elsewhere do not affect its name. Only the bodies of functions and methods are mutated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""TLC's graphs of the right specification. Each is computed once, and kept in build/mutation while its text stays."""
+"""TLC's graphs of the unchanged specification. They are cached in build/mutation until its text changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ copyreg.pickle(Fn, lambda it: (Fn, (dict(it),)))  # It keeps its hash, which dif
 
 @dataclass(frozen=True)
 class Reference:
-    """One small configuration, and what TLC says of it."""
+    """One small configuration, and its graph according to TLC."""
 
     config: manifest.Config
     graph: Graph

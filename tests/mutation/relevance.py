@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 NAME_WEIGHT = 3
-"""A word in a name says more than one in a body."""
+"""A word in a name has more weight than one in a body."""
 
 
 class Text(NamedTuple):

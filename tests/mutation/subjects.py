@@ -1,4 +1,4 @@
-"""What is mutated for each protocol, and the small spaces that judge its mutants."""
+"""What is mutated for each protocol, and the small spaces on which its mutants are checked."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ HARDENED: tuple[Constants, ...] = (
     {"Closes": 1},
     {"Theirs": [1], "Rejoins": 1},
     {"Bootstrap": True, "Crashes": 1},
-    {"Rules": [rule for rule in HARDENING if rule != "idempotent_confirm"]},  # nobody leads, and nothing fails
+    {"Rules": [rule for rule in HARDENING if rule != "idempotent_confirm"]},  # No node leads, and nothing fails.
 )
 UPSTREAM: tuple[Constants, ...] = (
     {"Min": 1, "Closes": 1},
@@ -102,8 +102,8 @@ UPSTREAM: tuple[Constants, ...] = (
     {"N": 1, "Min": 1, "Max": 1, "LostRuns": 1},
     {"N": 1, "Min": 1, "Max": 1, "Outages": 1},
     {"Bootstrap": True, "Deadlines": 1},
-    {"N": 1, "Min": 1, "Max": 1, "Rules": ["counter_restored"]},  # no slots with owners, and no second reading
-    # not all that a leader needs
+    {"N": 1, "Min": 1, "Max": 1, "Rules": ["counter_restored"]},  # Slots have no owners, and no node reads twice.
+    # A leader lacks one of the rules that it needs.
     {"Rules": ["owned_slots", "early_lease", "races_not_fatal", "counter_restored"], "LostReplies": 1},
 )
 FAIR: tuple[tuple[str, Constants], ...] = (

@@ -1,4 +1,4 @@
-"""Mutants that no layer tells, and why they may live."""
+"""Surviving mutants, each with the reason why it is harmless."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A switched mutant is the mutant, and only a test that fails because of it kills it."""
+"""A mutant behind a switch behaves like the plain mutant, and only a test that fails because of it kills it."""
 
 import ast
 import random
@@ -92,7 +92,7 @@ def test_a_number_in_a_pattern_is_switched(tmp_path):
 
 
 @pytest.mark.ci
-def test_drawn_mutants_compile():
+def test_random_mutants_compile():
     for file, mutant in random.Random(0).sample(list(list_mutants()), 50):
         source = add_switches((ROOT / file).read_text(), [(7, mutant)], "")
         assert "_is_mutated(7)" in source

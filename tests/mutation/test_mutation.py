@@ -1,6 +1,6 @@
-"""Do the project's checks tell a model that is wrong in one place? A sample in CI, and the whole matrix when slow.
+"""The project's checks detect a model that is wrong in one place. CI tries a sample, and the slow suite the rest.
 
-The project ships no matrix. If a run has stored one, the page of ``rallypoint check --html`` says whether it is old.
+The project ships no kill matrix. If a run has stored one, ``rallypoint check --html`` says whether it is outdated.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ SAMPLES = {
         "tests": "job.check_bounds guard 1",
     },
 }
-"""For each protocol and layer, a mutant that this layer is the first to tell if there is only the first space."""
+"""For each protocol and layer, a mutant that this layer kills first if only the first space is used."""
 ONE_IN_CI = slow_except(SUBJECTS, "etcd3")
 
 
@@ -72,7 +72,7 @@ def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("protocol", ONE_IN_CI)
-def test_each_layer_passes_the_right_code_and_kills_a_mutant(protocol: str, tmp_path: Path) -> None:
+def test_each_layer_passes_the_correct_code_and_kills_a_mutant(protocol: str, tmp_path: Path) -> None:
     subject, sample = SUBJECTS[protocol], SAMPLES[protocol]
     judge = Judge(subject, [reference(subject.spaces()[0], tmp_path)])
     assert judge.judge(None) == {}
@@ -85,7 +85,7 @@ def test_each_layer_passes_the_right_code_and_kills_a_mutant(protocol: str, tmp_
 
 
 @pytest.mark.slow
-def test_tlc_passes_the_right_specification_and_kills_a_mutant(tmp_path: Path) -> None:
+def test_tlc_passes_the_correct_specification_and_kills_a_mutant(tmp_path: Path) -> None:
     references, mutant = [reference(SUBJECTS["etcd"].spaces()[0], tmp_path)], TLA_MUTANTS[0]
     assert judge_tla(replace(mutant, new=mutant.old), references) == {}
     assert "graph" in judge_tla(mutant, references)
@@ -118,7 +118,7 @@ def test_the_matrix_of_a_release_still_opens(release: str, tmp_path: Path, monke
 
 
 @pytest.mark.ci
-def test_each_reason_is_about_a_mutant_of_today() -> None:
+def test_each_reason_names_an_existing_mutant() -> None:
     names = {it.name for subject in SUBJECTS.values() for it in (*subject.every_mutant(), *subject.tla_mutants)}
     assert REASONS.keys() <= names
 

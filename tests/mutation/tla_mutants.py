@@ -1,4 +1,4 @@
-"""Mistakes that are planted into the TLA+ text of the protocol on etcd v2, and how TLC judges one."""
+"""Mutants of the TLA+ text of the protocol on etcd v2, and how TLC checks one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rallypoint.tla.tools.modules import sources
 
 @dataclass(frozen=True)
 class TlaMutant:
-    """A text that occurs once in Rendezvous.tla and the modules that build on it, and what stands there instead."""
+    """A text that occurs once in Rendezvous.tla and the modules that build on it, and its replacement."""
 
     name: str
     old: str
@@ -96,7 +96,7 @@ TLA_MUTANTS = (
 
 
 def judge_tla(mutant: TlaMutant, references: Sequence[Reference]) -> dict[str, str]:
-    """Run TLC on the mutated specification until its graph differs from a right one. Each space costs a JVM."""
+    """Run TLC on the mutated specification until a graph differs from the reference. Each space needs a JVM."""
     outcome = {}
     with tempfile.TemporaryDirectory(prefix="rallypoint-mutant-") as place:
         for name, text in mutant.texts().items():
@@ -114,7 +114,7 @@ def judge_tla(mutant: TlaMutant, references: Sequence[Reference]) -> dict[str, s
 
 
 def _bounded(right: Reference, place: Path) -> tlc.Job:
-    """A mutant's states may have no end, and one step beyond the right graph is enough to tell it."""
+    """A mutant may have infinitely many states, and one step beyond the reference graph is enough to detect it."""
     job = replace(right.config, properties=()).job()  # Liveness means nothing in a part of a graph.
     text = f'---- MODULE Bounded ----\nEXTENDS {job.module}, TLC\nNear == TLCGet("level") <= {right.depth + 1}\n====\n'
     (place / "Bounded.tla").write_text(text, encoding="utf-8")

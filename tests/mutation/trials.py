@@ -52,7 +52,7 @@ class Case(NamedTuple):
 class Outcome(NamedTuple):
     cases: Sequence[Case]
     killed: Collection[int] = ()
-    """What the last of these cases has killed."""
+    """The mutants that the last of these cases has killed."""
     is_unusable: bool = False
     """Whether the last one has also failed without a mutant. Then it has killed nothing."""
 

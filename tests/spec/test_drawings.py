@@ -1,4 +1,4 @@
-"""What is drawn from code stands in the documents as it is drawn."""
+"""The diagrams and tables that are generated from the code are up to date in the documents."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tools.tla_configurations import generated
 MODEL_DIR = Path(rallypoint.model.__path__[0])
 
 
-def test_the_workers_tables_are_drawn_from_their_code() -> None:
+def test_the_tables_of_the_nodes_match_their_code() -> None:
     text = (MODEL_DIR / "README.md").read_text(encoding="utf-8")
     assert f"\n\n{worker_table()}\n\n" in text
     assert f"\n\n{worker3_table()}\n\n" in text
@@ -54,7 +54,7 @@ def test_the_sizes_in_the_manual_are_those_of_the_manifests() -> None:
 
 
 def lines(*configs: Config) -> set[str]:
-    """The lines of the table at which some worker stands somewhere in these spaces."""
+    """Return the rows of the table that some node reaches in these spaces."""
     reached: set[str] = set()
 
     def note(_: Config, state: system.State) -> bool:
@@ -66,7 +66,7 @@ def lines(*configs: Config) -> set[str]:
     return reached & set(system.LINES)
 
 
-def test_whose_line_is_whose() -> None:
+def test_each_row_is_attributed_to_the_kind_of_node_that_reaches_it() -> None:
     ours, theirs = Rules(1, 2), upstream(Rules(1, 2))
     faults = (Budget(crashes=1), Budget(deadlines=1), Budget(closes=1), Budget(lost_leases=1))
     address = Budget(crashes=1, deadlines=1)
@@ -77,7 +77,7 @@ def test_whose_line_is_whose() -> None:
     assert lines(*met, Config(upstream(Rules(2, 2, bootstrap=True)), 2, address)) == set(pytorch.TABLE)
 
 
-def test_every_line_of_pytorchs_worker_names_its_function_and_where_it_comes_from() -> None:
+def test_every_row_of_a_pytorch_node_names_its_function_and_its_source() -> None:
     text = (SPEC_DIR / "RendezvousPyTorch.tla").read_text(encoding="utf-8")
     for line, row in pytorch.TABLE.items():
         assert re.search(rf'"{line}".* ->.*\\\* pytorch\.{row.react.__name__}; upstream \d', text), line

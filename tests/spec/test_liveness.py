@@ -1,4 +1,4 @@
-"""The search for fair runs that never arrive: on graphs drawn by hand, and on the configurations of the manifest."""
+"""The search for fair runs that never reach their goal, on small example graphs and on the manifest's spaces."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import twin_etcd as twin
 from rallypoint.tla.tools.twin import TTLS_RUN_OUT
 
-# --- graphs by hand -----------------------------------------------------------------------------------------------
+# --- example graphs -----------------------------------------------------------------------------------------------
 
 Drawn = dict[str, list[tuple[int | None, str]]]
-"""state -> (fairness class, next state)."""
+"""Maps each state to its steps, each with its fairness class and its next state."""
 
 GRAPHS: dict[str, tuple[Drawn, str, str]] = {
     "a run that ends may stay where it is": ({"a": [(0, "b")], "b": []}, "ab", "b"),
@@ -60,11 +60,11 @@ GRAPHS: dict[str, tuple[Drawn, str, str]] = {
         "ab",
     ),
 }
-"""what it shows -> graph, the region, and the states of the region in which a fair run can stay."""
+"""Each case has a graph, a region, and the states of the region in which a fair run can stay."""
 
 
 @pytest.mark.parametrize("case", GRAPHS.values(), ids=GRAPHS)
-def test_where_a_fair_run_can_stay(case: tuple[Drawn, str, str]) -> None:
+def test_the_search_finds_the_states_in_which_a_fair_run_can_stay(case: tuple[Drawn, str, str]) -> None:
     graph, region, ends = case
     assert fair_ends(graph, set(region)) == set(ends)
 
@@ -90,7 +90,7 @@ def check(config: manifest.Config, names: tuple[str, ...]) -> dict[str, liveness
     )
 
 
-def test_every_property_is_judged_both_ways() -> None:
+def test_every_property_holds_in_one_configuration_and_fails_in_another() -> None:
     verdicts = {(name, config.expected.verdict) for config in TEMPORAL for name in config.properties}
     assert verdicts == {(name, verdict) for name in LIVENESS for verdict in ("holds", "violated")}
 
@@ -141,7 +141,7 @@ def test_HARDENED_is_live_on_the_quick_configurations(config: manifest.Config) -
 
 
 @pytest.mark.parametrize("name", ["lost-reply", "outage", "early-wake", "three-workers"])
-def test_where_nobody_is_lost_nobody_waits_for_a_TTL(name: str) -> None:
+def test_no_node_waits_for_a_TTL_unless_one_is_lost(name: str) -> None:
     (config,) = manifest.select(ALL, [name])
     verdict = liveness.check(twin.model_config(config), [EVENTUALLY_FINAL], ttls=False)["EventuallyFinal"]
     assert verdict.violation is None

@@ -1,4 +1,4 @@
-"""The sequence diagram: well-formed whatever the words, every step told, faults and losses marked."""
+"""The sequence diagram is well-formed for any text, shows every step, and marks faults and lost messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def paths(picture: ElementTree.Element, kind: str) -> list[str]:
     return [path.get("d", "") for path in picture.iter(SVG + "path") if path.get("class", "").strip() == kind]
 
 
-def test_every_step_is_told_in_order() -> None:
+def test_every_step_is_shown_in_order() -> None:
     crash = Event("worker 1", "Crash", "", "", "joinable, version 1", fault=True)
     expiry = Event("", "ExpireKey", "/v_1/rank_0", "", "(absent)", fault=True)
     picture = drawn(JOIN, crash, expiry)
@@ -41,7 +41,7 @@ def test_every_step_is_told_in_order() -> None:
 @pytest.mark.parametrize(
     ("lost", "requests", "replies", "lost_paths"), [("request", 0, 0, 2), ("reply", 1, 0, 1), ("", 1, 1, 0)]
 )
-def test_what_is_lost_does_not_arrive(lost: Lost, requests: int, replies: int, lost_paths: int) -> None:
+def test_a_lost_message_does_not_arrive(lost: Lost, requests: int, replies: int, lost_paths: int) -> None:
     picture = drawn(JOIN._replace(fault=True, lost=lost))
     assert len(paths(picture, "arrow")) == requests
     assert len(paths(picture, "arrow reply")) == replies
@@ -49,10 +49,10 @@ def test_what_is_lost_does_not_arrive(lost: Lost, requests: int, replies: int, l
     assert len(paths(picture, "arrow reply fault")) == (lost == "reply")
 
 
-def test_any_words_are_well_formed_and_long_ones_are_wrapped() -> None:
+def test_any_text_is_well_formed_and_long_text_is_wrapped() -> None:
     odd = "<&>\"' ]]> ü"
     picture = drawn(Event("w", odd, odd, odd, odd), title=odd)
-    assert texts(picture).count(odd) == 4  # title, request, reply, document
+    assert texts(picture).count(odd) == 4  # These are the title, the request, the reply and the document.
     assert r"\x1b[31m \x00" in texts(drawn(JOIN, title="\x1b[31m \0")), "XML cannot hold them"
     long = drawn(JOIN._replace(request="participants " * 40))
     assert all(len(text) < 70 for text in texts(long))
@@ -61,5 +61,5 @@ def test_any_words_are_well_formed_and_long_ones_are_wrapped() -> None:
     assert all(0 <= x < width and 0 <= y < height for x, y in places)
 
 
-def test_nothing_happened_is_a_picture_too() -> None:
+def test_an_empty_run_has_a_diagram() -> None:
     assert texts(drawn(), "lane") == ["store", "the document"]

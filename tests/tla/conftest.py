@@ -1,4 +1,4 @@
-"""Real runs of TLC on the toy specifications, made once and judged by many tests."""
+"""Real runs of TLC on the toy specifications. Each runs once, and many tests check its result."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _jobs() -> dict[str, Job]:
 
 @pytest.fixture(scope="session")
 def runs() -> Mapping[str, TlcResult]:
-    """name -> what TLC made of it."""
+    """Return TLC's result for each job, by name."""
     jobs = _jobs()
     names = list(jobs)
     return {names[index]: result for index, result in run_all(list(jobs.values()), parallel=2)}
@@ -47,7 +47,7 @@ def runs() -> Mapping[str, TlcResult]:
 
 @pytest.fixture(scope="session")
 def dumped() -> Callable[[str], Graph]:
-    """The state graph of the toy under a specification, by TLC; each is made once."""
+    """Return a function that gives TLC's state graph of the toy specification. Each graph is computed once."""
     graphs: dict[str, Graph] = {}
 
     def graph(checked: str) -> Graph:

@@ -1,8 +1,8 @@
-"""Many small spaces in one run of TLC, each state with what the specification says of it.
+"""Checks many small spaces in one run of TLC, and evaluates some formulas in each of their states.
 
 TLC needs a JVM for each configuration, which costs more than a small space. So the generated module instantiates the
-specification once for each configuration; the variable ``space`` says which one a state belongs to, and ``says`` holds
-the values of the formulas asked for. Actions are listed one by one, because TLC names only those.
+specification once for each configuration. The variable ``space`` says which one a state belongs to, and ``says`` holds
+the values of the formulas. The actions are listed one by one, because TLC names only listed actions.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MODULE = "SideBySide"
 
 
 def actions(source: str, name: str = "Next") -> list[str]:
-    """The actions that ``name`` lists, or its lists do: "Crash(i)" of a worker, "LoseRun" of nobody."""
+    """Return the actions that ``name`` lists, also through other lists, such as "Crash(i)" and "LoseRun"."""
     [body] = re.findall(rf"^{re.escape(name)} ==(.*\n(?: .*\n)*)", source, re.M)
     listed = re.sub(r"\\E i \\in Slots :|\\/", " ", body).split()
     if not all(re.fullmatch(r"\w+(\(i\))?", one) for one in listed):
@@ -32,8 +32,11 @@ def actions(source: str, name: str = "Next") -> list[str]:
 
 
 def job(configs: Sequence[Config], formulas: Sequence[str], place: Path) -> Job:
-    """The run that gives all their graphs. ``configs`` are of one protocol. ``formulas``: what to say of each state;
-    ``S!`` stands before the module's names. ``place``: a folder for the modules."""
+    """Return the run that yields the graphs of all ``configs``, which must belong to one protocol.
+
+    The ``formulas`` are evaluated in each state, and refer to the module's names with the prefix ``S!``. The generated
+    modules are written into the folder ``place``.
+    """
     kinds = [(config.module, config.replaced) for config in configs]
     names = [f"Kind{kinds.index(kind)}" for kind in kinds]
     texts = {name: flattened(*kind, name) for name, kind in dict(zip(names, kinds, strict=True)).items()}
@@ -42,7 +45,7 @@ def job(configs: Sequence[Config], formulas: Sequence[str], place: Path) -> Job:
     [variables] = re.findall(r"^vars == <<(.*)>>", texts[names[0]], re.M)
 
     def by_space(formula: str, action: str = "", first: int = 1, last: int = len(configs)) -> str:
-        """The formula of the module's instance for the state's space, found by halves; FALSE without that action."""
+        """Return a formula that selects the instance for the state's space by bisection. A missing action is FALSE."""
         if first == last:
             return formula.replace("S!", f"S{first}!") if action in ("", *listed[names[first - 1]]) else "FALSE"
         half = (first + last) // 2
@@ -69,7 +72,7 @@ def job(configs: Sequence[Config], formulas: Sequence[str], place: Path) -> Job:
 
 
 def apart(graph: Graph, count: int) -> list[tuple[Graph, dict[State, Value]]]:
-    """The graph of each space, and what is said of its states."""
+    """Split the graph into that of each space, with the values of the formulas in its states."""
     edges: list[Counter[Edge]] = [Counter() for _ in range(count)]
     starts: list[list[State]] = [[] for _ in range(count)]
     says: list[dict[State, Value]] = [{} for _ in range(count)]

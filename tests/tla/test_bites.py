@@ -1,4 +1,4 @@
-"""Invariants that no configuration violates, on states made by hand: each tells its own, in TLA+ and in Python."""
+"""Some invariants are violated by no configuration. Each must reject a constructed state, in TLA+ and in Python."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ SETUP = Document("setup")
 TWICE = Document("frozen", 1, (0, 1), (), owners=((0, "0.0"), (1, "0.0")))
 SET_BACK = Document("final", 1, (0, 1), (), 0, owners=((0, "1.0"), (1, "0.0")))
 CASES: dict[str, tuple[Pair, Document, bool]] = {
-    # invariant: ((rank, world size) of both members, the document, the run has been closed)
+    # Each case has the rank and world size of both members, the document, and whether the run has been closed.
     "RankUnique": (((0, 2), (0, 2)), SETUP, False),
     "RanksDense": (((0, 2), (2, 2)), SETUP, False),
     "WorldAgree": (((0, 1), (1, 2)), SETUP, False),
     "WorldBounds": (((0, 3), (1, 3)), SETUP, False),
     "ClosedIsFinal": (((0, 2), (1, 2)), SETUP, True),
     "OneSlotEach": (((0, 2), (1, 2)), TWICE, False),
-    "ToldIfRoom": (((0, 2), (1, 2)), SET_BACK, False),  # both are told that this is another version of their number
+    "ToldIfRoom": (((0, 2), (1, 2)), SET_BACK, False),  # Both members learn that another version has their number.
     "TypeOK": (((0, 2), (1, 2)), Document("odd"), False),
     "": (((0, 2), (1, 2)), SETUP, False),
 }
@@ -59,7 +59,7 @@ JUDGED = [name for name in CASES if name]
 
 @pytest.fixture(scope="module")
 def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
-    """TLC's verdicts: for each case, which invariants its one state breaks."""
+    """Return the invariants that the state of each case violates, according to TLC."""
     place = tmp_path_factory.mktemp("by-hand")
     shutil.copy(SPEC_DIR / "Rendezvous.tla", place)
     cases = [
@@ -86,7 +86,7 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
 
 
 def by_predicate(members: Pair, document: Document, closed: bool) -> set[str]:
-    """Which predicates the same state breaks."""
+    """Return the invariants that the same state violates, according to the model."""
     config = Config(Rules(LOWEST, HIGHEST), 2, Budget())
     start = system.initial(config)
     store, _ = etcd.apply(start.store, etcd.Create(machine.active_version_key(config.rules), render(document)))
@@ -103,7 +103,5 @@ def by_predicate(members: Pair, document: Document, closed: bool) -> set[str]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_each_invariant_tells_the_state_that_breaks_it_and_no_other_does(
-    name: str, broken: dict[str, set[str]]
-) -> None:
+def test_each_state_violates_exactly_its_own_invariant(name: str, broken: dict[str, set[str]]) -> None:
     assert by_predicate(*CASES[name]) == broken[name] == ({name} if name else set())

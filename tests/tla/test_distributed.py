@@ -22,7 +22,7 @@ LAST = 2000
 
 
 def long(checked: str) -> Job:
-    """A search of a second or more: TLC's server fails when a worker comes as the search ends."""
+    """This search takes at least a second, because TLC's server fails if a worker connects as the search ends."""
     short = job(checked=checked)
     return replace(short, cfg=short.cfg.replace("Max = 3", f"Max = {LAST}"), processes=WORKERS)
 
@@ -40,7 +40,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.ci
 def test_several_workers_find_what_one_process_finds_and_leave_nothing(place: Path) -> None:
-    results = dict(run_all([HOLDS, VIOLATED], parallel=2))  # side by side: each server needs a port of its own
+    results = dict(run_all([HOLDS, VIOLATED], parallel=2))  # They run side by side, so each server needs its own port.
     holds, violated = results[0], results[1]
     assert (holds.verdict, holds.reason) == ("holds", "")
     assert (holds.states, holds.edges, holds.initial, holds.depth) == (2 * LAST + 3, 6 * LAST + 9, 1, LAST + 2)
@@ -101,7 +101,7 @@ def test_the_server_says_when_it_is_ready_for_workers() -> None:
     assert output.registered == 2
 
 
-def test_a_behaviour_without_a_name_is_a_violation_of_something() -> None:
+def test_a_counterexample_without_a_property_name_is_still_a_violation() -> None:
     result = judged(SERVED + BEHAVIOUR + TRACE + TOTALS + FINISHED)
     assert (result.verdict, result.violates, result.partial) == ("violated", UNNAMED, True)
     assert judged(SERVED + BEHAVIOUR + TOTALS + FINISHED).verdict == "harness failed"

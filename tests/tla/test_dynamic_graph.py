@@ -1,4 +1,4 @@
-"""The dynamic rendezvous: TLA+ and the model are the same labelled graph, and say the same of each state."""
+"""The dynamic rendezvous: TLA+ and the model have the same labelled graph, and their predicates agree."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ CONFIGS = {it.name.removeprefix("dynamic-"): it for it in load_manifest(SPEC_DIR
 SMALL = ("lost-reply", "closing", "other-bounds", "host-hangs", "host-returns", "pause", "lost-run", "reach-spare")
 SMALL += ("without-leave", "mixed-ours-first", "meeting-again-upstream")
 FAIR = ("meeting-again-live", "mixed-sharing")
-"""Both formulas about fair runs."""
+"""These cover both fairness formulas."""
 
 DUE = {it.due.__name__.title().replace("_", ""): it.due for it in LIVENESS.values() if it.name != "NobodyFails"}
 PREDICATES = {**INVARIANTS, **NEVER, **DUE}
@@ -27,7 +27,7 @@ TOLD = r"{i \in S!AllMembers : S!Told(w[i])}"
 
 @pytest.fixture(scope="module")
 def sides(tmp_path_factory):
-    """TLC's graph of each small space, with what it says of each state; all in one JVM."""
+    """Return TLC's graph of each small space, and the predicates' values in each state. One JVM computes all."""
     configs, formulas = [CONFIGS[name] for name in SMALL], [*(f"S!{name}" for name in PREDICATES), TOLD]
     result, graph = state_graph(job(configs, formulas, tmp_path_factory.mktemp("dynamic")))
     assert graph is not None, result
@@ -35,7 +35,7 @@ def sides(tmp_path_factory):
 
 
 @pytest.mark.ci
-def test_both_sides_are_the_same_graph_with_every_action(sides):
+def test_both_sides_have_the_same_graph_with_every_action(sides):
     for config, graph, _ in sides:
         difference = compare(graph, spaces.graph(config))
         assert not difference, f"{config.name}: {difference}"
@@ -44,7 +44,7 @@ def test_both_sides_are_the_same_graph_with_every_action(sides):
 
 
 @pytest.mark.ci
-def test_both_sides_say_the_same_of_each_state(sides):
+def test_the_predicates_of_both_sides_agree_in_each_state(sides):
     for config, _, said in sides:
         space = twin_dynamic.model_config(config)
         for state, _ in twin.numbered(space, "Spec"):
@@ -57,7 +57,7 @@ def test_both_sides_say_the_same_of_each_state(sides):
 @pytest.mark.ci
 @pytest.mark.parametrize("rule", ["confirmed", "bounds_agreed", "let_go"])
 def test_a_planted_difference_is_found(rule, sides):
-    """A rule is off on the model's side alone."""
+    """A rule is turned off only in the model."""
     planted = ((graph, replace(config, without=(*config.without, rule))) for config, graph, _ in sides)
     assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 

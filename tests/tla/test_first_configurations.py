@@ -1,4 +1,4 @@
-"""The configurations to begin with run in anybody's TLC, and a mistyped one is refused."""
+"""The introductory configurations run in an unmodified TLC, and a mistyped one is refused."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_the_page_names_them() -> None:
+def test_the_readme_lists_the_introductory_configurations() -> None:
     assert sorted(re.findall(r"^\| `(MC\w+)\.tla` \|", (SPEC_DIR / "README.md").read_text(), re.M)) == FIRST
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("module", FIRST)
-def test_it_runs_in_plain_tlc(module: str, folder: Path) -> None:
+def test_a_configuration_runs_in_plain_tlc(module: str, folder: Path) -> None:
     said = tlc(folder, module)
     if module == "MCMeeting":
         assert "No error has been found" in said, said

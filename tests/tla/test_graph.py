@@ -1,4 +1,4 @@
-"""Graphs: TLC's dump against an independent twin of the toy, and planted differences."""
+"""Compares TLC's dump of the toy specification with an independent graph, and finds planted differences."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def state(count: int, by: int) -> State:
 
 
 def moves(count: int, by: int, top: int = 3) -> Iterator[tuple[str, tuple[int, int]]]:
-    """What Counter.tla says, once more and by hand."""
+    """Return the graph of Counter.tla, computed without TLC."""
     if count < top:
         yield "Up", (count + 1, 1)
         yield "Up", (count + 1, 2)
@@ -49,14 +49,14 @@ def twin(moves: Moves = moves, start: tuple[int, int] = START) -> Graph:
     return Graph.from_edges([state(*start)], edges)
 
 
-def test_the_dump_is_the_graph(dumped: Callable[[str], Graph]) -> None:
+def test_the_dump_equals_the_expected_graph(dumped: Callable[[str], Graph]) -> None:
     tlc, python = dumped(""), twin()
     assert (len(tlc.states), tlc.edges.total(), len(tlc.initial)) == (9, 27, 1)
     assert compare(tlc, python) == ""
     assert tlc == python
 
 
-def test_one_edge_per_instance_of_an_action(dumped: Callable[[str], Graph]) -> None:
+def test_each_instance_of_an_action_has_its_own_edge(dumped: Callable[[str], Graph]) -> None:
     edges = dumped("").edges
     assert edges[state(0, 0), "Up", state(1, 1)] == edges[state(0, 0), "Tick", state(1, 1)] == 1
     assert edges[state(2, 1), "Idle", state(2, 1)] == 2
@@ -75,7 +75,7 @@ def test_a_constraint_leaves_out_states_and_edges(dumped: Callable[[str], Graph]
     assert dumped("CONSTRAINT Small") == twin(small)
 
 
-def test_a_state_too_many_is_found_and_explained() -> None:
+def test_an_extra_state_is_found_and_explained() -> None:
     def off_by_one(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
         yield from moves(count, by, 4)
 
@@ -128,7 +128,7 @@ def test_another_initial_state_is_found() -> None:
     assert "Path" not in difference
 
 
-def test_a_difference_that_nothing_leads_to_is_no_equality() -> None:
+def test_a_difference_in_an_unreachable_state_is_found() -> None:
     island = (state(7, 7), "Swim", state(7, 8))
     graph = twin()
     difference = compare(graph, Graph.from_edges(graph.initial, graph.edges + Counter([island])))
@@ -162,7 +162,7 @@ def test_an_unknown_dump_is_refused(tmp_path: Path, text: str, reason: str) -> N
         read_dot(path)
 
 
-def test_a_smallest_dump(tmp_path: Path) -> None:
+def test_a_minimal_dump_is_read(tmp_path: Path) -> None:
     path = tmp_path / "graph.dot"
     path.write_text(
         f'{HEAD}{NODE}\n1 -> 1 [label="Up",color="black",fontcolor="black"];\n1 -> 1 [style="dashed"];\n}}\n'

@@ -1,4 +1,4 @@
-"""The manifest's format, and how a result is held against an entry."""
+"""The manifest's format, and how a result is compared with an entry."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def loaded(tmp_path: Path, text: str) -> tuple[Config, ...]:
     return load_manifest(path)
 
 
-def test_the_toy_manifest() -> None:
+def test_the_toy_manifest_is_read() -> None:
     holds, reached, leaves, bigger = load_manifest(SPECS / "manifest.toml")
     assert (holds.name, holds.about) == ("holds", "The counter wraps, and stays in range.")
     assert (holds.expected, holds.counts) == (Expected("holds"), Counts(9, 27, 5))
@@ -43,7 +43,7 @@ def test_the_toy_manifest() -> None:
     assert bigger.job().timeout_s > holds.job().timeout_s
 
 
-def test_the_cfg_text(tmp_path: Path) -> None:
+def test_an_entry_gives_the_expected_cfg_text(tmp_path: Path) -> None:
     (config,) = loaded(
         tmp_path,
         ENTRY
@@ -94,7 +94,7 @@ def test_defaults_are_merged(tmp_path: Path) -> None:
         (ENTRY + "constants = 1\n", "constants = 1 is not of type dict"),
     ],
 )
-def test_a_manifest_out_of_format_is_one_clear_line(tmp_path: Path, text: str, reason: str) -> None:
+def test_a_malformed_manifest_gives_a_one_line_error(tmp_path: Path, text: str, reason: str) -> None:
     with pytest.raises(UnusableError, match=reason) as caught:
         loaded(tmp_path, text)
     assert "\n" not in str(caught.value)
@@ -107,7 +107,7 @@ def test_a_manifest_out_of_format_is_one_clear_line(tmp_path: Path, text: str, r
         ('Rules = ["no_such_rule"]', "Rules has 'no_such_rule', of which Rendezvous knows nothing"),
     ],
 )
-def test_what_the_module_does_not_know_is_refused(tmp_path: Path, constants: str, reason: str) -> None:
+def test_a_name_that_the_module_does_not_define_is_refused(tmp_path: Path, constants: str, reason: str) -> None:
     shutil.copy(SPEC_DIR / "Rendezvous.tla", tmp_path)
     entry = ENTRY.replace('module = "M"', 'module = "Rendezvous"')
     assert loaded(tmp_path, entry + "constants = { Crashes = 1 }\n")
@@ -115,7 +115,7 @@ def test_what_the_module_does_not_know_is_refused(tmp_path: Path, constants: str
         loaded(tmp_path, entry + f"constants = {{ {constants} }}\n")
 
 
-def test_a_missing_manifest_is_one_clear_line(tmp_path: Path) -> None:
+def test_a_missing_manifest_gives_a_one_line_error(tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match="cannot be read: No such file"):
         load_manifest(tmp_path / "none.toml")
 
@@ -133,7 +133,7 @@ STEPS = tuple(Step(action, Fn({"x": 0})) for action in ("Initial predicate", "Up
 VIOLATED = TlcResult("violated", 1.0, violates="Safe", trace=STEPS, states=5, generated=9, initial=1, depth=2)
 
 
-def test_surprises(tmp_path: Path) -> None:
+def test_differences_from_the_expected_result_are_listed(tmp_path: Path) -> None:
     (config,) = loaded(tmp_path, ENTRY + "counts = { states = 5, edges = 8, depth = 2 }\n")
     assert config.surprises(VIOLATED) == []
     assert config.surprises(replace(VIOLATED, states=4)) == ["states 4 where 5 is expected"]

@@ -43,13 +43,13 @@ SIZES = {"w0": {1, 2}, "w1": {2}}
 
 
 @pytest.mark.ci
-def test_the_proof() -> None:
+def test_the_proof_holds_and_needs_each_conjunct() -> None:
     findings = [*proof.proved(), *proof.needed()]
     assert [finding.what for finding in findings if not finding.good] == []
     assert len(findings) == 7 + 8, "Init and 6 actions, and their conjuncts that assign no variable"
 
 
-# --- the interface of earlier releases, which compat/ keeps, reads the text as TLC does -------------------------------
+# --- the prover's interface of earlier releases reads the text as TLC does --------------------------------------------
 
 
 @pytest.mark.ci
@@ -61,7 +61,7 @@ def test_a_wrong_definition_is_found_for_any_number_of_workers() -> None:
 
 @pytest.fixture(scope="module")
 def graph(tmp_path_factory: pytest.TempPathFactory) -> Graph:
-    """Of the definition, for two workers and two numbers of versions."""
+    """Return the graph of the definition for two nodes and two version numbers."""
     folder = tmp_path_factory.mktemp("meeting")
     (folder / "MeetingFew.tla").write_text(FEW)
     for module in ("Meeting", "MeetingProof", "ProofTypes"):
@@ -72,7 +72,7 @@ def graph(tmp_path_factory: pytest.TempPathFactory) -> Graph:
 
 
 def same(ours: Any, theirs: Any, workers: dict[str, Formula]) -> Formula:
-    """Our value is what TLC has printed."""
+    """Return a formula that says that our value equals the one that TLC has printed."""
     if isinstance(theirs, ModelValue):
         return ours == workers[theirs.name]
     if isinstance(theirs, frozenset):
@@ -88,14 +88,14 @@ def same(ours: Any, theirs: Any, workers: dict[str, Formula]) -> Formula:
 
 @pytest.mark.slow
 def test_z3_and_TLC_see_the_same_steps(graph: Graph) -> None:
-    """From each state of the small space, action by action; and not if z3 reads a line less."""
+    """They agree on each action in each state of the small space. They disagree if z3 skips a conjunct."""
     module = proof.meeting(few=2)
     sort = any_of(module.constants["Workers"], "worker").sort()
     workers = {name: sort.constructor(index)() for index, name in enumerate(SIZES)}
     solver = z3.Solver()
 
     def marks(variables: dict[str, Any], word: str) -> dict[State, Formula]:
-        """For each state, a sign that it is what the variables hold."""
+        """Return a flag for each state, which is true if the variables have that state's values."""
         signs = {state: z3.Bool(f"{word} {number}") for number, state in enumerate(graph.states)}
         for state, sign in signs.items():
             solver.add(sign == z3.And([same(value, state[name], workers) for name, value in variables.items()]))
@@ -124,7 +124,7 @@ REFINED = ("lost-reply-meeting", "v3-lost-reply-meeting")
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(REFINED, "v3-lost-reply-meeting"))
-def test_what_is_remembered_changes_nothing(name: str) -> None:
+def test_history_variables_change_no_step(name: str) -> None:
     """The protocol has the same steps without the variables that the mapping adds."""
     [config] = select(load_manifest(), [name])
     alone = replace(config, module=config.module.removesuffix("Meeting"), specification="Spec", properties=())
@@ -140,7 +140,7 @@ def test_what_is_remembered_changes_nothing(name: str) -> None:
 
 @pytest.mark.slow
 def test_each_action_of_the_definition_is_needed(tmp_path: Path) -> None:
-    """What may happen and never does would be a promise given away."""
+    """The definition must not allow an action that the protocol never takes, because that would weaken it."""
     [config] = select(load_manifest(), ["v3-closing-meeting"])
     text = (SPEC_DIR / "Meeting.tla").read_text()
     jobs = {}

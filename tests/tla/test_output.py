@@ -1,4 +1,4 @@
-"""A verdict needs evidence: what TLC printed, with one piece taken away or added at a time."""
+"""A verdict needs evidence. These tests remove one piece of TLC's output at a time, or add one."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def judged(text: str, exit_code: int = 0, stopped: str = "") -> TlcResult:
     return output.result(exit_code, 1.0, stopped)
 
 
-def test_full_evidence() -> None:
+def test_complete_output_gives_a_verdict() -> None:
     result = judged(HOLDS)
     assert (result.verdict, result.states, result.edges, result.depth) == ("holds", 24, 1461, 8)
     assert result.collisions == 4.9e-17
@@ -68,7 +68,7 @@ def test_nothing_is_violated_with_a_piece_missing(missing: str) -> None:
 @pytest.mark.parametrize(
     ("text", "exit_code"),
     [
-        (VIOLATED, 0),  # what -continue does: a violation is printed, and the exit code says success
+        (VIOLATED, 0),  # With -continue, TLC prints a violation and still exits with 0.
         (VIOLATED, 13),
         (HOLDS + VIOLATION + TRACE, 0),
         (HOLDS, 1),

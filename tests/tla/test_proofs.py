@@ -56,7 +56,7 @@ def test_the_proof_holds(name: str) -> None:
 
 # --- mutants ----------------------------------------------------------------------------------------------------------
 
-# What is wrong: the proof, the text, its replacement, and the action and the conjunct that must fail.
+# Each mutant has its proof, a text, its replacement, and the action and the conjunct that must then fail.
 MUTANTS = {
     "etcd3 writes without a compare": (
         "etcd3", '"write" -> Unchanged(s, r) /\\ Open(s)', '"write" -> Open(s)', "Arrive", "MembersAsWritten"),
@@ -205,7 +205,7 @@ def steps_of_tlc(folder: Path, name: str, constants: dict, variables: list[str],
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["etcd", "etcd3", "dynamic", "job"])
 def test_the_hypotheses_admit_the_steps_of_TLC(tmp_path: Path, name: str) -> None:
-    """With the states of a real step, all that the proof for any size assumes about its action is not refuted."""
+    """In the states of a real step, none of the proof's assumptions about that action is refuted."""
     steps = [case for case in cases(load(name), Walk()) if case.action not in (INIT, PROMISES)]
     variables = [one for one in steps[0].states[0].values if one.islower()]
     sizes = {"N": 3, "Min": 2, "Max": 2, "OtherMax": 2, "Bootstrap": True, "Rounds": 3}

@@ -205,7 +205,7 @@ def compare(module: Module, count: int, limit: int | None) -> tuple[list[str], i
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "number"), [(100, 0), (400, 1), (400, 2)])
 def test_the_translation_admits_what_TLC_evaluates(tmp_path: Path, count: int, number: int) -> None:
-    """For any size and for a small instance. A translation that says nothing would pass, so most must be proved."""
+    """This covers any size and a small instance. An empty translation would pass, so most values must be proved."""
     drawn = draw_problems(count, number)
     assert len(drawn) == count
     module = translated(tmp_path, drawn)

@@ -34,7 +34,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("claim", CASES, ids=["except", "if", "at", "instance"])
-def test_it_is_refused(claim, tmp_path, capsys):
+def test_a_name_that_could_be_bound_wrongly_is_refused(claim, tmp_path, capsys):
     shutil.copy(SPEC_DIR / "ProofTypes.tla", tmp_path)
     (tmp_path / "Other.tla").write_text("---- MODULE Other ----\nVARIABLE x\nNext == x' = x\n====\n")
     (tmp_path / "MeetingProof.tla").write_text(PROOF.format(claim))

@@ -1,4 +1,4 @@
-"""The register: TLA+ and the model are the same labelled graph, with the counts and verdicts of the manifest."""
+"""The register: TLA+ and the model have the same labelled graph, with the counts and verdicts of the manifest."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ NEEDED = {
     "strict_tokens": ("TokenNeverCreates", Budget(sets=1), False),
     "vanished_is_absent": ("VanishedIsTold", Budget(sets=2, vanishings=1), False),
 }
-"""Switch -> what is violated without it, and with how much freedom."""
+"""For each switch, the property that is violated without it, and the settings that show the violation."""
 
 
 @cache
 def tlc_graph(name: str) -> tuple[TlcResult, Graph]:
-    """What TLC made of a configuration; once for all tests."""
+    """Return TLC's result for a configuration. It is computed once for all tests."""
     result, graph = state_graph(CONFIGS[name].job(checking=False))
     assert graph is not None, result
     return result, graph
@@ -119,6 +119,6 @@ def test_every_action_happens() -> None:
     }
 
 
-def test_upstream_and_hardened_are_told_apart_by_the_manifest() -> None:
+def test_the_manifest_distinguishes_pytorchs_rules_from_the_hardened_ones() -> None:
     shown = {config.expected.property for config in VIOLATED if config.constants["Rules"] == []}
     assert shown == INVARIANTS.keys() - {"TypeOK"}

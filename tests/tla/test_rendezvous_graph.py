@@ -1,4 +1,4 @@
-"""Both protocols on etcd: TLA+ and the model are the same labelled graph, under each of the spec's formulas."""
+"""Both protocols on etcd: TLA+ and the model have the same labelled graph under each specification formula."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from rallypoint.tla.tools.twin import model_graph
 CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES + twin_etcd3.MODULES}
 SAMPLE = ("lost-reply", "early-wake-upstream", "dead-participant", "meeting-again")
 SAMPLE += ("v3-closed-ends", "v3-meeting-again-live")
-"""Each machine, and all three formulas."""
+"""These cover each state machine and all three formulas."""
 
-LARGEST = 50_000  # states; beyond, `rallypoint tlc --long` compares counts and depth
+LARGEST = 50_000  # For spaces with more states, `rallypoint tlc --long` compares the counts and the depth.
 ENDLESS = {"lost-announcement-upstream", "outage-upstream", "outage-lease-upstream", "closing-upstream"}
-"""Two of PyTorch's workers that take turns for ever, or are counted once more for ever: spaces without an end."""
+"""These spaces are infinite, because two of PyTorch's nodes take turns or are counted again forever."""
 
 QUICK = [
     config
@@ -35,12 +35,12 @@ QUICK = [
     if config.name not in ENDLESS and (config.time != "long" or (config.counts.states or 0) <= LARGEST)
 ]
 WHOLE = {(config.specification, repr(config.constants)): config for config in reversed(QUICK)}.values()
-"""Every space once, under the name of its first configuration."""
+"""Each distinct space, under the name of its first configuration."""
 
 
 @pytest.fixture(scope="module")
 def sampled() -> Mapping[str, tuple[TlcResult, Graph]]:
-    """TLC's graphs of the sample."""
+    """Return TLC's graphs of the sample."""
     found = {}
     for index, result, graph in state_graphs([CONFIGS[name].job(checking=False) for name in SAMPLE], parallel=2):
         assert graph is not None, result
@@ -76,7 +76,7 @@ def test_tlc_and_the_model_have_the_same_graph(name: str, sampled: Mapping[str, 
 def test_a_planted_difference_is_found(
     name: str, planted: dict[str, str], specification: str, sampled: Mapping[str, tuple[TlcResult, Graph]]
 ) -> None:
-    """Another rule, or another formula, on the model's side alone."""
+    """Only the model gets another rule or another formula."""
     right = twin.model_config(CONFIGS[name])
     wrong = ModelConfig(without(right.rules, *planted.values()), right.workers, right.budget)
     difference = compare(sampled[name][1], model_graph(wrong, twin.tla_state, specification))
@@ -92,7 +92,7 @@ BEYOND_CHECK = """
 
 
 @pytest.mark.ci
-def test_what_check_has_no_time_for() -> None:
+def test_the_configurations_that_check_skips_hold() -> None:
     names = BEYOND_CHECK.split()
     rows = check_tla(select(load_manifest(), names)).rows
     assert [row for row in rows if row.verdict != "holds"] == []

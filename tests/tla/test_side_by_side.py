@@ -1,4 +1,4 @@
-"""Every small space on etcd v2 and v3: the model and TLA+ take the same steps, and say the same of each state."""
+"""In every small space on etcd v2 and v3, the model and TLA+ take the same steps, and their predicates agree."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import Config, Constant, load_manifest
 from rallypoint.tla.tools.twin import numbered
 
-LARGEST = 500  # states
+LARGEST = 500  # This is a number of states.
 STANDING = r"{<<i, S!MembershipStatus(w[i])>> : i \in S!Members}"
-"""What each member is told: num_nodes_waiting."""
+"""The result of ``num_nodes_waiting`` for each member."""
 ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
-"""No state of a small space breaks these: test_bites has some made by hand."""
+"""No state of a small space violates these. test_bites.py constructs states that do."""
 
 ALONE: dict[str, Constant] = {"N": 1, "Min": 1, "Max": 1, "LostReplies": 0, "Rules": ["reread"]}
 MORE: dict[str, dict[str, Constant]] = {
@@ -40,12 +40,12 @@ MORE: dict[str, dict[str, Constant]] = {
     "reopened, UPSTREAM": {"LostReplies": 0, "Closes": 1, "LostLeases": 1, "Rules": ["reread"]},
     "overruled": {"Min": 1, "Max": 1, "LostReplies": 0, "Closes": 1, "LostLeases": 1},
 }
-"""Small spaces, where the manifest's have no end or are large. The last two have about 1,000 states."""
+"""Small substitutes for spaces of the manifest that are infinite or large. The last two have about 1,000 states."""
 
 
 @cache
 def small() -> dict[str, Config]:
-    """Every small space once, under the name of its first configuration."""
+    """Return each distinct small space, under the name of its first configuration."""
     found: dict[str, Config] = {}
     for config in load_manifest():
         if config.module in twin.MODULES and config.constants not in [other.constants for other in found.values()]:
@@ -77,7 +77,7 @@ def predicates(module):
 
 @pytest.fixture(scope="module")
 def sides(tmp_path_factory):
-    """Of a module: TLC's graph of every small space, with what it says of each state; all in one JVM."""
+    """Return a function that gives TLC's graphs and predicate values for a module's small spaces, from one JVM."""
 
     @cache
     def of(module):
@@ -92,7 +92,7 @@ def sides(tmp_path_factory):
 
 @pytest.mark.ci
 @pytest.mark.parametrize(("module", "least"), [("Rendezvous", 30), ("Rendezvous3", 6)])
-def test_both_sides_are_the_same_graph(module, least, sides):
+def test_both_sides_have_the_same_graph(module, least, sides):
     assert len(sides(module)) >= least
     for config, graph, _ in sides(module):
         difference = compare(graph, spaces.graph(replace(config, specification="Spec")))
@@ -110,7 +110,7 @@ def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
 
 
 def agreed(module, sides, membership_status):
-    """Both sides say the same of each state. Returns each predicate with each value that it has somewhere."""
+    """Assert that both sides agree in each state. Return each predicate with each value that it takes somewhere."""
     its, judged, seen = of_module(module).twin, predicates(module), set()
     for config, _, said in sides(module):
         space = its.model_config(config)
@@ -124,7 +124,7 @@ def agreed(module, sides, membership_status):
 
 
 @pytest.mark.ci
-def test_both_sides_say_the_same_of_each_state(sides):
+def test_the_predicates_of_both_sides_agree_in_each_state(sides):
     def membership_status(space, state, worker):
         text, keys = (
             state.store.value(machine.active_version_key(space.rules)),
@@ -137,7 +137,7 @@ def test_both_sides_say_the_same_of_each_state(sides):
 
 
 @pytest.mark.ci
-def test_both_sides_say_the_same_of_each_state_on_v3(sides):
+def test_the_predicates_of_both_sides_agree_in_each_state_on_v3(sides):
     def membership_status(space, state, worker):
         return system3.machine.membership_status(system3.rules_of(space, worker), worker, state.store.keys.nodes)
 

@@ -29,7 +29,7 @@ ENDLESS = replace(job("EndlessSpec"), timeout_s=60.0)
 
 
 def processes_in(place: Path) -> list[int]:
-    """The processes whose command line names a file below the place."""
+    """Return the processes whose command line names a file in this folder."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
@@ -44,14 +44,14 @@ def processes_in(place: Path) -> list[int]:
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Where temporary files go during the test; afterwards nothing of TLC may be left, on disk or running."""
+    """The folder for the test's temporary files. Afterwards, no file or process of TLC may be left."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     yield tmp_path
     assert processes_in(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_run_that_holds_is_counted(runs: Runs) -> None:
+def test_a_run_that_holds_reports_its_counts(runs: Runs) -> None:
     result = runs["holds"]
     assert (result.verdict, result.violates, result.reason) == ("holds", None, "")
     assert (result.states, result.edges, result.initial, result.depth) == (9, 27, 1, 5)
@@ -118,7 +118,7 @@ def test_a_simulation_says_that_it_sampled(runs: Runs) -> None:
         ("parse error", 'Parse Error*** Encountered "====" at line 4'),
     ],
 )
-def test_whatever_is_no_verdict_is_a_failed_harness(runs: Runs, name: str, reason: str) -> None:
+def test_a_run_without_a_verdict_is_a_failed_harness(runs: Runs, name: str, reason: str) -> None:
     result = runs[name]
     assert (result.verdict, result.violates) == ("harness failed", None)
     assert reason in result.reason
@@ -156,7 +156,7 @@ def test_ctrl_c_ends_every_jvm(place: Path) -> None:
     def interrupt(index: int) -> None:
         started.append(index)
         if len(started) == 2:
-            deadline = time.monotonic() + 60  # the second one is started, but may not be Java yet
+            deadline = time.monotonic() + 60  # The second process has started, but may not be Java yet.
             while len(processes_in(place)) < 2:
                 assert time.monotonic() < deadline, "the second JVM did not start"
                 time.sleep(0.02)
@@ -168,7 +168,7 @@ def test_ctrl_c_ends_every_jvm(place: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's parent-death signal is Linux's")
-def test_a_killed_parent_takes_the_jvm_along(tmp_path: Path) -> None:
+def test_the_jvm_ends_when_its_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "from pathlib import Path; from rallypoint.tla.tools.tlc import Job, run_all\n"
         f"job = Job(Path({str(SPECS)!r}), 'Counter', {ENDLESS.cfg!r})\n"
@@ -195,7 +195,7 @@ def test_a_killed_parent_takes_the_jvm_along(tmp_path: Path) -> None:
         os.close(end_of_jvm)
 
 
-def test_an_unknown_module_is_one_clear_line(place: Path) -> None:
+def test_an_unknown_module_gives_a_one_line_error(place: Path) -> None:
     with pytest.raises(UnusableError, match="no module Elsewhere"):
         run(replace(ENDLESS, module="Elsewhere"))
     assert list(place.iterdir()) == []

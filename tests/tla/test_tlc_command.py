@@ -18,7 +18,7 @@ from rallypoint.tla.tools.toolchain import find_jar, find_java
 
 @pytest.fixture
 def manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A manifest of the test's own, beside the toy modules."""
+    """Write a manifest for this test beside the toy modules."""
     for module in SPECS.glob("*.tla"):
         (tmp_path / module.name).write_text(module.read_text())
     path = tmp_path / "manifest.toml"
@@ -29,7 +29,9 @@ def manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.ci
-def test_all_as_expected(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_succeeds_if_all_results_are_as_expected(
+    manifest: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     report = manifest.with_name("report.json")
     assert main(["tlc", "--workers", "2", "--json", str(report)]) == 0
     printed = capsys.readouterr().out
@@ -76,14 +78,14 @@ def test_a_named_configuration_shows_its_counterexample(manifest: Path, capsys: 
     assert "not checked" not in printed
 
 
-def test_the_list(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_configurations_are_listed(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["tlc", "--list"]) == 0
     printed = capsys.readouterr().out
     assert "BelowTwo violated in 2 steps" in printed
     assert "The counter wraps, and stays in range." in printed
 
 
-def test_the_list_as_json(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_configurations_are_listed_as_json(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = manifest.with_name("list.json")
     assert main(["tlc", "--list", "--json", str(report)]) == 0
     listed = json.loads(report.read_text())["configurations"]
@@ -145,7 +147,7 @@ def test_distributed_names_a_lone_invariant(manifest: Path, capsys: pytest.Captu
     ],
 )
 @pytest.mark.usefixtures("manifest")
-def test_bad_input_is_one_line_and_exit_code_2(
+def test_bad_input_gives_a_one_line_error_and_exit_code_2(
     arguments: list[str],
     setting: tuple[str, ...],
     line: str,
@@ -162,7 +164,9 @@ def test_bad_input_is_one_line_and_exit_code_2(
 
 
 @pytest.mark.ci
-def test_other_numbers(manifest: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_constants_can_be_set_on_the_command_line(
+    manifest: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The toy's counter goes up to Max, and BelowTwo holds only below two."""
     report = tmp_path / "report.json"
     assert main(["tlc", "two-is-reached", "--set", "Max=1", "--json", str(report)]) == 0
@@ -176,7 +180,7 @@ def test_other_numbers(manifest: Path, tmp_path: Path, capsys: pytest.CaptureFix
 
 @pytest.mark.ci
 def test_a_configuration_runs_in_any_tlc(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Without an option: no deadlock at the end of a run, and the manifest's counts."""
+    """TLC needs no option. It reports no deadlock at the end of a run, and finds the manifest's counts."""
     names = ("lost-reply-upstream", "v3-lost-reply", "lost-reply-live")
     configs = {config.name: config for config in load_manifest()}
     folder = tmp_path / "new" / "specs"

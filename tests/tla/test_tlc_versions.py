@@ -1,4 +1,4 @@
-"""The output of a TLC of 2026 for our own configurations is read, and so are all keys of the first manifests."""
+"""We can read the output of a TLC release of 2026, and all keys of the earliest manifests."""
 
 import gzip
 import re
@@ -25,7 +25,7 @@ def stored(name):
     return gzip.decompress((Path(__file__).parent / "tlc-2026" / f"{name}.gz").read_bytes()).decode()
 
 
-def test_its_graph_is_that_of_the_model(tmp_path):
+def test_the_graph_of_a_newer_tlc_is_that_of_the_model(tmp_path):
     """MCCrash.tla adds one stuttering step to each state, which the model does not have."""
     dump, stuttering = re.subn(r'(?m)^(-?\d+) -> \1 \[label="UnnamedAction".*\n', "", stored("MCCrash.dot"))
     assert stuttering == CONFIGS["crash"].counts.states
@@ -33,7 +33,7 @@ def test_its_graph_is_that_of_the_model(tmp_path):
     assert compare(read_dot(tmp_path / "graph.dot"), spaces.graph(CONFIGS["crash"])) == ""
 
 
-def test_its_verdicts_and_its_version():
+def test_the_verdicts_and_the_version_of_a_newer_tlc_are_read():
     holds, violated = judged(stored("MCCrash.out")), judged(stored("MCLostReplyUpstream.out"), 12)
     counts = CONFIGS["crash"].counts
     assert (holds.verdict, holds.version[:5]) == ("holds", "2026.")
@@ -41,14 +41,14 @@ def test_its_verdicts_and_its_version():
     assert (violated.verdict, violated.violates, violated.reason) == ("violated", "FinalAllConfirmed", "")
 
 
-def test_its_message_for_a_violated_liveness_property():
+def test_a_liveness_violation_of_a_newer_tlc_is_read():
     invariant = "2110:1 @!@!@\nInvariant FinalAllConfirmed is violated.\n@!@!@ENDMSG 2110"
     temporal = "2116:1 @!@!@\nTemporal property EventuallyFree was violated.\n@!@!@ENDMSG 2116"
     violated = judged(stored("MCLostReplyUpstream.out").replace(invariant, temporal), 13)
     assert (violated.verdict, violated.violates, violated.reason) == ("violated", "temporal", "")
 
 
-def test_the_other_of_a_case_in_the_output_of_its_parser(monkeypatch):
+def test_the_OTHER_branch_is_read_from_the_output_of_a_newer_parser(monkeypatch):
     """The module has A == CASE x = 1 -> x' = 2 [] OTHER -> x' = 1."""
     monkeypatch.setattr(syntax, "_parse", lambda path: ElementTree.fromstring(stored("Case.xml")))
     first, last = syntax.Module(Path("C.tla")).definition("A").body.operands
@@ -57,7 +57,7 @@ def test_the_other_of_a_case_in_the_output_of_its_parser(monkeypatch):
 
 
 @pytest.mark.ci
-def test_its_statistics_are_switched_off(tmp_path, monkeypatch):
+def test_the_statistics_of_a_newer_tlc_are_switched_off(tmp_path, monkeypatch):
     java = tmp_path / "java"
     java.write_text(f"""#!/bin/sh
 for option; do
@@ -87,8 +87,8 @@ def test_attributes_that_no_version_has_yet_are_ignored(tmp_path):
     assert read_dot(tmp_path / "graph.dot") == Graph.from_edges([one], [(one, "Up", two)])
 
 
-def test_what_it_generates_beside_the_module_is_removed(tmp_path, monkeypatch):
-    """A TLC of 2026 writes a module with the counterexample. This stand-in for Java does only that, and says where."""
+def test_the_files_that_a_newer_tlc_generates_are_removed(tmp_path, monkeypatch):
+    """That TLC writes a module with the counterexample. This stand-in for Java does only that, and prints where."""
     java, folder = tmp_path / "java", tmp_path / "spec"
     script = ["#!/bin/sh", """[ "$1" = -version ] && echo 'version "21"' && exit""", "for module; do :; done"]
     java.write_text("\n".join([*script, f'touch "$module"_TTrace_1 && realpath "$module"_TTrace_1 >{tmp_path}/made']))

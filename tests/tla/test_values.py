@@ -1,4 +1,4 @@
-"""The canonical form: what TLC prints and what Python holds meet in it."""
+"""The values that TLC prints and those of Python have one canonical form."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ values: st.SearchStrategy[Hashable] = st.recursive(
 
 @settings(max_examples=max(100, settings().max_examples))
 @given(values)
-def test_what_is_shown_is_read_back(value: Hashable) -> None:
+def test_a_printed_value_is_read_back(value: Hashable) -> None:
     assert parse(show(value)) == value
     assert show(parse(show(value))) == show(value)
 
@@ -60,7 +60,7 @@ def test_what_is_shown_is_read_back(value: Hashable) -> None:
         ('[ long |->\n      "[x]",\n  b |->\n      { [k |-> "]"],\n        [k |-> "\\""] } ]', None),
     ],
 )
-def test_what_tlc_prints(text: str, value: object) -> None:
+def test_the_values_that_tlc_prints_are_parsed(text: str, value: object) -> None:
     if value is None:
         value = Fn({"long": "[x]", "b": frozenset({Fn({"k": "]"}), Fn({"k": '"'})})})
     assert parse(text) == value
@@ -81,7 +81,7 @@ def test_an_unknown_state_is_refused(text: str) -> None:
         parse_state(text)
 
 
-def test_states() -> None:
+def test_a_state_is_parsed() -> None:
     assert parse_state("x = 4\n") == Fn({"x": 4})
     assert parse_state("/\\ x = 4\n/\\ y = [ a |->\n   <<1>> ]\n\n") == Fn({"x": 4, "y": Fn({"a": (1,)})})
 
