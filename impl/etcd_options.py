@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rallypoint.impl.core.options import OPTION_TABLE, Options, options_table, parse_options, parse_text, redacted
+from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors
 from rallypoint.impl.transport.etcd_address import parse_endpoints
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
 
@@ -24,7 +25,8 @@ def prefix_of(name: str, value: object) -> str:
     try:
         return checked_key(joined_key(text))
     except ValueError:
-        raise ValueError(f"{name}={redacted(text)!r}: not a usable etcd key") from None
+        error = ValueError(f"{name}={redacted(text)!r}: not a usable etcd key")
+        raise also(error, *python_etcd_errors("EtcdRootReadOnly", "EtcdNotFile")) from None
 
 
 OPTIONS = {name: option for name, option in OPTION_TABLE.items() if "etcd" in option.backends}

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 from functools import partial
 from typing import Any, TypeVar
@@ -23,6 +23,7 @@ from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import Options
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
 from rallypoint.impl.core.retry import wait_for_store
+from rallypoint.impl.etcd.pytorch_errors import pytorch_errors
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rendezvous_parameters
@@ -65,11 +66,17 @@ _Run = TypeVar("_Run", bound=Rendezvous[Any])
 class EtcdRendezvousHandler(Handler[EtcdRendezvous]):
     """The replacement for PyTorch's handler of this name, on etcd's v2 API."""
 
+    @contextlib.contextmanager
+    def _failures_recorded(self, call: str) -> Iterator[None]:
+        with pytorch_errors(), super()._failures_recorded(call):
+            yield
+
 
 class Etcd3RendezvousHandler(Handler[Etcd3Rendezvous]):
     """The handler on etcd's v3 API."""
 
 
+@pytorch_errors()
 def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool = False) -> EtcdRendezvousHandler:
     """Create a handler from PyTorch's parameters, or from the URL form of ``rendezvous_parameters``.
 

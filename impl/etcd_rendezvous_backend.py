@@ -27,6 +27,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBa
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd.exactly_once import HistoryLostError, is_absent, retry_until_answered, write_once
 from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
+from rallypoint.impl.etcd.pytorch_errors import also, pytorch_errors
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, EtcdUnavailable
@@ -60,6 +61,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
     _DEFAULT_TTL = 7200
 
+    @pytorch_errors()
     def __init__(
         self,
         client: etcd.Client | EtcdHttp,
@@ -93,6 +95,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
         with _rendezvous_errors():
             return self._read(self._deadline())
 
+    @pytorch_errors()
     def set_state(self, state: bytes, token: Any = None) -> tuple[bytes, int, bool] | None:
         """Write ``state`` if ``token`` is that of the current one, or if there is none and no token is given.
 
@@ -121,9 +124,9 @@ class EtcdRendezvousBackend(RendezvousBackend):
         params = {"value": _encoded(state), "ttl": str(self._ttl)}
         reply = write_once(self._http, self._key, params, was, deadline)
         if isinstance(reply, Refusal) and reply.code == TOO_LARGE:
-            raise RendezvousStateError(f"The state of {len(state)} bytes is too large for etcd (10 MB as base64).")
+            raise _refusal(f"The state of {len(state)} bytes is too large for etcd (10 MB as base64).")
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
-            raise RendezvousStateError(f"etcd refuses the key {self._key}: {reply.cause}")
+            raise _refusal(f"etcd refuses the key {self._key}: {reply.cause}")
         return reply
 
     def _read(self, deadline: float) -> Current | None:
@@ -131,13 +134,15 @@ class EtcdRendezvousBackend(RendezvousBackend):
         if is_absent(reply):
             return None
         if isinstance(reply, Refusal) or reply.node.value is None:
-            raise RendezvousStateError(f"The key {self._key} cannot hold a state: a directory is in its place.")
+            refusal = _refusal(f"The key {self._key} cannot hold a state: a directory is in its place.")
+            raise also(refusal, AttributeError)
         return _decoded(reply.node.value), reply.node.modified
 
     def _deadline(self) -> float:
         return time.monotonic() + self._timeout + self._http.slack
 
 
+@pytorch_errors()
 def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend, EtcdStore]:
     """A backend and a store from torchrun's parameters; both are used by upstream's agents under the same names.
 
@@ -183,7 +188,7 @@ def _open(params: RendezvousParameters) -> EtcdHttp:
     if timeout is None or timeout <= 0:
         raise ValueError("The read timeout must be a positive integer.")
     if timeout > LONGEST:
-        raise ValueError(f"The read timeout must be at most {LONGEST} s.")
+        raise also(ValueError(f"The read timeout must be at most {LONGEST} s."), OverflowError)
     protocol = str(params.get("protocol", "http")).strip().lower()
     if protocol not in {"http", "https"}:
         raise ValueError("The protocol must be HTTP or HTTPS.")
@@ -209,6 +214,11 @@ def _parse_token(token: object) -> tuple[int, int] | None:
             if 0 < (index := int(token)) < 1 << 63:
                 return index, index
     return None
+
+
+def _refusal(message: str) -> Exception:
+    """Return the error for a request that etcd refuses. PyTorch's backend reports it as a failed connection."""
+    return also(RendezvousStateError(message), RendezvousConnectionError)
 
 
 def _encoded(state: bytes) -> str:

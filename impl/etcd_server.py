@@ -36,6 +36,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, TYPE_CHECKING, Any
 
+from rallypoint.impl.etcd.pytorch_errors import also, pytorch_errors
 from rallypoint.impl.server.process import ProcessExit, SupervisedProcess, await_ready
 from rallypoint.impl.transport.etcd_address import bracketed
 from rallypoint.model.errors import UnusableError
@@ -147,7 +148,7 @@ def find_free_port() -> socket.socket:
 
 def stop_etcd(subprocess: subprocess.Popen[Any] | None, data_dir: str | None = None) -> None:
     """End a process that the caller started, in at most twice 5 s; then remove ``data_dir`` if one is given."""
-    if subprocess is not None and subprocess.poll() is None:
+    if subprocess and subprocess.poll() is None:
         subprocess.terminate()
         try:
             subprocess.wait(STOP_BOUND)
@@ -198,6 +199,17 @@ def _with_tls(tls: ServerTls, address: str, client_port: int, health_port: int) 
     ]
 
 
+def _raised_by_pytorch(error: UnusableError) -> type[Exception]:
+    """Return the class of the error that PyTorch's server raises when its start fails for the same reason."""
+    if isinstance(error, TimeoutError):
+        return TimeoutError
+    if isinstance(error.__cause__, OSError):
+        return type(error.__cause__)
+    if error.what in ("no such program", "no etcd found"):
+        return PermissionError if os.path.isfile(os.environ.get(BINARY_VARIABLE, "")) else FileNotFoundError
+    return RuntimeError
+
+
 def temporary_directory() -> str:
     """A name for a directory of our own. The reaper makes it, so that it is never without an owner."""
     return os.path.join(tempfile.gettempdir(), f"rallypoint_etcd_{os.getpid()}_{uuid.uuid4().hex}")
@@ -212,6 +224,7 @@ class EtcdServer:
     Method names and defaults are those of torch's class; ``kill``, ``pause``, ``resume`` and ``pid`` are for tests.
     """
 
+    @pytorch_errors()
     def __init__(
         self,
         data_dir: str | os.PathLike[str] | None = None,
@@ -264,13 +277,15 @@ class EtcdServer:
         except (ImportError, AttributeError) as error:  # the latter: a module of another package (R86)
             raise UnusableError("python-etcd is missing", str(error), "pip install python-etcd") from error
 
+    @pytorch_errors()
     def start(self, timeout: float = 60, num_retries: int = 3, stderr: int | IO[str] | None = None) -> None:
         """Start etcd and wait until it answers; after ``kill`` or ``stop`` on the same port again.
 
         ``timeout``: seconds in all. ``num_retries``: attempts, each on another port, while the chosen port turns out to
         be taken; nothing else is tried again. ``stderr``: where etcd's log goes (as for subprocess); None: its end is
         kept, to be quoted if the start fails.
-        Raises UnusableError with the reason, EtcdStartTimeout (a TimeoutError) if it was not ready in time.
+        Raises UnusableError with the reason, EtcdStartTimeout (a TimeoutError) if it was not ready in time. The error
+        is also the OSError or RuntimeError that PyTorch's server raises in its place.
         """
         if self._process is not None and self._process.ended() is None:
             raise UnusableError("this etcd is running", self.get_endpoint(), "call stop() before start()")
@@ -291,7 +306,7 @@ class EtcdServer:
                     self.stop()
                     self._port = -1
                 if left == 0 or error.what != "port in use":
-                    raise
+                    raise also(error, _raised_by_pytorch(error)) from error.__cause__
 
     def _renew_in_fork(self) -> None:
         """Port, directory and process are those of the parent."""
@@ -305,7 +320,7 @@ class EtcdServer:
         data = os.path.join(self._data_dir or self._temporary, "0")
         if self._data_dir:
             try:
-                os.makedirs(self._data_dir, exist_ok=True)
+                os.makedirs(data, mode=0o700, exist_ok=True)
             except OSError as error:
                 raise UnusableError("cannot use the data directory", self._data_dir, str(error)) from error
         ports = (self._address, self._port, peer_port)

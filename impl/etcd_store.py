@@ -24,6 +24,7 @@ from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd.exactly_once import HistoryLostError
 from rallypoint.impl.etcd.kv import KeyValue, UnreadableError
+from rallypoint.impl.etcd.pytorch_errors import UnencodableTextError, also, pytorch_errors
 from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
@@ -84,11 +85,13 @@ class EtcdStore(Store):
     Raises, in all methods: StoreTimeoutError (a DistStoreError and a LookupError); DistNetworkError if etcd cannot be
     used (no v2 API, TLS, user refused); DistStoreError if a value is not base64, or if nobody can tell any more whether
     a write took effect; TypeError for keys and values of other types; ValueError for an ``add`` on no number.
+    Each error is also an instance of the class that PyTorch's store raises in its place.
     """
 
     timeout: datetime.timedelta  # torch's, set by set_timeout
     should_abort = AbortCheck()
 
+    @pytorch_errors()
     def __init__(
         self,
         etcd_client: etcd.Client | EtcdHttp | Etcd3Http | KeyValue | KeyValue3,
@@ -107,17 +110,22 @@ class EtcdStore(Store):
         """Let this store be freed with its last reference in Python. A PrefixStore around it is no such reference."""
         _kept_for_torch.pop(id(self), None)
 
+    @pytorch_errors()
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
         with self._translated_errors("set", key):
             self._kv.put(self._names(key), _bytes(value), self._deadline())
 
+    @pytorch_errors()
     def get(self, key: Text) -> bytes:
         """The value of the key, waiting for it if need be."""
         return self._wait_for_values("get", [key], self._seconds())[0]
 
+    @pytorch_errors()
     def add(self, key: Text, num: SupportsIndex) -> int:
         """Add to the decimal number that the key holds (0 if absent) and return the sum, as a signed 64-bit number."""
+        if isinstance(num, str):
+            _bytes(num)  # PyTorch's store fails here first, with another error.
         amount = operator.index(num)
         if not -INT64 <= amount < INT64:
             raise TypeError(f"the amount to add must be a 64-bit integer, not {num!r}")
@@ -137,6 +145,7 @@ class EtcdStore(Store):
         value = self._update("compare_set", key, lambda old: desired if (old or b"") == expected else None)
         return expected if value is None else value
 
+    @pytorch_errors()
     def wait(self, keys: Iterable[Text], override_timeout: datetime.timedelta | None = None) -> None:
         """Wait until all keys are there."""
         if not isinstance(override_timeout, datetime.timedelta | None):
@@ -144,6 +153,7 @@ class EtcdStore(Store):
         seconds = self._seconds() if override_timeout is None else override_timeout.total_seconds()
         self._wait_for_values("wait", keys, seconds)
 
+    @pytorch_errors()
     def check(self, keys: Iterable[Text]) -> bool:
         """Are all keys there now?"""
         wanted = _as_key_list(keys)
@@ -172,10 +182,12 @@ class EtcdStore(Store):
         with self._translated_errors("list_keys"):
             return [key.decode() for key in self._kv.keys(self._deadline())]
 
+    @pytorch_errors()
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
         """The values of several keys, waiting for all of them."""
         return self._wait_for_values("multi_get", keys, self._seconds())
 
+    @pytorch_errors()
     def multi_set(self, keys: Iterable[Text], values: Iterable[Text]) -> None:
         """Write several keys, one after the other."""
         names, texts = _as_key_list(keys), _as_key_list(values)
@@ -304,7 +316,7 @@ def _bytes(text: Text) -> bytes:
         try:
             return text.encode()
         except UnicodeEncodeError as error:
-            raise TypeError(f"keys and values must have a UTF-8 form: {text[:40]!r}") from error
+            raise UnencodableTextError(*error.args[:4], "keys and values must have a UTF-8 form") from None
     if isinstance(text, bytes | bytearray):
         return bytes(text)
     raise TypeError(f"keys and values must be str, bytes or bytearray, not {type(text).__name__}")
@@ -312,7 +324,8 @@ def _bytes(text: Text) -> bytes:
 
 def _as_key_list(keys: Iterable[Text]) -> list[Text]:
     if isinstance(keys, str | bytes | bytearray):
-        raise TypeError("a sequence of keys is needed, not a single one")
+        _bytes(keys)  # PyTorch's store takes each letter for a key. It fails to encode one, or else times out.
+        raise also(TypeError("a sequence of keys is needed, not a single one"), LookupError)
     return list(keys)
 
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.distributed import DistError, DistStoreError
 from torch.distributed.distributed_c10d import Store
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
 from rallypoint.impl.dynamic import wire
@@ -412,4 +412,6 @@ def unavailable_on_error() -> Iterator[None]:
     except DistError as error:
         raise Unavailable(str(error)) from None
     except RendezvousConnectionError as error:
+        if isinstance(error, RendezvousStateError):  # The etcd backend's refusals are both, and are no outage.
+            raise RendezvousStateError(str(error)) from None
         raise Unavailable(str(error.__cause__ or error)) from None

@@ -83,6 +83,8 @@ class KeyValue(KeySpace[EtcdHttp]):
         reply = retry_until_answered(self.http, "PUT", name, {"value": text}, deadline, settled=settled).reply
         if isinstance(reply, Refusal):
             _check_refusal(reply, name, len(text))
+            if name == names[0]:  # There is no other name to try, so the prefix itself must be taken by a key.
+                raise _refused(reply, name)
             self.put(names, value, deadline)
 
     def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:

@@ -32,6 +32,7 @@ from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.kv import AgentKeyValue
+from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
@@ -117,6 +118,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     _driver: Driver
 
+    @pytorch_errors()
     def __init__(
         self,
         client: etcd.Client | EtcdHttp,
@@ -248,6 +250,12 @@ class EtcdRendezvous(Rendezvous[Worker]):
         with self._translated_errors():
             return machine.should_abort_wait(self._worker, self._read_document(self._deadline_after(POLL_TIMEOUT_S)))
 
+    def close_run(self, outcome: str) -> bool:
+        try:
+            return super().close_run(outcome)
+        except RendezvousConnectionError as error:
+            raise also(error, *python_etcd_errors("EtcdConnectionFailed")) from error.__cause__
+
     def _closing_state(self, outcome: str) -> Worker:
         return machine.start_closing(Worker(new_identity(), version=self._worker.version), outcome)
 
@@ -264,6 +272,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         request = machine.want(self.rules, worker)
         return request.key if isinstance(request, requests.Put) and worker.id in request.key else None
 
+    @pytorch_errors()
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
         name = f"{machine.version_directory(self.rules, int(rdzv_version))}/kv"
         store = EtcdStore(self._http if self.policy is None else AgentKeyValue(self._http, name), name)
@@ -271,6 +280,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
             store.unpin()
         return store
 
+    @pytorch_errors()
     def store_extra_data(self, rdzv_version: str | int, key: str, value: str) -> None:
         """Publish ``value`` under ``key`` in a version, by compare-and-swap on one shared JSON object.
 
@@ -281,6 +291,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
                 self._side_driver, self._extra_data_key(rdzv_version), key, value, time.monotonic() + self._timeout
             )
 
+    @pytorch_errors()
     def load_extra_data(self, rdzv_version: str | int, key: str, timeout: timedelta | float | None = None) -> str:
         """The value under ``key``, waiting for it at most ``timeout`` (default: the rendezvous timeout; L-T).
 
