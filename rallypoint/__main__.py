@@ -5,22 +5,26 @@ import sys
 
 
 def main() -> int:
-    """Run the command. While it is still being imported, and once it has returned, Ctrl-C just ends the process.
+    """Run the command. While it is still being imported, and once it has returned, a signal just ends the process.
 
-    There is nothing to clean up at those times, and Python's own handler would print a traceback.
+    There is nothing to clean up at those times, and a handler would print a traceback.
     """
-    is_interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler  # A background job is not.
-    if is_interruptible:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    _restore_default_handlers()
     from rallypoint.cli import main as cli
 
     try:
-        return cli.main()
-    except KeyboardInterrupt:  # A second Ctrl-C came while the first was being reported.
-        return cli.INTERRUPTED
-    finally:
-        if is_interruptible:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
+        try:
+            return cli.main()
+        finally:
+            _restore_default_handlers()
+    except KeyboardInterrupt:  # The signal came while the command was returning, or reporting an earlier one.
+        return cli.interruption_code()
+
+
+def _restore_default_handlers() -> None:
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        if signal.getsignal(number) is not signal.SIG_IGN:  # A background job ignores SIGINT, and nohup SIGHUP.
+            signal.signal(number, signal.SIG_DFL)
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ import click
 
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import NEW_FOLDER, number_option, write_text
+from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.testing import comparison
@@ -36,9 +37,9 @@ def command(backends: tuple[str, ...], examples: int, seed: int, folder: Path) -
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UnusableError("cannot make the folder", f"{folder}: {error.strerror}", "name another one") from error
-    results = comparison.compare(
-        list(dict.fromkeys(backends or comparison.DEFAULT_BACKENDS)), examples, seed, click.echo
-    )
+    names = list(dict.fromkeys(backends or comparison.DEFAULT_BACKENDS))
+    with activity(f"running jobs on {', '.join(names)}"):
+        results = comparison.compare(names, examples, seed, click.echo)
     console = wide_console()
     for title, properties in comparison.SECTIONS.items():
         rows = [(name, *(coloured(result.verdict_of(name)) for result in results.values())) for name in properties]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -14,6 +13,7 @@ from rich.text import Text
 
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import json_option, write_json
+from rallypoint.cli.shared.progress import activity
 from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
@@ -84,12 +84,12 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
         find_etcd()
     started = time.monotonic()
     rows = []
-    # The pool is left last: it waits for what only the end of the runners ends.
-    with ThreadPoolExecutor(2) as pool, Runner() as theirs, Runner() as mine:
+    with activity("importing torch", console) as show, Runner() as theirs, Runner() as ours:
         for defect in chosen:
-            upstream = pool.submit(theirs.run, defect.id, UPSTREAM, defect.bound)
-            ours = pool.submit(mine.run, defect.id, OURS, defect.bound)
-            rows.append(row := Row(defect, upstream.result(), ours.result()))
+            show(f"{defect.id}: {defect.title}")
+            theirs.start(defect.id, UPSTREAM, defect.bound)
+            ours.start(defect.id, OURS, defect.bound)
+            rows.append(row := Row(defect, theirs.result(), ours.result()))
             console.print(f"{defect.id}: {row.on_ours}, upstream {row.on_upstream}")
     console.print(table("defects", ("id", "what", "upstream", "rallypoint", "s"), map(_cells, rows), lines=True))
     good = bool(rows) and all(row.good for row in rows)

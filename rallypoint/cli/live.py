@@ -15,6 +15,7 @@ import click
 from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, number_option
+from rallypoint.cli.shared.progress import activity
 from rallypoint.live.model_walks import walks
 from rallypoint.live.model_walks.coverage import Coverage, possible_kinds
 from rallypoint.live.model_walks.paths import UNPLAYABLE
@@ -210,7 +211,8 @@ def command(
                 rows.append((name, part.about, 0, NOT_CHECKED))
                 continue
             begun = time.monotonic()
-            verdicts.append(_played(part, profile, choices, seen))
+            with activity(f"running the part {name}"):
+                verdicts.append(_played(part, profile, choices, seen))
             rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
             if coverage is not None:
                 seen.save(coverage)

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import click
 
+from rallypoint.cli.shared.progress import report_progress
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 
@@ -28,10 +29,14 @@ EXTRA_MODULES = {
     "torch": "torch",
     **dict.fromkeys(("hypothesis", "greenlet", "jinja2", "markupsafe", "pygments", "z3"), "check"),
 }
+FOR_JOBS = "Commands for running jobs"
+FOR_VERIFYING = "Commands for verifying"
+WITHOUT_PROGRESS = ("status", "gc")
+"""Monitoring and cron jobs run these, and take any line on stderr for an error."""
 UNUSABLE = 2
 INTERRUPTED = 128 + signal.SIGINT
 MAX_IMPORT_WAIT_S = 10.0
-IMPORT_POLL_S = 0.05
+SIGNAL_DELAY_S = 0.05
 _ended_by: list[int] = []  # The signals that have asked this process to end.
 
 
@@ -40,9 +45,13 @@ class SubCommand(NamedTuple):
 
     module: str
     summary: str
+    section: str = FOR_VERIFYING
 
 
 SUB_COMMANDS: Mapping[str, SubCommand] = {
+    "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next.", FOR_JOBS),
+    "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them.", FOR_JOBS),
+    "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing.", FOR_JOBS),
     "check": SubCommand(".check.command", "Check everything: model, TLA+ specification, real jobs."),
     "explore": SubCommand(
         ".explore.command", "Search the Python model, and print the shortest run that breaks an invariant."
@@ -52,14 +61,11 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "review": SubCommand(".review.main", "Show the properties, code, tests and evidence of each requirement."),
     "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
     "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),
-    "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next."),
-    "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them."),
     "live": SubCommand(".live", "Run random jobs with real processes and injected faults."),
     "simulate": SubCommand(".simulate", "Run thousands of random jobs on a simulated clock and network."),
     "compare": SubCommand(".compare", "Run the same real jobs on several backends, and compare their properties."),
     "replay": SubCommand(".replay", "Run a job again, from the schedule that a failure printed or saved."),
     "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
-    "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing."),
 }
 
 
@@ -94,7 +100,7 @@ class LazyGroup(click.Group):
                 "`rallypoint doctor` finds the cause",
             ) from error
         if _ended_by:  # The signal has waited for the import.
-            _import_wait.cancel()
+            _signal_delay.cancel()
             raise KeyboardInterrupt
         assert isinstance(command, click.Command)
         return command
@@ -113,8 +119,11 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, entry.summary) for name, entry in SUB_COMMANDS.items()])
+        width = max(map(len, SUB_COMMANDS))
+        for section in FOR_JOBS, FOR_VERIFYING:
+            rows = [(name.ljust(width), it.summary) for name, it in SUB_COMMANDS.items() if it.section == section]
+            with formatter.section(section):
+                formatter.write_dl(rows)
 
 
 @click.group(
@@ -130,6 +139,8 @@ def rallypoint(ctx: click.Context) -> None:
     """A formally modelled rendezvous for torchrun."""
     if ctx.invoked_subcommand is None:
         raise UnusableError("no command", f"there are {', '.join(SUB_COMMANDS)}", "see `rallypoint --help`")
+    if ctx.invoked_subcommand not in WITHOUT_PROGRESS:
+        ctx.with_resource(report_progress(f"rallypoint {ctx.invoked_subcommand}"))
 
 
 def main(arguments: Sequence[str] | None = None, command: click.Command = rallypoint) -> int:
@@ -139,7 +150,7 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
     """
     for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):  # what nohup ignores stays so
-            signal.signal(ending, _leave)
+            signal.signal(ending, _interrupt)
     _ended_by.clear()
     if arguments is None:  # hypothesis leaves nothing in the folder where the command was given
         os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.devnull)
@@ -151,15 +162,14 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
             raise UnusableError("Python runs without assertions", "-O or PYTHONOPTIMIZE", "run it without")
         code = _run(command, arguments)
     except UnusableError as error:
-        return _say(str(error), UNUSABLE)
+        return _print_error(str(error), UNUSABLE)
     except click.UsageError as error:
         path = error.ctx.command_path if error.ctx else "rallypoint"
-        return _say(f"{error.format_message().rstrip('.')} ({path}): see `{path} --help`", UNUSABLE)
+        return _print_error(f"{error.format_message().rstrip('.')} ({path}): see `{path} --help`", UNUSABLE)
     except click.ClickException as error:
-        return _say(error.format_message(), UNUSABLE)
+        return _print_error(error.format_message(), UNUSABLE)
     except (click.Abort, KeyboardInterrupt):
-        ended_by = _ended_by[-1] if _ended_by else signal.SIGINT
-        return _say("interrupted", INTERRUPTED) if ended_by == signal.SIGINT else 128 + ended_by
+        return _print_error("interrupted", INTERRUPTED) if interruption_code() == INTERRUPTED else interruption_code()
     except BrokenPipeError:
         _drop_output()
         return 1
@@ -167,12 +177,29 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
         if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
             raise
         _drop_output()
-        return _say(f"output cannot be written ({error.strerror}): make room, then run the command again", UNUSABLE)
+        return _print_error(
+            f"output cannot be written ({error.strerror}): make room, then run the command again", UNUSABLE
+        )
     return code if isinstance(code, int) else 0
+
+
+def interruption_code() -> int:
+    """Return the exit code for the last signal that has interrupted the command."""
+    return 128 + _ended_by[-1] if _ended_by else INTERRUPTED
 
 
 def _run(command: click.Command, arguments: Sequence[str] | None) -> object:
     """Run the command. Whatever fails after a signal, for example in the clean-up, counts as the interruption."""
+    report_unraisable = sys.unraisablehook
+
+    def repeat_lost_signal(lost: sys.UnraisableHookArgs) -> None:
+        """Python drops an exception that is raised in a finalizer, or in a hook of ``os.fork``."""
+        if lost.exc_type is KeyboardInterrupt and _ended_by:
+            _signal_delay.repeat(_ended_by[-1])
+        else:
+            report_unraisable(lost)
+
+    sys.unraisablehook = repeat_lost_signal
     try:
         code = command.main(arguments, prog_name=command.name, standalone_mode=False)
     except Exception as error:
@@ -180,7 +207,8 @@ def _run(command: click.Command, arguments: Sequence[str] | None) -> object:
             raise KeyboardInterrupt from error
         raise
     finally:
-        _import_wait.cancel()
+        sys.unraisablehook = report_unraisable
+        _signal_delay.cancel()
     if sys.stdout is not None:
         sys.stdout.flush()
     if code and _ended_by:
@@ -188,17 +216,17 @@ def _run(command: click.Command, arguments: Sequence[str] | None) -> object:
     return code
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
+def _interrupt(number: int, frame: FrameType | None) -> None:
     """Raise KeyboardInterrupt for any signal, so that every ``finally`` on the way ends the processes that it owns.
 
     Libraries let that exception pass, whereas hypothesis takes a SystemExit for a failing example.
     """
     _ended_by.append(number)
-    if not _import_wait.defers(number, frame):
+    if not _signal_delay.defers(number, frame):
         raise KeyboardInterrupt
 
 
-class _ImportWait:
+class _SignalDelay:
     """Holds a signal back until the running import has ended, for ``MAX_IMPORT_WAIT_S`` at most.
 
     An exception in the middle of an import can abort the process inside torch's C++ code, or be swallowed.
@@ -216,11 +244,15 @@ class _ImportWait:
         if "<frozen importlib._bootstrap>" not in files or time.monotonic() > self._deadline:
             self.cancel()
             return False
+        self.repeat(number)
+        return True
+
+    def repeat(self, number: int) -> None:
+        """Send the signal to this thread again in a moment."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = threading.Timer(IMPORT_POLL_S, signal.pthread_kill, (threading.get_ident(), number))
+        self._timer = threading.Timer(SIGNAL_DELAY_S, signal.pthread_kill, (threading.get_ident(), number))
         self._timer.start()
-        return True
 
     def cancel(self) -> None:
         if self._timer is not None:
@@ -228,7 +260,7 @@ class _ImportWait:
         self._deadline = self._timer = None
 
 
-_import_wait = _ImportWait()
+_signal_delay = _SignalDelay()
 
 
 def _drop_output() -> None:
@@ -236,7 +268,7 @@ def _drop_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _say(message: str, code: int) -> int:
+def _print_error(message: str, code: int) -> int:
     """One line on stderr, whatever the message quotes."""
     click.echo(f"rallypoint: {printable(message)}", err=True)
     return code

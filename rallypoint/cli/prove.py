@@ -10,8 +10,9 @@ from typing import Any
 import click
 from rich.console import Console
 
-from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
+from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import FOLDER, json_option, write_json
+from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.tla import SPEC_DIR
@@ -71,8 +72,7 @@ def _run_proof(name: str, folder: Path, console: Console) -> dict[str, Any]:
     """Show the progress, and each failure as soon as it is found."""
     started, obligations = time.monotonic(), list[proof.Obligation]()
     console.print(f"proving: {name} ({proof.PROOFS[name]}Proof.tla)")
-    with spinners(console) as progress:
-        task = progress.add_task(f"{name}: parsing")
+    with activity(f"{name}: parsing", console) as show:
         module = proof.load(name, folder)
         for one in proof.prove(module):
             if one.verdict != HOLDS and one not in obligations:
@@ -80,7 +80,7 @@ def _run_proof(name: str, folder: Path, console: Console) -> dict[str, Any]:
                 if one.counterexample and not any(earlier.counterexample for earlier in obligations):
                     console.print(one.counterexample, soft_wrap=True)
             obligations.append(one)
-            progress.update(task, description=f"{name}: {len(obligations)} obligations; {one.action}, {one.conjunct}")
+            show(f"{name}: {len(obligations)} obligations; {one.action}, {one.conjunct}")
     return {
         "protocol": name,
         "promises": proof.promises(module),

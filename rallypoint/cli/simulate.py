@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 import gc
-import multiprocessing
 import os
 import secrets
-import signal
-import time
 from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import click
 
 from rallypoint.cli.shared.options import json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.progress import activity
+from rallypoint.live.processes.parallel import compute_in_forks
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
-from rallypoint.testing.campaign import BACKEND_ORDER, plan_batches, play_batch, shrink_simulated
+from rallypoint.testing.campaign import BACKEND_ORDER, Batch, plan_batches, play_batch, shrink_simulated
 from rallypoint.testing.invariants.definition import Kind
 from rallypoint.testing.results import Result, Violation, describe_count
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.probes import install_probes
-
-PROGRESS_INTERVAL_S = 30
 
 
 @click.command("simulate")
@@ -45,31 +44,19 @@ def command(
     """Run the real agent in random jobs on a simulated clock and network, inject faults, and check the invariants.
 
     For each invariant that is violated on a backend, the shortest job is shrunk and saved for `rallypoint replay`.
-    The exit code is 0 if all invariants hold, else 1.
+    The exit code is 0 if all invariants hold, 2 if one of the processes dies, and else 1.
     """
     seed = secrets.randbelow(10**9) if seed is None else seed
     click.echo(f"{describe_count(jobs, 'simulated jobs')} with --seed {seed}")
     install_probes(installed_program())
     gc.freeze()
-    total, shown_at = Result(), time.monotonic()
-    with multiprocessing.get_context("fork").Pool(processes, _leave_signals_to_parent) as pool:
-        # The small jobs come first, because they find the most in a given time.
-        for result in pool.imap(play_batch, reversed(plan_batches(jobs, seed, backends or BACKEND_ORDER))):
-            total += result
-            for violation in result.violations:  # An interrupted campaign keeps what it has found.
-                _save(violation, save / f"{_name(violation)}.json")
-            if time.monotonic() > shown_at + PROGRESS_INTERVAL_S:
-                click.echo(f"  {describe_count(total.counts['jobs'], 'jobs')}, {len(total.violations)} violated")
-                shown_at = time.monotonic()
-        by_length = sorted(total.violations, key=lambda violation: len(violation.schedule.steps), reverse=True)
-        shortest = {_name(violation): violation for violation in by_length}
-        counts = Counter(map(_name, total.violations))
-        for violation in pool.imap(shrink_simulated, shortest.values()):
-            file = save / f"{_name(violation)}.json"
-            _save(violation, file)
-            affected = describe_count(counts[_name(violation)], "jobs")
-            where = f"{violation.invariant} on {violation.schedule.job.backend}, in {affected}"
-            click.echo(printable(f"{where}: {violation.evidence}\n  rallypoint replay {file}", "\n"))
+    # The small jobs come first, because they find the most in a given time.
+    total = _run_campaign(plan_batches(jobs, seed, backends or BACKEND_ORDER)[::-1], processes, save)
+    counts = Counter(map(_name, total.violations))
+    for violation in _shrink_shortest(total.violations, processes, save):
+        affected = describe_count(counts[_name(violation)], "jobs")
+        where = f"{violation.invariant} on {violation.schedule.job.backend}, in {affected}"
+        click.echo(printable(f"{where}: {violation.evidence}\n  rallypoint replay {_file(violation, save)}", "\n"))
     click.echo(f"reached: {total.coverage}")
     parts = {kind: total.of_kind(kind) for kind in Kind}
     for kind, part in parts.items():
@@ -83,18 +70,42 @@ def command(
     return int(total.verdict != HOLDS)
 
 
+def _run_campaign(batches: Sequence[Batch], processes: int, folder: Path) -> Result:
+    """Return the sum of the batches' results. It does not depend on the order in which they end."""
+    results: dict[int, Result] = {}
+    planned, done, violated = sum(batch.jobs for batch in batches), 0, 0
+    with activity("running jobs") as show, closing(compute_in_forks(play_batch, batches, processes)) as completed:
+        for index, result in completed:
+            results[index] = result
+            for violation in result.violations:  # An interrupted campaign keeps what it has found.
+                _save(violation, folder)
+            done, violated = done + batches[index].jobs, violated + len(result.violations)
+            show(f"{done:,} of {describe_count(planned, 'jobs')}, {violated} violated")
+    return sum((results[index] for index in sorted(results)), Result())
+
+
+def _shrink_shortest(violations: Sequence[Violation], processes: int, folder: Path) -> list[Violation]:
+    """Shrink and save the shortest violation of each invariant on each backend."""
+    by_length = sorted(violations, key=lambda violation: len(violation.schedule.steps), reverse=True)
+    shortest = list({_name(violation): violation for violation in by_length}.values())
+    with activity("shrinking"), closing(compute_in_forks(shrink_simulated, shortest, processes)) as completed:
+        for index, violation in completed:
+            shortest[index] = violation
+            _save(violation, folder)
+    return shortest
+
+
 def _name(violation: Violation) -> str:
     return f"{violation.schedule.job.backend}-{violation.invariant}"
 
 
-def _save(violation: Violation, file: Path) -> None:
+def _file(violation: Violation, folder: Path) -> Path:
+    return folder / f"{_name(violation)}.json"
+
+
+def _save(violation: Violation, folder: Path) -> None:
     try:
-        file.parent.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
     except OSError:
         click.echo(f"schedule: {violation.schedule.dumps()}")
-    write_text(file, f"{violation.schedule.dumps()}\n", "the schedule")
-
-
-def _leave_signals_to_parent() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    write_text(_file(violation, folder), f"{violation.schedule.dumps()}\n", "the schedule")

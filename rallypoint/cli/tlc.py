@@ -11,12 +11,12 @@ from typing import Any
 
 import click
 from rich.console import Console
-from rich.progress import TaskID
 from rich.table import Table
 from rich.text import Text
 
-from rallypoint.cli.shared.console import spinners, table, wide_console
+from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.editor import files, module_name, select_in, specifications
@@ -29,6 +29,7 @@ from rallypoint.tla.tools.values import State, changes, in_order, show
 STYLES = {"holds": "green", "violated": "yellow", "not seen to fail": "green"}
 TLC_MOST = 2**31 - 1
 """TLC reads its numbers as Java's int."""
+MAX_UNUSED_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +113,9 @@ def command(
 ) -> int:
     """Check the TLA+ specification with TLC.
 
-    Without CONFIG, this checks all quick configurations. It prints counterexamples for the configurations that you
-    name, and for those with an unexpected result. CONFIG is a name from --list, or an MC module such as MCMeeting.
+    Without CONFIG, this checks all quick configurations. It names the invariants and properties that it has checked. It
+    prints counterexamples for the configurations that you name, and for those with an unexpected result. CONFIG is a
+    name from --list, or an MC module such as MCMeeting.
 
     To try a change, copy the files with --write, edit them, and check them with --spec-dir. That uses a configuration's
     MC files if the folder has them, and compares only the verdict. --write replaces MC files, but no other module.
@@ -155,6 +157,10 @@ def command(
     for outcome in outcomes:
         if names or outcome.surprises:
             _explain(outcome, console)
+    groups = {it.config.name: [it] for it in outcomes} if names else {"in at least one configuration": outcomes}
+    for subject, group in groups.items():
+        for line in _describe_checked(group, subject):
+            console.print(line)
     console.print(_boundary(outcomes, simulation))
     version = max((outcome.result.version for outcome in outcomes), default="")
     console.print(f"TLC {version or 'has not said its version'}; Java {java.version}")
@@ -202,21 +208,18 @@ def _plain_tlc() -> str:
 def _run(
     configs: Sequence[Config], mode: Mode, parallel: int, coverage: bool, console: Console
 ) -> Iterator[tuple[str, Outcome]]:
-    """By name, as they end. ``coverage`` takes time, and is printed for named configurations only."""
-    bars = spinners(console)
-    tasks: dict[int, TaskID] = {}
-
-    def start(index: int) -> None:
-        tasks[index] = bars.add_task(configs[index].name, total=None)
-
-    def progress(index: int, now: Progress) -> None:
-        bars.update(tasks[index], description=f"{configs[index].name} {now.states:,} states, {now.queued:,} queued")
-
+    """Yield each name with its outcome when its run ends. ``coverage`` counts the uses of actions, which takes time."""
     jobs = [config.job(workers=mode.workers) for config in configs]
     jobs = [replace(job, coverage=coverage, processes=mode.processes, simulation=mode.simulation) for job in jobs]
-    with bars:
-        for index, result in run_all(jobs, parallel, on_progress=progress, on_start=start):
-            bars.remove_task(tasks[index])
+    running: dict[int, str] = {}
+
+    def update(index: int, now: Progress | None = None) -> None:
+        running[index] = configs[index].name + (f" ({now.states:,} states, {now.queued:,} queued)" if now else "")
+        show_activity(f"checking {', '.join(running.values())}")
+
+    with activity("starting TLC", console) as show_activity:
+        for index, result in run_all(jobs, parallel, on_progress=update, on_start=update):
+            del running[index]
             yield configs[index].name, _outcome(configs[index], result, mode)
 
 
@@ -281,7 +284,20 @@ def _explain(outcome: Outcome, console: Console) -> None:
         console.print("\n".join(result.tail))
     unused = [action for action, (_, taken) in result.coverage.items() if not taken]
     if result.verdict == "holds" and unused:
-        console.print(f"{outcome.config.name}: this configuration does not use these actions: {', '.join(unused)}")
+        actions = f"these actions: {', '.join(unused)}"
+        if len(unused) > MAX_UNUSED_NAMED:
+            actions = f"{len(unused)} of the {len(result.coverage)} actions; --json has their names"
+        console.print(f"{outcome.config.name}: this configuration does not use {actions}", style="dim")
+
+
+def _describe_checked(outcomes: Sequence[Outcome], subject: str) -> Iterator[str]:
+    """Name what the runs without a violation have checked. TLC stops at a violation, so the others show no more."""
+    passed = [outcome for outcome in outcomes if outcome.result.verdict == "holds"]
+    invariants = dict.fromkeys(name for outcome in passed for name in outcome.config.invariants)
+    properties = dict.fromkeys(name for outcome in passed for name in outcome.config.properties)
+    for kind, names in ("invariants", invariants), ("temporal properties", properties):
+        if names:
+            yield f"{subject}: {kind} checked ({passed[0].verdict}): {', '.join(names)}"
 
 
 def _trace(config: Config, result: TlcResult) -> Table:
@@ -316,6 +332,8 @@ def _record(outcome: Outcome | None) -> dict[str, Any]:
     config, result = outcome.config, outcome.result
     return {
         "verdict": outcome.verdict,
+        "invariants": list(config.invariants),
+        "properties": list(config.properties),
         "property": config.violated(result),
         "steps": result.steps if result.verdict == "violated" else None,
         "states": result.states,

@@ -40,6 +40,7 @@ class Runner:
     """One scenario at a time; a context manager."""
 
     def __init__(self) -> None:
+        self._timeout_s = MARGIN
         self._child = spawn(_serve, MARGIN, os.environ | ENVIRONMENT, capture=True)
         try:
             self._receive(IMPORT_TIMEOUT_S)
@@ -49,9 +50,18 @@ class Runner:
             raise
 
     def run(self, defect_id: str, side: str, bound: float) -> Outcome:
-        """Play one scenario, for ``bound`` seconds at most."""
+        """Run one scenario, for ``bound`` seconds at most."""
+        self.start(defect_id, side, bound)
+        return self.result()
+
+    def start(self, defect_id: str, side: str, bound: float) -> None:
+        """Start a scenario, so that another runner can work at the same time."""
         self._child.send((defect_id, side, bound))
-        return cast("Outcome", self._receive(bound + MARGIN))
+        self._timeout_s = bound + MARGIN
+
+    def result(self) -> Outcome:
+        """Wait for the scenario that was started last."""
+        return cast("Outcome", self._receive(self._timeout_s))
 
     def _receive(self, timeout_s: float) -> object:
         try:

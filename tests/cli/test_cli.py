@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import signal
 import subprocess
@@ -23,6 +24,11 @@ COMMAND = str(Path(sys.executable).with_name("rallypoint"))
 COMMANDS = ", ".join(SUB_COMMANDS)
 BOUND = 180.0  # seconds; a `doctor` that imports torch on a busy machine
 MARK = "RALLYPOINT_TEST_MARK"
+
+
+def without_progress(stderr: str) -> str:
+    """On a busy machine, any command can take long enough to report its progress."""
+    return re.sub(r"(?m)^rallypoint \w+, after \d+ s: .*\n", "", stderr)
 
 
 class Shell:
@@ -52,7 +58,7 @@ class Shell:
             finally:
                 process.kill()
         assert "Traceback" not in out + err
-        return subprocess.CompletedProcess(process.args, process.returncode, out, err)
+        return subprocess.CompletedProcess(process.args, process.returncode, out, without_progress(err))
 
     def left_behind(self) -> list[str]:
         """Command lines of living processes that bear the mark, once none is about to end."""
@@ -137,8 +143,9 @@ def test_help_lists_every_command_without_loading_one(shell: Shell) -> None:
         ran = shell.run(option, PYTHONPATH=str(shell.folder))
         assert ran.returncode == 0
         assert ran.stderr == ""
-        for name in ("check", "explore", "tlc", "status", "doctor"):
-            assert f"\n  {name} " in ran.stdout
+        for_jobs, for_verifying = ran.stdout.split("Commands for running jobs:")[1].split("Commands for verifying:")
+        assert re.findall(r"\n  (\w+)  ", for_jobs) == ["status", "gc", "doctor"]
+        assert {*re.findall(r"\n  (\w+)  ", for_verifying)} == {*SUB_COMMANDS} - {"status", "gc", "doctor"}
     (shell.folder / "torch.py").unlink()
 
 
@@ -172,7 +179,7 @@ def test_hypothesis_leaves_nothing_where_the_command_was_given(tmp_path: Path) -
         timeout=60,
         check=False,
     )
-    assert (ran.returncode, ran.stderr) == (0, "")
+    assert (ran.returncode, without_progress(ran.stderr)) == (0, "")
     assert not (tmp_path / ".hypothesis").exists()
 
 
@@ -181,9 +188,14 @@ def test_hypothesis_leaves_nothing_where_the_command_was_given(tmp_path: Path) -
     "code",
     [
         "def run():\n  try:\n    try: interrupted()\n    finally: raise ValueError\n  except ValueError: return 1",
+        "class Lost:\n  def __del__(self): interrupted()\ndef run():\n  Lost()\n  time.sleep(50)",
         "run = lambda: 0\ntry: interrupted()\nexcept BaseException: pass",
     ],
-    ids=["hidden by what fails in the clean-up", "swallowed by a library that is being loaded"],
+    ids=[
+        "hidden by what fails in the clean-up",
+        "dropped in a finalizer",
+        "swallowed by a library that is being loaded",
+    ],
 )
 def test_an_interruption_is_not_lost(tmp_path: Path, code: str) -> None:
     interrupted = "def interrupted():\n  os.kill(os.getpid(), 2)\n  time.sleep(9)"
@@ -234,7 +246,7 @@ def test_a_full_disk_is_one_line(shell: Shell, arguments: list[str]) -> None:
             check=False,
         )
     assert ran.returncode == 2
-    assert ran.stderr == (
+    assert without_progress(ran.stderr) == (
         "rallypoint: output cannot be written (No space left on device): make room, then run the command again\n"
     )
 
@@ -266,7 +278,7 @@ def test_a_signal_ends_it_with_all_that_it_started(shell: Shell, ending: signal.
             process.kill()
             os.close(reader)
     assert process.returncode == code
-    assert err.strip() == said
+    assert without_progress(err).strip() == said
 
 
 def doctor(shell: Shell, *arguments: str, **more: str) -> tuple[int, Mapping[str, Mapping[str, Any]]]:

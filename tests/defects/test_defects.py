@@ -127,7 +127,8 @@ def test_what_upstream_has_repaired_is_no_failure(
     """E-K, with a scenario that holds on both sides as it does from torch 2.15 on."""
     report = tmp_path / "report.json"
     held = lambda *_: Outcome(True, "runs", 0.1)  # noqa: E731
-    monkeypatch.setattr(Runner, "run", held)
+    monkeypatch.setattr(Runner, "start", lambda *_: None)
+    monkeypatch.setattr(Runner, "result", held)
     for installed, code, verdict in (("2.14.1+cpu", 1, "not reproduced here"), ("2.15.0", 0, "repaired")):
         monkeypatch.setattr(defects, "version", lambda _, installed=installed: installed)
         assert main(["defects", "E-K", "--json", str(report)]) == code

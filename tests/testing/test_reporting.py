@@ -1,19 +1,15 @@
 """Failures, statistics, errors in schedules and progress are readable."""
 
-import io
 import re
 import subprocess
 import sys
-import threading
 import traceback
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from hypothesis import Phase, settings
-from rich.console import Console
 
-from rallypoint.cli.shared import console
 from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
@@ -122,17 +118,3 @@ def test_a_count_of_one_is_singular():
     text = ", ".join(describe_count(1, name) for name in names)
     assert text == "1 job, 1 process, 1 reuse, 1 reply lost, 1 kind of steps, 1 cleared"
     assert describe_count(1000, "jobs") == "1,000 jobs"
-
-
-def test_a_long_task_shows_its_progress_in_a_log(monkeypatch):
-    is_reported = threading.Event()
-
-    class Log(io.StringIO):
-        def flush(self):
-            if re.search(r"after \d+ s: torchrun\n", self.getvalue()):
-                is_reported.set()
-
-    monkeypatch.setattr(console, "PROGRESS_INTERVAL_S", 0.01)
-    with console.spinners(Console(file=Log(), force_terminal=False)) as progress:
-        progress.add_task("torchrun")
-        assert is_reported.wait(30)

@@ -75,6 +75,9 @@ def test_a_named_configuration_shows_its_counterexample(manifest: Path, capsys: 
     assert "two-is-reached: BelowTwo is violated" in printed
     assert "last.by = 1" in printed
     assert "bigger: this configuration does not use these actions: Never" in printed
+    [bigger] = [config for config in load_manifest(manifest) if config.name == "bigger"]
+    assert f"bigger: invariants checked (holds): {bigger.invariants[0]}" in printed
+    assert "two-is-reached: invariants checked" not in printed
     assert "not checked" not in printed
 
 

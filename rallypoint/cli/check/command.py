@@ -20,8 +20,9 @@ from rallypoint.cli.check.proof_cache import REUSED
 from rallypoint.cli.check.report import page
 from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
 from rallypoint.cli.check.summary import headline, summary_table
-from rallypoint.cli.shared.console import coloured, spinners, table, wide_console
+from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.progress import activity
 from rallypoint.live.processes.parallel import NoResultError, run_as_completed
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
@@ -145,8 +146,7 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
     forked = [task.run for task in others if task.needs_torch]
     at_once = sum(task.mostly_waits for task in others) + (os.cpu_count() or 1)
     completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once, run_own_tasks, forked)
-    with spinners(console) as progress, closing(completed):
-        spinner = progress.add_task(f"still to check: {', '.join(task.name for task in tasks)}")
+    with activity(f"still to check: {', '.join(task.name for task in tasks)}", console) as show, closing(completed):
         for index, result in completed:
             task = others[index]
             if isinstance(result, tuple):
@@ -154,7 +154,7 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
             results[task.name] = result if isinstance(result, Checked) else _failed_task(task, result)
             console.print(f"{'checked' if isinstance(result, Checked) else HARNESS_FAILED}: {task.name}")
             left = ", ".join(other.name for other in others if other.name not in results)
-            progress.update(spinner, description=f"still to check: {left}")
+            show(f"still to check: {left}")
     return [results[task.name] for task in tasks]
 
 

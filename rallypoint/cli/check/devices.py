@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import click
 
+from rallypoint.cli.shared.progress import activity
 from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, start_timeout
 from rallypoint.testing.handlers.generator import MAX_HANDLERS
 
@@ -35,7 +36,8 @@ def find_devices(kind: str, nproc: int | None) -> Devices:
         return Devices(kind, "gloo", MAX_HANDLERS, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
     from rallypoint.npu.cann import find_cann
 
-    cann = find_cann(nproc)
+    with activity("looking for NPUs, or building their emulation"):
+        cann = find_cann(nproc)
     slowdown = 10 * max(1, start_timeout() / DEFAULT_TIMEOUT_S)
     left = "real NPUs: memory, streams, speed and HCCL's own network" if cann.emulated else "more NPUs than these"
     return Devices(kind, "hccl", cann.devices, cann.text, left, dict(cann.environment), slowdown)

@@ -22,6 +22,7 @@ from rallypoint.cli.conform.tests import TestFile, find_tests
 from rallypoint.cli.conform.words import LANGUAGES, Words
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import FILE, FOLDER, file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.progress import activity
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 
@@ -90,17 +91,17 @@ def _colour(run: Run) -> str:
 def _run(files: list[TestFile], console: Console) -> Report:
     """Both sides of one file at a time, all files first without and then with torch_npu."""
     runs: list[Run] = []
-    with console.status("looking for torch_npu, and for CANN or its emulation") as status:
+    with activity("looking for torch_npu, and for CANN or its emulation", console) as show:
         npu = find_npu()
         for loaded in (None, npu):
             for file in files:
-                status.update(Text(f"{file.name}{', with torch_npu' if loaded else ''}"))
+                show(f"{file.name}{', with torch_npu' if loaded else ''}")
                 with running(file, UPSTREAM, loaded) as upstream, running(file, OURS, loaded) as ours:
                     runs += [upstream(), ours()]
                 for one in runs[-2:] if npu.installed or not loaded else ():
                     what = f"{file.name}, {one.side}, {'with' if loaded else 'without'} torch_npu"
                     console.print(f"{what}: {cell(one, Words('en'))}, {one.seconds:.0f} s")
-        status.update("the official tests once more, by python -m unittest")
+        show("the official tests once more, by python -m unittest")
         official = [file for file in files if file.path.stem in FILES]
         transcripts = [show_autoload(official[0], npu)] if official and npu.environment else []
         transcripts += [run_unittest(file, npu) for file in official]

@@ -15,6 +15,7 @@ from rallypoint.cli.doctor.conditions import Condition, Verdict, examine
 from rallypoint.cli.doctor.probes import ENVIRONMENT, ENVIRONMENT_OF_JOBS
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import access_options, json_option, write_json
+from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 
 STYLES = {Verdict.OK: "green", Verdict.ABSENT: "dim", Verdict.NOT_CHECKED: "yellow"}
@@ -77,11 +78,11 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
         user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
-    with console.status("looking") as status:
+    with activity("looking at the environment", console) as show:
         for condition in examine(probes):
             conditions.append(condition)
             if len(conditions) < len(probes):
-                status.update(f"looking at {probes[len(conditions)].name}")
+                show(f"looking at {probes[len(conditions)].name}")
     absent = absent_features(conditions)
     rows = (_cells(condition) for condition in conditions if condition.only_for not in absent)
     console.print(table("environment checks", ("condition", "verdict", "found, and what to do"), rows))

@@ -12,6 +12,7 @@ from rich.console import Console
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
+from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
@@ -124,13 +125,11 @@ def _chosen(manifest: Sequence[Config], names: Sequence[str], all_invariants: bo
 
 
 def _watched(console: Console, config: Config, **options: Any) -> Found:
-    """Search, with a line of progress for somebody who watches."""
-    with console.status(config.name) as status:
-
-        def tell(*counts: int) -> None:
-            status.update(f"{config.name}: {counts[-1]:,} states")
-
-        return spaces.explore(config, on_progress=tell if console.is_terminal else None, **options)
+    """Search one configuration, and show the number of states so far."""
+    with activity(config.name, console) as show:
+        return spaces.explore(
+            config, on_progress=lambda *counts: show(f"{config.name}: {counts[-1]:,} states"), **options
+        )
 
 
 def _record(found: Found) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from rallypoint.cli.review.clause_text import HEADERS, detail_lines, table_row, 
 from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
@@ -115,8 +116,8 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None)
     except Exception as error:
         raise UnusableError("the models cannot be loaded", repr(error), "correct the code") from error
     console = wide_console()
-    with console.status("reading the changes") as status:
-        reviewed = since.review_since(revision, status.update)
+    with activity("reading the changes", console) as show:
+        reviewed = since.review_since(revision, show)
     blocks = list(since.to_blocks(reviewed))
     document.print_blocks(console, blocks)
     console.print(since.summary(reviewed), style="bold green" if reviewed.holds else "bold red")

@@ -37,6 +37,7 @@ from rallypoint.spec.definitions import REST, Definition
 from rallypoint.tla.tools.manifest import load_manifest
 
 MAX_FAILURES_SHOWN = 5
+MAX_LINE_LENGTH = 160
 
 
 @dataclass(frozen=True)
@@ -134,8 +135,8 @@ def to_blocks(review: ChangeReview) -> Iterator[Block]:
         yield Heading("Clauses")
         rows = [(clause.id, clause.statement, ", ".join(clause.properties) or "-") for clause in concerned.values()]
         yield Table(("clause", "statement", "properties"), rows)
-    yield from _graph_blocks(review.results.graphs)
     yield from _check_blocks(review.results, has_tla_changed=any(impact.changes_tla_steps for impact in review.impacts))
+    yield from _graph_blocks(review.results.graphs)
     if review.results.left_out:
         yield from (Heading("Not run here"), Bullets(review.results.left_out))
 
@@ -189,7 +190,14 @@ def _graph_blocks(graphs: Sequence[checks.GraphChange]) -> Iterator[Block]:
     yield Table(("configuration", "before", "after", "graphs"), rows)
     if different := [graph for graph in graphs if graph.difference]:
         smallest = min(different, key=lambda graph: graph.before)
-        yield Listing(f"The first difference in {smallest.config}", smallest.difference)
+        yield Listing(f"The first difference in {smallest.config}", _shorten(smallest.difference))
+
+
+def _shorten(difference: str) -> str:
+    """Cut off the long lines, which hold whole states."""
+    lines = difference.split("\n")
+    short = [line if len(line) <= MAX_LINE_LENGTH else f"{line[: MAX_LINE_LENGTH - 4]} ..." for line in lines]
+    return "\n".join(short if short == lines else [*short, "", "--json has these lines in full."])
 
 
 def _is_mismatch(row: Row) -> bool:
@@ -216,8 +224,6 @@ def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator
             lines[MAX_FAILURES_SHOWN:] = [f"and {len(lines) - MAX_FAILURES_SHOWN} more"]
         if lines:
             yield Bullets(lines)
-    if has_tla_changed and (mismatch := next(filter(_is_mismatch, results.rows), None)):  # Otherwise it stands above.
-        yield Listing(f"The first difference between TLC and the model in {mismatch.what}", mismatch.detail)
     if results.counterexamples:
         runs = [(found, name, run) for found in results.counterexamples for name, run in found.runs.items()]
         found, name, run = min(runs, key=lambda item: len(item[2]))
@@ -226,3 +232,6 @@ def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator
         yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
     elif any(row.part == "model" and " where " in row.detail for row in results.rows):
         yield "If the new sizes are intended, `python -m tools.pins` writes them into the manifests."
+    mismatch = next(filter(_is_mismatch, results.rows), None)
+    if has_tla_changed and mismatch:  # Otherwise the section on the state graphs shows the same difference.
+        yield Listing(f"The first difference between TLC and the model in {mismatch.what}", _shorten(mismatch.detail))

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType
-from rich.progress import Progress, SpinnerColumn, TimeElapsedColumn
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
@@ -17,7 +15,6 @@ from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 
 WIDEST = 60  # characters of a column; what is longer stands out
-PROGRESS_INTERVAL_S = 30
 STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red"}
 
 
@@ -38,35 +35,6 @@ def wide_console() -> Console:
     if not console.is_terminal and os.environ.get("COLUMNS", "0") == "0":
         console.width = 120
     return console
-
-
-class _LoggedProgress(Progress):
-    """A log has no live lines, so it gets a line for each running task from time to time."""
-
-    def __init__(self, console: Console) -> None:
-        super().__init__(console=console, disable=True)
-        self._is_over = threading.Event()
-        self._reporter = threading.Thread(target=self._report, name="progress", daemon=True)
-
-    def __enter__(self) -> _LoggedProgress:
-        self._reporter.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._is_over.set()
-        self._reporter.join(PROGRESS_INTERVAL_S)
-
-    def _report(self) -> None:
-        while not self._is_over.wait(PROGRESS_INTERVAL_S):
-            for task in self.tasks:
-                self.console.print(f"after {task.elapsed:.0f} s: {task.description}", soft_wrap=True)
-
-
-def spinners(console: Console) -> Progress:
-    """Show what each task is doing, on a terminal or in a log."""
-    if not console.is_terminal:
-        return _LoggedProgress(console)
-    return Progress(SpinnerColumn(), "{task.description}", TimeElapsedColumn(), console=console, transient=True)
 
 
 def table(

@@ -36,6 +36,7 @@ FORK = get_context("fork")
 EXIT_TIMEOUT_S = 60.0
 REMOVAL_TIMEOUT_S = 5.0
 TAIL_BYTES = 2000
+ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class ChildError(Exception):
@@ -72,8 +73,11 @@ class _ForkedProcess:
 
     def poll(self) -> int | None:
         if self._exit_code is None:
-            pid, status = os.waitpid(self.pid, os.WNOHANG)
-            self._exit_code = os.waitstatus_to_exitcode(status) if pid else None
+            try:
+                pid, status = os.waitpid(self.pid, os.WNOHANG)
+                self._exit_code = os.waitstatus_to_exitcode(status) if pid else None
+            except ChildProcessError:  # A signal has interrupted the call that reaped it.
+                self._exit_code = 1
         return self._exit_code
 
 
@@ -106,10 +110,16 @@ class Child:
         with suppress(OSError):  # If the child has ended, ``receive`` says why.
             self.pipe.send(message)
 
+    def has_news(self) -> bool:
+        """Return whether ``receive`` would not wait, because there is a message or the child has ended."""
+        if self._process.poll() is not None and not self.pipe.poll():
+            self.hang_up()  # A descendant still holds the child's end of the pipe.
+        return self.pipe.poll()
+
     def receive(self, timeout_s: float) -> Any:
         """Return the child's next message. Raises ChildError, or the UnusableError that its function has raised."""
         try:
-            has_answered = self.pipe.poll(timeout_s)
+            has_answered = self.pipe.poll(timeout_s) or self.has_news()
             message = self.pipe.recv() if has_answered else None
         except (EOFError, OSError):
             raise ChildError(f"its process has ended without a result ({self.describe_exit()})") from None
@@ -175,11 +185,14 @@ def fork(
     def prepare_and_run(pipe: Connection) -> object:
         gc.freeze()  # A collection of the parent's objects can hold up all threads for seconds.
         os.setsid()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         if log is not None:
             for descriptor in 1, 2:
                 os.dup2(log.fileno(), descriptor)
         if not grace_s:
             end_with_parent()
+            if os.getppid() != parent:  # It has ended already.
+                os._exit(1)
         if folder:
             os.chmod(folder, 0o755)
             os.environ["TMPDIR"] = tempfile.tempdir = folder
@@ -189,12 +202,18 @@ def fork(
 
     ours, theirs = Pipe()
     _flush_output()
-    if (pid := os.fork()) == 0:
-        try:
-            ours.close()
-            os._exit(_run(prepare_and_run, theirs))
-        finally:
-            os._exit(1)
+    parent, mask = os.getpid(), signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        # A signal to our process group must not make the new child run the clean-up of its parent.
+        signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
+        if (pid := os.fork()) == 0:
+            try:
+                ours.close()
+                os._exit(_run(prepare_and_run, theirs))
+            finally:
+                os._exit(1)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     theirs.close()
     kill_signal = signal.SIGTERM if own_network else signal.SIGKILL
     return Child(_ForkedProcess(pid), ours, grace_s, kill_signal=kill_signal, folder=folder, log=log)

@@ -16,7 +16,7 @@ from functools import partial
 from multiprocessing.connection import Connection, wait
 from typing import Any, TypeVar
 
-from rallypoint.live.processes.child import Child, ChildError, ChildTimeoutError, fork, spawn
+from rallypoint.live.processes.child import ENDING_SIGNALS, Child, ChildError, ChildTimeoutError, fork, spawn
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 
@@ -59,6 +59,27 @@ def run_in_forks(
     with closing(_run_pool(lambda task: fork(lambda _: function(task)), tasks, has_room)) as completed:
         for index, result, _ in completed:
             yield tasks[index], result
+
+
+def compute_in_forks(
+    function: Callable[[Share], Result], shares: Sequence[Share], at_once: int
+) -> Generator[tuple[int, Result], None, None]:
+    """Yield each share's index with its result as soon as that is there. Raises NoResultError if a fork dies.
+
+    This suits work that keeps a processor busy and has nothing to clean up, so a signal just ends a fork.
+    """
+
+    def compute(share: Share, _: Connection) -> Result:
+        for number in ENDING_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        return function(share)
+
+    pool = _run_pool(lambda share: fork(partial(compute, share)), shares, lambda ages_s: len(ages_s) < at_once)
+    with closing(pool):
+        for index, result, child in pool:
+            if isinstance(explained := _explain(result, child, shares[index], math.inf), NoResultError):
+                raise explained
+            yield index, explained
 
 
 def run_as_completed(
@@ -159,7 +180,7 @@ def _run_pool(
         while running:
             wait([child.pipe for child in running], POLL_S)
             for child, (index, started_at) in list(running.items()):
-                if child.pipe.poll() or time.monotonic() > started_at + timeout_s:
+                if child.has_news() or time.monotonic() > started_at + timeout_s:
                     del running[child]
                     yield index, _collect(child), child
             start_more()

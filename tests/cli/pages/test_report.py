@@ -214,7 +214,7 @@ def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, cap
     monkeypatch.setattr(parts, "load_manifest", tuple)
     monkeypatch.setattr(check, "run_as_completed", lambda play, _, *limits: run(play, [part], *limits))
     assert main(["check"]) == 2
-    [line] = capfd.readouterr().err.splitlines()
+    [line] = [line for line in capfd.readouterr().err.splitlines() if not line.startswith("rallypoint check, after")]
     assert "no configuration 'none'" in line
 
 
