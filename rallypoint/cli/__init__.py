@@ -1,1 +1,1 @@
-"""The ``rallypoint`` command: a file for each sub-command, or a folder whose ``command.py`` it is."""
+"""The ``rallypoint`` command. Each sub-command has a module, or a folder with a ``command.py``."""

@@ -27,7 +27,7 @@ NOT_REPRODUCED, REPAIRED = "not reproduced here", "repaired"
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the track record: the verdicts on both sides, and what was seen."""
+    """A defect, with the outcome of its scenario on PyTorch's classes and on ours."""
 
     defect: Defect
     upstream: Outcome
@@ -35,7 +35,7 @@ class Row:
 
     @property
     def on_upstream(self) -> str:
-        """ "violated" is what the row claims, or "repaired" for the installed torch."""
+        """The verdict for PyTorch. It should be "violated", or "repaired" if the installed torch has the fix."""
         held = REPAIRED if self.defect.repaired_in(version("torch")) else NOT_REPRODUCED
         return _verdict(self.upstream, held)
 
@@ -72,11 +72,11 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
     The exit code is 0 if rallypoint never fails, and upstream fails in each scenario whose defect is not fixed in the
     installed torch.
     """
-    chosen = _chosen(ids, area)
+    chosen = _choose_defects(ids, area)
     console = wide_console()
     if only_list:
-        console.print(table("defects", ("id", "reports", "area", "upstream", "required"), map(_listed, chosen)))
-        write_json(json_file, {"defects": [_described(defect) for defect in chosen]})
+        console.print(table("defects", ("id", "reports", "area", "upstream", "required"), map(_list_row, chosen)))
+        write_json(json_file, {"defects": [_defect_json(defect) for defect in chosen]})
         return 0
     if find_spec("torch") is None:
         raise UnusableError("defects needs the extra 'torch'", "no module torch", "pip install 'torch>=2.7'")
@@ -98,11 +98,11 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
         f"{sum(row.on_upstream == VIOLATED for row in rows)}, {time.monotonic() - started:.0f} s"
     )
     console.print(Text(summary, "bold green" if good else "bold red"))
-    write_json(json_file, {"holds": good, "defects": [_reported(row) for row in rows]})
+    write_json(json_file, {"holds": good, "defects": [_row_json(row) for row in rows]})
     return 0 if good else 1
 
 
-def _chosen(ids: tuple[str, ...], area: str | None) -> list[Defect]:
+def _choose_defects(ids: tuple[str, ...], area: str | None) -> list[Defect]:
     named = {one: [it for it in DEFECTS.values() if one == it.id or one in it.reports] for one in ids}
     unknown = [one for one, found in named.items() if not found]
     if unknown:
@@ -116,20 +116,20 @@ def _chosen(ids: tuple[str, ...], area: str | None) -> list[Defect]:
     return chosen
 
 
-def _described(defect: Defect) -> dict[str, object]:
+def _defect_json(defect: Defect) -> dict[str, object]:
     described = asdict(defect)
     del described["run"]
     return described
 
 
-def _reported(row: Row) -> dict[str, object]:
-    return _described(row.defect) | {
+def _row_json(row: Row) -> dict[str, object]:
+    return _defect_json(row.defect) | {
         UPSTREAM: {"verdict": row.on_upstream, **asdict(row.upstream)},
         OURS: {"verdict": row.on_ours, **asdict(row.ours)},
     }
 
 
-def _listed(defect: Defect) -> tuple[str, ...]:
+def _list_row(defect: Defect) -> tuple[str, ...]:
     repaired = f" (repaired in torch {defect.repaired})" if defect.repaired else ""
     same = f" (the same defect as {defect.same_as})" if defect.same_as else ""
     return defect.id, " ".join(defect.reports), defect.area, defect.title + repaired + same, defect.required

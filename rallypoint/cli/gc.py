@@ -1,4 +1,4 @@
-"""``rallypoint gc``: remove the keys of runs in which nobody lives."""
+"""``rallypoint gc``: remove the keys of runs that have no living node."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ def command(remove: bool, json_file: Path | None, **options: str) -> int:
 
     The exit code is 0, or 2 with one line on stderr if the server cannot be used.
     """
-    with closing(RunInspector(**options)) as sight:
-        answers = sight.each(lambda one: one.collect(remove=remove))
+    with closing(RunInspector(**options)) as inspector:
+        answers = inspector.each(lambda one: one.collect(remove=remove))
     if all(one.TIDY for one in answers):
-        if sight.refused:
-            raise sight.refused
+        if inspector.refused:
+            raise inspector.refused
         click.echo(f"nothing to remove: {'; '.join(one.TIDY for one in answers)}")
     found = [one for some in answers.values() for one in some]
     gone = sum(one.verdict != KEPT for one in found)
     hint = "" if remove or not gone else "; --remove does it"
-    sight.show([Found._fields, *found], f"{len(found)} runs, {gone} {'removed' if remove else 'can go'}{hint}")
+    inspector.show([Found._fields, *found], f"{len(found)} runs, {gone} {'removed' if remove else 'can go'}{hint}")
     write_json(json_file, {"runs": [one._asdict() for one in found]})
     return 0

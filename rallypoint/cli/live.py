@@ -53,7 +53,7 @@ class Choices(NamedTuple):
 
     @property
     def options(self) -> set[str]:
-        """The options that were given, of those that not every part takes."""
+        """The names of those ``JOB_OPTIONS`` that the user has given."""
         values = self.backends, self.endpoint, self.examples, self.devices
         return {option for option, value in zip(JOB_OPTIONS, values, strict=True) if value}
 
@@ -63,32 +63,32 @@ class Part(NamedTuple):
 
     about: str
     sizes: Mapping[str, Any]
-    """By profile. A profile without a size does not have this part."""
+    """The size of this part in each profile that has it."""
     play: Callable[[Any, Choices, Coverage, Tell], str]
-    """Takes a size, and returns a verdict."""
+    """Runs the part in a given size, and returns a verdict."""
     listens: bool = False
     """Whether it needs a network of its own."""
     options: tuple[str, ...] = ()
-    """Those of ``JOB_OPTIONS`` that it takes."""
+    """The ``JOB_OPTIONS`` that this part accepts."""
 
 
 def _handler_part(about: str, sizes: Mapping[str, Any], target: HandlerTarget) -> Part:
     about, listens = f"{target.backend}: {about}", PROTOCOLS[target.backend].needs_own_network
     if target.kinds == PYTORCH:
-        return Part(about, sizes, functools.partial(_play_pytorch_handlers, target.backend), listens)
+        return Part(about, sizes, functools.partial(_run_pytorch_handlers, target.backend), listens)
     options = ["--examples"]
     if target.kinds == OURS:
         options.append("--device")
         if "etcd" in target.backend and target.store_members == 1:
             options.append("--endpoint")
-    return Part(about, sizes, functools.partial(_play_handlers, target), listens, tuple(options))
+    return Part(about, sizes, functools.partial(_run_handlers, target), listens, tuple(options))
 
 
 def _with_seed(play: Callable[[Any, int, Coverage, Tell], str]) -> Callable[[Any, Choices, Coverage, Tell], str]:
     return lambda size, choices, coverage, tell: play(size, choices.seed, coverage, tell)
 
 
-def _play_handlers(target: HandlerTarget, profile: str, choices: Choices, coverage: Coverage, tell: Tell) -> str:
+def _run_handlers(target: HandlerTarget, profile: str, choices: Choices, coverage: Coverage, tell: Tell) -> str:
     """A profile's minimum counts apply only to that profile as it is."""
     target = target.with_profile(profile)
     if choices.options:
@@ -105,13 +105,13 @@ def _play_handlers(target: HandlerTarget, profile: str, choices: Choices, covera
     return summarize(results, tell)
 
 
-def _play_pytorch_handlers(backend: str, seconds: float, choices: Choices, _: Coverage, tell: Tell) -> str:
+def _run_pytorch_handlers(backend: str, seconds: float, choices: Choices, _: Coverage, tell: Tell) -> str:
     found = find_pytorch_defects(backend, seconds, choices.seed, tell)
     tell(f"{len(found)} defects that break jobs ({', '.join(found) or 'none'}; the floor is {MIN_DEFECTS[backend]})")
     return HOLDS if len(found) >= MIN_DEFECTS[backend] else VIOLATED
 
 
-def _play_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
+def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
     """Jobs whose workers import torch are slower, so by default they are fewer and run on one backend."""
     device, environment = (choices.devices.kind, choices.devices.environment) if choices.devices else ("", None)
     names = choices.backends or (("rallypoint-etcd3",) if choices.endpoint or device else BACKENDS)
@@ -137,7 +137,7 @@ PARTS: Mapping[str, Part] = {
     "jobs": Part(
         "whole torchrun jobs of real agents, with random faults",
         {"ci": 12, "nightly": 300, "deep": 2000},
-        _play_whole_jobs,
+        _run_whole_jobs,
         listens=True,
         options=JOB_OPTIONS,
     ),
@@ -212,7 +212,7 @@ def command(
                 continue
             begun = time.monotonic()
             with activity(f"running the part {name}"):
-                verdicts.append(_played(part, profile, choices, seen))
+                verdicts.append(_run_part(part, profile, choices, seen))
             rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
             if coverage is not None:
                 seen.save(coverage)
@@ -223,8 +223,8 @@ def command(
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 
-def _played(part: Part, profile: str, choices: Choices, seen: Coverage) -> str:
-    """The verdict. A part that the profile lacks is played in its smallest size."""
+def _run_part(part: Part, profile: str, choices: Choices, seen: Coverage) -> str:
+    """Run a part, and return its verdict. If the profile lacks the part, it runs in its smallest size."""
     size = part.sizes.get(profile, next(iter(part.sizes.values())))
     try:
         return part.play(size, choices, seen, lambda text: click.echo("  " + printable(text, "\n")))

@@ -91,7 +91,8 @@ class LazyGroup(click.Group):
             return None
         try:
             command = importlib.import_module(SUB_COMMANDS[cmd_name].module, __package__).command
-        except (ImportError, OSError, RuntimeError) as error:  # the last two: torch, when a library of it is missing
+        # torch raises the last two if one of its libraries is missing.
+        except (ImportError, OSError, RuntimeError) as error:
             if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
                 return _command_without_extra(cmd_name, error.name)
             raise UnusableError(
@@ -144,18 +145,20 @@ def rallypoint(ctx: click.Context) -> None:
 
 
 def main(arguments: Sequence[str] | None = None, command: click.Command = rallypoint) -> int:
-    """Run one command line (default: the process's own) and return its exit code.
+    """Run a command line, by default this process's own, and return its exit code.
 
-    0, 1 or what the sub-command returns; 2 with one line on stderr for anything unusable; 130 after Ctrl-C.
+    That is what the sub-command returns, or 2 with one line on stderr for unusable input, or 128 plus the number of a
+    signal.
     """
     for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):  # what nohup ignores stays so
+        # A signal that nohup ignores stays ignored.
+        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):
             signal.signal(ending, _interrupt)
     _ended_by.clear()
-    if arguments is None:  # hypothesis leaves nothing in the folder where the command was given
+    if arguments is None:  # Keep hypothesis from writing into the current folder.
         os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.devnull)
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):  # a run id may have letters that the terminal has not
+        if isinstance(stream, io.TextIOWrapper):  # A run id may have characters that the terminal's encoding lacks.
             stream.reconfigure(errors="backslashreplace")
     try:
         if sys.flags.optimize:
@@ -264,12 +267,12 @@ _signal_delay = _SignalDelay()
 
 
 def _drop_output() -> None:
-    """What is still buffered for stdout must not fail once more when the interpreter ends."""
+    """Discard what is still buffered for stdout, so that writing it does not fail again at the exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _print_error(message: str, code: int) -> int:
-    """One line on stderr, whatever the message quotes."""
+    """Print the message as one line on stderr, even if it quotes control characters, and return ``code``."""
     click.echo(f"rallypoint: {printable(message)}", err=True)
     return code
 

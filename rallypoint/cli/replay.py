@@ -1,4 +1,4 @@
-"""``rallypoint replay``: play a job or a walk again, from the schedule that a failure printed or saved."""
+"""``rallypoint replay``: run a job or a walk again, from the schedule that a failure has printed or saved."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from rallypoint.testing.schedule import Schedule, Start
 from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.simulation import SimulatedCluster
 
-LONGEST = 1 << 20  # bytes of a schedule; one that was drawn has less than a thousand
+LONGEST = 1 << 20  # The largest schedule in bytes. A generated one has fewer than a thousand.
 SIZES = {
     **{"examples": "examples", "processes": "processes", "kills": "kills", "groups_formed": "groups"},
     **{"requests_replayed": "requests replayed", "expiries": "expiries replayed"},
@@ -61,13 +61,15 @@ def command(
     """
     written, schedule = read(file)
     if isinstance(schedule, Schedule) and schedule.job.kind is NodeKind.AGENT and not schedule.is_simulated:
-        size, result = _whole_job(schedule, lambda job: RealCluster(job, shlex.split(launcher), endpoint, device or ""))
+        size, result = _replay_job(
+            schedule, lambda job: RealCluster(job, shlex.split(launcher), endpoint, device or "")
+        )
     elif launcher or endpoint or device:
         raise click.UsageError("--launcher, --endpoint and --device are only for a whole job of real agents")
     elif isinstance(schedule, Schedule):
-        size, result = _whole_job(schedule, SimulatedCluster) if schedule.is_simulated else _handlers(schedule)
+        size, result = _replay_job(schedule, SimulatedCluster) if schedule.is_simulated else _replay_handlers(schedule)
     else:
-        size, result = _walk(schedule)
+        size, result = _replay_walk(schedule)
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
     if result["failure"] is not None:
         click.echo(printable(result["failure"], "\n"))
@@ -75,7 +77,7 @@ def command(
     return int(result["verdict"] != HOLDS)
 
 
-def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster]) -> tuple[str, dict[str, Any]]:
+def _replay_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster]) -> tuple[str, dict[str, Any]]:
     started = time.monotonic()
     try:
         run, violation = replay(schedule, create_cluster(schedule.job))
@@ -96,7 +98,7 @@ def _whole_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster])
     return result.size, {**found, "counts": counts}
 
 
-def _handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
+def _replay_handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
     result = replay_handlers(schedule)
     violation = next(iter(result.violations), None)
     if violation:
@@ -124,7 +126,7 @@ def _finding(violation: Violation) -> dict[str, str]:
     return {"judge": violation.invariant, "text": text, "blame": blame, "defect": defect}
 
 
-def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
+def _replay_walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
     result = walks.replay_walk(walk) if isinstance(walk, Walk) else walks.replay_path(walk)
     if result.verdict == NOT_CHECKED:
         raise UnusableError("cannot run the walk", str(result.failure), "`rallypoint doctor` may help")
@@ -134,7 +136,7 @@ def _walk(walk: Walk | ModelPath) -> tuple[str, dict[str, Any]]:
 
 
 def read(file: Path) -> tuple[Any, Schedule | Walk | ModelPath]:
-    """The JSON in a file, and the schedule that it is. Raises UnusableError for anything else."""
+    """Return the JSON in a file, and the schedule that it describes. Raises UnusableError if it is none."""
     todo = "name a file with one line of JSON, as a failed test or `rallypoint simulate` saves or prints it"
     try:
         with file.open("rb") as stream:
@@ -144,13 +146,13 @@ def read(file: Path) -> tuple[Any, Schedule | Walk | ModelPath]:
         text = data.decode(json.detect_encoding(data))
         if line := re.search(r"(?m)^[^{\n]*\bschedule: *(\{.*)", text):
             text = line[1]
-        return json.loads(text), _loads(text)
+        return json.loads(text), _parse_schedule(text)
     except (OSError, ValueError, RecursionError) as error:
         raise UnusableError("cannot read the schedule", f"{file}: {error}", todo) from error
 
 
-def _loads(text: str) -> Schedule | Walk | ModelPath:
-    """Raises ValueError for anything else."""
+def _parse_schedule(text: str) -> Schedule | Walk | ModelPath:
+    """Parse a schedule of any kind. Raises ValueError if it is none."""
     data = json.loads(text)
     if isinstance(data, dict) and "steps" not in data and data.keys() & {"path", "walk"}:
         return paths.loads(text) if "path" in data else walks.loads(text)

@@ -1,4 +1,4 @@
-"""``rallypoint tlc``: run TLC on the configurations of the manifest and hold the results against it."""
+"""``rallypoint tlc``: run TLC on the configurations of the manifest, and compare the results with it."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ MAX_UNUSED_NAMED = 3
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """How the configurations are run: by threads of one JVM, by distributed processes, or as a simulation; and with
-    which other numbers, for which the manifest expects nothing."""
+    """How TLC runs: with threads in one JVM, with distributed processes, or as a simulation.
+
+    ``changes`` has the constants that ``--set`` replaces. With any of them, the manifest's expectations do not apply.
+    """
 
     workers: int
     processes: int = 0
@@ -127,8 +129,8 @@ def command(
     listed = select_in(spec_dir, load_manifest(), names)
     console = wide_console()
     if only_list:
-        console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_listed, listed)))
-        write_json(json_file, {"configurations": [_entry(config) for config in listed]})
+        console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_list_row, listed)))
+        write_json(json_file, {"configurations": [_config_json(config) for config in listed]})
         return 0
     chosen = [config for config in listed if names or with_long or config.time == "quick"]
     if changes:
@@ -147,8 +149,8 @@ def command(
         where = f"temporal properties of {', '.join(temporal)}"
         raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
     java, jar = find_java(), find_jar()
-    # Quick ones go side by side with one worker each, then the long ones one by one with all workers. Simulations all
-    # go side by side: one thread gives the same behaviours for the same seed, several do not.
+    # Quick configurations run side by side with one thread each, and then the long ones in turn with all threads.
+    # Simulations all run side by side, because only a single thread gives the same behaviours for the same seed.
     small = [config for config in chosen if not distributed and (simulate or config.time != "long")]
     found = dict(_run(small, replace(mode, workers=1), mode.workers, bool(names), console))
     found.update(_run([config for config in chosen if config not in small], mode, 1, bool(names), console))
@@ -161,7 +163,7 @@ def command(
     for subject, group in groups.items():
         for line in _describe_checked(group, subject):
             console.print(line)
-    console.print(_boundary(outcomes, simulation))
+    console.print(_explain_verdict(outcomes, simulation))
     version = max((outcome.result.version for outcome in outcomes), default="")
     console.print(f"TLC {version or 'has not said its version'}; Java {java.version}")
     if surprising := [outcome.config.name for outcome in outcomes if outcome.surprises]:
@@ -171,13 +173,13 @@ def command(
     tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
     tools["TLC"] = version
     report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
-    records = [{"name": it.name, "about": it.about, **_record(found.get(it.name))} for it in listed]
+    records = [{"name": it.name, "about": it.about, **_outcome_json(found.get(it.name))} for it in listed]
     write_json(json_file, {**report, "configurations": records})
     return 1 if surprising else 0
 
 
 def _write(configs: Sequence[Config], folder: Path) -> int:
-    """Write the files. A module of the specification that is already there stays: its user may have changed it."""
+    """Write the files for an editor. An existing module of the specification is kept, because it may be edited."""
     if not configs:
         raise UnusableError("--write without a CONFIG", str(folder), "name the configurations to write")
     try:
@@ -228,18 +230,18 @@ def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
         result = replace(result, violates=config.invariants[0])
     if result.verdict == "harness failed" or not (mode.changes or mode.simulation):
         return Outcome(config, result, config.surprises(result, workers=mode.workers + mode.processes))
-    # No counts to compare. A random walk may miss a violation, or meet another one than a search stops at first.
-    odd = result.verdict == "violated" and (mode.changes or config.expected.verdict == "holds")
-    return Outcome(config, result, [f"{config.violated(result)} violated"] if odd else [])
+    # There are no counts to compare. A random walk may miss a violation, or find another one than a search does.
+    is_unexpected = result.verdict == "violated" and (mode.changes or config.expected.verdict == "holds")
+    return Outcome(config, result, [f"{config.violated(result)} violated"] if is_unexpected else [])
 
 
-def _listed(config: Config) -> tuple[str, ...]:
+def _list_row(config: Config) -> tuple[str, ...]:
     want = config.expected
     steps = f" in {want.steps} steps" if want.steps is not None else ""
     return config.name, config.time, f"{want.property or ''} {want.verdict}{steps}".strip(), config.about
 
 
-def _entry(config: Config) -> dict[str, Any]:
+def _config_json(config: Config) -> dict[str, Any]:
     return {
         "name": config.name,
         "about": config.about,
@@ -264,10 +266,10 @@ def _cells(config: Config, outcome: Outcome | None) -> dict[str, object]:
     cells: dict[str, object] = {"configuration": config.name}
     if outcome is None:
         return cells | {"verdict": Text("not checked", "dim"), "as expected": Text(f"{config.time} class", "dim")}
-    result, said = outcome.result, outcome.verdict
-    if said == "violated":
-        said = f"{config.violated(result)} violated" + ("" if result.partial else f" in {result.steps} steps")
-    cells["verdict"] = Text(said, "bold red" if outcome.surprises else STYLES[outcome.verdict])
+    result, verdict = outcome.result, outcome.verdict
+    if verdict == "violated":
+        verdict = f"{config.violated(result)} violated" + ("" if result.partial else f" in {result.steps} steps")
+    cells["verdict"] = Text(verdict, "bold red" if outcome.surprises else STYLES[outcome.verdict])
     cells["as expected"] = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
     cells["states checked"] = result.generated
     return cells | {"states": result.states, "edges": result.edges, "depth": result.depth, "seconds": result.seconds}
@@ -278,7 +280,7 @@ def _explain(outcome: Outcome, console: Console) -> None:
     for surprise in outcome.surprises:
         console.print(f"{outcome.config.name}: {surprise}", style="bold red")
     if result.verdict == "violated":
-        console.print(_trace(outcome.config, result))
+        console.print(_trace_table(outcome.config, result))
     if result.verdict == "harness failed":
         console.print(f"{outcome.config.name}: the last lines of TLC", style="bold")
         console.print("\n".join(result.tail))
@@ -300,7 +302,7 @@ def _describe_checked(outcomes: Sequence[Outcome], subject: str) -> Iterator[str
             yield f"{subject}: {kind} checked ({passed[0].verdict}): {', '.join(names)}"
 
 
-def _trace(config: Config, result: TlcResult) -> Table:
+def _trace_table(config: Config, result: TlcResult) -> Table:
     rows: list[tuple[int | str, str, str]] = []
     before = State({})
     for number, step in enumerate(result.trace):
@@ -313,8 +315,8 @@ def _trace(config: Config, result: TlcResult) -> Table:
     return table(title, ("step", "action", "what changes"), rows, lines=True)
 
 
-def _boundary(outcomes: Sequence[Outcome], simulation: Simulation | None) -> str:
-    """What "holds" means here, in one sentence."""
+def _explain_verdict(outcomes: Sequence[Outcome], simulation: Simulation | None) -> str:
+    """Say in one sentence what a positive verdict means."""
     if simulation:
         return "not seen to fail = none of the sampled behaviours broke it; other behaviours were not checked"
     chances = [it.result.collisions for it in outcomes if it.verdict == "holds"]
@@ -326,7 +328,7 @@ def _boundary(outcomes: Sequence[Outcome], simulation: Simulation | None) -> str
     )
 
 
-def _record(outcome: Outcome | None) -> dict[str, Any]:
+def _outcome_json(outcome: Outcome | None) -> dict[str, Any]:
     if outcome is None:
         return {"verdict": "not checked"}
     config, result = outcome.config, outcome.result
@@ -345,12 +347,12 @@ def _record(outcome: Outcome | None) -> dict[str, Any]:
         "as_expected": not outcome.surprises,
         "surprises": list(outcome.surprises),
         "coverage": {action: {"found": found, "taken": taken} for action, (found, taken) in result.coverage.items()},
-        "trace": [{"action": step.action, "state": _shown(step.state)} for step in result.trace],
+        "trace": [{"action": step.action, "state": _state_json(step.state)} for step in result.trace],
         "ending": result.ending,
         "reason": result.reason,
         "output": list(result.tail),
     }
 
 
-def _shown(state: State) -> dict[str, str]:
+def _state_json(state: State) -> dict[str, str]:
     return {str(name): show(state[name]) for name in in_order(state)}

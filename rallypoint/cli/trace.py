@@ -1,4 +1,4 @@
-"""``rallypoint trace``: were recorded runs runs of the protocol? Replayed in the model and validated by TLC."""
+"""``rallypoint trace``: validate recorded runs against the protocol, both with the model and with TLC."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from rallypoint.spec.clauses import load_clauses
 from rallypoint.spec.sequence import svg
 from rallypoint.tla.tools.trace_job import read_jobs, validate_jobs
 
-DRAWN = 60  # events before the rejected one
+DRAWN = 60  # The diagram shows this many events before the rejected one.
 RULES = ("recorded", "hardened", "upstream")
 
 
@@ -50,7 +50,7 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     jobs = [job for folder in files if folder.is_dir() for job in read_jobs(folder)]
     judged = judge_runs([run.judged_by(rules) for run in read_runs(files)])
     for one in judged:
-        for line in _lines(one):
+        for line in _describe_run(one):
             click.echo(printable(line))
     verdicts = [one.verdict for one in judged]
     events = sum(len(one.timeline.trace.items) for one in judged)
@@ -59,7 +59,7 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     tool = f"; TLC {version}" if version else ""
     size = f"{_count(len(verdicts), 'run')}, {_count(events, 'event')}"
     click.echo(f"{size}: {counts}; {time.monotonic() - start:.1f} s{tool}")
-    result: dict[str, Any] = {"runs": [_record(one) for one in judged], "tools": {"TLC": version}}
+    result: dict[str, Any] = {"runs": [_run_json(one) for one in judged], "tools": {"TLC": version}}
     if jobs and (validation := validate_jobs(jobs)).checked["start"]:
         verdicts.append(validation.verdict)
         click.echo(f"{validation.verdict}: the agents' decisions against Job.tla, {validation.size}")
@@ -76,8 +76,8 @@ def _count(number: int, singular: str, plural: str = "") -> str:
     return f"1 {singular}" if number == 1 else f"{number} {plural or singular + 's'}"
 
 
-def _lines(judged: Judged) -> list[str]:
-    """A run in words."""
+def _describe_run(judged: Judged) -> list[str]:
+    """Return the lines that describe the validation of one run."""
     sources = judged.run.sources
     items = len(judged.timeline.trace.items)
     lines = [f"{judged.verdict}: {judged.run.root}, {_count(len(sources), 'file')}, {_count(items, 'event')}"]
@@ -96,12 +96,12 @@ def _lines(judged: Judged) -> list[str]:
     for name, judge in (("model", judged.model), ("TLC", judged.tlc)):
         lines.append(f"  {name}: {judge.verdict}{f' ({judge.reason})' if judge.reason else ''}")
         if judge.rejection is not None:
-            lines += [f"    {text}" for text in _told(judged, judge.rejection)]
+            lines += [f"    {text}" for text in _describe_rejection(judged, judge.rejection)]
     return lines
 
 
-def _told(judged: Judged, rejection: Rejection) -> list[str]:
-    source, line = _where(judged, rejection)
+def _describe_rejection(judged: Judged, rejection: Rejection) -> list[str]:
+    source, line = _find_line(judged, rejection)
     clauses = ", ".join(_violated_clauses(judged, rejection))
     lines = [f"{source.path}, line {line}: {rejection.found}", f"refused by: {rejection.guard}"]
     lines[1] += f" (clause {clauses})" if clauses else ""
@@ -113,7 +113,7 @@ def _violated_clauses(judged: Judged, rejection: Rejection) -> list[str]:
     return rejection.clauses([clause for clause in load_clauses() if clause.protocol == protocol])
 
 
-def _where(judged: Judged, rejection: Rejection) -> tuple[Source, int]:
+def _find_line(judged: Judged, rejection: Rejection) -> tuple[Source, int]:
     history, item = judged.timeline.sources[rejection.place]
     source = judged.run.sources[history]
     return source, source.lines[item]
@@ -123,17 +123,17 @@ def _draw(judged: Sequence[Judged], file: Path) -> None:
     rejected = next((one for one in judged if one.rejection is not None), None)
     if rejected is None or rejected.rejection is None:
         raise UnusableError("nothing to draw", "no run is rejected", "leave --svg out")
-    source, line = _where(rejected, rejected.rejection)
+    source, line = _find_line(rejected, rejected.rejection)
     title = f"{source.path.name}, line {line}: refused by {rejected.rejection.guard}"
     run, rejection = rejected.run, rejected.rejection
     lanes = tuple(f"node {number}" for number in range(len(run.sources)))
-    told = describe_items(RecordedRun("", run.rules, lanes, (*run.histories,), (), None), rejected.timeline)
-    *before, refused = islice(told, max(0, rejection.place - DRAWN), rejection.place + 1)
+    events = describe_items(RecordedRun("", run.rules, lanes, (*run.histories,), (), None), rejected.timeline)
+    *before, refused = islice(events, max(0, rejection.place - DRAWN), rejection.place + 1)
     instead = f"{refused.reply} (refused by {rejection.guard}; possible: {rejection.possible or '-'})"
     write_text(file, svg(title, [*before, refused._replace(reply=instead, fault=True)]), "the drawing")
 
 
-def _record(judged: Judged) -> dict[str, Any]:
+def _run_json(judged: Judged) -> dict[str, Any]:
     record: dict[str, Any] = {
         "root": judged.run.root,
         "verdict": judged.verdict,
@@ -145,7 +145,7 @@ def _record(judged: Judged) -> dict[str, Any]:
     for name, judge in (("model", judged.model), ("tlc", judged.tlc)):
         record[name] = {"verdict": judge.verdict, "reason": judge.reason, "rejection": None}
         if (rejection := judge.rejection) is not None:
-            source, line = _where(judged, rejection)
+            source, line = _find_line(judged, rejection)
             record[name]["reason"] = f"{source.path}, line {line}: {rejection.found}"
             record[name]["rejection"] = {
                 "file": str(source.path),
@@ -155,5 +155,6 @@ def _record(judged: Judged) -> dict[str, Any]:
                 "clauses": _violated_clauses(judged, rejection),
                 "possible": rejection.possible,
             }
-    record["rejection"] = record["model"]["reason"] or None  # as runs over the v3 API have always had it
+    # Programs that read the results of v3 runs rely on this field.
+    record["rejection"] = record["model"]["reason"] or None
     return record

@@ -1,1 +1,1 @@
-"""The track record: one scenario per defect of PyTorch's etcd modules, run against theirs and against ours."""
+"""One scenario for each defect of PyTorch's rendezvous, which runs on PyTorch's classes and on ours."""

@@ -1,4 +1,4 @@
-"""Whole torchrun agents on etcd, with a worker that only waits to be let go."""
+"""Scenarios with whole torchrun agents on etcd, whose workers only wait until they are told to exit."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from rallypoint.defects.stage import Stage, wait_until
 from rallypoint.live.jobs.idle import Agents
 
 
-def _running(stage: Stage, backend: str) -> Agents:
-    """A job for one to two nodes, with one."""
+def _start_job(stage: Stage, backend: str) -> Agents:
+    """Start a job for one or two nodes, and wait until its first node runs a worker."""
     name, options = stage.side.named(backend), ("--max-restarts=3",)
     agents = Agents(name, "1:2", options=options, conf="last_call_timeout=1", endpoint=stage.direct, environment={})
     stage.callback(agents.close)
@@ -28,8 +28,8 @@ def _running(stage: Stage, backend: str) -> Agents:
     reports=("R19", "R33", "R50"),
 )
 def outage(stage: Stage) -> Observation:
-    """etcd is away for 2 s under an agent whose worker is healthy."""
-    agents = _running(stage, "etcd")
+    """etcd is down for 2 s while an agent's worker is healthy."""
+    agents = _start_job(stage, "etcd")
     time.sleep(1)
     stage.restart(2)
     if wait_until(lambda: bool(agents.ended()), 8):
@@ -47,8 +47,8 @@ def outage(stage: Stage) -> Observation:
     reports=("R31", "R32"),
 )
 def joins_later(stage: Stage) -> Observation:
-    """A second agent joins a job that runs with one."""
-    agents = _running(stage, "etcd-v2")
+    """A second agent joins a job that is running on one node."""
+    agents = _start_job(stage, "etcd-v2")
     started = agents.start("B")
     met = agents.met("AB", 30)
     if not met:

@@ -1,4 +1,4 @@
-"""``EtcdRendezvousBackend``, the state register behind torch's dynamic handler, and how torchrun's options reach it."""
+"""Scenarios for ``EtcdRendezvousBackend``, which holds the state of torch's dynamic handler, and for its options."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def backend_of(stage: Stage, run_id: str = "job", endpoint: str = "") -> Any:
 
 @of_etcd_v2("B-B", "set_state with the token 0 creates the state", "a write with a token needs an existing state", 1)
 def token_of_zero(stage: Stage) -> Observation:
-    """A token that never was one, and no state."""
+    """There is no state, and ``set_state`` gets a token that no backend has returned."""
     backend = backend_of(stage)
     made = []
     for token in (0, "", b""):
@@ -38,7 +38,7 @@ def token_of_zero(stage: Stage) -> Observation:
 
 @of_etcd_v2("B-D", "a corrupt value is read as a state", "a corrupt value raises RendezvousStateError", 1)
 def foreign_state(stage: Stage) -> Observation:
-    """Text that no backend has written."""
+    """The key holds a text that no backend has written."""
     from torch.distributed.elastic.rendezvous import RendezvousStateError
 
     backend = backend_of(stage)
@@ -54,7 +54,7 @@ def foreign_state(stage: Stage) -> Observation:
 
 @of_etcd_v2("B-E", "several run ids share one key", "each run id has a key of its own", 1)
 def alike_run_ids(stage: Stage) -> Observation:
-    """Run ids with characters that mean something in a URL."""
+    """Run ids contain characters that have a special meaning in a URL."""
     for run_id in ("job?1", "job?2", "job#3"):
         backend_of(stage, run_id).set_state(run_id.encode())
     states = [backend_of(stage, run_id).get_state()[0].decode() for run_id in ("job?1", "job?2", "job#3")]
@@ -64,7 +64,7 @@ def alike_run_ids(stage: Stage) -> Observation:
 
 @of_etcd_v2("B-G", "a run id can name keys outside etcd_prefix", "each run id has a key of its own", 1)
 def escaping_run_id(stage: Stage) -> Observation:
-    """A run id that leads out of the prefix."""
+    """A run id contains "..", which leads out of the prefix."""
     try:
         backend_of(stage, "../../other/k").set_state(b"x")
     except ValueError:
@@ -80,7 +80,7 @@ def escaping_run_id(stage: Stage) -> Observation:
     1,
 )
 def vanished_state(stage: Stage) -> Observation:
-    """The state's key is gone while a token for it is held."""
+    """The state is deleted while a backend holds a token for it."""
     backend = backend_of(stage)
     _, token, _ = backend.set_state(b"x")
     stage.raw("DELETE", f"{STATE}/job")
@@ -96,7 +96,7 @@ def vanished_state(stage: Stage) -> Observation:
     reports=("R84",),
 )
 def options(stage: Stage) -> Observation:
-    """torchrun's own timeout, and an option that nobody reads."""
+    """A handler gets torchrun's own timeout, and another one gets an unknown option."""
     alone = Attempt(stage.side.registered("etcd-v2", stage.direct, 2, 2, timeout=1).next_rendezvous)
     kept = alone.ended(10) and type(alone.error).__name__ == "RendezvousTimeoutError"
     try:
@@ -114,7 +114,7 @@ def options(stage: Stage) -> Observation:
     1,
 )
 def life_time(stage: Stage) -> Observation:
-    """How long a closed state blocks its run id can be said."""
+    """The option ``ttl`` sets how long a closed state blocks its run id."""
     backend, _ = stage.side.module("etcd_rendezvous_backend").create_backend(
         parameters("etcd-v2", stage.direct, ttl=60)
     )
@@ -123,8 +123,8 @@ def life_time(stage: Stage) -> Observation:
     return Observation(0 < ttl <= 60, f"ttl=60: the state stays for {ttl} s")
 
 
-def _reasons(error: BaseException | None) -> str:
-    """The error and what it was raised from, as a traceback shows them."""
+def _describe_causes(error: BaseException | None) -> str:
+    """Describe an error and its causes, as a traceback does."""
     texts = []
     while error is not None:
         texts.append(f"{type(error).__name__}: {' '.join(str(error).split())}")
@@ -136,10 +136,10 @@ def _reasons(error: BaseException | None) -> str:
     "B-K", "an etcd without the v2 API: the error does not say so", "the error names the reason", 1, reports=("R85",)
 )
 def no_v2_api(stage: Stage) -> Observation:
-    """An etcd whose v2 API is off, as it is by default."""
+    """etcd's v2 API is off, as it is by default."""
     with EtcdServer(enable_v2=False) as server:
         attempt = tried(lambda: stage.side.registered("etcd-v2", f"127.0.0.1:{server.get_port()}"), 20)
-        reasons = _reasons(attempt.error)
+        reasons = _describe_causes(attempt.error)
         return Observation("v2 API" in reasons, reasons[:160])
 
 
@@ -147,16 +147,16 @@ def no_v2_api(stage: Stage) -> Observation:
     "B-M", "an IPv6 address is misread, several endpoints are refused", "every endpoint that is given is tried", 1
 )
 def endpoints(stage: Stage) -> Observation:
-    """An IPv6 address without a port, and several endpoints of which the first is away."""
+    """One endpoint is an IPv6 address without a port. Another is a list, whose first server is down."""
 
     def refuse(event: str, arguments: tuple[Any, ...]) -> None:
-        """An etcd at the default port is somebody's own."""
+        """Keep away from the default port, where the user may run an etcd."""
         if event == "socket.connect" and arguments[1][1] == 2379:
             raise ConnectionRefusedError
 
     sys.addaudithook(refuse)
     ipv6 = tried(lambda: stage.side.registered("etcd-v2", "::1", read_timeout=1, join_timeout=1), 10)
-    named = "[::1]:2379" in _reasons(ipv6.error)
+    named = "[::1]:2379" in _describe_causes(ipv6.error)
     several = Attempt(partial(stage.side.registered, "etcd-v2", f"{stage.nowhere()},{stage.direct}", read_timeout=5))
     served = several.returned(10)
     seen = f"'::1' is {'[::1]:2379' if named else 'not read as an address'}; two endpoints: "
@@ -170,7 +170,7 @@ def endpoints(stage: Stage) -> Observation:
     2,
 )
 def user_and_password(stage: Stage) -> Observation:
-    """An etcd that asks for a user; and options under the names that the backend ``etcd`` has for them."""
+    """etcd requires a user, and an option has the name that the backend ``etcd`` uses for it."""
     client, secret = stage.client(), "a secret"
     client.api_execute_json("/v2/auth/users/root", "PUT", params={"user": "root", "password": secret})
     client.api_execute_json("/v2/auth/enable", "PUT", params={})
@@ -181,7 +181,7 @@ def user_and_password(stage: Stage) -> Observation:
     make = partial(stage.side.registered, "etcd-v2", stage.direct)
     entered = Attempt(lambda: make(username="root", password=secret).is_closed()).returned(10)
     other_names = tried(lambda: make(protocol="https", cacert="/nowhere/ca.pem"), 10)
-    read = "/nowhere/ca.pem" in _reasons(other_names.error)
+    read = "/nowhere/ca.pem" in _describe_causes(other_names.error)
     seen = f"user and password: {'let in' if entered else 'not let in'}; cacert= is {'read' if read else 'dropped'}"
     return Observation(entered and read, seen)
 
@@ -201,7 +201,7 @@ def changed_advertisement(stage: Stage) -> Observation:
         stage.server._extra_args = ["--advertise-client-urls", f"http://localhost:{stage.server.get_port()}"]
         stage.server.start()
         front.cut()
-        front.order(Fault.DROP_REQUEST, is_any, times=4)  # as often as the HTTP layer repeats a request
+        front.order(Fault.DROP_REQUEST, is_any, times=4)  # The HTTP client tries a request this often.
         attempt = Attempt(backend.get_state)
         assert attempt.ended(15)
         from torch.distributed.elastic.rendezvous import RendezvousError
@@ -224,7 +224,7 @@ def foreign_module(stage: Stage) -> Observation:
     try:
         stage.side.module("etcd_rendezvous_backend")
     except Exception as error:
-        return Observation(False, f"the import fails: {_reasons(error)}")
+        return Observation(False, f"the import fails: {_describe_causes(error)}")
     endpoint = stage.direct
     attempt = Attempt(lambda: stage.side.registered("etcd-v2", endpoint).is_closed())
     return Observation(attempt.returned(10), f"is_closed() with such a module: {attempt.told()}")
@@ -232,7 +232,7 @@ def foreign_module(stage: Stage) -> Observation:
 
 @of_etcd_v2("R05", "jobs without --rdzv-id join each other", "jobs without an id never share keys", 1)
 def no_id(stage: Stage) -> Observation:
-    """Two jobs without an id of their own, as torchrun starts them."""
+    """Two jobs have torchrun's default id."""
     from torch.distributed.run import get_args_parser
 
     given = str(get_args_parser().get_default("rdzv_id"))

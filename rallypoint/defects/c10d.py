@@ -1,4 +1,4 @@
-"""torchrun without etcd: ``c10d`` and ``rallypoint-c10d``. Each scenario plays in a network of its own.
+"""Scenarios for torchrun without etcd, on ``c10d`` and ``rallypoint-c10d``. Each runs in its own network namespace.
 
 Both sides get the same options, which shorten the waits and change nothing else.
 """
@@ -19,9 +19,9 @@ from rallypoint.live.jobs.idle import Agents
 from rallypoint.live.processes.network import ENDPOINT, PORT
 from rallypoint.model.dynamic.document import Document
 
-LOST = 5  # seconds without a heartbeat; PyTorch's default is 15
+LOST = 5  # A node is lost after so many seconds without a heartbeat. PyTorch's default is 15.
 SHORT = {"keep_alive_interval": 1, "keep_alive_max_attempt": LOST, "read_timeout": 8, "last_call_timeout": 1}
-PATIENCE = 25  # seconds: longer than all of these waits together
+PATIENCE = 25  # This many seconds are longer than all these waits together.
 
 
 def _agents(stage: Stage, nodes: str, *, own_store: bool = True, gloo: bool = False, **changed: int) -> Agents:
@@ -35,7 +35,7 @@ def _handler(side: Side, host: int, min_nodes: int, max_nodes: int, **changed: i
     return side.registered("c10d", ENDPOINT, min_nodes, max_nodes, **options)
 
 
-def _running(agents: Agents, nodes: str) -> Agents:
+def _start_nodes(agents: Agents, nodes: str) -> Agents:
     for node in nodes:
         agents.start(node)
     assert agents.met(nodes, 2 * PATIENCE), agents.log(nodes[0])[-200:]
@@ -57,54 +57,54 @@ def _await_nodes(count: int) -> None:
     assert wait_until(lambda: len(_document().beating) >= count, PATIENCE), f"not {count} nodes: {_document().beating}"
 
 
-def _go_on(agents: Agents, nodes: str, since: float) -> Observation:
-    """The workers of these nodes start in one world."""
+def _observe_group(agents: Agents, nodes: str, since: float) -> Observation:
+    """Observe whether these nodes start their workers in one group after the time ``since``."""
     wait_until(lambda: bool(agents.met(nodes, 0, since)) or set(nodes) <= agents.ended().keys(), PATIENCE)
     if met := agents.met(nodes, 0, since):
         return Observation(True, f"a world of {len(nodes)} runs {met - since:.1f} s later")
     ended, worlds = agents.ended(), {one.node: f"was last in a world of {one.world}" for one in agents.told()}
-    fates = {**worlds, **{node: f"has ended with exit code {code}" for node, code in ended.items()}}
-    seen = ", ".join(f"{node} {fates.get(node, 'has no worker')}" for node in nodes)
+    states = {**worlds, **{node: f"has ended with exit code {code}" for node, code in ended.items()}}
+    seen = ", ".join(f"{node} {states.get(node, 'has no worker')}" for node in nodes)
     return Observation(False, f"{time.monotonic() - since:.0f} s later {seen}")
 
 
 @of_c10d("C-A", "a node joins a running job: all agents end", "each round has its own master address", 3, same_as="D-A")
 def scale_up(stage: Stage) -> Observation:
-    """A second node joins a job that runs with one."""
-    agents = _running(_agents(stage, "1:2", own_store=False), "A")
-    return _go_on(agents, "AB", agents.start("B"))
+    """A second node joins a job that is running on one node."""
+    agents = _start_nodes(_agents(stage, "1:2", own_store=False), "A")
+    return _observe_group(agents, "AB", agents.start("B"))
 
 
 @of_c10d("C-B", "a worker fails: the new workers find the keys of the old ones", "each round has its own store", 10)
 def restart(stage: Stage) -> Observation:
-    """One of two workers is killed. Whether gloo then calls a dead address is a race, so an old key is looked for."""
+    """One of two workers is killed. Whether gloo then calls a dead address is a race, so this looks for an old key."""
     from rallypoint.impl.transport.tcpstore import TcpStore
 
     def store() -> TcpStore:
         host, port = agents.told()[-1].address.split(":")
         return TcpStore(host, int(port))
 
-    agents = _running(_agents(stage, "2", own_store=False, gloo=True, keep_alive_max_attempt=15), "AB")
+    agents = _start_nodes(_agents(stage, "2", own_store=False, gloo=True, keep_alive_max_attempt=15), "AB")
     store().set("old", "1")
     failed = agents.kill_worker("B")
-    after = _go_on(agents, "AB", failed)
+    after = _observe_group(agents, "AB", failed)
     if agents.ended() or not store().check(["old"]):
-        return _go_on(agents, "AB", failed)  # on a busy machine, workers take long to import torch
+        return _observe_group(agents, "AB", failed)  # On a busy machine, the workers take long to import torch.
     return Observation(False, f"the old keys are still there; {after.seen if after.ok else 'no new group has formed'}")
 
 
 @of_c10d("C-C", "a standby node ends instead of stepping in", "each round has its own master address", 8, same_as="D-A")
 def spare(stage: Stage) -> Observation:
     """One of two members is killed while a third node waits."""
-    agents = _running(_agents(stage, "2", keep_alive_interval=3, keep_alive_max_attempt=3), "AB")
+    agents = _start_nodes(_agents(stage, "2", keep_alive_interval=3, keep_alive_max_attempt=3), "AB")
     agents.start("C")
     _await_nodes(3)
-    return _go_on(agents, "AC", agents.kill("B"))
+    return _observe_group(agents, "AC", agents.kill("B"))
 
 
 @of_c10d("C-D", "a node restarts during the rendezvous: all agents exit", "nobody waits for a lost node", 10)
 def ghost(stage: Stage) -> Observation:
-    """Two of three nodes wait. One gets SIGTERM and is started again; then the third comes."""
+    """Two of three nodes are waiting. One gets SIGTERM and is started again, and then the third arrives."""
     agents = _agents(stage, "3", keep_alive_max_attempt=8)
     agents.start("A")
     agents.start("B")
@@ -113,55 +113,55 @@ def ghost(stage: Stage) -> Observation:
     assert wait_until(lambda: "B" in agents.ended(), PATIENCE)
     agents.start("B")
     time.sleep(1.5)
-    return _go_on(agents, "ABC", agents.start("C"))
+    return _observe_group(agents, "ABC", agents.start("C"))
 
 
 @of_c10d("C-E", "a node is lost, and the others are not told", "the loss of a member is signalled", 8, same_as="D-K")
 def lost_peer(stage: Stage) -> Observation:
     """One of two nodes is killed while their workers do not talk to each other."""
-    agents = _running(_agents(stage, "1:2", last_call_timeout=5), "AB")
-    return _go_on(agents, "A", agents.kill("B"))
+    agents = _start_nodes(_agents(stage, "1:2", last_call_timeout=5), "AB")
+    return _observe_group(agents, "A", agents.kill("B"))
 
 
 @of_c10d("C-F", "after a node was paused, two groups train at once", "an evicted node is told so", 10)
 def two_worlds(stage: Stage) -> Observation:
-    """The only node hangs until a newcomer runs without it, or says that it waits for that node's workers to stop."""
-    agents = _running(_agents(stage, "1:2"), "A")
+    """The only node is paused until a new node runs without it, or says that it waits for the old workers to stop."""
+    agents = _start_nodes(_agents(stage, "1:2"), "A")
     agents.pause("A")
     agents.start("B")
     assert wait_until(lambda: bool(agents.met("B", 0)) or "may still be running" in agents.log("B"), 2 * PATIENCE)
     agents.resume("A")
-    return _go_on(agents, "AB", time.monotonic())
+    return _observe_group(agents, "AB", time.monotonic())
 
 
 @of_c10d("C-G", "a node that times out closes the run for all", "only the end of the job closes its run", 7)
 def gives_up(stage: Stage) -> Observation:
-    """A node is alone until its timeout. It is started again, and the second one comes."""
+    """A node times out alone. It is started again, and the second node arrives."""
     agents = _agents(stage, "2", join_timeout=5)
     agents.start("A")
     assert wait_until(lambda: "A" in agents.ended(), PATIENCE)
     agents.start("A")
-    return _go_on(agents, "AB", agents.start("B"))
+    return _observe_group(agents, "AB", agents.start("B"))
 
 
 @of_c10d("C-H", "the node with the store is restarted: the others end", "nodes wait for the store to come back", 5)
 def lost_host(stage: Stage) -> Observation:
     """The node that the endpoint names is killed, and comes back 2 s later."""
-    agents = _running(_agents(stage, "2", own_store=False), "AB")
+    agents = _start_nodes(_agents(stage, "2", own_store=False), "AB")
     agents.kill("A")
     time.sleep(2)
-    return _go_on(agents, "AB", agents.start("A"))
+    return _observe_group(agents, "AB", agents.start("A"))
 
 
 @of_c10d(
     "C-I", "a hung store stops the agent from monitoring its workers", "no call outlasts its timeout", 6, same_as="D-I"
 )
 def hung_host(stage: Stage) -> Observation:
-    """The store is stopped (SIGSTOP) under a member with a read timeout of 2 s."""
+    """The store is stopped (SIGSTOP) while a member with a read timeout of 2 s uses it."""
     agents, handler = _agents(stage, "1"), _handler(stage.side, 1, 1, 1, read_timeout=2)
     handler.next_rendezvous()
     agents.pause("store")
-    time.sleep(1.2)  # what was read within the last second counts
+    time.sleep(1.2)  # PyTorch answers from what it has read within the last second.
     attempt = Attempt(handler.num_nodes_waiting)
     return Observation(attempt.ended(12), f"num_nodes_waiting: {attempt.told()}")
 
@@ -174,13 +174,13 @@ def lost_in_exchange(stage: Stage) -> Observation:
     since = agents.start("A")
     assert lost.answer(PATIENCE) == (1, 2)
     lost.kill()
-    return _go_on(agents, "A", since)
+    return _observe_group(agents, "A", since)
 
 
 @of_c10d("C-K", "a node is lost at the end of a job: the others wait 300 s", "nobody waits for a lost node", 8)
 def lost_at_the_end(stage: Stage) -> Observation:
     """One of two nodes is killed, and the worker of the other succeeds. One node is enough to finish the job."""
-    agents = _running(_agents(stage, "1:2", last_call_timeout=5), "AB")
+    agents = _start_nodes(_agents(stage, "1:2", last_call_timeout=5), "AB")
     lost = agents.kill("B")
     code = agents.let_go(2 * PATIENCE).get("A")
     fate = "still waits" if code is None else f"has ended with exit code {code}"
@@ -191,7 +191,7 @@ def lost_at_the_end(stage: Stage) -> Observation:
     "C-L", "the members of one round get different world sizes", "all members get the size of the completed round", 14
 )
 def two_sizes(stage: Stage) -> Observation:
-    """A round is completed with a node that has just been killed; a slow member looks when that one counts as lost."""
+    """A round completes with a node that has just been killed. A slow member reads it only after that node is lost."""
     _agents(stage, "2:3")
     make = partial(_handler, stage.side, keep_alive_max_attempt=10, last_call_timeout=15)
     last, slow, lost = (stage.participant(make) for _ in range(3))
@@ -210,12 +210,12 @@ def two_sizes(stage: Stage) -> Observation:
 
 @of_c10d("C-M", "with standbys waiting, one failure restarts the workers again and again", "one round per failure", 10)
 def rounds(stage: Stage) -> Observation:
-    """A worker is killed while two spares wait, and these notice it before the other member does.
+    """A worker is killed while two standbys wait, and they notice it before the other member does.
 
-    The workers keep their own store, or C-C would end the job.
+    The workers host their own store, because otherwise C-C would end the job.
     """
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    agents = _running(_agents(stage, "2", keep_alive_interval=5), "AB")
+    agents = _start_nodes(_agents(stage, "2", keep_alive_interval=5), "AB")
     for node in "CD":
         agents.start(node)
     _await_nodes(4)
@@ -230,7 +230,7 @@ def rounds(stage: Stage) -> Observation:
     return Observation((count, starts) == (1, 2), seen)
 
 
-class _Ahead(datetime):
+class _ClockAhead(datetime):
     """A clock that is ahead. It returns plain datetimes, because a state that holds a subclass is refused."""
 
     fromtimestamp: Any = datetime.fromtimestamp
@@ -242,7 +242,7 @@ class _Ahead(datetime):
 
 @of_c10d("C-N", "with clock skew, a healthy node is evicted", "no two hosts' clocks are compared", 4)
 def clocks_apart(stage: Stage) -> Observation:
-    """The clock of the second node is 20 s ahead (injected: datetime.now)."""
+    """``datetime.now`` is 20 s ahead on the second node."""
     _agents(stage, "2")
     make = partial(_handler, stage.side)
     first = stage.participant(make)
@@ -250,7 +250,7 @@ def clocks_apart(stage: Stage) -> Observation:
         checks_types = getattr(module, "__name__", "").endswith("safe_pickle")
         ticks = name.startswith(PACKAGES[stage.side.name]) and not checks_types
         if ticks and vars(module).get("datetime") is datetime:
-            vars(module)["datetime"] = _Ahead
+            vars(module)["datetime"] = _ClockAhead
     second = stage.participant(make)
     for host, node in enumerate((first, second), 1):
         node.order("next_rendezvous", host, 2, 2, join_timeout=20)

@@ -1,4 +1,4 @@
-"""The dynamic rendezvous on etcd: the handlers of ``etcd-v2`` and of ``rallypoint-etcd-v2``."""
+"""Scenarios for the dynamic rendezvous on etcd, with the handlers of ``etcd-v2`` and ``rallypoint-etcd-v2``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _handler(stage: Stage, *nodes: int, **options: Any) -> Any:
 
 
 def _survivors(stage: Stage, low: int, high: int) -> list[Any]:
-    """``high`` nodes have met, and rank 0 has been killed: the handlers of the others."""
+    """Let ``high`` nodes complete a round, kill rank 0, and return the handlers of the others."""
     lost = stage.participant(partial(stage.side.registered, "etcd-v2"))
     others = [_handler(stage, low, high, local_addr=f"127.0.0.{2 + n}", last_call_timeout=5) for n in range(high - 1)]
     lost.order("next_rendezvous", stage.direct, low, high, **SHORT | {"last_call_timeout": 5})
@@ -53,7 +53,7 @@ def lost_member(stage: Stage) -> Observation:
     3,
 )
 def lost_state(stage: Stage) -> Observation:
-    """The shared state is lost, by its TTL or with etcd's data."""
+    """The shared state disappears, as it does when it expires or etcd loses its data."""
     handler = _handler(stage)
     assert Attempt(handler.next_rendezvous).returned(20)
     stage.raw("DELETE", f"{STATE}/job")
@@ -70,9 +70,9 @@ def lost_state(stage: Stage) -> Observation:
     reports=("R31", "R32"),
 )
 def lost_rank_0(stage: Stage) -> Observation:
-    """The first of three members is lost, and the others meet again."""
+    """The first of three members is lost, and the others rejoin."""
     others = _survivors(stage, 1, 3)
-    time.sleep(3)  # longer than the limit of 2 s
+    time.sleep(3)  # This is longer than the heartbeat timeout of 2 s.
     meetings = [Attempt(handler.next_rendezvous) for handler in others]
     assert all(meeting.returned(30) for meeting in meetings), [meeting.told() for meeting in meetings]
     infos = [meeting.value.bootstrap_store_info for meeting in meetings]
@@ -88,7 +88,7 @@ def lost_rank_0(stage: Stage) -> Observation:
     reports=("R24",),
 )
 def foreign_text(stage: Stage) -> Observation:
-    """For the time of two heartbeats the key holds text that is no state."""
+    """For the duration of two heartbeats, the key holds a text that is not a state."""
     handler = _handler(stage, keep_alive_max_attempt=15)
     assert Attempt(handler.next_rendezvous).returned(20)
     node = stage.node(f"{STATE}/job")
@@ -102,10 +102,10 @@ def foreign_text(stage: Stage) -> Observation:
 
 @of_etcd_v2("D-I", "a hung etcd stops the agent from monitoring its workers", "no call outlasts its timeout", 4)
 def hung_server(stage: Stage) -> Observation:
-    """etcd is stopped (SIGSTOP) under a member with a read timeout of 2 s, whose agent asks for waiting nodes."""
+    """etcd is stopped (SIGSTOP), and a member with a read timeout of 2 s asks for the number of waiting nodes."""
     handler = _handler(stage, keep_alive_interval=60)
     assert Attempt(handler.next_rendezvous).returned(20)
-    time.sleep(1.2)  # upstream answers from what it has read within the last second
+    time.sleep(1.2)  # PyTorch answers from what it has read within the last second.
     stage.server.pause()
     attempt = tried(handler.num_nodes_waiting, 20)
     return Observation(attempt.ended(0) and attempt.seconds < 5, f"num_nodes_waiting: {attempt.told()}")
@@ -128,7 +128,7 @@ class _Marker:
     2,
 )
 def foreign_pickle(stage: Stage) -> Observation:
-    """Somebody else writes a pickle that runs code (here: mkdir) when it is loaded."""
+    """Another program writes a pickle that runs code when it is loaded. Here, the code makes a directory."""
     with tempfile.TemporaryDirectory() as place:
         path = os.path.join(place, "ran")
         text = base64.b64encode(pickle.dumps(_Marker(path))).decode()

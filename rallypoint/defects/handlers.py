@@ -1,4 +1,4 @@
-"""The legacy handler as its caller sees it: errors, options, time-outs, clocks, logs and events."""
+"""Scenarios for the interface of ``EtcdRendezvousHandler``: errors, options, timeouts, clocks, logs and events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rallypoint.live.proxies.proxy import Fault
 
 @of_legacy("L-D", "closing a run before anybody has joined fails, and is forgotten", "a run can always be closed", 2)
 def close_first(stage: Stage) -> Observation:
-    """The run is closed before anybody has met; then a worker comes."""
+    """The run is closed before any node has joined. Then a node arrives."""
     from torch.distributed.elastic.rendezvous import RendezvousClosedError
 
     handler = stage.handler(1, 1)
@@ -31,7 +31,7 @@ def close_first(stage: Stage) -> Observation:
 
 @of_legacy("L-F", "raw etcd errors leave the handler", "only documented exceptions are raised", 13)
 def away(stage: Stage) -> Observation:
-    """etcd is down, and the handler is asked and made."""
+    """While etcd is down, a handler is queried and another one is created."""
     from torch.distributed.elastic.rendezvous import RendezvousError
 
     handler = stage.member(1, 1)
@@ -55,7 +55,7 @@ def away(stage: Stage) -> Observation:
     reports=("R43",),
 )
 def documented_prefix(stage: Stage) -> Observation:
-    """``etcd_prefix="custom_prefix"``, as the documentation of create_rdzv_handler has it."""
+    """A node uses ``etcd_prefix="custom_prefix"``, as the documentation of create_rdzv_handler does."""
     attempt = Attempt(stage.handler(1, 1, etcd_prefix="custom_prefix").next_rendezvous)
     met = attempt.returned(6)
     return Observation(met, f"next_rendezvous: {'joined' if met else attempt.told()}")
@@ -69,7 +69,7 @@ def documented_prefix(stage: Stage) -> Observation:
     reports=("R10",),
 )
 def unequal_maximum(stage: Stage) -> Observation:
-    """Two workers of one run were started with different maxima."""
+    """Two nodes of one run have different maximum numbers of nodes."""
     from torch.distributed.elastic.rendezvous import RendezvousTimeoutError
 
     stage.meeting(2, 3, keep_alive_ttl=1)
@@ -90,7 +90,7 @@ def unequal_maximum(stage: Stage) -> Observation:
     12,
 )
 def unequal_minimum(stage: Stage) -> Observation:
-    """Two workers of one run were started with different minima."""
+    """Two nodes of one run have different minimum numbers of nodes."""
     from torch.distributed.elastic.rendezvous import RendezvousStateError
 
     ttls: dict[str, Any] = {"joinable_ttl": 2, "last_call_timeout": 1, "keep_alive_ttl": 1}
@@ -107,7 +107,7 @@ def unequal_minimum(stage: Stage) -> Observation:
 
 @of_legacy("L-T", "load_extra_data ignores its timeout", "no call outlasts its timeout", 3, reports=("R09",))
 def extra_data(stage: Stage) -> Observation:
-    """Extra data that nobody publishes, awaited for 1 s."""
+    """A node waits for 1 s for extra data that nobody publishes."""
     rendezvous = stage.handler(1, 1)._rdzv_impl
     version = rendezvous.rendezvous_barrier()[0]
     attempt = tried(lambda: rendezvous.load_extra_data(version, "key", timeout=1), 6)
@@ -116,7 +116,7 @@ def extra_data(stage: Stage) -> Observation:
 
 @of_legacy("L-U", "a step of the wall clock ends a rendezvous", "only monotonic time inside one host", 3)
 def clock_step(stage: Stage) -> Observation:
-    """The wall clock is put forward by an hour while a worker waits for its peer (injected: time.time)."""
+    """``time.time`` jumps forward by an hour while a node waits for its peer."""
     first = stage.meeting(2, 2)
     assert wait_until(lambda: stage.document().get("participants") == [0], 10)
     now = time.time
@@ -134,7 +134,7 @@ def clock_step(stage: Stage) -> Observation:
     reports=("R11", "R78"),
 )
 def advertised_address(stage: Stage) -> Observation:
-    """etcd advertises an address that cannot be reached from here, and is away for a moment."""
+    """etcd advertises an unreachable address, and is down for a moment."""
     stage.advertised = f"http://{stage.nowhere()}"
     handler = stage.member(1, 2)
     stage.server.kill()
@@ -153,7 +153,7 @@ def advertised_address(stage: Stage) -> Observation:
     5,
 )
 def contended(stage: Stage) -> Observation:
-    """Somebody else changes the document faster than a worker with a timeout of 3 s can join."""
+    """Another program changes the document faster than a node with a timeout of 3 s can join."""
     text = {"status": "joinable", "version": "1", "participants": []}
     handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint, timeout=3)
     over = threading.Event()
@@ -184,7 +184,7 @@ def contended(stage: Stage) -> Observation:
     reports=("R10",),
 )
 def missing_key(stage: Stage) -> Observation:
-    """The directory of the running version has been removed, and a worker comes."""
+    """The directory of the running round has been removed, and a new node arrives."""
     version = stage.handler(1, 2, last_call_timeout=0)._rdzv_impl.rendezvous_barrier()[0]
     stage.raw("DELETE", f"{RUN}/rdzv/v_{version}", recursive=True)
     late = stage.handler(1, 2, endpoint=stage.proxy.endpoint, timeout=6, last_call_timeout=0)
@@ -203,7 +203,7 @@ def missing_key(stage: Stage) -> Observation:
     2,
 )
 def woken_by_store(stage: Stage) -> Observation:
-    """The members of a running version use its store, while a worker waits to be let in."""
+    """The member of a running round writes to its store while another node waits to be admitted."""
     member = stage.handler(1, 2)
     version = member._rdzv_impl.rendezvous_barrier()[0]
     store = member._rdzv_impl.setup_kv_store(version)
@@ -221,7 +221,7 @@ def woken_by_store(stage: Stage) -> Observation:
 
 @of_legacy("L-Z", "importing the module adds a log handler and stops propagation", "modules attach no log handlers", 1)
 def log_handlers(stage: Stage) -> Observation:
-    """What importing the module does to the program's logging."""
+    """The module is imported, which must not change the program's logging."""
     module = logging.getLogger(stage.side.rendezvous.__name__)
     seen = f"{len(module.handlers)} handlers added, propagation {'on' if module.propagate else 'stopped'}"
     return Observation(not module.handlers and module.propagate, seen)
@@ -235,7 +235,7 @@ def log_handlers(stage: Stage) -> Observation:
     reports=("R88",),
 )
 def unheard(stage: Stage) -> Observation:
-    """Somebody listens to torch's rendezvous events while a worker meets and closes the run."""
+    """A log handler collects torch's rendezvous events while a node joins and closes the run."""
     from torch.distributed.elastic.events import handlers
 
     heard: list[str] = []
@@ -256,7 +256,7 @@ def unheard(stage: Stage) -> Observation:
     reports=("R05",),
 )
 def no_id(stage: Stage) -> Observation:
-    """Two jobs of one node each, one after the other, both without an id, as torchrun starts them."""
+    """Two jobs of one node run one after the other, both with torchrun's default id."""
     from torch.distributed.run import get_args_parser
 
     given = str(get_args_parser().get_default("rdzv_id"))

@@ -1,4 +1,4 @@
-"""Time-to-live: who keeps a key, who notices that one is gone, and how long anybody has to wait for that."""
+"""Scenarios about TTLs: which node renews a key, which notices that it has expired, and how long that takes."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, wait_until
     reports=("R14", "R18"),
 )
 def run_directory(stage: Stage) -> Observation:
-    """A member works for longer than the TTL of the run's directory (7200 s, here 2); then a newcomer comes."""
+    """A member runs for longer than the TTL of the run's directory (7200 s, here 2 s). Then a new node arrives."""
     member = stage.handler(1, 2, run_ttl=2)
     first = member._rdzv_impl.rendezvous_barrier()
-    time.sleep(4.5)  # etcd sweeps directories every 0.5 s; upstream's thread would have renewed it four times
+    time.sleep(4.5)  # etcd checks TTLs every 0.5 s, and PyTorch's thread tries four renewals in this time.
     newcomer = stage.meeting(1, 2, run_ttl=60)
     told = wait_until(lambda: bool(member.num_nodes_waiting() > 0), 3)
     newcomer.ended(1)
@@ -37,8 +37,8 @@ def run_directory(stage: Stage) -> Observation:
     10,
 )
 def foreign_run_directory(stage: Stage) -> Observation:
-    """The same, but the directory was made by an upstream worker, so that it does expire."""
-    stage.raw("PUT", RUN, "dir=true&ttl=6&prevExist=false")  # long enough to meet on a busy machine
+    """As in L-A, but a node of PyTorch has created the directory, so it expires on both sides."""
+    stage.raw("PUT", RUN, "dir=true&ttl=6&prevExist=false")  # This is long enough to join on a busy machine.
     member = stage.handler(1, 2, run_ttl=60)
     first = member._rdzv_impl.rendezvous_barrier()
     assert wait_until(lambda: not stage.node(ACTIVE), 12)
@@ -55,7 +55,7 @@ def foreign_run_directory(stage: Stage) -> Observation:
     5,
 )
 def dead_waiter(stage: Stage) -> Observation:
-    """A waiting worker is killed."""
+    """A waiting node is killed."""
     waiter = stage.participant()
     member = stage.member(1, 2, keep_alive_ttl=2)
     waiter.order("rendezvous_barrier", stage.direct, 1, 2, keep_alive_ttl=2)
@@ -75,7 +75,7 @@ def dead_waiter(stage: Stage) -> Observation:
     reports=("R63",),
 )
 def spare(stage: Stage) -> Observation:
-    """A worker waits for which there is no room; is the healthy member called back to meet again?"""
+    """A node waits behind a full round. The healthy member must not be told to rejoin."""
     member = stage.member(1, 1)
     waiting = stage.meeting(1, 1)
     assert wait_until(lambda: stage.document().get("num_workers_waiting") == 1, 10)
@@ -92,7 +92,7 @@ def spare(stage: Stage) -> Observation:
     reports=("R04", "R06"),
 )
 def closed_mark(stage: Stage) -> Observation:
-    """How long a closed run keeps its id from being used again."""
+    """A run is closed. Its document must expire, so that the id can be used again."""
     handler = stage.member(1, 1)
     handler.set_closed()
     ttl = stage.node(ACTIVE).get("ttl")
@@ -107,7 +107,7 @@ def closed_mark(stage: Stage) -> Observation:
     reports=("R112",),
 )
 def given_up(stage: Stage) -> Observation:
-    """A worker is alone until its timeout, and its agent ends as torch's launcher does; then two come."""
+    """A node times out alone, and shuts down as torch's launcher does. Then two other nodes arrive."""
     alone = stage.handler(2, 2, timeout=2)
     with contextlib.suppress(Exception):
         try:
@@ -127,7 +127,7 @@ def given_up(stage: Stage) -> Observation:
     reports=("R69",),
 )
 def dead_participant(stage: Stage) -> Observation:
-    """A worker that has joined is killed before the minimum is reached; later two others come."""
+    """A node that has joined is killed before the minimum is reached. Later, two other nodes arrive."""
     ttls: dict[str, Any] = {"keep_alive_ttl": 2, "frozen_ttl": 5}
     early = stage.participant()
     early.order("rendezvous_barrier", stage.direct, 2, 2, **ttls)
@@ -151,7 +151,7 @@ def dead_participant(stage: Stage) -> Observation:
     reports=("R03",),
 )
 def voluntary_restart(stage: Stage) -> Observation:
-    """All four members meet again, of their own will, on an idle etcd."""
+    """All four members of a round rejoin voluntarily, on an idle etcd."""
     handlers = [stage.handler(4, 4) for _ in range(4)]
     took = []
     for _ in range(2):
@@ -170,8 +170,9 @@ def voluntary_restart(stage: Stage) -> Observation:
     reports=("R01", "R08"),
 )
 def outage(stage: Stage) -> Observation:
-    """etcd is killed right after a renewal and comes back before the keep-alive (TTL 5 s) runs out."""
-    _member = stage.member(1, 1, endpoint=stage.proxy.endpoint, keep_alive_ttl=5)  # a forgotten one would leave
+    """etcd is killed just after a renewal, and is back before the keep-alive (TTL 5 s) expires."""
+    # A handler leaves the run when it is garbage-collected, so this reference must stay.
+    _member = stage.member(1, 1, endpoint=stage.proxy.endpoint, keep_alive_ttl=5)
     key = stage.document()["keep_alives"][0]
     before = len(stage.proxy.seen())
     stage.proxy.await_seen(
@@ -197,7 +198,7 @@ def outage(stage: Stage) -> Observation:
     reports=("R01",),
 )
 def superseded(stage: Stage) -> Observation:
-    """A member is paused for longer than its TTL, and a newcomer forms the next version without it."""
+    """A member is paused for longer than its TTL, and a new node forms the next round without it."""
     member = stage.participant()
     member.order("rendezvous_barrier", stage.direct, 1, 2, keep_alive_ttl=2)
     first = member.answer(10)
@@ -219,7 +220,7 @@ def superseded(stage: Stage) -> Observation:
     reports=("R62",),
 )
 def lost_before_bootstrap(stage: Stage) -> Observation:
-    """Rank 0 is killed after the version is final and before it has published its address."""
+    """Rank 0 is killed after the round is complete, and before it has published its address."""
     zero = stage.participant()
     zero.order("rendezvous_barrier", stage.direct, 2, 2, keep_alive_ttl=2)
     assert wait_until(lambda: stage.document().get("participants") == [0], 10)
@@ -236,7 +237,7 @@ def lost_before_bootstrap(stage: Stage) -> Observation:
 
 @of_legacy("L-X", "if a watch times out in the last call, a lone node joins twice", "a join takes effect once", 3)
 def last_call(stage: Stage) -> Observation:
-    """A worker waits out the last call alone, on an etcd that advertises the very address it was given."""
+    """A node is alone during the last call, on an etcd that advertises the same address that the node was given."""
     attempt = stage.meeting(1, 2, endpoint=stage.proxy.endpoint)
     attempt.ended(14)
     ranks = stage.document().get("participants", [])
@@ -251,7 +252,7 @@ def last_call(stage: Stage) -> Observation:
     6,
 )
 def late_worker(stage: Stage) -> Observation:
-    """With a prefix without slash, a late worker looks whether the members are alive."""
+    """With a prefix that has no leading slash, a late node checks whether the members are alive."""
     member = stage.handler(1, 2, etcd_prefix="jobs")
     first = member._rdzv_impl.rendezvous_barrier()
     late = stage.meeting(1, 2, etcd_prefix="jobs")
@@ -270,7 +271,7 @@ def late_worker(stage: Stage) -> Observation:
     reports=("R03",),
 )
 def returning_member(stage: Stage) -> Observation:
-    """One of two members meets again, to let in the one worker that waits."""
+    """One of two members rejoins in order to admit a waiting node."""
     handlers = [stage.handler(2, 3, last_call_timeout=0) for _ in range(2)]
     attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
     assert all(attempt.returned(10) for attempt in attempts)
@@ -290,7 +291,7 @@ def returning_member(stage: Stage) -> Observation:
     reports=("R13", "R37"),
 )
 def lost_member(stage: Stage) -> Observation:
-    """One of two members is killed, and nobody else comes."""
+    """One of two members is killed, and no other node arrives."""
     lost = stage.participant()
     lost.order("rendezvous_barrier", stage.direct, 2, 2, keep_alive_ttl=2)
     survivor = stage.handler(2, 2, keep_alive_ttl=2)

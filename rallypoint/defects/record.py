@@ -1,7 +1,4 @@
-"""What a scenario is and what it returns.
-
-May live here: the shape of a row of the track record. Must not live here: how one is run.
-"""
+"""The types of a defect, of its scenario, and of the scenario's result."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ AREAS = (C10D, "legacy", "etcd-v2", "store", "server")
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """``ok``: the required property held. ``seen``: the fact that says so, in one short line."""
+    """Whether the required property has held, and one short line of evidence."""
 
     ok: bool
     seen: str
@@ -30,11 +27,11 @@ Scenario: TypeAlias = "Callable[[Stage], Observation]"
 
 @dataclass(frozen=True, slots=True)
 class Defect:
-    """One row. ``title``: what upstream does; ``required``: the property that it breaks.
+    """A defect of PyTorch. ``title`` says what PyTorch does, and ``required`` which property that violates.
 
-    ``seconds``: what the scenario takes on our side. ``bound``: when it is ended, on either side. ``reports``: the
-    public reports of the same thing. ``repaired``: the first version of torch without it, as "2.15". ``same_as``: the
-    row that shows the same defect on another backend.
+    The scenario takes about ``seconds`` on our side, and is ended after ``bound`` on either side. ``reports`` has the
+    ids of public reports of the defect. ``repaired`` is the first version of torch without it, such as "2.15".
+    ``same_as`` is the id of the same defect on another backend.
     """
 
     id: str
@@ -49,7 +46,7 @@ class Defect:
     same_as: str = ""
 
     def repaired_in(self, torch: str) -> bool:
-        """Whether this version of torch, such as "2.16.0+cpu", is one without it."""
+        """Return whether the defect is fixed in this version of torch, such as "2.16.0+cpu"."""
         return bool(self.repaired) and _release(torch) >= _release(self.repaired)
 
 
@@ -58,7 +55,7 @@ def _release(version: str) -> list[int]:
 
 
 def _row(area: str, name: str, title: str, required: str, seconds: float, **more: Any) -> Callable[[Scenario], Defect]:
-    """A decorator that makes a row of a scenario."""
+    """Return a decorator that turns a scenario into a Defect."""
     return partial(Defect, name, title, area, required, seconds, **more)
 
 

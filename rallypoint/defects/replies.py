@@ -1,4 +1,4 @@
-"""Replies that are lost or late: the request was carried out, and whoever sent it does not know."""
+"""Scenarios with lost or late replies: etcd has carried out a request, and its sender does not know that."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from rallypoint.defects.stores import store_of
 from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, Predicate
 from rallypoint.model.etcd.participant import READY
 
-SETTLING = 2.0  # seconds for the repetition of a request whose reply was lost
+SETTLING = 2.0  # The seconds within which a request is repeated after its reply was lost.
 _confirms = writes("active_version", '"keep_alives": ["')
 
 
-def _dropped(stage: Stage) -> bool:
+def _was_reply_dropped(stage: Stage) -> bool:
     return any(one.fault is not None and one.status is not None for one in stage.proxy.seen())
 
 
 @of_legacy("L-J", "after a lost reply, one node joins twice", "a join takes effect once", 4)
 def lost_join(stage: Stage) -> Observation:
-    """The only worker of a run for two joins, and does not get the reply."""
+    """The first node of a run for two joins, and does not get the reply."""
     handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint)
     stage.proxy.order(Fault.DROP_REPLY, writes("active_version", '"participants": [0]'))
     Attempt(handler._rdzv_impl.rendezvous_barrier)
-    assert wait_until(lambda: _dropped(stage), 10)
+    assert wait_until(lambda: _was_reply_dropped(stage), 10)
     wait_until(lambda: len(stage.document().get("participants", ())) > 1, SETTLING)
     document = stage.document()
     ranks = document.get("participants", [])
@@ -31,7 +31,7 @@ def lost_join(stage: Stage) -> Observation:
 
 
 def _is_ready(exchange: Exchange) -> bool:
-    """Ours confirms by its keep-alive, which the first to join writes into the document for all."""
+    """Our nodes confirm by their keep-alive key, and the first node enters them all in the document."""
     return exchange.method == "PUT" and exchange.form.get("value") == READY
 
 
@@ -42,7 +42,7 @@ def _is_ready(exchange: Exchange) -> bool:
     4,
 )
 def lost_confirmation(stage: Stage) -> Observation:
-    """One worker's confirmation is applied but not answered, the other's is on its way for 1.5 s."""
+    """One node's confirmation takes effect but gets no reply. The other's is delayed by 1.5 s."""
     stage.proxy.order(Fault.DROP_REPLY, _confirms)
     with FaultProxy(("127.0.0.1", stage.server.get_port())) as slow:
         slow.order(Fault.DELAY_REQUEST, lambda one: _confirms(one) or _is_ready(one), seconds=1.5)
@@ -50,7 +50,7 @@ def lost_confirmation(stage: Stage) -> Observation:
         attempts = [Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)]
         assert wait_until(lambda: stage.document().get("participants") == [0], 10)
         attempts.append(Attempt(handlers[1]._rdzv_impl.rendezvous_barrier))
-        assert wait_until(lambda: _dropped(stage), 10)
+        assert wait_until(lambda: _was_reply_dropped(stage), 10)
         wait_until(lambda: stage.document().get("status") == "final", 10)
         document = stage.document()
         confirmed, members = document.get("keep_alives", []), document.get("participants", [])
@@ -68,17 +68,17 @@ def lost_confirmation(stage: Stage) -> Observation:
     2,
 )
 def lost_counter(stage: Stage) -> Observation:
-    """The reply to the new version number is lost."""
+    """The reply to the write that increments the round counter is lost."""
     handler = stage.handler(1, 1, endpoint=stage.proxy.endpoint)
     stage.proxy.order(Fault.DROP_REPLY, writes("version_counter"))
     attempt = Attempt(handler._rdzv_impl.rendezvous_barrier)
-    return Observation(attempt.returned(10) and _dropped(stage), attempt.told())
+    return Observation(attempt.returned(10) and _was_reply_dropped(stage), attempt.told())
 
 
-def _waiters_after(stage: Stage, fault: Fault, picks: Predicate, times: int) -> int:
-    """How many a member counts when one worker waits, whose requests have met a fault so many times."""
+def _waiters_after(stage: Stage, fault: Fault, matches: Predicate, times: int) -> int:
+    """Inject faults into a waiting node's requests, and return how many waiting nodes a member then counts."""
     member, waiter = stage.member(1, 2), stage.handler(1, 2, endpoint=stage.proxy.endpoint)
-    stage.proxy.order(fault, picks, times=times)
+    stage.proxy.order(fault, matches, times=times)
     Attempt(waiter._rdzv_impl.rendezvous_barrier)
     assert wait_until(lambda: sum(one.fault is not None for one in stage.proxy.seen()) == times, 15)
     wait_until(lambda: bool(member.num_nodes_waiting() > 1), SETTLING)
@@ -87,15 +87,15 @@ def _waiters_after(stage: Stage, fault: Fault, picks: Predicate, times: int) -> 
 
 @of_legacy("L-M", "after a lost reply, a waiting node is counted twice", "a waiting node is counted once", 4)
 def lost_announcement(stage: Stage) -> Observation:
-    """A waiting worker announces itself, and does not get the reply."""
+    """A waiting node announces itself, and does not get the reply."""
     count = _waiters_after(stage, Fault.DROP_REPLY, writes("active_version", '"num_workers_waiting": 1'), 1)
-    assert _dropped(stage)
+    assert _was_reply_dropped(stage)
     return Observation(count == 1, f"one waiter, num_nodes_waiting = {count}")
 
 
 @of_legacy("L-C", "a waiting node whose connection is cut is counted again", "a waiting node is counted once", 5)
 def cut_waiter(stage: Stage) -> Observation:
-    """The connection of a waiting worker is cut while it watches, more often than the client itself retries."""
+    """The watch of a waiting node is cut more often than its HTTP client retries by itself."""
     count = _waiters_after(stage, Fault.DROP_REQUEST, lambda one: one.form.get("wait") == "true", 8)
     return Observation(count == 1, f"one waiter, 8 cut connections, num_nodes_waiting = {count}")
 
@@ -107,7 +107,7 @@ def cut_waiter(stage: Stage) -> Observation:
     6,
 )
 def late_counter(stage: Stage) -> Observation:
-    """The request for the new version number is late, and another worker takes over meanwhile."""
+    """The write that increments the round counter is delayed, and another node opens the round meanwhile."""
     slow = stage.handler(2, 2, endpoint=stage.proxy.endpoint, setup_ttl=1)
     quick = stage.handler(2, 2, setup_ttl=1)
     stage.proxy.order(Fault.DELAY_REQUEST, writes("version_counter"), seconds=3.5)
@@ -151,7 +151,7 @@ def lost_state(stage: Stage) -> Observation:
     reports=("R15", "R82"),
 )
 def late_key(stage: Stage) -> Observation:
-    """The first key of a store is set between a reader's look and its watch."""
+    """The first key of a store is set between a reader's read and its watch."""
     reader, writer = store_of(stage, seconds=6, endpoint=stage.proxy.endpoint), store_of(stage)
     seen = len(stage.proxy.seen())
     stage.proxy.order(Fault.DELAY_REPLY, lambda one: one.method == "GET" and bool(one.key), seconds=0.7)

@@ -1,4 +1,4 @@
-"""Runs scenarios, each in a child process of its own that is ended with all that it started.
+"""Runs each scenario in its own child process, and then ends that process with all its descendants.
 
 PyTorch's side leaks threads, hangs and prints, so each scenario is a fork of one process that has imported torch.
 """
@@ -23,12 +23,15 @@ from rallypoint.model.errors import UnusableError
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-MARGIN = 20.0  # seconds that the runner's process may take beyond a scenario's own bound
+MARGIN = 20.0  # The seconds that the runner's process may take beyond a scenario's own bound.
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """``ok`` None: the scenario itself failed, and ``seen`` says how; or it could not be ``played`` here."""
+    """The result of a scenario. If the scenario itself has failed, ``ok`` is None, and ``seen`` says why.
+
+    ``played`` is False if it cannot run on this machine.
+    """
 
     ok: bool | None
     seen: str
@@ -37,7 +40,7 @@ class Outcome:
 
 
 class Runner:
-    """One scenario at a time; a context manager."""
+    """A process that runs one scenario at a time. Use it as a context manager."""
 
     def __init__(self) -> None:
         self._timeout_s = MARGIN
@@ -81,8 +84,8 @@ class Runner:
         self.close()
 
 
-def _play(defect_id: str, side: str, bound: float, parent: Connection) -> Outcome:
-    """Play a scenario in a fork, until it is over, its time is up, or the parent hangs up."""
+def _run_scenario(defect_id: str, side: str, bound: float, parent: Connection) -> Outcome:
+    """Run a scenario in a fork, until it is over, its time is up, or the parent closes its pipe."""
     defect, started_at = DEFECTS[defect_id], time.monotonic()
 
     def observe(_: Connection) -> Observation:
@@ -104,7 +107,7 @@ def _play(defect_id: str, side: str, bound: float, parent: Connection) -> Outcom
 
 
 def _serve(parent: Connection) -> None:
-    """Import what all scenarios need, and play them until the end of the pipe raises EOFError."""
+    """Import what all scenarios need, and run them until the end of the pipe raises EOFError."""
     import torch.distributed.run  # noqa: F401
     from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs  # noqa: F401
 
@@ -113,4 +116,4 @@ def _serve(parent: Connection) -> None:
     parent.send(None)
     while True:
         defect_id, side, bound = parent.recv()
-        parent.send(_play(defect_id, side, bound, parent))
+        parent.send(_run_scenario(defect_id, side, bound, parent))

@@ -1,4 +1,4 @@
-"""The register of all defects. Each row stands above its scenario."""
+"""Collects all defects. Each is declared by the decorator of its scenario."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ _ROWS = [
     if isinstance(row, Defect)
 ]
 DEFECTS = {row.id: row for row in sorted(_ROWS, key=lambda row: (AREAS.index(row.area), row.id))}
-"""Id -> row."""
+"""All defects by id."""
 assert len(DEFECTS) == len(_ROWS), "two rows have one id"

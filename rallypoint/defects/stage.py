@@ -1,7 +1,7 @@
-"""Where a scenario plays: one side's modules, a real etcd behind a fault proxy, handlers, and worker processes.
+"""The setup of a scenario: one implementation's modules, a real etcd behind a fault proxy, handlers and processes.
 
-May live here: everything that is the same for both sides, and the one place where they differ, which is how a TTL is
-scaled down (ours by an option, upstream's by the constant of its module). Must not live here: what is required.
+Both implementations are treated alike, with one exception: a TTL is shortened by an option in ours, and by a constant
+of the module in PyTorch's.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ CONSTANTS = {
     "keep_alive_ttl": "CONST_WORKER_KEEPALIVE_TTL",
     "run_ttl": "CONST_RUNID_SUBROOT_TTL",
 }
-DIRECTORY_TTL = "run_ttl"  # ours gives the run's directory no TTL
+DIRECTORY_TTL = "run_ttl"  # Our handler gives the run's directory no TTL.
 RUN = "/torchelastic/p2p/run_job"
 ACTIVE = RUN + "/rdzv/active_version"
 
 
 class Side:
-    """The modules of one implementation, by the names that both use."""
+    """The modules of one implementation, under the names that both use."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -56,7 +56,7 @@ class Side:
         return importlib.import_module(f"{PACKAGES[self.name]}.{name}")
 
     def handler(self, endpoint: str, min_nodes: int, max_nodes: int, **options: Any) -> Any:
-        """A handler for the run "job", made as torch makes it. TTLs that are not scaled here stay at their defaults."""
+        """Create a handler for the run "job", as torch does. A TTL that is not among the options keeps its default."""
         config = {"timeout": 20, "last_call_timeout": 1, **options}
         for name, constant in CONSTANTS.items():
             if name in config and (self.is_upstream or name == DIRECTORY_TTL):
@@ -66,11 +66,11 @@ class Side:
         return self.rendezvous.create_rdzv_handler(parameters("etcd", endpoint, min_nodes, max_nodes, **config))
 
     def named(self, backend: str) -> str:
-        """This side's name for one of PyTorch's backends."""
+        """Return this side's name for one of PyTorch's backends."""
         return backend if self.is_upstream else f"rallypoint-{backend}"
 
     def registered(self, backend: str, *arguments: Any, **options: Any) -> Any:
-        """The handler that torchrun gets for this side's backend, and for ``parameters``."""
+        """Create the handler that torchrun gets for this side's backend. The arguments are those of ``parameters``."""
         from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
         return get_rendezvous_handler(parameters(self.named(backend), *arguments, **options))
@@ -83,7 +83,7 @@ def parameters(backend: str, endpoint: str, low: int = 1, high: int = 2, run_id:
 
 
 class Attempt:
-    """A call in a thread of its own, so that one that hangs is seen to hang."""
+    """Runs a call in its own thread, so that a scenario can observe that it hangs."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self.value: Any = None
@@ -103,11 +103,11 @@ class Attempt:
         self._ended.set()
 
     def ended(self, seconds: float) -> bool:
-        """The call is over, within so many seconds from now."""
+        """Wait for so many seconds at most, and return whether the call has ended."""
         return self._ended.wait(seconds)
 
     def returned(self, seconds: float) -> bool:
-        """The call is over and raised nothing."""
+        """Wait for so many seconds at most, and return whether the call has ended without an error."""
         return self.ended(seconds) and self.error is None
 
     @property
@@ -116,7 +116,7 @@ class Attempt:
         return self.value if self.error is None else type(self.error).__name__
 
     def told(self) -> str:
-        """How it went, in a few words."""
+        """Describe the outcome of the call in a few words."""
         if not self._ended.is_set():
             return f"no answer after {time.monotonic() - self._started:.1f} s"
         if self.error is not None:
@@ -126,37 +126,37 @@ class Attempt:
 
 
 def tried(call: Callable[[], Any], seconds: float) -> Attempt:
-    """The call when it is over, or after so many seconds."""
+    """Start a call, and wait until it ends, for so many seconds at most."""
     attempt = Attempt(call)
     attempt.ended(seconds)
     return attempt
 
 
 def writes(key: str, *texts: str) -> Predicate:
-    """Picks the writes to a key (by its end) whose value holds all the texts."""
+    """Return a predicate for the writes whose key ends with ``key``, and whose value contains all the texts."""
 
-    def picks(exchange: Exchange) -> bool:
+    def matches(exchange: Exchange) -> bool:
         value = exchange.form.get("value", "")
         return exchange.method == "PUT" and exchange.key.endswith(key) and all(text in value for text in texts)
 
-    return picks
+    return matches
 
 
 class Participant:
-    """A worker process of its own, to be killed or paused. Make it first: it is a fork, and forks want no threads."""
+    """A node in its own process, which can be killed or paused. It is a fork, so create it before any thread."""
 
     def __init__(self, make: Callable[..., Any]) -> None:
         self._pipe, theirs = FORK.Pipe()
-        self._process: Any = FORK.Process(target=self._obey, args=(make, theirs), daemon=True)
+        self._process: Any = FORK.Process(target=self._serve_calls, args=(make, theirs), daemon=True)
         self._process.start()
         theirs.close()
 
     def order(self, call: str, *arguments: Any, **options: Any) -> None:
-        """Have it call a method of its handler, which it makes of the first order's arguments."""
+        """Call a handler method in the child process. The first call creates the handler from the other arguments."""
         self._pipe.send((call, arguments, options))
 
     def answer(self, seconds: float) -> Any:
-        """What the call returned: of a meeting, rank and world size; of an error, name and text."""
+        """Return the call's result: rank and world size for ``next_rendezvous``, and name and message for an error."""
         if not self._pipe.poll(seconds):
             raise TimeoutError(f"the worker process did not answer in {seconds} s")
         return self._pipe.recv()
@@ -172,7 +172,7 @@ class Participant:
         self._process.join()
 
     @staticmethod
-    def _obey(make: Callable[..., Any], pipe: Connection) -> None:
+    def _serve_calls(make: Callable[..., Any], pipe: Connection) -> None:
         end_with_parent()
         handler: Any = None
         while True:
@@ -186,9 +186,10 @@ class Participant:
 
 
 class Stage(ExitStack):
-    """One etcd of its own and a fault proxy in front of it, which start when they are first needed.
+    """A scenario's own etcd and a fault proxy in front of it, which start when they are first needed.
 
-    etcd advertises the proxy, so that a client which looks for other servers stays behind it; or ``advertised``, a URL.
+    etcd advertises the proxy, so that a client that looks for other servers stays behind it. To advertise another URL,
+    set ``advertised``.
     """
 
     advertised = ""
@@ -198,14 +199,14 @@ class Stage(ExitStack):
         self.side = side
 
     def nowhere(self) -> str:
-        """An endpoint at which nobody listens: its port is bound."""
+        """Return an endpoint that refuses connections. Its port is bound, so that no other program can take it."""
         return f"127.0.0.1:{self.enter_context(find_free_port()).getsockname()[1]}"
 
     def participant(self, make: Callable[..., Any] | None = None) -> Participant:
-        """``make`` makes its handler; by default, that of ``etcd``."""
-        made = Participant(make or self.side.handler)
-        self.callback(made.kill)
-        return made
+        """Start a node whose handler ``make`` creates. The default is the handler of the backend ``etcd``."""
+        participant = Participant(make or self.side.handler)
+        self.callback(participant.kill)
+        return participant
 
     @cached_property
     def _started(self) -> tuple[EtcdServer, FaultProxy]:
@@ -224,45 +225,45 @@ class Stage(ExitStack):
 
     @property
     def direct(self) -> str:
-        """HOST:PORT of etcd itself."""
+        """The HOST:PORT of etcd itself, without the proxy."""
         return f"127.0.0.1:{self.server.get_port()}"
 
     def handler(self, min_nodes: int, max_nodes: int, *, endpoint: str = "", **options: Any) -> Any:
         return self.side.handler(endpoint or self.direct, min_nodes, max_nodes, **options)
 
     def member(self, *nodes: int, **options: Any) -> Any:
-        """A handler that has met alone."""
+        """Return a handler that has completed a round alone."""
         handler = self.handler(*nodes, **options)
         handler._rdzv_impl.rendezvous_barrier()
         return handler
 
     def meeting(self, *nodes: int, **options: Any) -> Attempt:
-        """A new worker on its way to meet."""
+        """Let a new node begin to join, in a thread."""
         return Attempt(self.handler(*nodes, **options)._rdzv_impl.rendezvous_barrier)
 
     def client(self, *, endpoint: str = "", read_timeout: float = 10) -> Any:
-        """A python-etcd client as the constructors of both sides take it."""
+        """Return a python-etcd client, which the constructors of both sides accept."""
         import etcd
 
         host, port = (endpoint or self.direct).split(":")
         return etcd.Client(host, int(port), read_timeout=read_timeout, allow_reconnect=True)
 
     def raw(self, method: str, key: str, form: str = "", *, recursive: bool = False) -> bytes:
-        """One request of the harness itself, straight to etcd."""
+        """Send a request directly to etcd, and return the body of the reply."""
         path = f"/v2/keys{quote(key)}{'?recursive=true' if recursive else ''}"
         with closing(ConnectionPool("127.0.0.1", self.server.get_port(), None)) as etcd:
             return etcd.ask(method, path, FORM, form.encode(), time.monotonic() + 5).content
 
     def node(self, key: str) -> dict[str, Any]:
-        """The key as etcd shows it; {} if it is absent."""
+        """Return etcd's description of a key, or {} if it does not exist."""
         return dict(json.loads(self.raw("GET", key)).get("node", {}))
 
     def document(self) -> dict[str, Any]:
-        """The shared document; {} if there is none."""
+        """Return the rendezvous document, or {} if there is none."""
         return dict(json.loads(self.node(ACTIVE).get("value", "{}")))
 
     def restart(self, away: float) -> None:
-        """etcd killed, and back on its data after so many seconds."""
+        """Kill etcd, and start it again on the same data after so many seconds."""
         self.server.kill()
         time.sleep(away)
         self.server.start()

@@ -1,4 +1,4 @@
-"""``EtcdStore``."""
+"""Scenarios for ``EtcdStore``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _set_and_get(store: Any, key: str | bytes) -> Attempt:
 
 @of_store("S-A", "if the prefix has no leading slash, written keys are not found", "documented examples run", 1)
 def plain_prefix(stage: Stage) -> Observation:
-    """A prefix without leading slash."""
+    """The store's prefix has no leading slash."""
     store = store_of(stage, "jobs/store")
     store.set("k", "v")
     there = store.check(["k"])
@@ -31,7 +31,7 @@ def plain_prefix(stage: Stage) -> Observation:
 
 @of_store("S-F", "keys whose base64 holds a slash are lost, or cannot be set", "every key can be set and read", 2)
 def slash_in_base64(stage: Stage) -> Observation:
-    """Keys whose base64 holds a slash."""
+    """The base64 encoding of a key contains a slash."""
     store = store_of(stage, seconds=3)
     got = {key: _set_and_get(store, key).result for key in (b"ab?", b"\xff\xff\xff")}
     seen = ", ".join(f"{key!r}: {result}" for key, result in got.items())
@@ -40,7 +40,7 @@ def slash_in_base64(stage: Stage) -> Observation:
 
 @of_store("S-I", "each get reads the whole directory", "a get reads only its key", 3, reports=("R26", "R27"))
 def cost_of_get(stage: Stage) -> Observation:
-    """What one get reads from a store of 300 keys of 1 kB."""
+    """One key is read from a store with 300 keys of 1 kB each."""
     writer = store_of(stage, seconds=30)
     for number in range(300):
         writer.set(f"k{number}", b"x" * 1000)
@@ -54,7 +54,7 @@ def cost_of_get(stage: Stage) -> Observation:
 
 @of_store("S-J", "PrefixStore(..., EtcdStore(...)) fails an internal assertion", "works under PrefixStore", 1)
 def prefix_store(stage: Stage) -> Observation:
-    """An EtcdStore that only a PrefixStore refers to."""
+    """Only a PrefixStore holds a reference to an EtcdStore."""
     from torch.distributed.distributed_c10d import PrefixStore
 
     attempt = _set_and_get(PrefixStore("p", store_of(stage)), "k")
@@ -63,7 +63,7 @@ def prefix_store(stage: Stage) -> Observation:
 
 @of_store("S-L", "a hung etcd: the store's timeout is not kept", "no call outlasts its timeout", 3, reports=("R82",))
 def hung_server(stage: Stage) -> Observation:
-    """etcd is stopped (SIGSTOP) under a store with a timeout of 1 s."""
+    """etcd is stopped (SIGSTOP) while a store with a timeout of 1 s uses it."""
     import torch.distributed as dist
 
     store = store_of(stage, seconds=1, read_timeout=2)
@@ -77,7 +77,7 @@ def hung_server(stage: Stage) -> Observation:
 
 @of_store("S-M", "half of Store's methods are missing", "all methods of Store work", 1)
 def whole_interface(stage: Stage) -> Observation:
-    """The methods that other stores have."""
+    """A program calls the methods that PyTorch's other stores have."""
     store = store_of(stage)
     store.set("a", "1")
     calls: dict[str, Callable[[], Any]] = {
@@ -99,7 +99,7 @@ def whole_interface(stage: Stage) -> Observation:
     1,
 )
 def kinds_of_text(stage: Stage) -> Observation:
-    """Keys and values that are str, bytes or bytearray, or of a class derived from str or bytes."""
+    """Keys and values are a bytearray, or instances of subclasses of str and bytes."""
 
     class Name(str):
         __slots__ = ()
@@ -122,7 +122,7 @@ def kinds_of_text(stage: Stage) -> Observation:
     "S-C", "a new run reads the address of an earlier run", "runs never read each other's keys", 1, reports=("R31",)
 )
 def old_run(stage: Stage) -> Observation:
-    """The state of a run is gone (by its TTL), and the next run with that id starts at round 0."""
+    """The state of a run has expired, and the next run with the same id starts at round 0."""
     from torch.distributed.distributed_c10d import PrefixStore
 
     asked = parameters("etcd-v2", stage.direct, read_timeout=10)

@@ -140,7 +140,7 @@ def test_without_a_network_of_its_own_a_row_is_not_checked(monkeypatch: pytest.M
     monkeypatch.setattr(namespaces, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
     orders, other_end = Pipe()
     with orders, other_end:
-        outcome = runners._play("C-A", OURS, 30, orders)
+        outcome = runners._run_scenario("C-A", OURS, 30, orders)
     row = defects.Row(DEFECTS["C-A"], outcome, outcome)
     assert (row.on_ours, row.on_upstream, row.good) == ("not checked", "not checked", False)
     assert "allow user namespaces" in outcome.seen

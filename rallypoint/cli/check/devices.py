@@ -15,8 +15,11 @@ from rallypoint.testing.handlers.generator import MAX_HANDLERS
 
 @dataclass(frozen=True, slots=True)
 class Devices:
-    """What workers compute on. ``text``: what the report says of it; ``environment``: of processes that use it;
-    ``members``: of a live job at most."""
+    """The devices on which the workers compute.
+
+    ``text`` describes them in the report. A process that uses them needs ``environment``. A live job has at most so
+    many ``members``.
+    """
 
     kind: str
     collectives: str
@@ -29,7 +32,7 @@ class Devices:
 
 
 def find_devices(kind: str, nproc: int | None) -> Devices:
-    """Raises UnusableError where there are not so many, click.UsageError for a number without NPUs."""
+    """Raises UnusableError if there are fewer than ``nproc`` NPUs, and click.UsageError for ``nproc`` with CPUs."""
     if kind == "cpu":
         if nproc is not None:
             raise click.UsageError("--nproc is the number of NPUs: add --device npu, or leave it out")

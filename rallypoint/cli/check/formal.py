@@ -20,7 +20,7 @@ from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.tlc import state_graphs
 
-LARGEST_GRAPH = 50_000  # states; beyond, counts and depth are compared, not graphs
+LARGEST_GRAPH = 50_000  # For a graph with more states, only the counts and the depth are compared.
 
 
 def check_proof(name: str) -> Checked:
@@ -96,7 +96,7 @@ def _subject(config: Config) -> str:
 
 
 def _claim(config: Config) -> str:
-    """What the manifest says about a configuration, both ways."""
+    """Say what the manifest expects of a configuration, whether that is a violation or none."""
     want = config.expected
     if want.verdict == "violated":
         steps = "" if want.steps is None else f", in {want.steps} steps"

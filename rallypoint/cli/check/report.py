@@ -38,12 +38,12 @@ from rallypoint.tla.tools.manifest import load_manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
 ABOUT = {name: kind.about for name, kind in KINDS.items()}
-DRAWN_RUNS = 60  # live runs in one page: hypothesis plays many more when it makes a failing one smaller
-MEASURED = ROOT / "docs/reference/benchmarks.md"  # in a checkout
+DRAWN_RUNS = 60  # The most live runs on one page. Shrinking a failure produces many more.
+MEASURED = ROOT / "docs/reference/benchmarks.md"  # Only a clone has this file.
 
 
 def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str, str], seen: Seen) -> str:
-    """The whole page. ``boundary``: what is proved, sampled, assumed and not checked."""
+    """Render the whole page. ``boundary`` says what is proved, sampled, assumed and not checked."""
     parts: dict[str, list[Row]] = defaultdict(list)
     for claim in claims:
         parts[claim.part].append(replace(claim, detail=impersonal(claim.detail)))
@@ -57,7 +57,7 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
     )
     return templates.get_template("report.html").render(
         style=Markup(STYLE),
-        meeting=_commented((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
+        meeting=_highlight_comments((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
         claims=claims,
         headline=headline(claims),
         columns=list(COLUMNS),
@@ -74,7 +74,7 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
         kills=[(found, found.surprises()) for found in seen.spaces if found.config.expected.verdict == "violated"],
         planted=matrix(),
         counterexamples=[(found, name) for found in seen.spaces for name in found.runs],
-        runs=[_run(run) for run in _chosen(seen.runs)],
+        runs=[_describe_run(run) for run in _choose_runs(seen.runs)],
         clauses=reviewed,
         code=list(_code(reviewed)),
         plots=list(plots(MEASURED)),
@@ -83,14 +83,14 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
     )
 
 
-def _commented(module: str) -> Markup:
-    """A module of TLA+ with its comments marked."""
+def _highlight_comments(module: str) -> Markup:
+    """Return a TLA+ module as HTML, with its comments highlighted."""
     comments = re.compile(r"(\(\*.*?\*\)|\\\*.*?$)", re.S | re.M)
     return Markup(comments.sub(r'<span class="c1">\1</span>', str(Markup.escape(module))))
 
 
 def anchor(*names: str) -> str:
-    """An id for a place in the page."""
+    """Return an HTML id for these names."""
     return re.sub(r"[^\w.-]+", "-", "-".join(names))
 
 
@@ -98,8 +98,11 @@ def anchor(*names: str) -> str:
 
 
 def _actions(seen: Seen) -> Iterator[tuple[str, str, int, int, int, int]]:
-    """Each action, what it is for, the width of its bar; in how many transitions of the model it was taken, in how
-    many spaces, and how often live."""
+    """Yield a row for each action.
+
+    It has the action's name and purpose, the width of its bar, the number of the model's transitions and of the
+    configurations that take it, and how often live runs have taken it.
+    """
     tables: list[Mapping[Any, Any]] = [dynamic_worker.TABLE, etcd3_worker.TABLE, etcd_worker.TABLE, system.LINES]
     known = {row.action: row.about for table in tables for row in table.values()}
     taken = sum((Counter(found.actions) for found in seen.spaces), Counter[str]())
@@ -117,19 +120,19 @@ def _actions(seen: Seen) -> Iterator[tuple[str, str, int, int, int, int]]:
 # --- live runs --------------------------------------------------------------------------------------------------------
 
 
-def _chosen(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
-    """All, or of many those that fail, the last (and smallest) first, and as many others as there is room for."""
+def _choose_runs(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
+    """Choose the runs to show. Failing ones come first, beginning with the last, which shrinking has made smallest."""
     failing = [one for one in runs if one.failure][::-1]
     return [*failing, *(one for one in runs if not one.failure)][:DRAWN_RUNS]
 
 
-def _run(run: RecordedRun) -> tuple[RecordedRun, list[Event], int, str]:
-    """With its events, its number of workers, and its faults in words."""
+def _describe_run(run: RecordedRun) -> tuple[RecordedRun, list[Event], int, str]:
+    """Return a run with its events, its number of nodes, and a description of its faults."""
     events = run_events(run)
     workers = len({event.worker for event in events if event.worker.startswith("node")})
     faults = Counter(event.action if not event.lost else "reply lost" for event in events if event.fault)
-    told = ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items())
-    return run._replace(failure=impersonal(run.failure or "")), events, workers, told
+    description = ", ".join(f"{count} × {name}" if count > 1 else name for name, count in faults.items())
+    return run._replace(failure=impersonal(run.failure or "")), events, workers, description
 
 
 # --- requirements and code --------------------------------------------------------------------------------------------
@@ -152,7 +155,7 @@ def _code(reviewed: Iterable[Reviewed]) -> Iterator[dict[str, Any]]:
 
 
 def plots(page: Path) -> Iterator[dict[str, str]]:
-    """The drawings that a page of the documentation shows, with what it says of each; none if there is no such page."""
+    """Yield each plot of a page of the manual, with its caption. A page that does not exist has none."""
     text = page.read_text(encoding="utf-8") if page.is_file() else ""
     for about, place in re.findall(r"^!\[(.+?)\]\((.+?\.svg)\)$", text, re.M):
         yield {"about": about, "svg": (page.parent / place).read_text(encoding="utf-8")}

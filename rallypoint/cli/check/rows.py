@@ -1,4 +1,4 @@
-"""What the parts of ``rallypoint check`` hand back: a row for each claim, and what the page shows beside the rows."""
+"""The results of the parts of ``rallypoint check``: a row for each claim, and further data for the HTML page."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ KINDS = {
 
 @dataclass
 class Row:
-    """One claim of a check. ``detail``: why a verdict is not "holds"."""
+    """One claim of a check. If the verdict is not "holds", ``detail`` says why."""
 
     part: str
     what: str
@@ -60,8 +60,11 @@ class Row:
 
 @dataclass
 class Seen:
-    """What a check leaves for its page. ``spaces``: what the model's searches found; ``runs``: of the live jobs;
-    ``kinds``: how often each kind of step was seen live."""
+    """The data for the HTML page.
+
+    ``spaces`` has the results of the model's searches, and ``runs`` the recorded live jobs. ``kinds`` counts how often
+    each kind of step has occurred in them.
+    """
 
     spaces: list[Found] = field(default_factory=list)
     runs: list[RecordedRun] = field(default_factory=list)
@@ -100,7 +103,7 @@ def run_part(part: Callable[[], Checked]) -> Checked | tuple[str, str, str]:
 
 @contextmanager
 def checking(subject: str, part: str, what: str, size: str = "") -> Iterator[Row]:
-    """A row, which is violated if it is given a detail; what goes wrong with the check itself is "harness failed"."""
+    """Yield a row, which is violated if the block gives it a detail. An error in the block means "harness failed"."""
     row, started = Row(part, what, size, NOT_CHECKED, subject=subject), time.monotonic()
     try:
         yield row

@@ -1,4 +1,4 @@
-"""The part of ``rallypoint check`` that plays whole jobs under simulation."""
+"""The part of ``rallypoint check`` that runs whole jobs under simulation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.tla.tools.trace_job import validate_jobs
 
 JOBS_PER_EXAMPLE = {"rallypoint-c10d": 11, "rallypoint-etcd3": 7, "rallypoint-etcd": 1, "rallypoint-etcd-v2": 1}
-"""With the default of ``--examples``, these are 400 jobs. A few more are traced, and CI plays 1,000 others."""
+"""With the default of ``--examples``, these are 400 jobs. A few more are traced, and CI runs 1,000 others."""
 CLAIMS = {
     Kind.PROMISE: "whole jobs keep their ranks, restarts, exit codes and time limits under faults",
     Kind.REGRESSION_CHECK: "regression checks: the speed, the requests and the log of these jobs are as before",
@@ -33,7 +33,7 @@ def check_simulation(backends: Sequence[str], examples: int, seed: int) -> Check
         batches = plan_batches(JOBS_PER_EXAMPLE[backend] * examples, seed, [backend])
         batches.append(Batch(backend, max(1, examples // 10), seed + len(batches), is_traced=True))
         schedules = fixed_schedules(backend)
-        result = sum([*map(play_batch, batches), *map(_play_fixed_job, schedules)], Result())
+        result = sum([*map(play_batch, batches), *map(_run_fixed_job, schedules)], Result())
         rows += report_jobs(backend, result)
         if schedules and not result.violations:  # A violation ends its job early.
             rows.append(check_floors(backend, result))
@@ -54,7 +54,7 @@ def report_jobs(backend: str, result: Result) -> Iterator[Row]:
         yield Row("simulation", f"{backend}: {claim}", size, part.verdict, seconds, failure, JOB.title)
 
 
-def _play_fixed_job(schedule: Schedule) -> Result:
+def _run_fixed_job(schedule: Schedule) -> Result:
     started = time.process_time()
     run, _ = replay(schedule, SimulatedCluster(schedule.job))
     return run.result() + Result(seconds=time.process_time() - started)

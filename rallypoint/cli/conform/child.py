@@ -1,7 +1,6 @@
-"""One test file of PyTorch's, in a process of its own: the modules that it gets, and what came of each test.
+"""The child process that runs one of PyTorch's test files, on PyTorch's modules or on ours.
 
-May live here: what is imported for the test file, and unittest. Must not live here: what a failure means
-(``tests``). The findings go to a file, a JSON object a line, so that a crash or a hang loses none of them.
+It writes each finding to a file at once, as one line of JSON, so that a crash or a hang loses none of them.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class Recorder(unittest.TestResult):
     def addError(self, test: unittest.TestCase, err: Raised) -> None:  # noqa: N802
         if isinstance(test, unittest.TestCase):
             self._note("error", err)
-        else:  # unittest's stand-in for a class or module whose preparation failed: its tests never start
+        else:  # The setup of a class or a module has failed, so its tests never start.
             say(self._report, "unprepared", test=test.id(), **told(err[1]))
 
     def addFailure(self, test: unittest.TestCase, err: Raised) -> None:  # noqa: N802
@@ -62,13 +61,13 @@ class Recorder(unittest.TestResult):
         self._found = {"outcome": "failed", "error": "expected to fail, and did not"}
 
     def _note(self, outcome: str, err: Raised) -> None:
-        """The first thing that went wrong in a test is the one that counts."""
+        """Record only the first failure of a test."""
         if self._found.get("outcome") == "ok":
             self._found = {"outcome": outcome, **told(err[1])}
 
 
 def told(error: BaseException | None) -> dict[str, str]:
-    """An exception, with those that led to it, and the traceback."""
+    """Describe an exception, with its causes and its traceback."""
     trace = "".join(traceback.format_exception(error)) if error is not None else ""
     chain: list[str] = []
     while error is not None and len(chain) < 10:
@@ -83,7 +82,7 @@ def say(report: IO[str], kind: str, **more: object) -> None:
 
 
 def redirect() -> None:
-    """From now on an import of torch's etcd modules gives rallypoint's."""
+    """Make every later import of PyTorch's etcd modules return ours."""
     package = importlib.import_module(PACKAGE)
     for name in REPLACED:
         module = importlib.import_module(f"rallypoint.impl.{name}")
@@ -92,7 +91,7 @@ def redirect() -> None:
 
 
 def sources(module: ModuleType) -> dict[str, str]:
-    """The classes and functions of the etcd rendezvous that a test file sees, each with the module it is from."""
+    """Return the module of each class and function of the etcd rendezvous that a test file has imported."""
     found = {name: str(getattr(value, "__module__", "")) for name, value in vars(module).items()}
     return {name: where for name, where in found.items() if where.startswith((f"{PACKAGE}.etcd", "rallypoint.impl."))}
 
@@ -115,18 +114,18 @@ def versions(with_npu: bool) -> dict[str, Any]:
 
 
 def main(side: str, file: str, with_npu: bool, report: IO[str]) -> None:
-    """Run the tests of ``file`` against the modules of ``side``; torch_npu is imported before them, or not at all."""
+    """Run the tests of ``file`` on the modules of ``side``. With ``with_npu``, import torch_npu first."""
     try:
         found = versions(with_npu)
         if side == OURS:
             redirect()
-    except Exception as error:  # importing foreign code can raise anything
+    except Exception as error:  # An import of foreign code can raise anything.
         say(report, "no environment", **told(error))
         return
     sys.path.insert(0, str(Path(file).parent))
     try:
         module = importlib.import_module(Path(file).stem)
-    except BaseException as error:  # a test file may also leave by sys.exit
+    except BaseException as error:  # A test file may also call sys.exit.
         say(report, "unloadable", **told(error))
         return
     loaded = unittest.defaultTestLoader.loadTestsFromModule(module)
@@ -141,4 +140,4 @@ if __name__ == "__main__":
     with open(sys.argv[4], "w", encoding="utf-8") as lines:
         main(sys.argv[1], sys.argv[2], sys.argv[3] == "with", lines)
     sys.stdout.flush()
-    os._exit(0)  # what a test left running (threads, timers) must not hold the end up
+    os._exit(0)  # Threads and timers that a test has left running must not delay the exit.

@@ -64,7 +64,7 @@ def command(
         raise click.UsageError("Missing option '--tests'.")
     reports = [load_report(path) for path in include]
     if tests is not None:
-        reports.append(_run(find_tests(tests), console))
+        reports.append(_run_all(find_tests(tests), console))
     for report in reports:
         _print(report, words, console)
     write_json(json_file, as_json(reports[-1]))
@@ -88,8 +88,8 @@ def _colour(run: Run) -> str:
     return NOT_CHECKED if run.verdict == HOLDS and run.ok < run.ran else run.verdict
 
 
-def _run(files: list[TestFile], console: Console) -> Report:
-    """Both sides of one file at a time, all files first without and then with torch_npu."""
+def _run_all(files: list[TestFile], console: Console) -> Report:
+    """Run each file on both sides at the same time: all files without torch_npu first, and then with it."""
     runs: list[Run] = []
     with activity("looking for torch_npu, and for CANN or its emulation", console) as show:
         npu = find_npu()

@@ -1,4 +1,4 @@
-"""What torch_npu is loaded on for the tests: this machine's NPUs, the emulation of CANN, or nothing."""
+"""Finds out whether the tests can load torch_npu, on this machine's NPUs or on the emulation of CANN."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ DEVICES = 1  # The tests use no device, so one is enough.
 
 @dataclass(frozen=True)
 class Npu:
-    """``text``: which CANN it is, or why torch_npu cannot be loaded. ``environment``: of a process that loads it; None
-    if that cannot be done."""
+    """How torch_npu can be loaded.
+
+    ``text`` says which CANN it uses, or why it cannot be loaded. ``environment`` is that of a process that loads it,
+    and is None if no process can.
+    """
 
     installed: bool
     text: str
@@ -26,7 +29,7 @@ class Npu:
 
 
 def find_npu() -> Npu:
-    """Builds the emulation where it is needed and not built yet (a minute)."""
+    """Find CANN. If its emulation is needed and not built yet, this builds it, which takes about a minute."""
     try:
         find_torch_npu()
     except UnusableError:

@@ -14,7 +14,7 @@ from rallypoint.cli.conform.words import Words
 from rallypoint.cli.shared.console import markdown_table
 from rallypoint.model.text import printable
 
-# An underscore within a word means nothing.
+# An underscore within a word is no Markdown.
 MARKDOWN = re.compile(r"[\\`*\[\]<>|&~$#]|(?<![^\W_])_|_(?![^\W_])")
 
 # PyTorch's server looks for an etcd on PATH, or here.
@@ -43,12 +43,12 @@ def paragraphs(report: Report, words: Words, *more: Report) -> Iterator[str]:
     )
     yield _apis(reports, words)
     for each in reports:
-        yield f"## {_plain(each.versions)}"
+        yield f"## {_escape(each.versions)}"
         yield from _commands(each, words)
         yield from _results(each, words)
     yield words("## Conclusion", "## 结论")
     for each in reports:
-        yield f"**{_plain(each.versions)}**"
+        yield f"**{_escape(each.versions)}**"
         yield _list(conclusion(each, words))
 
 
@@ -58,7 +58,7 @@ def _title(reports: Sequence[Report], words: Words) -> str:
     if len(emulated) == len(reports):
         return title + words(" (EMULATED CANN, no real NPU)", "（CANN 为仿真，未使用真实 NPU）")
     if emulated:
-        versions = _plain("; ".join(report.versions for report in emulated))
+        versions = _escape("; ".join(report.versions for report in emulated))
         return title + words(
             f" (EMULATED CANN, no real NPU, for {versions})", f"（{versions} 的 CANN 为仿真，未使用真实 NPU）"
         )
@@ -82,7 +82,7 @@ def _apis(reports: Sequence[Report], words: Words) -> str:
         for test in tests:
             statuses = (words[report.test_status(test, UPSTREAM)] for report in reports)
             rows.append(["", f"{test.file}: {test.method}", *statuses])
-    versions = (_plain(report.versions) for report in reports)
+    versions = (_escape(report.versions) for report in reports)
     return markdown_table(["API", words("official test", "官方用例"), *versions], rows)
 
 
@@ -102,7 +102,7 @@ def _commands(report: Report, words: Words) -> Iterator[str]:
             lines += [f"$ {transcript.command}", transcript.output, ""]
         yield _code("console", "\n".join(lines))
     for file in patches.values():
-        yield words("### Patch: ", "### 补丁：") + _plain(f"{file.path.stem}.patch")
+        yield words("### Patch: ", "### 补丁：") + _escape(f"{file.path.stem}.patch")
         yield words(
             "The test lacks the argument `local_addr`. Its prefix also needs a leading slash: without one, PyTorch's "
             "store finds none of its keys, and the test fails after 300 s. "
@@ -132,11 +132,11 @@ def _results(report: Report, words: Words) -> Iterator[str]:
 
 
 def _list(lines: Iterable[str]) -> str:
-    return "\n".join(f"* {_plain(line)}" for line in lines)
+    return "\n".join(f"* {_escape(line)}" for line in lines)
 
 
 def _table(first: list[str], rows: Iterable[Iterable[str]]) -> str:
-    return markdown_table(list(map(_plain, first)), (map(_plain, row) for row in rows))
+    return markdown_table(list(map(_escape, first)), (map(_escape, row) for row in rows))
 
 
 def _code(language: str, text: str) -> str:
@@ -145,6 +145,6 @@ def _code(language: str, text: str) -> str:
     return "\n".join([fence + language, printable(text.rstrip("\n"), "\n"), fence])
 
 
-def _plain(text: str) -> str:
-    """On one line, with nothing in it that is Markdown or HTML: what a test has said is shown as it said it."""
+def _escape(text: str) -> str:
+    """Return the text on one line, with Markdown and HTML escaped, so that a test's message is shown literally."""
     return MARKDOWN.sub(r"\\\g<0>", printable(" ".join(text.split())))

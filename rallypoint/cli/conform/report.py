@@ -1,7 +1,4 @@
-"""All runs of one ``rallypoint conform``, and what they come to.
-
-May live here: counts, reasons and the conclusion, in a language's words. Must not live here: tables and files.
-"""
+"""Sums up all runs of one ``rallypoint conform``: the counts, the reasons of failures, and the conclusion."""
 
 from __future__ import annotations
 
@@ -21,12 +18,12 @@ from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 COLUMNS = ((UPSTREAM, False), (OURS, False), (UPSTREAM, True), (OURS, True))
 PASSED, PATCHED, FAILED, MISSING = "passed", "passed with the patch", "failed", "missing"
 STATUSES = (PASSED, PATCHED, SKIPPED, NOT_RUN, MISSING, FAILED)
-"""Of an official test, from the best to the worst. An API has the worst status of its tests."""
+"""The statuses of an official test, from the best to the worst. An API has the worst status of its tests."""
 
 
 @dataclass(frozen=True)
 class Report:
-    """``runs``: of each file in the order of ``COLUMNS``. ``date``: UTC."""
+    """The results of one command. Each file's ``runs`` are in the order of ``COLUMNS``, and ``date`` is in UTC."""
 
     files: list[TestFile]
     runs: list[Run]
@@ -40,7 +37,7 @@ class Report:
 
     @property
     def asked(self) -> list[Run]:
-        """The runs that count: those with torch_npu only where it is installed."""
+        """The runs that count. Those with torch_npu count only if it is installed."""
         return [one for one in self.runs if self.npu.installed or not one.with_npu]
 
     @property
@@ -73,7 +70,7 @@ class Report:
 
     @property
     def holds(self) -> bool:
-        """Whether every run that counts holds, and all six APIs pass. A folder of other tests is judged by those."""
+        """Whether every run that counts holds, and all six APIs pass. A folder of other tests needs no API."""
         statuses = {self.api_status(api, side) for api in APIS for side in (UPSTREAM, OURS)}
         is_complete = statuses <= {PASSED, PATCHED} or len(self.missing_files) == len(FILES)
         runs_hold = bool(self.asked) and all(one.verdict == HOLDS for one in self.asked)
@@ -106,7 +103,7 @@ def cell(run: Run, words: Words) -> str:
 
 
 def failures(report: Report, words: Words) -> Iterator[str]:
-    """A line for each reason: the file, the runs that have it (none named if all have), the tests that it explains."""
+    """Yield a line for each reason of a failure, with its file and its tests, and its runs unless all have it."""
     found: dict[tuple[str, str, str, str], list[str]] = {}
     for run in report.asked:
         for reason, tests in _reasons(run):
@@ -135,7 +132,7 @@ def _some(tests: list[str], words: Words) -> str:
 
 
 def conclusion(report: Report, words: Words) -> Iterator[str]:
-    """Whether it holds, what torch_npu changes, and what all this cannot show."""
+    """Yield the sentences that say whether all holds, what torch_npu changes, and what the tests cannot show."""
     asked = report.asked
     yield _headline(report, words)
     for side in (UPSTREAM, OURS):
@@ -204,7 +201,7 @@ def _apis_line(report: Report, side: str, words: Words) -> str:
 
 
 def as_json(report: Report) -> dict[str, Any]:
-    """The report with every test of every run; its words are English."""
+    """Return the report in English, with every test of every run."""
     return {
         "holds": report.holds,
         "date": report.date,

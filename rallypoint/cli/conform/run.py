@@ -1,8 +1,4 @@
-"""Runs one test file on one side in a child process, and judges what came of it.
-
-May live here: the child's environment, bounds and end, and the verdict on its findings. Must not live here: what a
-test file is (``tests.py``), or how a report looks (``report.py``, ``record.py``).
-"""
+"""Runs one test file on PyTorch's modules or on ours, in a child process, and derives a verdict from the results."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ from rallypoint.impl.server.process import SupervisedProcess
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 
-BOUND = 400.0  # seconds for one file: upstream's store alone may wait for 300 s
+BOUND = 400.0  # The seconds for one file. PyTorch's store alone may wait for 300 s.
 OK, ERROR, SKIPPED, NOT_RUN = "ok", "error", "skipped", "not run"
 OUTCOMES = (OK, "failed", ERROR, SKIPPED, NOT_RUN)
 COMMAND = "python -m rallypoint.cli.conform.child"
@@ -37,7 +33,7 @@ COMMAND = "python -m rallypoint.cli.conform.child"
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One test. ``error`` and ``reason``: None and "" if it is ok."""
+    """The result of one test. If it has passed, ``error`` is empty and ``reason`` is None."""
 
     test: str
     outcome: str
@@ -48,10 +44,10 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One file on one side, with or without torch_npu. ``versions``: of what the child imported.
+    """The results of one file on one side, with or without torch_npu.
 
-    ``modules``: those of the etcd rendezvous that the file uses; a file that uses none is the same on both sides.
-    ``odd``: why nothing ran. ``broken``: why what ran is no evidence.
+    ``versions`` has the versions that the child has imported. ``modules`` names the etcd modules that the file uses;
+    without any, both sides are the same. ``odd`` says why nothing ran, and ``broken`` why the results are no evidence.
     """
 
     file: TestFile
@@ -74,7 +70,7 @@ class Run:
 
     @property
     def verdict(self) -> str:
-        """ "violated" if the API is the reason of a failure, which a test's own bug is not. "holds" needs a pass."""
+        """Only a failure that the tested modules have caused is a violation. To hold, one test must pass."""
         kinds = {one.reason.kind for one in self.outcomes if one.reason} | ({self.odd.kind} if self.odd else set())
         if self.broken:
             return HARNESS_FAILED
@@ -89,9 +85,9 @@ class Run:
 
 @contextlib.contextmanager
 def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) -> Iterator[Callable[[], Run]]:
-    """The tests of a file, started; the call waits for what comes of them. Nothing is left running.
+    """Start the tests of a file, and yield a function that waits for their results. No process outlives the block.
 
-    ``npu``: load torch_npu on it before. Raises OSError if there is no room for temporary files.
+    With ``npu``, torch_npu is loaded first. Raises OSError if there is no room for temporary files.
     """
     started = time.monotonic()
     empty = Run(file, side, with_npu=npu is not None)
@@ -105,7 +101,7 @@ def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) ->
         findings.touch()
         command = [sys.executable, "-m", "rallypoint.cli.conform.child", side, str(tests / file.path.name), mode]
         environment = {**((npu and npu.environment) or os.environ), **child_environment(place)}
-        with _child([*command, str(findings)], place, environment, bound) as ended:
+        with _start_child([*command, str(findings)], place, environment, bound) as ended:
 
             def finish() -> Run:
                 said = ended()
@@ -118,17 +114,17 @@ def running(file: TestFile, side: str, npu: Npu | None, bound: float = BOUND) ->
 
 @contextlib.contextmanager
 def working_copy(file: TestFile) -> Iterator[Path]:
-    """Yield a temporary folder, in whose subfolder "tests" the file is with its neighbours."""
+    """Yield a temporary folder, whose subfolder "tests" has a copy of the file and of the Python files beside it."""
     with tempfile.TemporaryDirectory(prefix="rallypoint_conform_", ignore_cleanup_errors=True) as folder:
         place = Path(folder)
-        shutil.copytree(file.path.parent, place / "tests", ignore=_not_python)
+        shutil.copytree(file.path.parent, place / "tests", ignore=_other_than_python)
         (place / "tests" / file.path.name).write_text(file.text, encoding="utf-8")
         (place / "tmp").mkdir()
         yield place
 
 
-def _not_python(folder: str, names: list[str]) -> list[str]:
-    """A folder of tests may have large neighbours, and an editor's links to nowhere: its Python files are enough."""
+def _other_than_python(folder: str, names: list[str]) -> list[str]:
+    """Return the names not to copy. A folder of tests may also hold large files, and an editor's broken links."""
     return [name for name in names if not name.endswith(".py") or not Path(folder, name).is_file()]
 
 
@@ -136,22 +132,24 @@ def child_environment(place: Path) -> dict[str, str]:
     """Return the variables of a process that runs tests in this ``working_copy``."""
     more = {
         "TMPDIR": str(place / "tmp"),
-        "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",  # torch_npu is imported by the child or not at all
+        "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",  # Only the child decides whether torch_npu is imported.
         "TORCH_CPP_LOG_LEVEL": "FATAL",
         "OMP_NUM_THREADS": "1",
         "PYTHONDONTWRITEBYTECODE": "1",
     }
-    with contextlib.suppress(UnusableError):  # without an etcd the tests tell what upstream says then
+    with contextlib.suppress(UnusableError):  # Without an etcd, the tests show PyTorch's own error.
         more["TORCHELASTIC_ETCD_BINARY_PATH"] = find_etcd().path
     return more
 
 
 @contextlib.contextmanager
-def _child(
+def _start_child(
     command: list[str], place: Path, environment: Mapping[str, str], bound: float
 ) -> Iterator[Callable[[], str]]:
-    """A process in the folder; the call waits for its end, and says how it was. Nothing that it started outlives this
-    context or this process; nor does the folder outlive this process."""
+    """Start a process in the folder, and yield a function that waits for it and says how it has ended.
+
+    The process's descendants end with the block. If this process is killed, they end, and the folder is removed.
+    """
     deadline = time.monotonic() + bound
     child = SupervisedProcess(command, directory=str(place), environment=environment, cwd=place)
 
@@ -170,13 +168,13 @@ def _child(
 
 
 def judged(empty: Run, lines: list[dict[str, Any]], ended: str) -> Run:
-    """The run as the child's findings tell it. ``ended``: what is known about its end, if they break off."""
+    """Add the child's findings to an empty run. If they break off, ``ended`` is given as the reason."""
     by_kind: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for line in lines:
         by_kind[line["kind"]].append(line)
     for line in by_kind["no environment"] + by_kind["unloadable"]:
         reason = _reason(empty.file, line)
-        error = re.sub(r" \(/.*\)$", "", line["error"])  # where the module is: a record names no places
+        error = re.sub(r" \(/.*\)$", "", line["error"])  # A record must not contain the path of a module.
         text = f"{reason.text} ({error})" if reason.kind == ENVIRONMENT else error
         return replace(empty, odd=Reason(reason.kind, text))
     if "loaded" not in by_kind:
@@ -196,13 +194,13 @@ def judged(empty: Run, lines: list[dict[str, Any]], ended: str) -> Run:
 
 
 def _outcomes(file: TestFile, by_kind: Mapping[str, list[dict[str, Any]]], ended: str) -> Iterator[Outcome]:
-    """One for each test, and one for each clean-up that failed."""
+    """Yield an outcome for each test, and for each clean-up that has failed."""
     done = {line["test"]: line for line in by_kind["ended"]}
     started = {line["test"] for line in by_kind["started"]}
     clean_ups = [line for line in by_kind["unprepared"] if not line["test"].startswith("setUp")]
     tests = [(test, done.get(test)) for test in by_kind["loaded"][0]["tests"]]
     for test, own in [*tests, *((line["test"], line) for line in clean_ups)]:
-        if line := own or next((it for it in by_kind["unprepared"] if _concerns(it["test"], test)), None):
+        if line := own or next((it for it in by_kind["unprepared"] if _prepares(it["test"], test)), None):
             outcome = line.get("outcome", ERROR)
             reason = None if outcome in (OK, SKIPPED) else _reason(file, line)
             yield Outcome(test, outcome, line.get("seconds", 0.0), line.get("error", ""), reason)
@@ -210,8 +208,8 @@ def _outcomes(file: TestFile, by_kind: Mapping[str, list[dict[str, Any]]], ended
             yield Outcome(test, ERROR if test in started else NOT_RUN, error=ended, reason=Reason(API, ended))
 
 
-def _concerns(preparation: str, test: str) -> bool:
-    """Whether "setUpClass (module.Class)" or "setUpModule (module)" is of the test "module.Class.name"."""
+def _prepares(preparation: str, test: str) -> bool:
+    """Return whether "setUpClass (module.Class)" or "setUpModule (module)" prepares the test "module.Class.name"."""
     name, _, rest = preparation.partition(" (")
     return name.startswith("setUp") and test.startswith(rest.rstrip(")") + ".")
 
@@ -221,7 +219,7 @@ def _reason(file: TestFile, line: Mapping[str, Any]) -> Reason:
 
 
 class Difference(NamedTuple):
-    """A test with another outcome on ours than on upstream's; ``by_npu``: with torch_npu than without."""
+    """A test whose outcome differs between ours and PyTorch's, or, with ``by_npu``, with and without torch_npu."""
 
     test: str
     side: str
@@ -231,17 +229,19 @@ class Difference(NamedTuple):
 
 
 def differences(runs: list[Run]) -> list[Difference]:
-    told = []
-    of = {(run.file.name, run.side, run.with_npu): run for run in runs if run.ran}
-    for (name, side, with_npu), run_ in of.items():
-        for other, by_npu in (
-            (of.get((name, UPSTREAM, with_npu)) if side == OURS else None, False),
-            (of.get((name, side, False)) if with_npu else None, True),
-        ):
-            before = {one.test: one.outcome for one in other.outcomes} if other else {}
-            told += [
-                Difference(one.test, side, by_npu, one.outcome, before[one.test])
-                for one in run_.outcomes
-                if before.get(one.test, one.outcome) != one.outcome
-            ]
-    return list(dict.fromkeys(told))
+    """Compare each run of ours with PyTorch's, and each run with torch_npu with the one without."""
+    by_key = {(run.file.name, run.side, run.with_npu): run for run in runs if run.ran}
+    found: list[Difference] = []
+    for (name, side, with_npu), run in by_key.items():
+        if side == OURS and (upstream := by_key.get((name, UPSTREAM, with_npu))):
+            found += _compare_outcomes(run, upstream, by_npu=False)
+        if with_npu and (without_npu := by_key.get((name, side, False))):
+            found += _compare_outcomes(run, without_npu, by_npu=True)
+    return list(dict.fromkeys(found))
+
+
+def _compare_outcomes(run: Run, reference: Run, *, by_npu: bool) -> Iterator[Difference]:
+    before = {one.test: one.outcome for one in reference.outcomes}
+    for one in run.outcomes:
+        if one.test in before and before[one.test] != one.outcome:
+            yield Difference(one.test, run.side, by_npu, one.outcome, before[one.test])

@@ -1,7 +1,6 @@
-"""What is known about PyTorch's own rendezvous tests: where they are, what is wrong with them, what a failure means.
+"""Finds PyTorch's own rendezvous tests, repairs a known bug in one of them, and classifies their failures.
 
-May live here: the names of the files, the repair of one of them, and the sorting of failures. Must not live here: how
-a test is run (``child``, ``run``), or a word of PyTorch's files: they are read where the user has them.
+The test files are read from the user's checkout. This package contains no part of them.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ NO_LOCAL_ADDR = (
 
 @dataclass(frozen=True)
 class TestFile:
-    """A test file of the user's; ``text``: what is run, for a repaired file not what is in ``path``."""
+    """One of the user's test files. ``text`` is what is run, and differs from the file at ``path`` after a repair."""
 
-    __test__ = False  # no class of tests, whatever pytest thinks of the name
+    __test__ = False  # pytest must not collect this class.
 
     path: Path
     text: str
@@ -39,11 +38,11 @@ class TestFile:
     patch: str = ""
     """The repair, as a unified diff."""
     stored_sha256: str = ""
-    """For a file of stored results, which do not have its text."""
+    """The checksum of a file whose results were loaded from JSON, without its text."""
 
     @property
     def name(self) -> str:
-        """The file's name without its suffix; a repaired file's says so."""
+        """The file's name without its suffix, with a note if it was repaired."""
         return f"{self.path.stem} (repaired)" if self.repaired else self.path.stem
 
     @property
@@ -51,7 +50,7 @@ class TestFile:
         return self.stored_sha256 or hashlib.sha256(self.text.encode()).hexdigest()
 
     def calls(self, name: str) -> list[ast.Call]:
-        """Of the class with this name; none if this is no Python."""
+        """Return the calls of the class with this name. A file that cannot be parsed has none."""
         try:
             nodes = ast.walk(ast.parse(self.text))
         except (SyntaxError, ValueError):
@@ -65,8 +64,11 @@ class TestFile:
 
 
 def find_tests(path: Path) -> list[TestFile]:
-    """The test files in a checkout of PyTorch, or in a folder. A server test without local_addr comes twice, the
-    second time repaired. Raises UnusableError if there is none, or one cannot be read."""
+    """Return the test files in a checkout of PyTorch, or in a folder.
+
+    A file that omits local_addr is followed by its repaired copy. Raises UnusableError if there is no file, or one
+    cannot be read.
+    """
     folder = next((place for place in (path / FOLDER, path) if any(place.glob(PATTERNS[0]))), None)
     if folder is None:
         raise UnusableError(
@@ -87,10 +89,10 @@ def find_tests(path: Path) -> list[TestFile]:
 
 
 def repair(file: TestFile) -> TestFile:
-    """The same file with the missing argument, and with a leading slash where a prefix has none.
+    """Return a copy of the file that passes local_addr, and has a leading slash in each prefix.
 
-    The argument alone is not enough: on PyTorch's modules the test then waits for 300 s and fails, because their store
-    finds no key below such a prefix (defect L-H). Nothing else is changed.
+    The argument alone is not enough. PyTorch's store finds no key below a prefix without that slash, so the test would
+    wait for 300 s and fail (defect L-H).
     """
     places = []
     for word in (word for call in file.calls("EtcdRendezvous") for word in call.keywords if word.arg == "prefix"):
@@ -109,7 +111,7 @@ def repair(file: TestFile) -> TestFile:
 
 @dataclass(frozen=True)
 class Failure:
-    """How a test failed: the exception, the exceptions that led to it, the traceback; and the file."""
+    """How a test in a file has failed: the exception, its causes and the traceback."""
 
     file: TestFile
     error: str
@@ -119,21 +121,21 @@ class Failure:
 
 @dataclass(frozen=True)
 class Reason:
-    """Why a test failed: one of API, TEST_BUG, ENVIRONMENT, and what it is."""
+    """Why a test has failed. ``kind`` is API, TEST_BUG or ENVIRONMENT."""
 
     kind: str
     text: str
 
 
 def reason_of(failure: Failure) -> Reason:
-    """The first reason that fits; what nothing explains is the API's."""
+    """Return the first reason that fits. A failure that none explains is blamed on the tested modules."""
     for kind, text, fits in REASONS:
         if fits(failure):
             return Reason(kind, text)
     return Reason(API, failure.error)
 
 
-def _says(pattern: str) -> Callable[[Failure], bool]:
+def _matches(pattern: str) -> Callable[[Failure], bool]:
     return lambda failure: re.search(pattern, f"{failure.error} <- {failure.causes}") is not None
 
 
@@ -142,13 +144,13 @@ def _lacks_local_addr(failure: Failure) -> bool:
 
 
 def _mocks_utcnow(failure: Failure) -> bool:
-    """The file replaces the clock's ``utcnow``; the module that it tests asks ``now(timezone.utc)``."""
+    """Does the file mock ``utcnow``, although the tested module calls ``now(timezone.utc)``?"""
     replaced = "dynamic_rendezvous.datetime" in failure.file.text and "utcnow.return_value" in failure.file.text
     return replaced and "MagicMock" in failure.trace
 
 
 def _gives_timedelta(failure: Failure) -> bool:
-    """The file gives a timedelta as an option; the module reads a whole number of seconds from it."""
+    """Does the file pass a timedelta for an option that the module reads as whole seconds?"""
     given = "keep_alive_interval=timedelta(" in failure.file.text and "get_as_int" in failure.trace
     return given and failure.error.startswith("TypeError: int()")
 
@@ -157,15 +159,15 @@ def _hides_the_error(failure: Failure) -> bool:
     return failure.error.startswith("UnboundLocalError") and "in find_free_port" in failure.trace
 
 
-# In this order: a cause that explains the failure whatever else is said comes first.
+# The order matters: a cause that explains a failure by itself comes first.
 REASONS: tuple[tuple[str, str, Callable[[Failure], bool]], ...] = (
-    (ENVIRONMENT, "a Python package that the test needs is missing", _says(r"^ModuleNotFoundError: (?!.*etcd)")),
-    (ENVIRONMENT, "no client: python-etcd is missing", _says(r"No module named 'etcd'|name 'etcd' is not defined")),
-    (ENVIRONMENT, "the client does not fit: another etcd module, or urllib3 2.6.0", _says(r"'Client'|getheaders?'")),
+    (ENVIRONMENT, "a Python package that the test needs is missing", _matches(r"^ModuleNotFoundError: (?!.*etcd)")),
+    (ENVIRONMENT, "no client: python-etcd is missing", _matches(r"No module named 'etcd'|name 'etcd' is not defined")),
+    (ENVIRONMENT, "the client does not fit: another etcd module, or urllib3 2.6.0", _matches(r"'Client'|getheaders?'")),
     (
         ENVIRONMENT,
         "missing binary: no etcd in PATH or TORCHELASTIC_ETCD_BINARY_PATH",
-        _says(
+        _matches(
             r"(FileNotFoundError|PermissionError|NotADirectoryError): .*etcd"
             r"|no etcd found|cannot run etcd|no such program|is no etcd"
         ),
@@ -173,19 +175,19 @@ REASONS: tuple[tuple[str, str, Callable[[Failure], bool]], ...] = (
     (
         ENVIRONMENT,
         "no v2 API: the server lacks it",
-        _says(r"404 page not found|enable-v2|no v2 API|exited with the code"),
+        _matches(r"404 page not found|enable-v2|no v2 API|exited with the code"),
     ),
-    (ENVIRONMENT, "port: it cannot be bound", _says(r"[Aa]ddress already in use|Cannot assign requested address")),
-    (ENVIRONMENT, "no room or no permission for files and processes", _says(r"No space left|Resource temporarily")),
+    (ENVIRONMENT, "port: it cannot be bound", _matches(r"[Aa]ddress already in use|Cannot assign requested address")),
+    (ENVIRONMENT, "no room or no permission for files and processes", _matches(r"No space left|Resource temporarily")),
     (
         ENVIRONMENT,
         "the file is of another version of torch: it imports a private name that is not there",
-        _says("^ImportError: cannot import name '_"),
+        _matches("^ImportError: cannot import name '_"),
     ),
-    (ENVIRONMENT, "the file is not written for this version of Python", _says("^SyntaxError")),
-    (ENVIRONMENT, "the file ends before its tests, as PyTorch's do where CIRCLECI is set", _says("^SystemExit")),
+    (ENVIRONMENT, "the file is not written for this version of Python", _matches("^SyntaxError")),
+    (ENVIRONMENT, "the file ends before its tests, as PyTorch's do where CIRCLECI is set", _matches("^SystemExit")),
     (TEST_BUG, NO_LOCAL_ADDR, _lacks_local_addr),
-    (TEST_BUG, "it gives a mock as the spec of a mock, which Python 3.11 refuses", _says(r"^InvalidSpecError")),
+    (TEST_BUG, "it gives a mock as the spec of a mock, which Python 3.11 refuses", _matches(r"^InvalidSpecError")),
     (TEST_BUG, "it replaces datetime.utcnow; the code calls datetime.now(timezone.utc)", _mocks_utcnow),
     (TEST_BUG, "it gives keep_alive_interval as a timedelta; the option is a number of seconds", _gives_timedelta),
     (API, "defect R74: the real error is hidden in this version of torch", _hides_the_error),

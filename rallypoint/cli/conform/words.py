@@ -64,15 +64,15 @@ class Words:
         return chinese if self.language == "zh" else english
 
     def __getitem__(self, term: str) -> str:
-        """A verdict, an outcome, or a kind of reason."""
+        """Translate a verdict, an outcome, or a kind of reason."""
         return self(term, _TERMS_ZH[term])
 
     def item(self, name: str) -> str:
-        """The name of a row in the table of the environment."""
+        """Translate the name of a row in the table of the environment."""
         return self(name, _ITEMS_ZH.get(name, name))
 
     def reason(self, text: str) -> str:
-        """A known reason in the language; what an exception said is not translated."""
+        """Translate a known reason. The message of an exception stays as it is."""
         known = next((one for one in _TRANSLATED if text.startswith(one)), None) if self.language == "zh" else None
         return _TRANSLATED[known] + text[len(known) :] if known else text
 

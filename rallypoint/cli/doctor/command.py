@@ -1,4 +1,4 @@
-"""``rallypoint doctor``: which outside conditions are met, and what to do about the others."""
+"""``rallypoint doctor``: check the environment, and say how to get what is missing."""
 
 from __future__ import annotations
 

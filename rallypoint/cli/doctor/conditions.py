@@ -1,7 +1,6 @@
-"""Conditions, the probes that look at them, and how probes are run.
+"""Runs the probes of ``probes.py``, which check the conditions that the environment must fulfil.
 
-Every probe runs in a child process of its own, so that a crash or a hang of what it touches is a finding and not the
-end of the report. What the probes look at is in ``probes``; how a report looks is in ``command``.
+Each probe runs in its own child process, so that a crash or a hang becomes a finding, and does not end the report.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from enum import Enum
 
 
 class Verdict(str, Enum):
-    """What is known about a condition. ABSENT is a missing condition that only an option needs."""
+    """The state of a condition. ABSENT means that it is missing, but only an optional feature needs it."""
 
     OK = "ok"
     MISSING = "missing"
@@ -31,7 +30,7 @@ class Verdict(str, Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """The answer of a probe: the verdict, what was found, and what to do ("" if nothing)."""
+    """The result of a probe: the verdict, what it has found, and what to do, which may be empty."""
 
     verdict: Verdict
     found: str
@@ -40,10 +39,10 @@ class Finding:
 
 @dataclass(frozen=True)
 class Probe:
-    """A condition, and the top-level function that looks at it.
+    """A condition, with the top-level function that checks it.
 
-    ``needs``: names of conditions without which it cannot be looked at. ``only_for``: who needs it; "" means every
-    ``rallypoint check``. ``seconds``: after them the probe is ended.
+    ``needs`` names the conditions that must hold before it can be checked. ``only_for`` names the optional feature that
+    needs it, and is empty if it is always needed. The probe is killed after ``seconds``.
     """
 
     name: str
@@ -56,7 +55,7 @@ class Probe:
 
 @dataclass(frozen=True)
 class Condition:
-    """A probe's finding under the probe's name; ``seconds`` is the time that it took."""
+    """A probe's finding, with the probe's name and the seconds that it took."""
 
     name: str
     verdict: Verdict
@@ -67,12 +66,12 @@ class Condition:
 
     @property
     def met(self) -> bool:
-        """Whether ``rallypoint check`` can do its work as far as this condition goes."""
+        """Whether this condition holds, or is optional."""
         return self.verdict is Verdict.OK or bool(self.only_for)
 
 
 def examine(probes: Iterable[Probe]) -> Iterator[Condition]:
-    """Run the probes in their order, each bounded by its ``seconds``; one that needs an unmet condition is not run."""
+    """Run the probes in order. A probe is left out if a condition that it needs does not hold."""
     unmet: list[str] = []
     for probe in probes:
         began = time.monotonic()
@@ -87,7 +86,7 @@ def examine(probes: Iterable[Probe]) -> Iterator[Condition]:
 
 
 def run(probe: Probe, environment: Mapping[str, str] | None = None) -> Finding:
-    """The probe's finding, from a child process that is ended after ``probe.seconds``."""
+    """Run a probe in a child process, which is killed after ``probe.seconds``."""
     path = "" if environment else f"import sys; sys.path[:] = {sys.path!r}; "
     code = f"{path}from {__name__} import answer; answer()"
     command = [sys.executable, "-c", code, probe.ask.__module__, probe.ask.__name__, *probe.arguments]
@@ -123,10 +122,10 @@ def run(probe: Probe, environment: Mapping[str, str] | None = None) -> Finding:
 
 
 def answer() -> None:
-    """In the child: run the function that the arguments name, and print its finding as JSON."""
+    """Run the function that the command line names, and print its finding as JSON. This is the child's entry point."""
     stdout = os.dup(1)
-    os.dup2(2, 1)  # what else is printed is not the answer
+    os.dup2(2, 1)  # Only the finding may go to stdout.
     finding: Finding = getattr(importlib.import_module(sys.argv[1]), sys.argv[2])(*sys.argv[3:])
     with open(stdout, "w", encoding="utf-8") as file:
         json.dump([finding.verdict.value, finding.found, finding.todo], file)
-    os._exit(0)  # torch_npu's own end may hang where a device is in use
+    os._exit(0)  # torch_npu's exit handlers can hang if a device is in use.

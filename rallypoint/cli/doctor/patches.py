@@ -1,7 +1,6 @@
-"""``rallypoint doctor --patches``: what importing torch_npu changes in torch.distributed, near the rendezvous.
+"""``rallypoint doctor --patches``: what the import of torch_npu changes in the code that a rendezvous uses.
 
-May live here: the comparison before and after, in a child process, and the list of what is expected. Must not live
-here: other conditions (``probes``).
+A child process compares torch.distributed before and after that import.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ from rallypoint.cli.shared.options import write_json
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import release_of
 
-LONGEST = 180.0  # seconds for importing torch, its launcher and torch_npu on a busy machine
+LONGEST = 180.0  # The seconds for importing torch, its launcher and torch_npu on a busy machine.
 
-# What a rendezvous passes through: the launcher, the agent, the handlers, and the stores.
+# A rendezvous passes through the launcher, the agent, the handlers and the stores.
 PACKAGES = ("torch.distributed.elastic.rendezvous", "torch.distributed.elastic.agent.server")
 MODULES = (
     "torch.distributed",
@@ -45,12 +44,12 @@ REGISTRIES = (
     ("torch.distributed.rendezvous", "_rendezvous_handlers", ""),
 )
 
-# Of these two, only what meets or keeps a store: the rest is collectives, which come after the rendezvous.
+# In these two modules, only the names of the rendezvous and of stores count. The rest serves collectives.
 MIXED = ("torch.distributed.", "torch.distributed.distributed_c10d.")
 ON_PATH = re.compile(r"rendezvous|store|^init_process_group", re.IGNORECASE)
 
-# Version of torch_npu -> what it changes on that path. All versions that were compared do the same there: the first two
-# act for its own "parallel" store only, the others add a handler of that name.
+# All compared versions of torch_npu make these changes. The first two act only on torch_npu's own store
+# "parallel", and the others add a handler of that name.
 SEEN = frozenset(
     {
         "replaced torch.distributed.distributed_c10d.rendezvous",
@@ -65,8 +64,10 @@ EXPECTED: Mapping[str, frozenset[str]] = dict.fromkeys(COMPARED, SEEN)
 
 @dataclass(frozen=True)
 class Patches:
-    """What torch_npu changed on the path, and how much beside it. ``expected``: None if nothing is pinned for this
-    version."""
+    """The changes on the path of a rendezvous, and the number of other changes (``beside``).
+
+    ``expected`` is None if this version of torch_npu has no list of expected changes.
+    """
 
     torch: str
     torch_npu: str
@@ -76,28 +77,28 @@ class Patches:
 
     @property
     def unexpected(self) -> list[str]:
-        """Changes that no pinned list has: findings."""
+        """The changes that are not in the list of expected ones."""
         return sorted(set(self.changes) - (self.expected or SEEN))
 
     @property
     def gone(self) -> list[str]:
-        """Changes that the pinned list has, and this torch_npu does not make."""
+        """The expected changes that this torch_npu does not make."""
         return sorted((self.expected or frozenset()) - set(self.changes))
 
 
 def find_patches(environment: Mapping[str, str]) -> Patches:
-    """Compare, in a process with the environment. Raises UnusableError if torch_npu cannot be imported there."""
+    """Find the changes in a process with this environment. Raises UnusableError if it cannot import torch_npu."""
     answer = run(Probe("patches", compare, seconds=LONGEST), {**environment, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"})
     if answer.verdict is not Verdict.OK:
         raise UnusableError("torch_npu cannot be imported", answer.found, "`rallypoint doctor` finds the cause")
     found = json.loads(answer.found)
     release = release_of(found["torch_npu"]) or ""
-    on_path = tuple(change for change in found["changes"] if _on_path(change))
+    on_path = tuple(change for change in found["changes"] if _is_on_path(change))
     beside = len(found["changes"]) - len(on_path)
     return Patches(found["torch"], found["torch_npu"], on_path, beside, EXPECTED.get(release))
 
 
-def _on_path(change: str) -> bool:
+def _is_on_path(change: str) -> bool:
     name = change.partition(" ")[2]
     if name.startswith(MIXED[1]):
         return ON_PATH.search(name[len(MIXED[1]) :]) is not None
@@ -106,9 +107,9 @@ def _on_path(change: str) -> bool:
 
 
 def show(console: Console, json_file: Path | None) -> int:
-    """Compare, and print what changed. 0 if it is what is pinned for this version, else 1.
+    """Print the changes, and return 0 if they are the expected ones for this version, else 1.
 
-    Raises UnusableError if torch_npu is not there or cannot be imported.
+    Raises UnusableError if torch_npu is missing or cannot be imported.
     """
     npu = find_npu()
     if npu.environment is None:
@@ -135,14 +136,14 @@ def show(console: Console, json_file: Path | None) -> int:
 def _modules() -> Iterator[ModuleType]:
     below = [it.name for up in PACKAGES for it in pkgutil.iter_modules(importlib.import_module(up).__path__, f"{up}.")]
     for name in (*MODULES, *PACKAGES, *below):
-        with contextlib.suppress(ImportError):  # not every version has every module
+        with contextlib.suppress(ImportError):  # Not every version of torch has every module.
             yield importlib.import_module(name)
 
 
 def _attributes(modules: Iterable[ModuleType]) -> dict[str, Any]:
-    """Every attribute of the modules, and of the classes that they define or that are stores, by its full name.
+    """Return by full name each attribute of the modules, of the classes that they define, and of store classes.
 
-    Submodules are left out: that one is there only means that somebody imported it.
+    Submodules are left out, because any import can add one.
     """
     found: dict[str, Any] = {}
     for module in modules:
@@ -151,7 +152,7 @@ def _attributes(modules: Iterable[ModuleType]) -> dict[str, Any]:
                 continue
             found[f"{module.__name__}.{name}"] = value
             if isinstance(value, type) and (value.__module__ == module.__name__ or name.endswith("Store")):
-                home = f"{value.__module__}.{value.__qualname__}"  # a class may be seen from several modules
+                home = f"{value.__module__}.{value.__qualname__}"  # Several modules may expose the same class.
                 found |= {f"{home}.{key}": one for key, one in vars(value).items()}
     for place, attribute, inner in REGISTRIES:
         registry = getattr(importlib.import_module(place), attribute)
@@ -161,11 +162,11 @@ def _attributes(modules: Iterable[ModuleType]) -> dict[str, Any]:
 
 
 def changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
-    """What was added, removed or replaced, by identity: an equal object in its place is a replacement too."""
-    told = [f"added {name}" for name in after.keys() - before.keys()]
-    told += [f"removed {name}" for name in before.keys() - after.keys()]
-    told += [f"replaced {name}" for name in before.keys() & after.keys() if before[name] is not after[name]]
-    return sorted(told)
+    """List what was added, removed or replaced. An equal but different object counts as a replacement."""
+    differences = [f"added {name}" for name in after.keys() - before.keys()]
+    differences += [f"removed {name}" for name in before.keys() - after.keys()]
+    differences += [f"replaced {name}" for name in before.keys() & after.keys() if before[name] is not after[name]]
+    return sorted(differences)
 
 
 def compare() -> Finding:

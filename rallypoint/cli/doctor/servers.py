@@ -1,5 +1,4 @@
-"""The probes of ``doctor --endpoint``. Each takes the arguments of ``RunInspector``: the endpoint, and the others as
-JSON."""
+"""The probes of ``doctor --endpoint``. Each takes the endpoint, and the other arguments of ``RunInspector`` as JSON."""
 
 from __future__ import annotations
 
@@ -26,26 +25,26 @@ from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.impl.transport.etcd_tls import create_tls_context
 from rallypoint.model.errors import UnusableError
 
-PATIENCE = 5  # seconds for an answer
+PATIENCE = 5  # The timeout of one request, in seconds.
 
 
 def kind(where: str, options: str) -> Finding:
-    """The name of the server that answers; else of the one that the port suggests."""
-    sight = RunInspector(where, **json.loads(options))
+    """Find out which kind of server answers. If none does, the port decides."""
+    inspector = RunInspector(where, **json.loads(options))
     with contextlib.suppress(UnusableError):
-        sight.each(bool)
-    return Finding(Verdict.OK, sight.first.SERVER.name)
+        inspector.each(bool)
+    return Finding(Verdict.OK, inspector.first.SERVER.name)
 
 
 def runs(where: str, options: str) -> Finding:
-    sight = RunInspector(where, **json.loads(options))
+    inspector = RunInspector(where, **json.loads(options))
     try:
-        reports = sight.reports(leases=False)
+        reports = inspector.reports(leases=False)
     except UnusableError as error:
         return Finding(Verdict.NOT_CHECKED, error.what)
-    ailing = [name for name, report in reports.items() if report.doubts or report.missing]
-    found = f"{len(reports)}; broken or with a missing node: {len(ailing)}{sight.unseen}"
-    return Finding(Verdict.OK, found, f"see `rallypoint status --endpoint {where}`" if ailing else "")
+    unhealthy = [name for name, report in reports.items() if report.doubts or report.missing]
+    found = f"{len(reports)}; broken or with a missing node: {len(unhealthy)}{inspector.unseen}"
+    return Finding(Verdict.OK, found, f"see `rallypoint status --endpoint {where}`" if unhealthy else "")
 
 
 def tcpstore(where: str, options: str) -> Finding:
@@ -99,20 +98,20 @@ def etcd(where: str, options: str) -> Finding:
 
 def _speaks_tls(host: str, port: int) -> bool:
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # No data is sent over this connection.
     try:
         with socket.create_connection((host, port), timeout=PATIENCE) as plain, context.wrap_socket(plain):
             return True
     except ssl.SSLError as error:
-        return error.reason is not None and "ALERT" in error.reason  # it wants a client certificate
+        return error.reason is not None and "ALERT" in error.reason  # The server asks for a client certificate.
     except OSError:
         return False
 
 
 def etcd_api(where: str, options: str) -> Finding:
-    """Which APIs there are, and whether they let this user in. Each has users of its own."""
-    sight = RunInspector(where, **json.loads(options))
-    http, key = EtcdHttp(sight.access), joined_key(sight.prefix, "run_")
+    """Check which APIs etcd offers, and whether they accept this user. Each API has its own users."""
+    inspector = RunInspector(where, **json.loads(options))
+    http, key = EtcdHttp(inspector.access), joined_key(inspector.prefix, "run_")
     refusals: dict[str, UnusableError] = {}
     for name, api in (("v2", http), ("v3", Etcd3Http(http.access))):
         try:
@@ -149,14 +148,15 @@ SERVERS = {
     ),
     TCPSTORE.name: (("python", "torch", "device autoload"), (Probe("endpoint", tcpstore, seconds=120), _RUNS)),
 }
-"""What jobs on a kind of server need of their machine, and of the server."""
+"""For each kind of server: the names of the probes of this machine, and the probes of the server."""
 
 
 def server_probes(host: str, port: int, access: Mapping[str, str | None]) -> tuple[str, list[Probe]]:
-    """The kind of the server that the user named, and what jobs need that get into it by these options."""
+    """Return the kind of the server at this address, and the probes of what jobs need to use it with these options."""
     arguments = (f"{bracketed(host)}:{port}", json.dumps(access))
     found = run(Probe("kind", kind, seconds=120, arguments=arguments))
-    server = found.found if found.verdict is Verdict.OK else ETCD.name  # whose probe says what is wrong with options
-    names, its = SERVERS[server]
+    # If the options are wrong, the probe of etcd says why.
+    server = found.found if found.verdict is Verdict.OK else ETCD.name
+    names, of_server = SERVERS[server]
     here = [probe for probe in ENVIRONMENT if probe.name in names]
-    return server, here + [replace(probe, arguments=arguments) for probe in its]
+    return server, here + [replace(probe, arguments=arguments) for probe in of_server]

@@ -69,15 +69,16 @@ def command(
         if len(named := select(manifest, names)) != 1:
             raise UnusableError("--serve walks through one configuration", f"{len(named)} are named", "name one CONFIG")
         return page.serve(named[0], changes)
-    chosen, left = _chosen(manifest, names, all_invariants)
+    chosen, left = _choose_configs(manifest, names, all_invariants)
     chosen = [changed(config, changes) for config in chosen]
     if (svg_file or dot_file) and len(chosen) != 1:
         raise UnusableError("--svg and --dot draw one configuration", f"{len(chosen)} are chosen", "name one CONFIG")
     console = wide_console()
     graph = spaces.dot(chosen[0]) if dot_file else ""
     free = all_invariants or bool(changes)
-    checksums = {config.name: search_checksum(config) for config in chosen}  # before a file can change meanwhile
-    results = [_watched(console, it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
+    # A source file may change during the search.
+    checksums = {config.name: search_checksum(config) for config in chosen}
+    results = [_search(console, it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
     surprising = [f"{it.config.name} ({'; '.join(how)})" for it in results if (how := it.surprises(free=free))]
     title = f"model, random walks, seed {seed}" if random else "model"
     rows = ((found.config.name, *found.sizes.values(), found.verdict, found.seconds) for found in results)
@@ -98,7 +99,7 @@ def command(
     else:
         console.print("nothing violated, no search cut off" if free else "every search as expected")
     mode = {"walks": random, "depth": depth, "seed": seed} if random else {}
-    records = [{**_record(found), "sources": checksums[found.config.name]} for found in results]
+    records = [{**_search_json(found), "sources": checksums[found.config.name]} for found in results]
     write_json(json_file, {"as_expected": not surprising, **mode, "configurations": records})
     if dot_file:
         write_text(dot_file, graph, "the graph")
@@ -109,8 +110,10 @@ def command(
     return 1 if surprising else 0
 
 
-def _chosen(manifest: Sequence[Config], names: Sequence[str], all_invariants: bool) -> tuple[list[Config], list[str]]:
-    """What is searched, and the names of what is left out."""
+def _choose_configs(
+    manifest: Sequence[Config], names: Sequence[str], all_invariants: bool
+) -> tuple[list[Config], list[str]]:
+    """Return the configurations to search, and the names of those that are left out."""
     quick = [config for config in manifest if config.time != "long"]
     left = [] if names else [config.name for config in quick if spaces.left_to_tlc(config)]
     chosen = select(manifest, names) if names else [config for config in quick if config.name not in left]
@@ -124,7 +127,7 @@ def _chosen(manifest: Sequence[Config], names: Sequence[str], all_invariants: bo
     return chosen, left
 
 
-def _watched(console: Console, config: Config, **options: Any) -> Found:
+def _search(console: Console, config: Config, **options: Any) -> Found:
     """Search one configuration, and show the number of states so far."""
     with activity(config.name, console) as show:
         return spaces.explore(
@@ -132,7 +135,7 @@ def _watched(console: Console, config: Config, **options: Any) -> Found:
         )
 
 
-def _record(found: Found) -> dict[str, Any]:
+def _search_json(found: Found) -> dict[str, Any]:
     return {
         "name": found.config.name,
         "constants": dict(found.config.constants),

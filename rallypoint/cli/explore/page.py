@@ -1,10 +1,7 @@
-"""``rallypoint explore CONFIG --serve``: a page on this machine that lets a person walk through the model.
+"""``rallypoint explore CONFIG --serve``: the server of a page on which a person steps through the model.
 
-May live here: what the page is told about a state, and the server. Must not live here: how it looks (``pages/``), what
-a step is (``model/NAME/system.py``), or which names steps have (``model/walks.py``).
-
-The server holds no state: a request names the whole path. It listens on the loopback address only, answers nothing that
-another site's page asks, and ends by Ctrl-C, or after an hour without a request.
+The server keeps no state, because each request names the whole path. It listens only on the loopback address, and
+refuses requests from other sites. It ends on Ctrl-C, or after an hour without a request. The page is in ``pages/``.
 """
 
 from __future__ import annotations
@@ -36,9 +33,9 @@ from rallypoint.spec.sequence import STYLE, figure
 from rallypoint.tla.tools import manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
-IDLE = 3600.0  # seconds without a request, then it ends by itself
-ATTEMPT = 10.0  # seconds for one connection
-CONNECTIONS = 16  # at a time; a browser opens 6
+IDLE = 3600.0  # The server ends after so many seconds without a request.
+ATTEMPT = 10.0  # The timeout of one connection, in seconds.
+CONNECTIONS = 16  # The most connections at a time. A browser opens 6.
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -50,10 +47,10 @@ HEADERS = {
 
 
 class Walker(Model):
-    """One configuration, and what is to be said of each state in it."""
+    """Describes the states of one configuration for the page."""
 
     def __init__(self, entry: manifest.Config, changes: Sequence[str]) -> None:
-        """Raises UnusableError for a configuration that has no workers."""
+        """Raises UnusableError for a configuration that has no nodes."""
         super().__init__(manifest.changed(entry, changes))
         if self.protocol not in PROTOCOLS:
             raise UnusableError(f"{entry.name} has no nodes to follow", entry.module, "search it without --serve")
@@ -62,7 +59,7 @@ class Walker(Model):
         self._steps: Callable[[Any], dict[str, Any]] = lru_cache(4096)(self._steps_from)
 
     def _steps_from(self, state: Any) -> dict[str, Any]:
-        """A request that may get several replies has a number for each but the first."""
+        """Return the possible steps by name. If several have the same name, all but the first get a number."""
         found: dict[str, Any] = {}
         times: Counter[str] = Counter()
         for step in self.system.steps(self.space, state):
@@ -72,7 +69,7 @@ class Walker(Model):
         return found
 
     def look(self, path: Sequence[str]) -> dict[str, Any]:
-        """The state at the end of a path, as the page shows it. Raises ValueError for a path that there is not."""
+        """Describe the state at the end of a path. Raises ValueError if the model cannot take that path."""
         if len(path) > MAX_STEPS:
             raise ValueError(f"a path has at most {MAX_STEPS} steps")
         run: list[Any] = []
@@ -93,7 +90,7 @@ class Walker(Model):
             "steps": [self._step(state, name, step) for name, step in self._steps(state).items()],
             "document": model_text(self.protocol).state_text(self.space.rules, state),
             "keys": run_text(self.protocol).keys(state),
-            "invariants": self._judged(run),
+            "invariants": self._check_invariants(run),
             "drawing": figure("The path so far", self.events(run)) if run else "",
         }
 
@@ -107,13 +104,13 @@ class Walker(Model):
             "worker": step.slot,
             "asks": row["request"],
             "gets": row["reply"],
-            "then": "" if after is None else self._standing(after),
+            "then": "" if after is None else self._describe_state(after),
             "kind": "step" if cost is None else "choice" if cost in CHOICES else "fault",
             "left": None if cost is None else getattr(state.left, cost),
         }
 
-    def _judged(self, run: Sequence[Any]) -> list[dict[str, Any]]:
-        """Each invariant, and the step since which it does not hold, None if it does."""
+    def _check_invariants(self, run: Sequence[Any]) -> list[dict[str, Any]]:
+        """Say for each invariant whether it holds after the run, and which step has violated it first."""
         states = [self.system.initial(self.space), *(step.state for step in run)]
         found = []
         for name, check in self.protocol.properties.INVARIANTS.items():
@@ -125,21 +122,21 @@ class Walker(Model):
 
     def _worker(self, worker: Any) -> dict[str, Any]:
         whose = self.whose(slot_of(worker))
-        return {"id": worker.id, "reason": self._standing(worker), "whose": whose, "member": worker.pc == MEMBER}
+        return {"id": worker.id, "reason": self._describe_state(worker), "whose": whose, "member": worker.pc == MEMBER}
 
-    def _standing(self, worker: Any) -> str:
-        """Where a worker stands, in the model's own words."""
-        said: str = self.system.reason(self.space, worker)
+    def _describe_state(self, worker: Any) -> str:
+        """Describe a node's state in the model's own words."""
+        reason: str = self.system.reason(self.space, worker)
         if worker.pc == MEMBER:
-            return f"{said} of version {worker.version}: rank {worker.rank} of {worker.world}"
-        return said.replace("_", " ")
+            return f"{reason} of version {worker.version}: rank {worker.rank} of {worker.world}"
+        return reason.replace("_", " ")
 
 
 # --- the server -------------------------------------------------------------------------------------------------------
 
 
 class Server(ThreadingHTTPServer):
-    """On a free port of the loopback address. ``asked``: when it was last asked, in monotonic seconds."""
+    """Serves on a free loopback port. ``asked`` is the time of the last request, on the monotonic clock."""
 
     timeout = 1.0
 
@@ -161,7 +158,7 @@ class Server(ThreadingHTTPServer):
         return f"127.0.0.1:{self.server_port}"
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """More than ``CONNECTIONS`` at a time are turned away."""
+        """Refuse a connection if ``CONNECTIONS`` are open already."""
         if self._free.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
@@ -174,7 +171,7 @@ class Server(ThreadingHTTPServer):
             self._free.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A browser that hangs up is no error."""
+        """Ignore a browser that has closed its connection."""
         if not isinstance(sys.exc_info()[1], OSError):
             super().handle_error(request, client_address)
 
@@ -187,17 +184,17 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.server.asked = time.monotonic()
         place, _, query = self.path.partition("?")
-        if not self._from_here():
-            self._answer(HTTPStatus.FORBIDDEN, "text/plain", "only for the page on this machine")
+        if not self._is_from_own_page():
+            self._respond(HTTPStatus.FORBIDDEN, "text/plain", "only for the page on this machine")
         elif place == "/state":
             self._state(parse_qs(query).get("path", ["[]"])[0])
         elif place in self.server.files:
-            self._answer(HTTPStatus.OK, *self.server.files[place])
+            self._respond(HTTPStatus.OK, *self.server.files[place])
         else:
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", "no such page")
+            self._respond(HTTPStatus.NOT_FOUND, "text/plain", "no such page")
 
-    def _from_here(self) -> bool:
-        """Neither a foreign page asks, nor one that has our address by a name of its own (DNS rebinding)."""
+    def _is_from_own_page(self) -> bool:
+        """Return False for a request of another site's page, even if its name resolves to us (DNS rebinding)."""
         ours = self.server.address
         return (
             self.headers.get("Host") == ours
@@ -212,11 +209,11 @@ class _Handler(BaseHTTPRequestHandler):
                 raise ValueError("a path is a list of names")
             found = self.server.walker.look(path)
         except (ValueError, RecursionError) as error:
-            self._answer(HTTPStatus.BAD_REQUEST, "text/plain", str(error))
+            self._respond(HTTPStatus.BAD_REQUEST, "text/plain", str(error))
         else:
-            self._answer(HTTPStatus.OK, "application/json", json.dumps(found))
+            self._respond(HTTPStatus.OK, "application/json", json.dumps(found))
 
-    def _answer(self, status: HTTPStatus, kind: str, text: str) -> None:
+    def _respond(self, status: HTTPStatus, kind: str, text: str) -> None:
         data = text.encode()
         self.send_response(status)
         about = {"Content-Type": f"{kind}; charset=utf-8", "Content-Length": str(len(data))}
@@ -226,11 +223,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def log_message(self, format: str, *args: object) -> None:
-        """The terminal shows the address, and nothing else."""
+        """Log nothing, so that the terminal shows only the address."""
 
 
 def serve(entry: manifest.Config, changes: Sequence[str]) -> int:
-    """Until Ctrl-C, or ``IDLE`` seconds without a request."""
+    """Serve until Ctrl-C, or until there has been no request for ``IDLE`` seconds."""
     with Server(Walker(entry, changes)) as server:
         try:
             click.echo(f"http://{server.address}/ walks through {entry.name}; Ctrl-C ends it")

@@ -1,4 +1,4 @@
-"""The protocols, as they are seen from outside: a module each."""
+"""A module for each protocol, which describes its steps, its live runs and its recorded runs to the commands."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ class ModelText(typing.Protocol):
     """Describes the steps and states of a model in words."""
 
     def request_text(self, request: Any, /) -> str:
-        """A request of the model in words; "" for None, an event."""
+        """Describe a request of the model. A step without a request gets ""."""
 
     def reply_text(self, reply: Any, /) -> str:
-        """A reply in words; "" for None."""
+        """Describe a reply. A step without a reply gets ""."""
 
     def state_text(self, rules: Any, state: Any) -> str:
-        """The document of a state in short."""
+        """Summarize the rendezvous document of a state."""
 
     def is_theirs(self, config: Any, slot: int) -> bool:
-        """Whether this worker of a configuration of the model is PyTorch's."""
+        """Return whether the node in this slot follows PyTorch's rules."""
 
 
 class Protocol(ModelText, typing.Protocol):
-    """What the module of a rendezvous protocol has beyond that."""
+    """The module of a rendezvous protocol, which also has live and recorded runs."""
 
     def keys(self, state: Any) -> list[tuple[str, str, bool]]:
-        """The keys of a state: name, value in short, and whether it may expire."""
+        """List each key of a state with a summary of its value, and whether it may expire."""
 
     def live(self, access: Access, settings: Mapping[str, Any]) -> list[Runs]:
-        """Its live runs, on each kind of server that these options can mean."""
+        """Return a reader of live runs for each kind of server that these options can refer to."""
 
     def recorded(self, rules: Any, items: Iterable[Any]) -> Iterator[tuple[str, str, str]]:
-        """Request, reply and document of each item of a recorded run, in words."""
+        """Describe the request, the reply and the document of each item of a recorded run."""

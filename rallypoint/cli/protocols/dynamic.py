@@ -1,7 +1,4 @@
-"""PyTorch's dynamic rendezvous, as it is seen from outside: its steps in words, and its live runs.
-
-May live here: which keys are read, and what they say by the model. Must not live here: what serves other protocols too.
-"""
+"""Describes PyTorch's dynamic rendezvous: the steps of its model, its live runs, and its recorded runs."""
 
 from __future__ import annotations
 
@@ -31,23 +28,24 @@ from rallypoint.model.dynamic.worker import Rules
 from rallypoint.model.errors import Unavailable, UnusableError
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, JOINABLE
 
-if TYPE_CHECKING:  # torch is imported only where there is such a run
+if TYPE_CHECKING:  # torch is imported only when such a run is read.
     from rallypoint.impl.transport.tcpstore import TcpStore
     from rallypoint.tla.tools.trace import Item
 
-# PyTorch's keys: on etcd, of the states and of the stores of all rounds; in a store, of a state and of a round.
+# PyTorch keeps the states and the stores of all runs in two directories of etcd. Within a store, the keys of a state
+# and of a round begin with STATE.
 STATES, STORES = "/torch/elastic/rendezvous", "/torch/elastic/store"
 STATE = "torch.rendezvous."
 ROUND = re.compile(rf"{re.escape(STATE)}(.+?)\.[0-9]+/", re.DOTALL)
 JOB_KEY = STATE + "{}.0/job/{}"
-NO_STATE = "Y2FuaW1hZGFt"  # what c10d's backend writes before there is one
-LOST = 15  # seconds without a heartbeat, by the defaults of either handler at most
+NO_STATE = "Y2FuaW1hZGFt"  # PyTorch's c10d backend writes this value until there is a state.
+LOST = 15  # With the default options of either handler, a node is lost after at most so many seconds of silence.
 
-# --- in words ---------------------------------------------------------------------------------------------------------
+# --- descriptions -----------------------------------------------------------------------------------------------------
 
 
 def request_text(request: stores.Request | None) -> str:
-    """A request in words. "" for an event."""
+    """Describe a request. A step without a request gets ""."""
     if request is None:
         return ""
     if isinstance(request, stores.Await):
@@ -57,35 +55,38 @@ def request_text(request: stores.Request | None) -> str:
     if isinstance(request, stores.Confirm):
         return f"confirm round {request.round} as rank {request.rank}"
     if isinstance(request, stores.Gather):
-        return f"await ranks {_listed(request.ranks)} of round {request.round}"
+        return f"await ranks {_list_text(request.ranks)} of round {request.round}"
     if isinstance(request, stores.Publish):
         return f"set address of round {request.round} = {request.address}"
     return f"await address of round {request.round}"
 
 
 def reply_text(reply: stores.Reply | None) -> str:
-    """A reply in words. "" for an event."""
+    """Describe a reply. A step without a reply gets ""."""
     if isinstance(reply, stores.View):
-        return document_text(reply.document) + (f"; lost {_listed(reply.lost)}" if reply.lost else "")
+        return document_text(reply.document) + (f"; lost {_list_text(reply.lost)}" if reply.lost else "")
     if isinstance(reply, stores.Found):
         return f"not yet; {reply_text(reply.view)}" if reply.value is None else reply.value or "all have confirmed"
     return "" if reply is None else "ok"
 
 
 def document_text(document: Document) -> str:
-    """The shared state in short."""
+    """Summarize the shared state."""
     if document == NOTHING:
         return "absent"
     stage = "complete" if document.complete else "last call" if document.last_call else "forming"
     inside = [f"{rank}:{node}" if document.complete else node for node, rank in document.participants]
     lists = {"participants": inside, "waiting": document.waiting, "spares": document.spares}
-    parts = [f"round {document.round} {stage}", *(f"{name} {_listed(nodes)}" for name, nodes in lists.items() if nodes)]
+    parts = [
+        f"round {document.round} {stage}",
+        *(f"{name} {_list_text(nodes)}" for name, nodes in lists.items() if nodes),
+    ]
     if document.closed:
         parts.append(f"closed ({document.outcome})" if document.outcome else "closed")
     return ", ".join(parts)
 
 
-def _listed(items: Iterable[object]) -> str:
+def _list_text(items: Iterable[object]) -> str:
     return f"[{' '.join(map(str, items))}]"
 
 
@@ -94,13 +95,13 @@ def is_theirs(config: Config, slot: int) -> bool:
 
 
 def state_text(rules: Rules, state: State) -> str:
-    """The document of a state."""
+    """Summarize the rendezvous document of a state."""
     store = state.store
     return document_text(store.document) + (f"; the store is {store.away}" if store.away else "")
 
 
 def keys(state: State) -> list[tuple[str, str, bool]]:
-    """Key, value in short, and whether it may expire, as a heartbeat does."""
+    """List each key with a summary of its value, and whether it may expire, as a heartbeat does."""
     store = state.store
     found = [] if store.document == NOTHING else [("state", document_text(store.document), False)]
     for node in store.document.beating:
@@ -108,7 +109,7 @@ def keys(state: State) -> list[tuple[str, str, bool]]:
     for one in store.rounds:
         for name, value in one._asdict().items():
             if value and name != "number":
-                text = _listed(value) if isinstance(value, tuple) else str(value)
+                text = _list_text(value) if isinstance(value, tuple) else str(value)
                 found.append((f"round {one.number}/{name}", text, False))
     return found
 
@@ -117,16 +118,19 @@ def keys(state: State) -> list[tuple[str, str, bool]]:
 
 
 def live(access: Access, settings: Mapping[str, Any]) -> list[Runs]:
-    """These runs have no ``etcd_prefix``; a TCPStore has one endpoint, no users and no TLS."""
+    """Return no reader that the options rule out: these runs have no ``etcd_prefix``, and a TCPStore has no logins.
+
+    A TCPStore also has only one endpoint, and no TLS.
+    """
     if settings["etcd_prefix"] != OPTIONS["etcd_prefix"].default:
         return []
     ttl = max(LOST, settings["keep_alive_ttl"])
-    bare = len(access.endpoints) == 1 and access.protocol == "http" and not access.username
-    return [EtcdRuns(access, ttl), *([StoreRuns(*access.endpoints[0], ttl)] if bare else [])]
+    could_be_tcpstore = len(access.endpoints) == 1 and access.protocol == "http" and not access.username
+    return [EtcdRuns(access, ttl), *([StoreRuns(*access.endpoints[0], ttl)] if could_be_tcpstore else [])]
 
 
 class EtcdRuns(OnEtcd):
-    """Those of ``etcd-v2`` and ``rallypoint-etcd-v2``."""
+    """Reads the runs of ``etcd-v2`` and ``rallypoint-etcd-v2``."""
 
     ABSENT = NO_V2
     http: EtcdHttp
@@ -143,22 +147,24 @@ class EtcdRuns(OnEtcd):
         self.http.check(self.keys_of(run_id)[0] if run_id else STATES, self.deadline())
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
-        states, index = self._states(STATES)
+        states, index = self._read_states(STATES)
         return {name: self._report(node, index) for name, node in states.items()}
 
     def report(self, run_id: str) -> Report | None:
-        states, index = self._states(self.keys_of(run_id)[0])
-        if not states and "/" in run_id:  # PyTorch's backend makes directories of it
-            states, index = self._states(STATES)
+        states, index = self._read_states(self.keys_of(run_id)[0])
+        if not states and "/" in run_id:  # PyTorch's backend turns such an id into directories.
+            states, index = self._read_states(STATES)
         return self._report(states[run_id], index) if run_id in states else None
 
     def collect(self, *, remove: bool) -> list[Found]:
-        """A state expires, but the stores of its rounds never do. What was written after the look at the states stays:
-        it may be of a new run."""
+        """Find the stores that have outlived their run's state, which expires whereas they do not.
+
+        A key that was written after the states were read is kept, because it may belong to a new run.
+        """
         store = KeyValue(self.http, STORES)
         try:
             keys = store.keys(self.deadline())
-            states, index = self._states(STATES)
+            states, index = self._read_states(STATES)
             rounds = {key: ROUND.match(key.decode(errors="replace")) for key in keys}
             over = {key: run[1] for key, run in rounds.items() if run and _is_over(run[1], states)}
             if remove and over:
@@ -171,8 +177,8 @@ class EtcdRuns(OnEtcd):
         verdict, left = REMOVED if remove else CAN_GO, Counter(over.values())
         return sorted(kept + [Found(name, verdict, f"{count} keys outlived its state") for name, count in left.items()])
 
-    def _states(self, key: str) -> tuple[dict[str, Node], int]:
-        """Those at and below a key by their run ids, and etcd's index before they were read."""
+    def _read_states(self, key: str) -> tuple[dict[str, Node], int]:
+        """Return the states at and below a key by run id, and etcd's index from before they were read."""
         index = self.http.index
         answer = self.http.call("GET", key, {"recursive": "true"}, self.deadline())
         nodes = [answer.node] if isinstance(answer, Answer) else []
@@ -188,14 +194,17 @@ class EtcdRuns(OnEtcd):
 
 
 def _is_over(run_id: str, states: Iterable[str]) -> bool:
-    """It surely has no state. etcd lists no key that begins with _, and PyTorch's backend puts the state of an id with
-    ``/ ? # %`` under another key. The keys of run "a.1/b" look like those of run "a"."""
+    """Return whether it is certain that a run has no state.
+
+    A state can be hidden: etcd lists no key that begins with _, and PyTorch's backend puts the state of an id with ``/
+    ? # %`` under another key. Also, the store keys of the run "a.1/b" look like those of the run "a".
+    """
     listed = re.fullmatch(r"[^_./?#%][^/?#%]*", run_id) is not None
     return listed and not any(name == run_id or (name.startswith(f"{run_id}.") and "/" in name) for name in states)
 
 
 class StoreRuns(Runs):
-    """Those of ``c10d`` and ``rallypoint-c10d``. Not by torch's client or backend: both write when they connect."""
+    """Reads the runs of ``c10d`` and ``rallypoint-c10d``. It avoids torch's client, which writes when it connects."""
 
     SERVER = TCPSTORE
     TIDY = "a TCPStore ends with the agent that hosts it"
@@ -214,12 +223,12 @@ class StoreRuns(Runs):
             self._store.close()
 
     def check(self, run_id: str | None) -> None:
-        with self._reached() as store:
+        with self._connection() as store:
             store.num_keys()
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
         try:
-            with self._reached() as store:
+            with self._connection() as store:
                 keys = store.list_keys()
         except Unavailable:
             self.check(None)
@@ -228,28 +237,28 @@ class StoreRuns(Runs):
         return {name: report for name in names if (report := self.report(name))}
 
     def read_job_key(self, run_id: str, key: str) -> bytes | None:
-        with self._reached() as store:
+        with self._connection() as store:
             return store.read(JOB_KEY.format(run_id, key))
 
     def report(self, run_id: str) -> Report | None:
-        with self._reached() as store:
+        with self._connection() as store:
             text = store.read(STATE + run_id)
         return None if text is None else report_of(STATE + run_id, text.decode(errors="replace"), self._ttl)
 
     def collect(self, *, remove: bool) -> list[Found]:
         try:
             return super().collect(remove=remove)
-        except UnusableError:  # it lists no runs
+        except UnusableError:  # The store of an older torch cannot list its keys.
             return []
 
     @contextmanager
-    def _reached(self) -> Iterator[TcpStore]:
+    def _connection(self) -> Iterator[TcpStore]:
         try:
             from torch.distributed import DistError
 
             from rallypoint.impl.transport.tcpstore import TcpStore
         except ImportError as error:
-            raise Unavailable(str(_no_torch(error))) from error
+            raise Unavailable(str(_torch_missing_error(error))) from error
         self._store = self._store or TcpStore(self._host, self._port, timedelta(seconds=PATIENCE))
         try:
             yield self._store
@@ -257,19 +266,22 @@ class StoreRuns(Runs):
             raise Unavailable(str(error)) from error
 
 
-def _no_torch(error: ImportError) -> UnusableError:
+def _torch_missing_error(error: ImportError) -> UnusableError:
     return UnusableError("runs of c10d and etcd-v2 are read with torch", str(error), "pip install 'torch>=2.7'")
 
 
 def report_of(key: str, text: str, ttl: float) -> Report:
-    """Of a state as it is written. Living nodes remove the lost ones themselves, and their clocks may be apart: so the
-    nodes count as lost here only if no heartbeat at all is younger than ``ttl`` seconds."""
+    """Return the report of a serialized state.
+
+    Living nodes remove lost ones themselves, and their clocks may differ. So this counts the nodes as lost only if no
+    heartbeat at all is younger than ``ttl`` seconds.
+    """
     try:
         from torch.distributed.elastic.rendezvous import RendezvousStateError
 
         from rallypoint.impl.dynamic.shared_state import SharedState
     except ImportError as error:
-        raise _no_torch(error) from error
+        raise _torch_missing_error(error) from error
     try:
         state = SharedState(None if text == NO_STATE else b64decode(text, validate=True))
         ages = {name: time.time() - beat.timestamp() for name, beat in state.heartbeats.items()}
@@ -284,10 +296,11 @@ def report_of(key: str, text: str, ttl: float) -> Report:
     members = []
     for node, role in roles.items():
         age = max(0, int(ages.get(node, ttl)))
-        members.append(Member(node, role, alive, None, *((max(0, int(ttl - age)), age) if alive else (None, None))))
+        ttl_left, renewed_ago = (max(0, int(ttl - age)), age) if alive else (None, None)
+        members.append(Member(node, role, alive, None, ttl_left, renewed_ago))
     size, shown = len(now.participants), document_text(now)
-    had = (now.size or max((rank + 1 for _, rank in now.participants), default=0)) if now.complete else low
-    lacking = max(0, had - size)
+    expected = (now.size or max((rank + 1 for _, rank in now.participants), default=0)) if now.complete else low
+    lacking = max(0, expected - size)
     return Report(
         key,
         key,
@@ -303,12 +316,12 @@ def report_of(key: str, text: str, ttl: float) -> Report:
         nameless=lacking if now.complete or now.round else 0,
         outcome=now.outcome,
         awaited=f"{lacking} more to join" if lacking and size and not now.complete and not now.closed else "",
-        own_then=_then(now, ends, alive=alive),
+        own_then=_describe_next(now, ends, alive=alive),
     )
 
 
-def _then(now: Document, ends: str, *, alive: bool) -> str:
-    """What happens next, where that differs from the other protocols. ``ends``: when the last call does."""
+def _describe_next(now: Document, ends: str, *, alive: bool) -> str:
+    """Say what happens next, if that differs from the other protocols. ``ends`` says when the last call ends."""
     if now.closed:
         return "the id is free again when the store has ended"
     if not now.participants:
@@ -328,7 +341,7 @@ def _then(now: Document, ends: str, *, alive: bool) -> str:
 
 
 def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, str]]:
-    """Request, reply and document of each item in words; the document is the one that was seen last."""
+    """Describe the request and the reply of each item, and the latest document that any reply has shown."""
     view = stores.View(NOTHING)
     for item in items:
         view = view_of(item.reply) or view

@@ -1,7 +1,4 @@
-"""The protocol on etcd's v2 API, as it is seen from outside: its steps in words, its live runs, its recorded ones.
-
-May live here: which keys are read, and what they say by the model. Must not live here: what serves other protocols too.
-"""
+"""Describes the protocol on etcd's v2 API: the steps of its model, its live runs, and its recorded runs."""
 
 from __future__ import annotations
 
@@ -32,15 +29,15 @@ from rallypoint.spec.etcd_shape import doubts
 if TYPE_CHECKING:
     from rallypoint.tla.tools.trace import Item
 
-TRIES = 5  # looks until one of them saw no change of the document
-BACK = 3  # versions in which a record of the last members is looked for; one that nobody completed has none
+TRIES = 5  # A run is read again if its document has changed meanwhile, at most this often.
+BACK = 3  # The number of rounds that are searched for the last members. An incomplete round has no record of them.
 
 
-# --- in words ---------------------------------------------------------------------------------------------------------
+# --- descriptions -----------------------------------------------------------------------------------------------------
 
 
 def request_text(request: etcd.Request | None) -> str:
-    """A request in words: its kind, its key, and what it writes. "" for an event."""
+    """Describe a request by its kind, its key and what it writes. A step without a request gets ""."""
     if request is None:
         return ""
     words = [type(request).__name__.lower(), request.key]
@@ -54,7 +51,7 @@ def request_text(request: etcd.Request | None) -> str:
 
 
 def reply_text(reply: etcd.Reply | None) -> str:
-    """A reply in words. "" for an event."""
+    """Describe a reply. A step without a reply gets ""."""
     if reply is None:
         return ""
     if isinstance(reply, etcd.Failed):
@@ -66,7 +63,7 @@ def reply_text(reply: etcd.Reply | None) -> str:
 
 
 def document_text(text: str | None) -> str:
-    """A rendezvous document in short; other values as they are."""
+    """Summarize a rendezvous document. Any other value is returned unchanged."""
     if text is None:
         return docs.ABSENT
     try:
@@ -92,12 +89,12 @@ def is_theirs(config: Config, slot: int) -> bool:
 
 
 def state_text(rules: Rules, state: State) -> str:
-    """The document of a state."""
+    """Summarize the rendezvous document of a state."""
     return document_text(state.store.value(active_version_key(rules)))
 
 
 def keys(state: State) -> list[tuple[str, str, bool]]:
-    """Key, value in short, and whether it has a TTL."""
+    """List each key with a summary of its value, and whether it has a TTL."""
     return [(key, document_text(node.value or ""), node.ttl) for key, node in state.store.nodes]
 
 
@@ -109,7 +106,7 @@ def live(access: Access, settings: Mapping[str, Any]) -> list[Runs]:
 
 
 class EtcdRuns(OnEtcd):
-    """Below the settings' ``etcd_prefix``."""
+    """Reads the runs below the option ``etcd_prefix``."""
 
     ABSENT = NO_V2
     http: EtcdHttp
@@ -135,7 +132,7 @@ class EtcdRuns(OnEtcd):
 
     def collect(self, *, remove: bool) -> list[Found]:
         read = at_once(self.http, self.place)
-        return [_collected(self.http, read, key, self.id_of(key), remove) for key in self._directories(read)]
+        return [_collect_run(self.http, read, key, self.id_of(key), remove) for key in self._directories(read)]
 
     def _directories(self, read: Read) -> list[str]:
         found = read(self.place)
@@ -145,7 +142,7 @@ class EtcdRuns(OnEtcd):
         for _ in range(TRIES):
             if (run := read(directory)) is None:
                 return None
-            store, found = _look(read, directory, run)
+            store, found = _read_run(read, directory, run)
             now = read(directory + "/rdzv/active_version")
             if (None if now is None else now.node.value) == found.text:
                 break
@@ -153,24 +150,27 @@ class EtcdRuns(OnEtcd):
 
 
 def judged(rules: Rules, store: Store, seen: Report) -> Report:
-    """With what the model says of it. ``rules``: with the run's root and TTLs; its numbers of workers are in the
-    document, or guessed."""
+    """Add to a report what the model concludes from the keys.
+
+    ``rules`` must have the run's root and TTLs. The bounds on the number of nodes come from the document, or are
+    guessed.
+    """
     if seen.broken:
         return seen
     document = None if seen.text is None else docs.parse(seen.text)
     rules = future.rules_for(rules, document, expires=seen.key in seen.left)
-    odd = doubts(rules, store)
-    if not odd:
+    found_doubts = doubts(rules, store)
+    if not found_doubts:
         seen = replace(
             seen, awaited=future.describe_awaited(rules, store), prospects=partial(future.forecast, rules, store)
         )
     if document is None:
-        return replace(seen, doubts=odd)
+        return replace(seen, doubts=found_doubts)
     actors = future.actors(rules, store)
     owner = f"participant {rules.min_workers - 1}"
     return replace(
         seen,
-        doubts=odd,
+        doubts=found_doubts,
         status=document.status,
         lowest=rules.min_workers,
         highest=rules.max_workers,
@@ -186,7 +186,7 @@ def judged(rules: Rules, store: Store, seen: Report) -> Report:
     )
 
 
-def _collected(http: EtcdHttp, read: Read, directory: str, name: str, remove: bool) -> Found:
+def _collect_run(http: EtcdHttp, read: Read, directory: str, name: str, remove: bool) -> Found:
     rules = Rules(1, 1, root=directory + "/rdzv")
     if (store := leases(read, directory)) is None:
         return Found(name, KEPT, "no run: a key is in its place")
@@ -197,11 +197,15 @@ def _collected(http: EtcdHttp, read: Read, directory: str, name: str, remove: bo
         return Found(name, KEPT, f"another program has written there: {error}")
     if not remove:
         return Found(name, CAN_GO, "no node is alive")
-    return _removed(http, directory, name, rules, store.value(active_version_key(rules)))
+    return _remove_run(http, directory, name, rules, store.value(active_version_key(rules)))
 
 
-def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str | None) -> Found:
-    """Take the document for ``setup_ttl`` seconds, in which nobody can join; look again; remove all at once."""
+def _remove_run(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str | None) -> Found:
+    """Delete a run's directory, unless a node joins meanwhile.
+
+    This first replaces the document, which keeps nodes from joining for ``setup_ttl`` seconds. It then checks again
+    that no node is alive.
+    """
     began, mine = time.monotonic(), docs.render(docs.setup(new_identity()))
     guard = {"prevExist": "false"} if text is None else {"prevValue": text}
     take = {"value": mine, "ttl": str(int(rules.setup_ttl)), **guard}
@@ -216,15 +220,15 @@ def _removed(http: EtcdHttp, directory: str, name: str, rules: Rules, text: str 
     return Found(name, REMOVED, "no node was alive")
 
 
-# --- what is read -----------------------------------------------------------------------------------------------------
+# --- reading from etcd ------------------------------------------------------------------------------------------------
 
 
 Read: TypeAlias = Callable[[str], Answer | None]
-"""What is at a key, with its children; None: nothing. Raises EtcdUnavailable, UnusableError."""
+"""Returns a key with its children, or None if it does not exist. Raises EtcdUnavailable and UnusableError."""
 
 
 def asking(http: EtcdHttp) -> Read:
-    """Asks etcd each time."""
+    """Return a reader that makes a request for each key."""
 
     def read(key: str) -> Answer | None:
         answer = http.call("GET", key, {}, time.monotonic() + PATIENCE)
@@ -234,9 +238,9 @@ def asking(http: EtcdHttp) -> Read:
 
 
 def at_once(http: EtcdHttp, prefix: str) -> Read:
-    """Knows all that is below ``prefix`` from one request: the cost of many runs is that of their keys.
+    """Return a reader that answers from one recursive request for ``prefix``, so that many runs need no more requests.
 
-    If the workers' stores below it are too large for one answer, it asks each time.
+    If the workers' stores make that reply too large, the reader makes a request for each key.
     """
     try:
         answer = http.call("GET", prefix, {"recursive": "true"}, time.monotonic() + PATIENCE)
@@ -252,7 +256,7 @@ def at_once(http: EtcdHttp, prefix: str) -> Read:
 
 
 def leases(read: Read, directory: str) -> Store | None:
-    """The document and the leases of all versions of a run, live members of older ones included; None: it is a key."""
+    """Return a run's document and the leases of all its rounds, or None if a plain key is in its directory's place."""
     root = directory + "/rdzv"
     run, answer = read(directory), read(root)
     if any(found is not None and not found.node.is_dir for found in (run, answer)):
@@ -265,7 +269,7 @@ def leases(read: Read, directory: str) -> Store | None:
     return Store(tuple(known))
 
 
-def _look(read: Read, directory: str, run: Answer) -> tuple[Store, Report]:
+def _read_run(read: Read, directory: str, run: Answer) -> tuple[Store, Report]:
     root, key = directory + "/rdzv", directory + "/rdzv/active_version"
     answer = read(root) if run.node.is_dir else None
     nodes = {node.key: node for node in answer.node.children} if answer is not None else {}
@@ -298,14 +302,14 @@ def _look(read: Read, directory: str, run: Answer) -> tuple[Store, Report]:
         left={name: node.ttl for name, node in nodes.items() if node.ttl is not None},
         directory_left=run.node.ttl,
         versions=len(numbers),
-        met=_last_met(read, root, numbers),
+        met=_last_members(read, root, numbers),
         doubts=(broken,) if broken else None,
         broken=broken,
     )
 
 
-def _last_met(read: Read, root: str, numbers: list[int]) -> tuple[int, RoundMembers] | None:
-    for version in numbers[: -BACK - 1 : -1]:
+def _last_members(read: Read, root: str, numbers: list[int]) -> tuple[int, RoundMembers] | None:
+    for version in reversed(numbers[-BACK:]):
         answer = read(f"{root}/v_{version}/extra_data")
         if answer is not None and (met := decode_members(answer.node.value)):
             return version, met
@@ -316,7 +320,7 @@ def _last_met(read: Read, root: str, numbers: list[int]) -> tuple[int, RoundMemb
 
 
 def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, str]]:
-    """Request, reply and document of each item in words; the document is the one that was seen last."""
+    """Describe the request and the reply of each item, and the latest document that any reply has shown."""
     text = None
     for item in items:
         if item.request is not None and item.request.key == active_version_key(rules):

@@ -1,8 +1,4 @@
-"""The protocol on etcd's v3 API, as it is seen from outside: its steps in words, its live runs, its recorded ones.
-
-May live here: which keys are read, and what they say by the model; what is awaited is said in the worker's own words.
-Must not live here: what serves other protocols too.
-"""
+"""Describes the protocol on etcd's v3 API: the steps of its model, its live runs, and its recorded runs."""
 
 from __future__ import annotations
 
@@ -33,16 +29,16 @@ from rallypoint.model.text import is_number
 if TYPE_CHECKING:
     from rallypoint.tla.tools.trace import Item
 
-ROOT = "/rdzv3"  # of a run's rendezvous, below its directory
-MET = "/met3"  # of the records of who met
-MOST = 200  # leases that are asked for; each is a request
+ROOT = "/rdzv3"  # The keys of the rendezvous, below a run's directory.
+MET = "/met3"  # The records of each round's members.
+MOST = 200  # The most leases whose remaining time is read. Each takes a request.
 
 
-# --- in words ---------------------------------------------------------------------------------------------------------
+# --- descriptions -----------------------------------------------------------------------------------------------------
 
 
 def request_text(request: etcd.Request | None) -> str:
-    """A request in words: for a transaction, what it writes if its compares hold. "" for an event."""
+    """Describe a request, and a transaction by what it writes if it succeeds. A step without a request gets ""."""
     if request is None:
         return ""
     if isinstance(request, etcd.Grant):
@@ -51,16 +47,16 @@ def request_text(request: etcd.Request | None) -> str:
         return f"revoke lease {request.lease}"
     if isinstance(request, Await):
         return f"watch {request.prefix}"
-    writes = (f"put {it.key} = {_value(it)}" if isinstance(it, Put) else f"delete {it.key}" for it in request.then)
+    writes = (f"put {it.key} = {_value_text(it)}" if isinstance(it, Put) else f"delete {it.key}" for it in request.then)
     return "; ".join(writes)
 
 
-def _value(it: Put | Node) -> str:
+def _value_text(it: Put | Node) -> str:
     return document_text(docs.parse(it.value)) if it.key.endswith("/run/version") else it.value or '""'
 
 
 def reply_text(reply: etcd.Reply | None) -> str:
-    """A reply in words. "" for an event, and for a request that has not been answered."""
+    """Describe a reply. A step without a reply gets ""."""
     if reply is None:
         return ""
     if isinstance(reply, etcd.NoLease):
@@ -80,24 +76,24 @@ def document_text(document: Document) -> str:
 
 
 def run_text(rules: Rules, view: View) -> str:
-    """The document as it is there, and whether the run is closed."""
+    """Summarize the document, and say whether the run is closed."""
     found = machine.find_document(rules, view)
     text = "absent" if found is None else f"version {found[0].created} {document_text(found[1])}"
     return text + ", closed" * machine.is_closed(rules, view)
 
 
 def is_theirs(config: Config, slot: int) -> bool:
-    return False  # PyTorch has no worker for this API
+    return False  # PyTorch has no handler for this API.
 
 
 def state_text(rules: Rules, state: State) -> str:
-    """The document of a state."""
+    """Summarize the rendezvous document of a state."""
     return run_text(rules, state.store.keys.nodes)
 
 
 def keys(state: State) -> list[tuple[str, str, bool]]:
-    """Key, value in short, and whether a lease holds it."""
-    return [(node.key, _value(node), node.lease is not None) for node in state.store.keys.nodes]
+    """List each key with a summary of its value, and whether it has a lease."""
+    return [(node.key, _value_text(node), node.lease is not None) for node in state.store.keys.nodes]
 
 
 # --- live runs --------------------------------------------------------------------------------------------------------
@@ -108,7 +104,7 @@ def live(access: Access, settings: Mapping[str, Any]) -> list[Runs]:
 
 
 class Etcd3Runs(OnEtcd):
-    """Below the settings' ``etcd_prefix``."""
+    """Reads the runs below the option ``etcd_prefix``."""
 
     ABSENT = NO_V3
     TIDY = "over the v3 API, all keys of a run have leases"
@@ -126,22 +122,22 @@ class Etcd3Runs(OnEtcd):
         self.http.check(f"{self.keys_of(run_id)[0]}{ROOT}/" if run_id else self.first, self.deadline())
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
-        seen = _looks(self.http, (self.first,), self.first.count("/"), time.monotonic() + PATIENCE).items()
+        seen = _read_runs(self.http, (self.first,), self.first.count("/"), time.monotonic() + PATIENCE).items()
         return {self.id_of(key): report_of(key, self._with_leases(one) if leases else one) for key, one in seen}
 
     def report(self, run_id: str) -> Report | None:
         directory = self.keys_of(run_id)[0]
         places = f"{directory}{ROOT}/", f"{directory}{MET}/"
-        seen = _looks(self.http, places, directory.count("/"), time.monotonic() + 2 * PATIENCE).get(directory)
+        seen = _read_runs(self.http, places, directory.count("/"), time.monotonic() + 2 * PATIENCE).get(directory)
         return None if seen is None else report_of(directory, self._with_leases(seen))
 
     def _with_leases(self, seen: Look3) -> Look3:
         deadline = time.monotonic() + 2 * PATIENCE
         leases: dict[str | None, tuple[int, int]] = {}
         for lease in list(dict.fromkeys(node.lease for node in seen.view if node.lease))[:MOST]:
-            told = _ask(self.http, "/lease/timetolive", {"ID": int(lease, 16)}, deadline)
-            if told.ttl > 0:
-                leases[lease] = told.ttl, told.granted
+            answer = _request(self.http, "/lease/timetolive", {"ID": int(lease, 16)}, deadline)
+            if answer.ttl > 0:
+                leases[lease] = answer.ttl, answer.granted
         return seen._replace(left={node.key: leases[node.lease] for node in seen.view if node.lease in leases})
 
 
@@ -181,26 +177,27 @@ def report_of(directory: str, seen: Look3) -> Report:
 
 
 def _members(rules: Rules, seen: Look3, version: Node, document: Document) -> Iterator[Member]:
-    """The members by rank; then the others who ask to be, by when they came."""
+    """Yield the members in rank order, and then the waiting nodes in order of arrival."""
     base = machine.worker_key(rules, "")
-    there = sorted((node for node in seen.view if node.key.startswith(base)), key=lambda node: node.created)
-    names = {node.key.removeprefix(base): node.modified > version.created for node in there}
-    asking = [name for name, asks in names.items() if asks and name != document.leader]
-    inside = document.members or (document.leader, *asking)
-    place = "member" if document.status == FINAL else "participant"
-    roles = [(name, f"{place} {rank}") for rank, name in enumerate(inside)]
-    for name, role in roles + [(name, WAITING) for name in asking if name not in inside]:
+    present = sorted((node for node in seen.view if node.key.startswith(base)), key=lambda node: node.created)
+    has_applied = {node.key.removeprefix(base): node.modified > version.created for node in present}
+    applicants = [name for name in has_applied if has_applied[name] and name != document.leader]
+    admitted = document.members or (document.leader, *applicants)
+    title = "member" if document.status == FINAL else "participant"
+    roles = [(name, f"{title} {rank}") for rank, name in enumerate(admitted)]
+    for name, role in roles + [(name, WAITING) for name in applicants if name not in admitted]:
         left, granted = seen.left.get(base + name, (None, 0))
-        yield member(name, role, alive=name in names, left=left, ttl=granted)
+        yield member(name, role, alive=name in has_applied, left=left, ttl=granted)
 
 
-# --- what is read -----------------------------------------------------------------------------------------------------
+# --- reading from etcd ------------------------------------------------------------------------------------------------
 
 
 class Look3(NamedTuple):
-    """``view``: the keys of a run. ``left``: key -> seconds that are left of its lease, and that it was granted.
+    """The keys of one run (``view``), as they were at one revision of etcd.
 
-    ``met``: who met last, and in which version.
+    ``left`` has the remaining and the granted seconds of each key's lease. ``met`` has the number and the members of
+    the last completed round.
     """
 
     view: View
@@ -209,30 +206,41 @@ class Look3(NamedTuple):
     met: tuple[int, RoundMembers] | None
 
 
-def _looks(http: Etcd3Http, prefixes: Iterable[str], depth: int, deadline: float) -> dict[str, Look3]:
-    """The runs that have keys below these prefixes. ``depth``: slashes in a run's directory."""
+def _read_runs(http: Etcd3Http, prefixes: Iterable[str], depth: int, deadline: float) -> dict[str, Look3]:
+    """Read the runs that have keys below these prefixes. ``depth`` is the number of slashes in a run's directory."""
     views: dict[str, list[Node]] = {}
     records: dict[str, list[Node]] = {}
     for prefix in prefixes:
-        answer = _ask(http, "/kv/range", prefix_range(prefix), deadline)
+        answer = _request(http, "/kv/range", prefix_range(prefix), deadline)
         for node in map(node_of, answer.found):
-            *place, kind, _ = [*node.key.split("/", depth + 2), "", ""][: depth + 3]
-            if kind in (ROOT[1:], MET[1:]):  # the rest is the workers' store
-                (views if kind == ROOT[1:] else records).setdefault("/".join(place), []).append(node)
+            directory, kind = _split_run_key(node.key, depth)
+            if kind == ROOT:
+                views.setdefault(directory, []).append(node)
+            elif kind == MET:
+                records.setdefault(directory, []).append(node)
     return {
-        name: Look3(tuple(sorted(view)), answer.revision, {}, _met(records.get(name, ())))
+        name: Look3(tuple(sorted(view)), answer.revision, {}, _last_members(records.get(name, ())))
         for name, view in views.items()
     }
 
 
-def _met(records: Iterable[Node]) -> tuple[int, RoundMembers] | None:
-    versions = [node for node in records if is_number(node.key.rpartition("/")[2])]
-    last = max(versions, key=lambda node: node.created, default=None)
-    met = None if last is None else decode_members(last.value)
-    return None if last is None or met is None else (int(last.key.rpartition("/")[2]), met)
+def _split_run_key(key: str, depth: int) -> tuple[str, str]:
+    """Return the run's directory, which has ``depth`` slashes, and the next segment of the key with its slash."""
+    segments = key.split("/")
+    directory, below = segments[: depth + 1], segments[depth + 1 :]
+    return "/".join(directory), f"/{below[0]}" if below else ""
 
 
-def _ask(http: Etcd3Http, path: str, fields: Fields, deadline: float) -> Answer:
+def _last_members(records: Iterable[Node]) -> tuple[int, RoundMembers] | None:
+    rounds = [node for node in records if is_number(node.key.rpartition("/")[2])]
+    if not rounds:
+        return None
+    last = max(rounds, key=lambda node: node.created)
+    members = decode_members(last.value)
+    return None if members is None else (int(last.key.rpartition("/")[2]), members)
+
+
+def _request(http: Etcd3Http, path: str, fields: Fields, deadline: float) -> Answer:
     answer = http.call(path, fields, deadline)
     if isinstance(answer, Refusal):
         raise refusal_error(answer, http.endpoint)
@@ -243,16 +251,16 @@ def _ask(http: Etcd3Http, path: str, fields: Fields, deadline: float) -> Answer:
 
 
 def recorded(rules: Rules, items: Iterable[Item]) -> Iterator[tuple[str, str, str]]:
-    """Request, reply and document of each item in words; the document is the one that was seen last."""
+    """Describe the request and the reply of each item, and the latest document that any reply has shown."""
     store = Store()
     for item in items:
-        store = _after(store, item)
+        store = _apply_item(store, item)
         changed = isinstance(item.request, Await) and isinstance(item.reply, Done)
         yield request_text(item.request), "changed" if changed else reply_text(item.reply), run_text(rules, store.nodes)
 
 
-def _after(store: Store, one: Item) -> Store:
-    """Etcd's keys after an event. What ran out unseen is noticed with the next look at its keys."""
+def _apply_item(store: Store, one: Item) -> Store:
+    """Return etcd's keys after an item. An expired key disappears only when a later read covers it."""
     request, reply = one.request, one.reply
     if isinstance(request, Revoke):
         return etcd.expire(etcd.expire(store, request.lease), f"{lease_id(request.lease):x}")

@@ -1,4 +1,4 @@
-"""The job's model in words. Its steps are decisions, so they have no requests or replies."""
+"""Describes the job's model. Its steps are decisions, so they have no requests or replies."""
 
 from __future__ import annotations
 

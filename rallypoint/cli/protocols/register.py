@@ -1,4 +1,4 @@
-"""The register in words. It has clients and a state where a rendezvous has workers and a document."""
+"""Describes the register's model. It has clients and a state, where a rendezvous has nodes and a document."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What several commands use."""
+"""The helpers that several commands share."""

@@ -1,4 +1,4 @@
-"""The terminal: wide enough for tables, and steered by nobody else."""
+"""Prints tables and other text safely, on a terminal or into a log."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from rich.text import Text
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 
-WIDEST = 60  # characters of a column; what is longer stands out
+WIDEST = 60  # A cell with more characters than this does not widen its column.
 STYLES = {HOLDS: "green", VIOLATED: "bold red", HARNESS_FAILED: "bold red"}
 
 
-class _Harmless(Console):
-    """Whatever is printed has been written by others, too: it is no markup, and steers no terminal."""
+class _SafeConsole(Console):
+    """Prints untrusted text: it interprets no markup, and escapes control characters."""
 
     def __init__(self) -> None:
         super().__init__(markup=False, emoji=False, highlight=False)
@@ -30,8 +30,8 @@ class _Harmless(Console):
 
 
 def wide_console() -> Console:
-    """The terminal; a log has no width of its own, and 80 columns are narrow for the tables."""
-    console = _Harmless()
+    """Return a console for stdout. In a pipe it has 120 columns, because the usual 80 are too few for the tables."""
+    console = _SafeConsole()
     if not console.is_terminal and os.environ.get("COLUMNS", "0") == "0":
         console.width = 120
     return console
@@ -40,8 +40,10 @@ def wide_console() -> Console:
 def table(
     title: str, heads: Sequence[str], rows: Iterable[Sequence[object]], *, lines: bool = False, long_names: bool = False
 ) -> Table:
-    """Numbers stand on the right, fractions with one decimal. No text is cut off. ``lines``: between the rows.
-    ``long_names``: the first column is wrapped, too."""
+    """Return a table in which numbers are aligned to the right, and no text is cut off.
+
+    ``lines`` draws a line between the rows. With ``long_names``, the first column is wrapped like the others.
+    """
     made = Table(title=title, title_justify="left", show_lines=lines)
     rows = list(rows)
     for place, head in enumerate(heads):
@@ -61,18 +63,18 @@ def _cell(value: object) -> Text:
 
 
 def coloured(verdict: str, text: str = "") -> Text:
-    """A verdict, or a text that stands for it, in its colour."""
+    """Return the verdict, or ``text`` in its place, in the verdict's colour."""
     return Text(text or verdict, STYLES.get(verdict, "yellow"))
 
 
 def markdown_table(heads: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
-    """The cells are Markdown already."""
+    """Return a Markdown table. The cells must be Markdown already."""
     head, *body = (f"| {' | '.join(row)} |" for row in (heads, *rows))
     return "\n".join([head, "|---" * len(heads) + "|", *body])
 
 
 def columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Rows as lines, for thousands of them: a table would take a second for each thousand."""
+    """Yield the rows as aligned lines. This suits thousands of rows, for which ``table`` would take seconds."""
     cells = [[printable(cell) for cell in row] for row in rows]
     widths = [min(WIDEST, max(map(cell_len, column))) for column in zip(*cells, strict=True)]
     for row in cells:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from rallypoint.cli.protocols.registry import run_text
 from rallypoint.live.traces.protocols import of
@@ -14,29 +14,36 @@ from rallypoint.spec.sequence import Event
 
 WORDS = {"met": "returns", "attempt": "rejoins", "close": "closes the run", "time": "time passes", "told": "asks"}
 QUIET = {"key": "Lease", "extend": "Renew", "look": "Look"}
-"""By the kind of an item that is no action of a machine. The quiet ones are drawn only if they show something new."""
+"""The action's name for each kind of item that has none. The quiet kinds are shown only if the document has changed."""
 
 
 def run_events(run: RecordedRun) -> list[Event]:
-    """The whole run, with what was done to it. An attempt stands right before its first request."""
+    """Return the events of a run, with the injected faults. An attempt to join stands before its first request."""
     order = timeline(run.rules, run.histories)
-    done = [(_place(order, deed), Event(deed.worker, deed.what, "", "", "", True)) for deed in run.deeds]
-    found: list[Event] = []
-    begins: dict[str, list[Event]] = {}
-    shown = "absent"
-    for place, (item, event) in enumerate(zip(order.trace.items, describe_items(run, order), strict=True)):
-        found += [deed._replace(document=shown) for at, deed in done if at == place]
+    faults = [(_position_of(order, it), Event(it.worker, it.what, "", "", "", True)) for it in run.deeds]
+    events: list[Event] = []
+    held_back: dict[str, list[Event]] = {}  # The attempts of each node that has not made its next request yet.
+    document = "absent"
+
+    def add(more: Iterable[Event]) -> None:
+        events.extend(event._replace(document=document) for event in more)
+
+    for position, (item, event) in enumerate(zip(order.trace.items, describe_items(run, order), strict=True)):
+        add(fault for at, fault in faults if at == position)
         if item.worker is not None:
-            begins.setdefault(event.worker, []).append(event)
-        elif item.kind not in QUIET or event.document != shown:
-            found += [*(one._replace(document=shown) for one in begins.pop(event.worker, ())), event]
-            shown = event.document
-    rest = [one for some in begins.values() for one in some] + [it for at, it in done if at == len(order.sources)]
-    return found + [one._replace(document=shown) for one in rest]
+            held_back.setdefault(event.worker, []).append(event)
+        elif item.kind not in QUIET or event.document != document:
+            add(held_back.pop(event.worker, ()))
+            events.append(event)
+            document = event.document
+    for attempts in held_back.values():
+        add(attempts)
+    add(fault for at, fault in faults if at == len(order.sources))
+    return events
 
 
 def describe_items(run: RecordedRun, order: Timeline) -> Iterator[Event]:
-    """Each item in words. Keys are told below the run's root, workers by numbers: their ids bear a host's name."""
+    """Yield an event for each item. Keys lose the run's root, and numbers replace the ids, which name hosts."""
     short = {getattr(run.rules, "root", ""): ""}
     for lane, history in zip(run.lanes, run.histories, strict=True):
         ids = dict.fromkeys(item.worker.id for item in history if isinstance(item, Attempt))
@@ -44,8 +51,8 @@ def describe_items(run: RecordedRun, order: Timeline) -> Iterator[Event]:
         short |= {name: f"{lane.split()[-1]}.{number}" for number, name in enumerate(ids, taken)}
     names = re.compile("|".join(map(re.escape, sorted(short, key=len, reverse=True))))
     texts = run_text(run.protocol).recorded(run.rules, order.trace.items)
-    for item, (number, source), three in zip(order.trace.items, order.sources, texts, strict=True):
-        request, reply, document = (names.sub(lambda found: short[found[0]], text) for text in three)
+    for item, (number, source), descriptions in zip(order.trace.items, order.sources, texts, strict=True):
+        request, reply, document = (names.sub(lambda found: short[found[0]], text) for text in descriptions)
         action = getattr(run.histories[number][source], "action", "") or (WORDS | QUIET).get(item.kind, "Tend")
         if item.kind == "met":
             reply = "version {}, rank {} of {}".format(*item.met)
@@ -55,6 +62,8 @@ def describe_items(run: RecordedRun, order: Timeline) -> Iterator[Event]:
         yield Event(run.lanes[number], action, request, reply, document, lost, "reply" if lost else "")
 
 
-def _place(order: Timeline, deed: InjectedEvent) -> int:
-    """Behind the last item that came before."""
-    return max((at + 1 for at, (history, item) in enumerate(order.sources) if item < deed.after[history]), default=0)
+def _position_of(order: Timeline, injected: InjectedEvent) -> int:
+    """Return the position after the last item that preceded an injected event."""
+    return max(
+        (at + 1 for at, (history, item) in enumerate(order.sources) if item < injected.after[history]), default=0
+    )

@@ -1,4 +1,4 @@
-"""What a record says about the environment: versions and kinds, never names of machines, users or places."""
+"""Describes the environment for a report, without the names of machines, users or folders."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PACKAGES = ("rallypoint", "torch", "python-etcd", "urllib3")
 
 
 def facts() -> dict[str, str]:
-    """Name and version, or "not installed"; nothing of it is imported."""
+    """Return the version of each component, or "not installed". This imports none of them."""
     found = {
         "system": f"{platform.system()} {platform.machine()}, {os.cpu_count()} CPUs",
         "Python": platform.python_version(),
@@ -30,7 +30,7 @@ def facts() -> dict[str, str]:
         except importlib.metadata.PackageNotFoundError:
             found[name] = "not installed"
     try:
-        found["torch-npu"] = version_of(find_torch_npu())  # it may stand apart from other packages
+        found["torch-npu"] = version_of(find_torch_npu())  # It may be installed in a separate folder.
     except UnusableError:
         found["torch-npu"] = "not installed"
     try:
@@ -41,7 +41,7 @@ def facts() -> dict[str, str]:
 
 
 def impersonal(text: str) -> str:
-    """The text without the folders of this machine, and without its name."""
+    """Remove this machine's name and folders from a text."""
     folders = {str(Path(place).resolve()) for place in (Path.cwd(), Path.home(), tempfile.gettempdir(), sys.prefix)}
     for folder in sorted(folders - {"/"}, key=len, reverse=True):
         text = text.replace(folder, "...")

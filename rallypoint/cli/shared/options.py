@@ -1,6 +1,6 @@
-"""The options that the commands share, and how any file that they write is written.
+"""The options that the commands share, and the functions that write their files.
 
-``-`` is the standard output, for one of them; what is for people goes to the standard error then.
+One of a command's files may be ``-``, the standard output. The text for people then goes to the standard error.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def number_option(flag: str, low: int, high: int | None, help_text: str, **more:
 
 
 def access_options(command: Command) -> Command:
-    """By which a command gets into etcd."""
+    """Add the options for etcd's TLS and users to a command."""
     options = (
         click.option("--protocol", default="http", show_default=True, help="http or https."),
         click.option("--cacert", help="File with the CA to check the server against."),
@@ -44,8 +44,8 @@ def access_options(command: Command) -> Command:
     return command
 
 
-def _writable(ctx: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
-    """For options that name a file to write: refuses what cannot be one."""
+def _check_output_file(ctx: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
+    """Refuse a file that cannot be written. For ``-``, send all other output to stderr."""
     if value == STDOUT and not getattr(param.type, "allow_dash", False):
         raise click.BadParameter("it is read, too: the standard output will not do", ctx, param)
     if value == STDOUT:
@@ -54,7 +54,7 @@ def _writable(ctx: click.Context, param: click.Parameter, value: Path | None) ->
         ctx.call_on_close(partial(setattr, sys, "stdout", sys.stdout))
         sys.stdout = sys.stderr
         return value
-    # Told before any work is done, and without opening it: a pipe can be opened only once.
+    # This fails before any work is done. It does not open the file, because a pipe can be opened only once.
     if value is not None and value.is_dir():
         raise click.BadParameter(f"{str(value)!r} is a folder", ctx, param)
     if value is not None and not os.access(value.parent, os.W_OK | os.X_OK):
@@ -63,16 +63,16 @@ def _writable(ctx: click.Context, param: click.Parameter, value: Path | None) ->
 
 
 def file_option(flag: str, name: str, help_text: str, *, read: bool = False) -> Callable[[Command], Command]:
-    """An option that names a file to write; the command's parameter is called ``name``. ``read``: it is read, too."""
+    """Return an option that names a file to write, for the parameter ``name``. With ``read``, it is also read."""
     kind = click.Path(dir_okay=False, writable=True, allow_dash=not read, path_type=Path)
-    return click.option(flag, name, type=kind, callback=_writable, help=help_text)
+    return click.option(flag, name, type=kind, callback=_check_output_file, help=help_text)
 
 
 json_option = file_option("--json", "json_file", "Also write the results as JSON; - is the standard output.")
 
 
 def write_json(file: Path | None, report: Mapping[str, Any]) -> None:
-    """Write the report, if it is asked for, with the version of rallypoint in front. Raises as ``write_text``."""
+    """Write the report with rallypoint's version, unless ``file`` is None. Raises as ``write_text`` does."""
     if file is None:
         return
     text = json.dumps({"rallypoint": version("rallypoint"), **report}, indent=2, ensure_ascii=False)
@@ -81,7 +81,7 @@ def write_json(file: Path | None, report: Mapping[str, Any]) -> None:
 
 
 def write_text(file: Path, text: str, what: str) -> None:
-    """Write a file. Raises UnusableError that names ``what`` could not be written."""
+    """Write a file. If that fails, raise an UnusableError that calls its content ``what``."""
     if file == STDOUT:
         click.echo(text.encode(), file=click.get_current_context().meta[__name__], nl=False)
         return

@@ -1,4 +1,4 @@
-"""The model's side of a manifest entry, of whichever module: its search, its graph, its counterexamples as rows."""
+"""Searches the Python model of any manifest entry, and describes its state graph and its counterexamples."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MAX_STATES = 1_000_000
 DRAWN_STATES = 2_000
 
 CHOICES = {"rejoins", "closes", "finishes", "restarts", "sets", "gets"}
-"""Budgets that pay for what somebody chose to do; all others pay for faults."""
+"""The budgets for steps that a node chooses to take. All other budgets limit faults."""
 
 set_option = click.option(
     "--set",
@@ -39,18 +39,18 @@ set_option = click.option(
 
 
 class Model:
-    """``config``: an entry of the manifest; ``space``: the same as a configuration of its protocol's model."""
+    """An entry of the manifest (``config``), and the same configuration in its model's form (``space``)."""
 
     def __init__(self, config: Config) -> None:
         self.config, self.protocol = config, of_module(config.module)
         self.space = self.protocol.twin.model_config(config)
 
     def rows(self, run: Sequence[Any]) -> list[dict[str, Any]]:
-        """A run in words."""
+        """Describe each step of a run as a row of a table."""
         return run_rows(self.space.rules, run, model_text(self.protocol))
 
     def events(self, run: Sequence[Any]) -> list[Event]:
-        """A run as it is drawn."""
+        """Describe each step of a run as an event of a sequence diagram."""
         events, left = [], self.space.budget
         for step, row in zip(run, self.rows(run), strict=True):
             _, who, *_, after = row
@@ -62,24 +62,25 @@ class Model:
         return events
 
     def whose(self, *slots: int) -> str:
-        """Whose rules these workers follow; without any, all of them."""
+        """Say whose rules the nodes in these slots follow. Without a slot, this covers all nodes."""
         slots = slots or tuple(range(self.config.constants["N"]))
         owners = {"PyTorch's" if model_text(self.protocol).is_theirs(self.space, slot) else "ours" for slot in slots}
         return " and ".join(sorted(owners))
 
     def meaning(self, name: str) -> str:
-        """The statement of a property, in words: an invariant's own, else what the configuration says of itself."""
-        stated = self.protocol.properties.INVARIANTS.get(name)
-        said = " ".join((stated.__doc__ or "").split()) if stated else ""
-        return f"{name} says: {said}" if said else f"How {name} is violated: {self.config.about}"
+        """Explain an invariant by its docstring, and any other property by the configuration's description."""
+        invariant = self.protocol.properties.INVARIANTS.get(name)
+        statement = " ".join((invariant.__doc__ or "").split()) if invariant else ""
+        return f"{name} says: {statement}" if statement else f"How {name} is violated: {self.config.about}"
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a search found. Depth: levels, from 1; ``levels``: the states on each, where the search counts them.
+    """The result of a search.
 
-    ``runs``: for each violated property, a shortest run. After random ``walks`` nothing but these violations is proved:
-    edges are their steps, and depth is the longest of them.
+    ``runs`` has a shortest run for each violated property. ``depth`` counts the levels of the search from 1, and
+    ``levels`` has the number of states on each, if the search counts them. Random ``walks`` prove nothing but the
+    violations. For them, ``edges`` counts the steps, and ``depth`` is the length of the longest walk.
     """
 
     model: Model
@@ -104,7 +105,7 @@ class Found:
         return {"states": self.states, "edges": self.edges, "depth": self.depth}
 
     def drawing(self, name: str) -> tuple[str, list[Event]]:
-        """Title and events of the run that violates this property."""
+        """Return the title and the events of the run that violates this property."""
         run = self.runs[name]
         return f"{self.config.name}: {name} is violated in {len(run)} steps", self.model.events(run)
 
@@ -118,7 +119,7 @@ class Found:
         return "holds" if self.complete else "not checked: too many states"
 
     def surprises(self, *, free: bool = False) -> list[str]:
-        """How it differs from the manifest, one phrase each. ``free``: the manifest says nothing about it."""
+        """List the differences from the manifest. With ``free``, ignore its expectations."""
         want = self.config.expected
         if self.walks:
             return [self.verdict] if self.runs and (free or not want.property) else []
@@ -130,8 +131,8 @@ class Found:
         if self.runs or not self.complete:
             return [self.verdict]
         pins = {} if free else asdict(self.config.counts)
-        odd = [what for what, pin in pins.items() if pin not in (None, self.sizes[what])]
-        return [f"{what} {self.sizes[what]} where {pins[what]} is expected" for what in odd]
+        differing = [what for what, pin in pins.items() if pin not in (None, self.sizes[what])]
+        return [f"{what} {self.sizes[what]} where {pins[what]} is expected" for what in differing]
 
 
 def _predicates(protocol: Protocol) -> dict[str, Check]:
@@ -139,7 +140,7 @@ def _predicates(protocol: Protocol) -> dict[str, Check]:
 
 
 def left_to_tlc(config: Config) -> str:
-    """Why only TLC can judge this configuration, "" if the model can, too."""
+    """Return why only TLC can check this configuration, or "" if the model can check it, too."""
     protocol = of_module(config.module)
     unknown = [name for name in config.invariants if name not in _predicates(protocol)]
     unknown += [name for name in config.properties if name not in protocol.properties.LIVENESS]
@@ -160,10 +161,11 @@ def explore(
     seed: int = 0,
     on_progress: Callable[..., None] | None = None,
 ) -> Found:
-    """Search one configuration, or take random ``walks`` through it, with what it checks; and with all invariants if it
-    is not about fair runs and ``everything`` is asked for. ``on_progress(..., states)`` is called now and then.
+    """Search one configuration for violations of its properties, or take a number of random ``walks`` through it.
 
-    Where the manifest expects a violation, the search ends with it: some of these spaces have no end.
+    With ``everything``, all invariants are checked, unless the configuration has temporal properties. The last argument
+    of ``on_progress`` is the number of states so far. If the manifest expects a violation, the search stops there,
+    because some of these state spaces are infinite.
     """
     if walks and config.properties:
         where = f"{config.name} is about {', '.join(config.properties)}"
@@ -172,7 +174,7 @@ def explore(
         raise UnusableError(f"{config.name} is left to TLC", reason, f"run `rallypoint tlc {config.name}`")
     model = Model(config)
     if config.properties:
-        return _fair(model)
+        return _search_fair_runs(model)
     names = [*(model.protocol.properties.INVARIANTS if everything else ()), *config.invariants]
     checks = {name: _predicates(model.protocol)[name] for name in names}
     if walks:
@@ -185,12 +187,12 @@ def explore(
     return Found(model, runs, it.states, it.edges, it.depth, it.seconds, it.complete, it.actions, it.levels)
 
 
-def _fair(model: Model) -> Found:
-    """The search for fair runs that violate the temporal properties of a configuration."""
+def _search_fair_runs(model: Model) -> Found:
+    """Search for fair runs that violate the temporal properties of a configuration."""
     config, started = model.config, time.monotonic()
-    judged = [model.protocol.properties.LIVENESS[name] for name in config.properties]
+    properties = [model.protocol.properties.LIVENESS[name] for name in config.properties]
     try:
-        verdicts = liveness.check(model.space, judged, ttls=twin.TTLS_RUN_OUT[config.specification])
+        verdicts = liveness.check(model.space, properties, ttls=twin.TTLS_RUN_OUT[config.specification])
     except MemoryError as error:
         raise UnusableError(f"{config.name} is too large for fair runs", str(error), "choose smaller numbers") from None
     runs = {name: verdict.violation.run for name, verdict in verdicts.items() if verdict.violation is not None}
@@ -199,13 +201,13 @@ def _fair(model: Model) -> Found:
 
 
 def graph(config: Config) -> Graph:
-    """The model's labelled graph, to be compared with TLC's."""
-    its = of_module(config.module).twin
-    return twin.model_graph(its.model_config(config), its.tla_state, config.specification)
+    """Return the model's labelled state graph, for a comparison with TLC's."""
+    twin_module = of_module(config.module).twin
+    return twin.model_graph(twin_module.model_config(config), twin_module.tla_state, config.specification)
 
 
 def dot(config: Config) -> str:
-    """The model's graph for Graphviz. UnusableError if it has more than ``DRAWN_STATES`` states."""
+    """Return the model's graph for Graphviz. Raises UnusableError if it has more than ``DRAWN_STATES`` states."""
     protocol = of_module(config.module)
     space = protocol.twin.model_config(config)
     nodes, edges = ["  node [shape=box, fontname=monospace, fontsize=9];"], ["  edge [fontname=monospace, fontsize=8];"]

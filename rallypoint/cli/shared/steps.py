@@ -1,4 +1,4 @@
-"""Runs of a model in words, of whichever protocol."""
+"""Describes the runs of any protocol's model as tables."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def heading_of(key: str) -> str:
 
 
 def run_table(title: str, rows: Sequence[Mapping[str, Any]]) -> Table:
-    """A run as a table."""
+    """Lay out the result of ``run_rows`` as a table."""
     heads = [heading_of(key) for key in rows[0]] if rows else []
     return table(title, heads, (list(row.values()) for row in rows), lines=True)
 
 
 def run_rows(rules: Any, run: Sequence[Any], protocol: ModelText = etcd) -> list[dict[str, Any]]:
-    """One row per step. A lost reply is marked: the worker will repeat its request, whether or not it arrived."""
+    """Return a row for each step. A lost reply is marked, because it explains why the node repeats its request."""
     who, nobody, after = getattr(protocol, "HEADINGS", ("worker", "clock", "document after it"))
     rows = []
     for number, step in enumerate(run, start=1):
