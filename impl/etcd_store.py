@@ -316,7 +316,8 @@ def _bytes(text: Text) -> bytes:
         try:
             return text.encode()
         except UnicodeEncodeError as error:
-            raise UnencodableTextError(*error.args[:4], "keys and values must have a UTF-8 form") from None
+            reason = "keys and values must have a UTF-8 form"
+            raise UnencodableTextError(error.encoding, text, error.start, error.end, reason) from None
     if isinstance(text, bytes | bytearray):
         return bytes(text)
     raise TypeError(f"keys and values must be str, bytes or bytearray, not {type(text).__name__}")

@@ -29,14 +29,15 @@ def also(error: Exception, *kinds: type[Exception]) -> Exception:
     missing = tuple(kind for kind in kinds if not isinstance(error, kind))
     if not missing:
         return error
-    copy = _combine(type(error), *missing)(error)
+    copy = _combine((type(error), *missing))(error)
     copy.__cause__, copy.__suppress_context__ = error.__cause__, True
     return copy.with_traceback(error.__traceback__)
 
 
 @cache
-def _combine(own: type[Exception], *others: type[Exception]) -> type[Exception]:
-    """Return a subclass of all these classes, whose instances are made from an instance of ``own``."""
+def _combine(kinds: tuple[type[Exception], ...]) -> type[Exception]:
+    """Return a subclass of all these classes, whose instances are made from an instance of the first."""
+    own, *others = kinds
 
     def copy_from(self: Any, original: Exception) -> None:
         self.args = original.args
@@ -48,7 +49,7 @@ def _combine(own: type[Exception], *others: type[Exception]) -> type[Exception]:
         "__str__": lambda self: str(self._original),
         "__reduce__": lambda self: (also, (self._original, *others)),
     }
-    return type(own.__name__, (own, *others), members)
+    return type(own.__name__, kinds, members)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ Each test makes the same call twice on a real etcd: on the reference, and on tod
 """
 
 import importlib
+import itertools
 import pickle
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from types import SimpleNamespace
 
 import etcd
 import pytest
-from hypothesis import given
+from hypothesis import find, given, settings
 from hypothesis import strategies as st
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
@@ -92,7 +93,7 @@ def compare(call, reference, *arguments, may_refuse=False, **keywords):
     """
     theirs, ours = (error_of(call, side, *arguments, **keywords) for side in (reference, OURS))
     if ours is not None and theirs is not None:
-        assert is_caught(ours, type(theirs)), f"`except {type(theirs).__name__}` ({theirs}) misses {ours!r}"
+        assert is_caught(ours, type(theirs)), f"{theirs!r} and {ours!r} for {keywords}"
     elif ours is not None:
         assert may_refuse, f"only ours raises: {ours!r}"
     return theirs, ours
@@ -230,6 +231,17 @@ CALLS = {
 
 
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.parametrize("reference", RELEASE_IS_SLOW, indirect=True)
+def test_each_odd_value_for_each_parameter(name, reference, server):
+    call, right = CALLS[name]
+    arguments = {parameter: find(values, lambda _: True) for parameter, values in right.items() if values is not OWN}
+    for parameter, value in itertools.product(right, ODD_VALUES):
+        compare(call, reference, server, may_refuse=True, **arguments | {parameter: value})
+
+
+@pytest.mark.parametrize("name", CALLS)
+@pytest.mark.parametrize("reference", RELEASE_IS_SLOW, indirect=True)
+@settings(max_examples=settings().max_examples // 5)
 @given(data=st.data())
 def test_a_call_with_right_arguments_or_one_wrong_one(name, reference, server, data):
     call, right = CALLS[name]

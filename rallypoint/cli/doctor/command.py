@@ -78,11 +78,11 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
         user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
-    with activity("looking at the environment", console) as show:
+    with activity("looking at the environment", console) as show_activity:
         for condition in examine(probes):
             conditions.append(condition)
             if len(conditions) < len(probes):
-                show(f"looking at {probes[len(conditions)].name}")
+                show_activity(f"looking at {probes[len(conditions)].name}")
     absent = absent_features(conditions)
     rows = (_cells(condition) for condition in conditions if condition.only_for not in absent)
     console.print(table("environment checks", ("condition", "verdict", "found, and what to do"), rows))
