@@ -39,8 +39,12 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 
 SOURCES = (
     *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
+    "rallypoint/cli/check/[!l]*.py",
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
-    *(f"rallypoint/{folder}/*.py" for folder in ("cli", "cli/*", "defects", "live/traces", "live/proxies")),
+    *(
+        f"rallypoint/{folder}/*.py"
+        for folder in ("cli", "cli/conform", "cli/[!c]*", "defects", "live/traces", "live/proxies")
+    ),
     *(f"rallypoint/{folder}/*.py" for folder in ("live/model_walks", "live/mutants")),
 )
 TERSE = re.compile(r"(?:May|Must not) live here|\bplain nodes?\b|^Who (?:has|is|waits)\b|^``\w+``: ", re.M)

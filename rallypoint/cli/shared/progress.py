@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -65,11 +65,10 @@ def activity(text: str, console: Console | None = None) -> Iterator[Callable[[st
 
     If ``console`` is a terminal, it shows a spinner. Give none if anything else prints meanwhile, such as a fork.
     """
-    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn  # `--help` does not need rich.
+    from rallypoint.cli.shared.console import spinners, wide_console  # `rallypoint --help` need not import rich.
 
     current = _Activity(text, has_spinner=console is not None and console.is_terminal)
-    columns = SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn()
-    spinner = Progress(*columns, console=console, transient=True)
+    spinner = spinners(console or wide_console())
     task = spinner.add_task(text)
 
     def update(text: str) -> None:
@@ -78,10 +77,7 @@ def activity(text: str, console: Console | None = None) -> Iterator[Callable[[st
 
     _activities.append(current)
     try:
-        if current.has_spinner:
-            spinner.start()
-        yield update
+        with spinner if current.has_spinner else nullcontext():
+            yield update
     finally:
         _activities.remove(current)
-        if current.has_spinner:
-            spinner.stop()
