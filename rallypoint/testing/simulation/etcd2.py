@@ -7,14 +7,12 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from rallypoint.model.etcd import store as model
+from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Socket
-
-if TYPE_CHECKING:
-    from rallypoint.testing.simulation.etcd import EtcdServer
 
 HISTORY_EVENTS = 1000
 INDEX_CLEARED = 401
@@ -40,7 +38,7 @@ class _Watch(NamedTuple):
 
 
 class V2Api:
-    def __init__(self, server: EtcdServer) -> None:
+    def __init__(self, server: EtcdProcess) -> None:
         self.store = model.Store()
         self.watches: dict[Socket, _Watch] = {}
         self._server = server

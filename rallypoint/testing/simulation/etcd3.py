@@ -8,13 +8,11 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rallypoint.model.etcd3 import store as model
+from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Socket
-
-if TYPE_CHECKING:
-    from rallypoint.testing.simulation.etcd import EtcdServer
 
 Fields = Mapping[str, Any]
 MIN_TTL_S = 2
@@ -37,7 +35,7 @@ class _Lease:
 class V3Api:
     """Values stay in base64. While ``alarms`` is not 0, etcd is out of space."""
 
-    def __init__(self, server: EtcdServer) -> None:
+    def __init__(self, server: EtcdProcess) -> None:
         self.store = model.Store(revision=1)
         self.alarms = 0
         self.watches: dict[Socket, tuple[str, str]] = {}
