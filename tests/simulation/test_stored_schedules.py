@@ -8,9 +8,20 @@ from rallypoint.testing.campaign import simulate
 from rallypoint.testing.schedule_reader import load_schedule
 
 FILES = sorted(Path(__file__).with_name("schedules").iterdir())
+KNOWN_VIOLATIONS = sorted(Path(__file__).with_name("known_violations").iterdir())
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_a_rare_job_keeps_all_invariants(file):
     assert simulate(load_schedule(file.read_text())) is None
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("file", KNOWN_VIOLATIONS, ids=lambda file: file.stem)
+def test_a_known_violation_still_fails(file):
+    violation = simulate(load_schedule(file.read_text()))
+    assert violation, (
+        "if this is fixed, move the file to schedules/, and remove it from docs/verification/simulation.md"
+    )
+    assert f"-{violation.invariant}-" in file.name, violation.summary

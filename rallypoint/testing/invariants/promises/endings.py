@@ -70,7 +70,7 @@ def store_host_was_terminated(history: History, name: str) -> bool:
 @excuse("guides/jobs.md#addresses-and-ports")
 def rank_0_was_never_reached(history: History, name: str) -> bool:
     """A node that has never trained may give up after partitions of 20 s, because it takes ``MASTER_ADDR`` for
-    unreachable. The others go on without it.
+    unreachable.
     """
     partitions = [incident for incident in history.faults_of(PARTITIONS) if incident.end >= history.calm_at]
     if sum(incident.fault.seconds for incident in partitions) < limits.UNREACHABLE_ADDRESS_S:
@@ -184,11 +184,7 @@ def _was_cut_off(history: History, name: str, time: float) -> bool:
     return False
 
 
-@excuse("guides/jobs.md#when-the-store-is-unreachable")
-def only_cut_off_nodes_exited(history: History, name: str) -> bool:
-    """Nodes may go on if only nodes without access to the store have exited. Those gave up alone, so the job is not
-    over.
-    """
+def _only_cut_off_nodes_exited(history: History) -> bool:
     if not (exited := own_exits(history)) or successes(history):
         return False
     for last in history.rounds[-1:]:
@@ -199,18 +195,59 @@ def only_cut_off_nodes_exited(history: History, name: str) -> bool:
     return all(_was_cut_off(history, other, history.nodes[other].exited_at) for other in exited)
 
 
+def _can_finish(history: History) -> bool:
+    return history.is_finishing and history.has_enough_nodes()
+
+
+@excuse("guides/jobs.md#when-the-store-is-unreachable")
+def only_cut_off_nodes_exited(history: History, name: str) -> bool:
+    """The other nodes may go on if only nodes without access to the store have exited, because those gave up alone.
+    If MIN of them remain, they must still exit once their training is over.
+    """
+    return name not in own_exits(history) and not _can_finish(history) and _only_cut_off_nodes_exited(history)
+
+
+@excuse("guides/jobs.md#addresses-and-ports")
+def newcomer_gave_up_alone(history: History, name: str) -> bool:
+    """The other nodes may go on if a node has exited because it never reached ``MASTER_ADDR``, which does not end the
+    job. If MIN of them remain, they must still exit once their training is over.
+    """
+    return (
+        name not in own_exits(history) and not _can_finish(history) and rank_0_was_never_reached.applies(history, name)
+    )
+
+
+def _last_group_began_at(history: History) -> float:
+    """Return when the last group of the nodes that have exited began. A later group may be that of a next job."""
+    exited = set(own_exits(history))
+    return max((group.workers[0].started_at for group in history.groups if exited & group.nodes.keys()), default=0)
+
+
+@excuse("guides/jobs.md#the-node-that-hosts-the-store")
+def node_has_missed_the_outcome(history: History, name: str) -> bool:
+    """A node that was new, disturbed or still stopping may stay after the store's host has exited. The outcome has
+    ended with the store, so the node waits for ``join_timeout``.
+    """
+    since, until = _last_group_began_at(history), history.nodes[name].exited_at
+    hosts = (node for other, node in history.nodes.items() if history.hosts_store(other))
+    has_outlived_the_store = not history.hosts_store(name) and any(since <= host.exited_at < until for host in hosts)
+    return has_outlived_the_store and store_ended_before_it_was_read.applies(history, name)
+
+
 @excuse("guides/jobs.md#the-node-that-hosts-the-store")
 def node_hosts_the_next_job(history: History, name: str) -> bool:
-    """A node may stay if it has started on the store's machine and the job has ended. It has a new, empty store, and
-    waits there for the nodes of a next job.
+    """A node may stay if it has started on the store's machine after the job's last round began. It has a new, empty
+    store, and waits there for the nodes of a next job.
     """
-    return history.nodes[name].machine != name and history.has_ended and history.hosts_store(name)
+    node = history.nodes[name]
+    is_new_host = node.machine != name and history.hosts_store(name)
+    return is_new_host and history.has_ended and node.started_at >= _last_group_began_at(history)
 
 
 REASONS_TO_STAY = (
-    rank_0_was_never_reached,
+    newcomer_gave_up_alone,
     only_cut_off_nodes_exited,
-    store_ended_before_it_was_read,
+    node_has_missed_the_outcome,
     node_hosts_the_next_job,
 )
 
@@ -240,7 +277,7 @@ def _ending_s(history: History) -> float:
 
 def nodes_at_the_end(history: History) -> Iterator[str]:
     """Yield the nodes that have exited, and the others once nobody waits for them any more."""
-    if history.has_ended or (history.is_finishing and history.has_enough_nodes()):
+    if history.has_ended or _can_finish(history):
         yield from own_exits(history)
         if _ending_s(history) > end_limit_s(history) or not nodes_that_must_exit(history):
             yield from (name for name, node in history.nodes.items() if node.exit_code is None)

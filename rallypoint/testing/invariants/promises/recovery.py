@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ from rallypoint.testing.invariants.situations import complete_rounds, shared, st
 TIMING = Promises()
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
+LASTING_FAULTS_OF_WORKERS = frozenset({FaultKind.SAVE, FaultKind.HANG_WORKER})
 
 
 class Training:
@@ -61,6 +62,21 @@ def _is_one_hang_of_host(history: History, incidents: Sequence[Incident]) -> boo
         return False
     is_of_host = all(not fault.node or history.hosts_store(fault.node) for _, fault in lasting)
     return is_of_host and _has_kind(lasting, FaultKind.PAUSE, FaultKind.STORE_PAUSE)
+
+
+def _faults_holding_up(history: History, nodes: Collection[str], start: float, end: float) -> list[Incident]:
+    """Return the lasting faults of these nodes, of the store and of its host, that can still have effects by then."""
+
+    def is_concerned(name: str) -> bool:
+        return name in nodes or history.hosts_store(name)
+
+    incidents = history.faults_between(start - 2 * history.heartbeat_timeout_s, end)
+    lasting = [each for each in incidents if each.fault.seconds and each.fault.kind not in LASTING_FAULTS_OF_WORKERS]
+    return [it for it in lasting if it.fault.kind.is_of_store or any(map(is_concerned, (it.fault.node, it.fault.peer)))]
+
+
+def _can_cost_a_heartbeat(history: History, incidents: Iterable[Incident]) -> bool:
+    return sum(incident.fault.seconds for incident in incidents) > history.heartbeat_timeout_s / 5
 
 
 def _silence(history: History, training: Training) -> Fault | None:
@@ -197,17 +213,36 @@ def members_joined_again(history: History, training: Training) -> bool:
     """Members may lose sight of each other, and send more requests, if ``node_unit`` leaves a node over. They join
     again for that node while their workers go on.
     """
-    return history.has_bench(training.group)
+    group = training.group
+    outsiders = (node for name, node in history.nodes.items() if name not in group.nodes)
+    since = group.started_at - history.aftermath_s
+    return history.has_bench(group) and any(
+        it.started_at <= training.until and since < it.exited_at for it in outsiders
+    )
 
 
 @excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def node_was_silent(history: History, training: Training) -> bool:
-    """A member may count as lost if faults last long enough to cost a heartbeat, because the others cannot tell it from
-    a dead node.
+    """A member may count as lost within two heartbeat timeouts of a fault that has kept a member from the store,
+    because the others cannot tell it from a dead node. Such faults must add up to more than a fifth of that timeout.
+    A slow store alone, or one hang of the store's host, is no excuse.
     """
-    incidents = training.incidents
-    is_long = sum(incident.fault.seconds for incident in incidents) > history.heartbeat_timeout_s / 5
-    return _has_kind(incidents, FaultKind.REJECT) or (is_long and not _is_one_hang_of_host(history, incidents))
+    since = training.until
+    for incident in reversed(
+        training.lasting
+    ):  # Even a harmless fault delays the members' return after an earlier one.
+        if incident.end >= since - 2 * history.heartbeat_timeout_s:
+            since = min(since, incident.time)
+    recent = _faults_holding_up(history, training.group.nodes, since, training.until)
+    silences = [incident for incident in recent if not _leaves_heartbeats_alone(incident.fault)]
+    is_only_slow = all(incident.fault.kind is FaultKind.STORE_SLOW for incident in silences)
+    is_harmless = is_only_slow or _is_one_hang_of_host(history, silences)
+    return _has_kind(silences, FaultKind.REJECT) or (_can_cost_a_heartbeat(history, silences) and not is_harmless)
+
+
+def _leaves_heartbeats_alone(fault: Fault) -> bool:
+    is_short_block = fault.kind is FaultKind.BLOCK and fault.seconds < limits.SHUTDOWN_TIMEOUT_S
+    return is_short_block or fault.kind is FaultKind.REJECT_LIVENESS
 
 
 REASONS_TO_BE_LOST = members_joined_again, node_was_silent, member_was_refused_and_silent
@@ -236,11 +271,32 @@ def survivors(history: History) -> Iterator[Survivor]:
         yield from (Survivor(name, before, after, names) for name in sorted(names))
 
 
+def _was_held_up(history: History, name: str, member: Survivor) -> bool:
+    """Can this node have looked lost between the member's two rounds?"""
+    end = member.after.started_at
+    incidents = _faults_holding_up(history, [name], min(member.before.ended_at, end), end)
+    is_refused = _has_kind(incidents, FaultKind.REJECT, FaultKind.REJECT_LIVENESS)
+    return is_refused or _can_cost_a_heartbeat(history, incidents)
+
+
 @excuse("guides/jobs.md#how-a-lost-node-is-noticed")
 def nodes_were_held_up(history: History, member: Survivor) -> bool:
-    """A member may miss the next round after a lasting fault, because the others cannot tell it from a dead node."""
-    incidents = history.faults_affecting(member.before.started_at, member.after.started_at)
-    return any(incident.fault.seconds for incident in incidents)
+    """A member may miss the next round if it, the store or the store's host was held up around the restart, because
+    it then looks like a dead node. That takes a refused connection, or faults of more than a fifth of the heartbeat
+    timeout.
+    """
+    return _was_held_up(history, member.name, member)
+
+
+@excuse("guides/jobs.md#who-enters-the-next-round")
+def held_up_node_came_back(history: History, member: Survivor) -> bool:
+    """A member may be displaced if a standby comes for the place of a node that was held up, and that node is back in
+    time, too. The rendezvous admits whoever comes first, so these two can fill the round.
+    """
+    _, before, after, _ = member
+    is_full = len(after.nodes) == history.round_size(len(after.nodes) + 1)
+    has_newcomer = not after.nodes.keys() <= before.nodes.keys()
+    return is_full and has_newcomer and any(_was_held_up(history, name, member) for name in after.nodes)
 
 
 @excuse("guides/jobs.md#the-node-that-hosts-the-store")
@@ -258,7 +314,8 @@ def unit_was_incomplete(history: History, member: Survivor) -> bool:
     """A member may become a standby if the remaining members do not fill whole units, because a round's size is a
     multiple of ``node_unit``.
     """
-    _, before, after, staying = member
+    _, before, after, healthy = member
+    staying = {name for name in healthy if name in after.nodes or not _was_held_up(history, name, member)}
     has_no_room = after.nodes.keys() <= before.nodes.keys() and len(after.nodes) >= history.round_size(len(staying))
     return has_no_room and not staying <= after.nodes.keys()
 
@@ -289,6 +346,7 @@ def member_failed_twice(history: History, member: Survivor) -> bool:
 
 REASONS_TO_LEAVE_OUT = (
     nodes_were_held_up,
+    held_up_node_came_back,
     empty_store_knew_no_members,
     unit_was_incomplete,
     several_nodes_came_for_one_place,
