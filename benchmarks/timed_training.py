@@ -1,6 +1,7 @@
-"""The worker of ``training.py``: runs examples/train.py, and notes its own start and each step in the file ``steps``.
+"""Notes a worker's start and each of its steps in the file ``steps``. ``training.py`` installs it as ``sitecustomize``.
 
-It hangs when it finds the file ``hang-NODE``. With FT_HEARTBEATS set, it sends ft_launcher a heartbeat in each step.
+So the script in examples/ is the worker's own program, and ``preload`` reads it as it would read a user's.
+The worker hangs when it finds the file ``hang-NODE``. With FT_HEARTBEATS set, each step sends ft_launcher a heartbeat.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 STARTUP_STEPS = 10  # hang_timeout does not watch the first collectives of a worker.
+RECIPE_STEP_S = 0.05  # This stands for the work of a device.
 
 
 class Observer:
@@ -25,12 +27,11 @@ class Observer:
     def note(self) -> None:
         os.write(self._file, f"{self._node} {os.getpid()} {time.monotonic()} {self._step}\n".encode())
 
-    def resume(self, checkpoint: dict[str, Any] | None) -> dict[str, Any] | None:
+    def resume(self, checkpoint: dict[str, Any] | None) -> None:
         self._step = self._resumed_at = checkpoint["step"] if checkpoint else 0
         if "FT_HEARTBEATS" in os.environ:
             self._client = importlib.import_module("nvidia_resiliency_ext.fault_tolerance").RankMonitorClient()
             self._client.init_workload_monitoring()
-        return checkpoint
 
     def finish_step(self, *_: object) -> None:
         self._step += 1
@@ -43,18 +44,31 @@ class Observer:
                 time.sleep(1)
 
 
-def main() -> None:
+def observe(script: str) -> None:
     observer = Observer()
     observer.note()
-    sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "examples"))
-    train: Any = importlib.import_module("train")
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    load_checkpoint = train.load_checkpoint
-    train.load_checkpoint = lambda folder: observer.resume(load_checkpoint(folder))
     register_optimizer_step_post_hook(observer.finish_step)
-    train.main()
+    if Path(script).name != "train.py":
+        register_optimizer_step_post_hook(lambda *_: time.sleep(RECIPE_STEP_S))
+        return
+    distributed = vars(importlib.import_module("torch.distributed"))
+    broadcast = distributed["broadcast_object_list"]
+
+    def broadcast_checkpoint(state: list[Any]) -> None:
+        broadcast(state)
+        observer.resume(state[0])
+
+    distributed["broadcast_object_list"] = broadcast_checkpoint
 
 
-if __name__ == "__main__":
-    main()
+def observe_when_script_starts(path: str) -> NoReturn:
+    """Just before Python runs a script, also in a warm interpreter, it asks its path hooks if that is an archive."""
+    if path == os.environ["TIMED_SCRIPT"]:
+        observe(path)
+    raise ImportError
+
+
+if __name__ == "sitecustomize":
+    sys.path_hooks.insert(0, observe_when_script_starts)

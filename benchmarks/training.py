@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import os
 import random
+import shutil
 import signal
 import statistics
 import string
@@ -26,8 +27,8 @@ from results import NotReachedError, Values
 
 from rallypoint.impl.workers.spares import REFILL_DELAY_S
 
-WORKER = Path(__file__).with_name("timed_training.py")
-RECIPE_WORKER = WORKER.with_name("timed_recipe.py")
+OBSERVER = Path(__file__).with_name("timed_training.py")
+EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
 FRAMEWORKS = Path(__file__).resolve().parents[1] / ".venv" / "frameworks"
 STABLE_STEPS = 12  # A round with fewer steps is no recovery. hang_timeout counts ten collectives as the start-up.
 STANDBY_START_S = 0.7
@@ -50,8 +51,11 @@ class Training(Job):
 
     def __init__(self, launcher: Launcher, size: int, recipe: str = "") -> None:
         super().__init__(launcher, str(size), max_restarts=100)
-        program = [str(RECIPE_WORKER), recipe] if recipe else [str(WORKER)]
-        self.command = [sys.executable, *program, "--steps=1000000"]
+        script = str(EXAMPLES / (f"train_{recipe}.py" if recipe else "train.py"))
+        self.command = [sys.executable, script, "--steps=1000000"]
+        shutil.copy(OBSERVER, self.path / "sitecustomize.py")
+        path = os.pathsep.join(filter(None, [str(self.path), os.getenv("PYTHONPATH")]))
+        os.environ.update(PYTHONPATH=path, TIMED_SCRIPT=script)
         self.touch("steps")
         self.members = string.ascii_uppercase[:size]
         self._cores = sorted(os.sched_getaffinity(0))[:size]
@@ -113,17 +117,18 @@ class Training(Job):
 
     def replace_last_member(self, standby: str, number: int) -> Values:
         """Send a signal to all processes of that node, and wait for the next step."""
+        cold_starts = self._count_cold_starts()
         victim, fault = self.members[-1], time.monotonic()
         self.signal_node(victim, number)
         self.members = self.members.replace(victim, standby)
         values = self.wait_for_step(fault, RECOVERY_TIMEOUT_S)
-        self.check_warm_starts()
+        if self._count_cold_starts() > cold_starts:
+            raise NotReachedError("a worker starts cold")
         self.signal_node(victim, signal.SIGKILL)
         return values
 
-    def check_warm_starts(self) -> None:
-        if any(" cold" in self.log(node) for node in self.agents):
-            raise NotReachedError("a worker starts cold")
+    def _count_cold_starts(self) -> int:
+        return sum(self.log(node).count(" cold") for node in self.agents)
 
     def _background_load(self) -> float:
         workers = {notes[0].pid for notes in self.latest_workers()}

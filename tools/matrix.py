@@ -74,7 +74,7 @@ TESTS = (
     "tests/impl/agent/test_hangs.py::test_warm_workers_train_on_gloo_and_a_hung_rank_is_named",
     "tests/impl/agent/test_hook.py::test_the_status_is_true_even_if_threads_are_patched",
     "tests/impl/agent/test_preload.py::test_a_warm_worker_behaves_like_a_cold_one[module]",
-    "tests/impl/agent/test_preload_learning.py::test_only_installed_libraries_are_preloaded",
+    "tests/impl/agent/test_preload_script.py::test_only_installed_libraries_are_preloaded",
     "tests/impl/agent/test_private_names.py",
     "tests/impl/agent/test_recovery.py::test_a_node_of_pytorch_shares_the_job_under_its_rules",
     "tests/impl/agent/test_stopping.py::test_a_broken_error_file_does_not_end_the_agent[]",

@@ -33,7 +33,6 @@ from rallypoint.impl.agent.environment import recorder_variables, round_variable
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
 from rallypoint.impl.agent.patches import read_failure, replaced, starting_from
-from rallypoint.impl.agent.preloading import learning_imports
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
@@ -141,8 +140,7 @@ class RallypointAgent(_AgentSelector):
             Signals() as self._signals,
         ):
             try:
-                with learning_imports(self._spares, self._handler.rendezvous, self._launch):
-                    result: RunResult = super().run(role)
+                result: RunResult = super().run(role)
                 return result
             except (SignalException, KeyboardInterrupt):
                 was_signalled = True

@@ -21,13 +21,13 @@ NO_ID = "none"  # torchrun's run id for a job that was given none
 ANY_PORT = (0,)
 HEARTBEAT_INTERVAL_S = 3
 MAX_MISSED_HEARTBEATS = 3
-LEARNED_MODULES = "*"  # Among the modules of ``preload``, it stands for the libraries that the workers import.
-DEFAULT_PRELOAD = ("torch", "torch._dynamo", LEARNED_MODULES)  # Every optimizer imports the second.
+SCRIPT_IMPORTS = "*"  # As a module of ``preload``, it stands for the imports with which the script begins.
 
 BACKENDS = ("c10d", "etcd3", "etcd", "etcd-v2")
 _WITH_ETCD = ("etcd3", "etcd", "etcd-v2")
 _WITH_LEASES = ("etcd3", "etcd")
 _WITH_HEARTBEATS = ("c10d", "etcd-v2")
+_TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
 
 
 @dataclass(frozen=True)
@@ -148,15 +148,15 @@ def _parse_protocol(name: str, value: object) -> str:
 
 def _parse_flag(name: str, value: object) -> bool:
     text = str(value).lower()
-    if text not in ("1", "true", "t", "yes", "y", "0", "false", "f", "no", "n"):
+    if text not in (*_TRUE_WORDS, "0", "false", "f", "no", "n", "off"):
         raise ValueError(f"{name}={redacted(value)}: it must be true or false")
-    return text[0] in "1ty"
+    return text in _TRUE_WORDS
 
 
 def _parse_modules(name: str, value: object) -> tuple[str, ...]:
     """Parse a flag or the names of modules. torchrun has taken commas and semicolons as the ends of options."""
     with suppress(ValueError):
-        return DEFAULT_PRELOAD if _parse_flag(name, value) else ()
+        return (SCRIPT_IMPORTS,) if _parse_flag(name, value) else ()
     modules = list(value) if isinstance(value, list | tuple) else re.split(r"[+:\s]+", str(value).strip())
     if not all(isinstance(module, str) and all(map(str.isidentifier, module.split("."))) for module in modules):
         raise ValueError(f"{name}={redacted(value)}: it must be true, or modules such as torch._dynamo+transformers")

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import marshal
 import math
 import os
 import socket
 import subprocess
+import sys
 import tempfile
-import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import IO, NamedTuple
+from functools import cache
+from importlib.machinery import PathFinder, SourceFileLoader
+from pathlib import Path
+from typing import NamedTuple
 
 from rallypoint.impl.core.log import tell
-from rallypoint.impl.core.options import LEARNED_MODULES
+from rallypoint.impl.core.options import SCRIPT_IMPORTS
 from rallypoint.impl.workers.guard import KILL_TIMEOUT_S, mark_by_environment
 from rallypoint.impl.workers.hooks import startup_path
-from rallypoint.impl.workers.startup.rallypoint_spare import LEARN, SPARE_VARIABLE
-from rallypoint.model.workers.imports import MAX_LIST_BYTES, describe_refusals, extend_imports, format_imports
+from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
+from rallypoint.impl.workers.startup.rallypoint_spare import SPARE_VARIABLE
+from rallypoint.model.workers.imports import Import, Plan, Source, plan_imports
 
 REFILL_DELAY_S = 2.0  # The next spares must not compete with the start of this round's workers.
 
@@ -34,36 +37,24 @@ class Command(NamedTuple):
 
 
 class _Spare:
-    def __init__(self, command: Command, modules: Sequence[str]) -> None:
+    def __init__(self, command: Command, plan: Plan, *, is_named: bool) -> None:
         self.words = command.words
-        self.imports: Mapping[str, str] = {}
-        self._report: IO[bytes] | None = None
+        self.plan = plan
         self._environment = {**os.environ, **command.variables, "PYTHONPATH": startup_path()}
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
-        with theirs:
-            environment = {**self._environment, SPARE_VARIABLE: " ".join([str(theirs.fileno()), *modules])}
+        with theirs, tempfile.TemporaryFile() as file:
+            file.write(marshal.dumps(([tuple(each) for each in plan.imports], plan.variables, plan.end, is_named)))
+            file.flush()
+            setting = f"{theirs.fileno()} {file.fileno()} {len(plan.imports)}"
             self.process = subprocess.Popen(
-                command.words, env=environment, pass_fds=[theirs.fileno()], start_new_session=True
+                command.words,
+                env={**self._environment, SPARE_VARIABLE: setting},
+                pass_fds=[theirs.fileno(), file.fileno()],
+                start_new_session=True,
             )
 
-    def teach(self, imports: Mapping[str, str], refused: set[str]) -> None:
-        """Have it import these modules, too. A list can be too long for a message, so it is passed as a file."""
-        self._report = self._report or tempfile.TemporaryFile()  # noqa: SIM115
-        with tempfile.TemporaryFile() as lesson:
-            lesson.write(marshal.dumps((dict(imports), refused)))
-            lesson.flush()
-            socket.send_fds(self._socket, [LEARN], [lesson.fileno(), self._report.fileno()])
-        self.imports = imports
-
-    def read_refusals(self) -> dict[str, str]:
-        """If it has ended because of learned modules, return them with the reasons."""
-        if self._report is not None and self.process.poll() is not None:
-            with suppress(EOFError, ValueError, TypeError):
-                return dict(marshal.loads(os.pread(self._report.fileno(), MAX_LIST_BYTES, 0)))
-        return {}
-
-    def wake(self, environment: Mapping[str, str], outputs: Sequence[int], import_log: str) -> None:
+    def wake(self, environment: Mapping[str, str], outputs: Sequence[int]) -> None:
         """Raises OSError if the spare has died. One that is still importing becomes the worker when it is done."""
         names = {*environment, *self._environment}
         changes = {
@@ -71,16 +62,11 @@ class _Spare:
         }
         if self.process.poll() is None:
             mark_by_environment(self.process.pid, environment)
-        socket.send_fds(self._socket, [marshal.dumps((dict(environment), changes, import_log))], outputs)
-        self._disconnect()
-
-    def _disconnect(self) -> None:
+        socket.send_fds(self._socket, [marshal.dumps((dict(environment), changes))], outputs)
         self._socket.close()
-        if self._report is not None:
-            self._report.close()
 
     def close(self) -> None:
-        self._disconnect()
+        self._socket.close()
         self.process.kill()
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(KILL_TIMEOUT_S)
@@ -90,22 +76,11 @@ class Spares:
     """``commands`` are those of the local ranks, in their order. Without any, there are no spares."""
 
     def __init__(self, modules: Sequence[str], commands: Sequence[Command]) -> None:
-        self._modules = [name for name in modules if name != LEARNED_MODULES]
+        self._modules = modules
+        self._is_named = SCRIPT_IMPORTS not in modules
         self._commands = commands
         self._spares: dict[int, _Spare] = {}
         self._refill_at = math.inf
-        self._lock = threading.RLock()  # Another thread calls ``learn``.
-        self._imports: dict[str, str] = {}
-        self._refused: set[str] = set()
-        self._import_log: IO[bytes] | None = None
-        self._unread = b""
-        self._text = b""
-        self.is_learning = bool(commands) and LEARNED_MODULES in modules
-        self.script_digest = _digest_script(commands[0].words) if self.is_learning else ""
-        self.starts = 0
-        """How often this node has started its workers."""
-        self.has_first_rank = False
-        """Whether its latest workers include the first one of their role."""
 
     @property
     def is_enabled(self) -> bool:
@@ -118,79 +93,29 @@ class Spares:
     def refill(self) -> None:
         """Start the spares that are missing."""
         self._refill_at = math.inf
-        with self._lock:
-            for local_rank in range(len(self._commands)):
-                if local_rank not in self._spares:
-                    self._start(local_rank)
-
-    def _start(self, local_rank: int) -> None:
-        try:
-            self._spares[local_rank] = _Spare(self._commands[local_rank], self._modules)
-        except OSError as error:
-            tell(f"cannot preload for local rank {local_rank}: {error}", logging.WARNING)
-
-    def learn(self, shared: bytes) -> bytes:
-        """Teach the spares the new imports of local rank 0 and another node's list. Return the whole list."""
-        with self._lock:
-            self._extend(shared)
-            for local_rank, spare in list(self._spares.items()):
-                if refusals := spare.read_refusals():
-                    if line := describe_refusals(refusals, self._refused):
-                        tell(line)
-                    self._refused.update(refusals)
-                    self._spares.pop(local_rank).close()
-                    self._start(local_rank)
-                elif self._imports and spare.imports is not self._imports:
-                    with suppress(OSError):  # The next call tries again, and ``take`` reports a spare that has died.
-                        spare.teach(self._imports, self._refused)
-            return self._text
-
-    def _extend(self, shared: bytes = b"") -> None:
-        if self._import_log is not None:
-            self._unread += self._import_log.read(MAX_LIST_BYTES)
-        lines, end, self._unread = self._unread.rpartition(b"\n")
-        if (text := lines + end + shared) and (imports := extend_imports(self._imports, text)) != self._imports:
-            self._imports, self._text = imports, format_imports(imports)
-
-    def _begin_round(self, environment: Mapping[str, str]) -> str:
-        """Return the file in which the new worker shall record its imports, or ""."""
-        self.starts += 1
-        self.has_first_rank = environment.get("ROLE_RANK") == "0"
-        self._extend()
-        self._close_import_log()
-        if (digest := _digest_script(self._commands[0].words)) != self.script_digest:
-            self.close()  # The new script may prepare its imports in another way.
-            self.script_digest, self._imports, self._refused, self._text = digest, {}, set(), b""
-            tell("preload learns anew, because the script has changed")
-            self.refill()
-        try:
-            self._import_log = tempfile.NamedTemporaryFile(buffering=0, prefix="rallypoint-imports-")  # noqa: SIM115
-        except OSError as error:
-            tell(f"preload cannot learn what the workers import: {error}", logging.WARNING)
-            return ""
-        return self._import_log.name
-
-    def _close_import_log(self) -> None:
-        if self._import_log is not None:
-            with suppress(OSError):  # A cleaner of temporary files may have removed it.
-                self._import_log.close()
-        self._import_log, self._unread = None, b""
+        for local_rank, command in enumerate(self._commands):
+            if local_rank not in self._spares:
+                plan = self._plan(command.words, {**os.environ, **command.variables})
+                try:
+                    self._spares[local_rank] = _Spare(command, plan, is_named=self._is_named)
+                except OSError as error:
+                    tell(f"cannot preload for local rank {local_rank}: {error}", logging.WARNING)
 
     def take(
         self, local_rank: int, words: Sequence[str], environment: Mapping[str, str], outputs: Sequence[int]
     ) -> subprocess.Popen[bytes] | None:
         """Turn a spare into the worker with this command, and return it. Return None if the worker must start cold."""
-        with self._lock:
-            import_log = self._begin_round(environment) if self.is_learning and local_rank == 0 else ""
-            spare = self._spares.pop(local_rank, None)
+        spare = self._spares.pop(local_rank, None)
         self._refill_at = time.monotonic() + REFILL_DELAY_S
         if spare is None:
             problem = "it has no warm interpreter"
         elif spare.words != tuple(words):
             problem = "its command is not that of its warm interpreter"
+        elif not self._plan(words, environment).has_imports_of(spare.plan):
+            problem = "the script no longer begins with the imports of its warm interpreter"
         else:
             try:
-                spare.wake(environment, outputs, import_log)
+                spare.wake(environment, outputs)
                 return spare.process
             except OSError as error:
                 problem = f"its warm interpreter is gone (exit code {spare.process.poll()}; {error})"
@@ -200,19 +125,48 @@ class Spares:
         return None
 
     def close(self) -> None:
-        with self._lock:
-            self._close_import_log()
-            while self._spares:
-                self._spares.popitem()[1].close()
+        while self._spares:
+            self._spares.popitem()[1].close()
+
+    def _plan(self, words: Sequence[str], environment: Mapping[str, str]) -> Plan:
+        if self._is_named:
+            return Plan(tuple(map(Import, self._modules)), end="after the named modules")
+        return plan_script(words, environment)
 
 
-def _digest_script(words: Sequence[str]) -> str:
-    """Return a digest of the script, or of a module below the working directory, or "" if there is no such file."""
+def plan_script(words: Sequence[str], environment: Mapping[str, str]) -> Plan:
+    """Return what can be imported in advance for a worker with this command line."""
     path, *arguments = (word for word in words[1:] if word != "-u")
-    if path == "-m" and arguments:
-        path = arguments[0].replace(".", os.sep)
-        path = os.path.join(path, "__main__.py") if os.path.isdir(path) else f"{path}.py"
-    if os.path.isfile(path):
-        with suppress(OSError), open(path, "rb") as script:
-            return hashlib.sha256(script.read()).hexdigest()
-    return ""
+    program = arguments[0] if path == "-m" and arguments else ""
+    package = program.partition(".")[0]
+    libraries = [*os.getenv("PYTHONPATH", "").split(os.pathsep), *sys.path]
+
+    @cache
+    def find_own(module: str) -> Source | None:
+        """The user's modules are those beside the script, and the package that ``-m`` runs."""
+        top, *parts = module.split(".")
+        spec = PathFinder.find_spec(top, [folder, *libraries] if top == package else [folder])
+        for part in parts:
+            spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
+        if spec is None or (spec.origin is None and not parts and top != package):
+            return None  # A plain folder, such as wandb/ with its logs, hides no installed library.
+        if spec.origin is None:
+            return Source(f"{module}/__init__.py", b"")
+        return _read_source(spec.origin) if isinstance(spec.loader, SourceFileLoader) else None
+
+    try:
+        folder = os.getcwd() if program else os.path.dirname(os.path.realpath(path))
+        PathFinder.invalidate_caches()
+        if program and find_own(f"{program}.__main__"):
+            program += ".__main__"
+        if script := find_own(program) if program else _read_source(os.path.join(os.getcwd(), path)):
+            return plan_imports(program, script, find_own, {**environment, **dict.fromkeys(ROUND_VARIABLES.split())})
+    except OSError as error:
+        return Plan(end=f"at once ({error})")
+    return Plan(end=f"at once (the source of {program} is not found)")
+
+
+def _read_source(path: str) -> Source:
+    if not os.path.isfile(path):  # To read a pipe would take the script away from the worker.
+        raise OSError(f"{path} is no regular file")
+    return Source(path, Path(path).read_bytes())

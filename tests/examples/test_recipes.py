@@ -26,8 +26,10 @@ LIBRARIES = {
 }
 LAUNCHERS = {"accelerate": "accelerate launch", "fsdp2": "torchx run"}
 SCRIPT = """
+    is_warm = os.environ["LIBRARY"] in sys.modules
+    # IMPORTS
     lightning = sys.modules.get("lightning.fabric.utilities.rank_zero")
-    say("started", is_warm=os.environ["LIBRARY"] in sys.modules, own_rank=lightning and lightning.rank_zero_only.rank)
+    say("started", is_warm=is_warm, own_rank=lightning and lightning.rank_zero_only.rank)
     import runpy
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -55,7 +57,7 @@ import os, sys
 class Witness:
     def find_spec(name, *_):
         if name == os.environ["LIBRARY"] and b"RANK" not in os.environ._data:
-            open(f"importing-{os.environ['JOB_NODE']}", "w").close()
+            open(f"importing-{os.getpid()}", "w").close()
 
 sys.meta_path.insert(0, Witness)
 """
@@ -75,6 +77,12 @@ def launch_as_in_the_manual(job, launcher):
         job.fork(node, run, {"PATH": path, "HOME": str(job.path)})
         if "--machine_rank" in line:  # On one host, the second machine could take the port of the first.
             job.says(node, "joining run")
+
+
+def begin_like(recipe):
+    """Return the script with the recipe's own imports, which are all that ``preload`` can see of it."""
+    imports = re.findall(r"^(?:import|from) .*", recipe.read_text(), re.M)
+    return SCRIPT.replace("# IMPORTS", "; ".join(imports))
 
 
 def final_weights(job, nodes):
@@ -98,14 +106,16 @@ def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recip
     job = ScriptJob(C10D, "2", "--max-restarts=1")
     job.write("sitecustomize.py", SITE)
     os.environ.update(STALL="1", PYTHONPATH=f"{job.path}{os.pathsep}{os.environ['PYTHONPATH']}")
-    job.runs(SCRIPT, "A", conf="preload=true").start("B")
+    job.write("complete_checkpoints.py", (ROOT / "examples/complete_checkpoints.py").read_text())
+    job.runs(begin_like(Path(os.environ["RECIPE"])), "A", conf="preload=true").start("B")
     job.hears("saving")
     job.start("C", conf="preload=true")
     cut = job.path / "checkpoints/start-000001/checkpoint-20"
     job.until((cut / "saved-by-0-of-2").exists)
     for file in cut.iterdir():
         os.truncate(file, file.stat().st_size // 2)
-    job.until(lambda: all((job.path / f"importing-{node}").exists() for node in "AC"))
+    used = {job.path / f"importing-{worker['pid']}" for worker in job.said("started")}
+    job.until(lambda: len(set(job.path.glob("importing-*")) - used) == 2)
     job.signal_node("B", signal.SIGKILL)
 
     assert final_weights(job, "AC") == expected
@@ -115,4 +125,4 @@ def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recip
     assert [worker["is_warm"] for worker in workers] == [True, True], job.logs()
     if recipe == "lightning":
         assert [worker["own_rank"] for worker in workers] == [0, 1]
-    assert re.findall(r".*(?:leaves out|before the script set it).*", job.log("A") + job.log("C")) == []
+    assert re.findall(r".*preloading ends at `.*", job.log("A") + job.log("C")) == []

@@ -187,7 +187,8 @@ def kill_a_worker_once(environment, nodes):
     job.write("imported.py", "import os\nopen(f'imported-{os.getpid()}', 'w').close()")
     job.run_on(environment, nodes, TRAINING, rounds=2)
     workers = job.hears("trained", len(nodes))
-    job.until(lambda: len(list(job.path.glob("imported-*"))) == 2 * len(nodes))  # The next workers are warm.
+    used = {job.path / f"imported-{worker['pid']}" for worker in workers}
+    job.until(lambda: len(set(job.path.glob("imported-*")) - used) == len(nodes))  # The next workers are warm.
     os.kill(workers[-1]["pid"], signal.SIGKILL)
     return job
 

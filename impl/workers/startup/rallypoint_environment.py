@@ -7,6 +7,7 @@ from _weakref import ref
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import FrameType
     from typing import Any
 
@@ -35,10 +36,8 @@ class EnvironmentWatch:
 
     def __init__(self) -> None:
         self.variables: set[str] = set()
-        self.is_strict = False
-        """Whether an import is stopped as soon as it reads an unknown variable."""
-        self._unknown_later: set[str] = set()
-        self._read_first: set[str] = set()
+        """The variables that the imports have read or changed."""
+        self.changed: set[str] = set()
         self._rank_holder: Any = None
         self._plain = type(os.environ)
         self._environments: tuple[object, ...] = os.environ, os.environb
@@ -49,6 +48,8 @@ class EnvironmentWatch:
     def __enter__(self) -> None:
         methods = {
             "__getitem__": lambda environment, name: self._read(environment, name),  # noqa: PLW0108
+            "__setitem__": lambda environment, name, value: self._change(environment, name, value),  # noqa: PLW0108
+            "__delitem__": lambda environment, name: self._change(environment, name),  # noqa: PLW0108
             "__iter__": lambda environment: iter(self._list(environment)),
             "__repr__": lambda environment: f"environ({dict(environment)})",
         }
@@ -59,22 +60,22 @@ class EnvironmentWatch:
         for environment in self._environments:
             environment.__class__ = self._plain
 
-    def mark_unknown(self, name: str) -> None:
-        """Treat a variable that the worker will change like those of the round, for all further imports."""
-        self._unknown_later.add(name)
-        self._listed.setdefault(name, name)
+    def list_used_variables(self) -> "list[str]":
+        """Return the round's variables that were used, even if a library has caught the error."""
+        return [name for name in self._listed if name in self._used]
 
-    def is_late(self, name: str) -> bool:
-        """Might a cold worker change this variable before an import that has read it here?"""
-        return name in self.variables and (name in self._read_first or name not in self._unknown_later)
-
-    def take_used_variables(self) -> "list[str]":
-        """Return the unknown variables that were used since the last call."""
-        used, self._used = self._used, set()
-        return [name for name in self._listed if name in used]
+    def try_without_round(self, function: "Callable[[], object]") -> bool:
+        """Return False if the function needs a variable of the round. That does not count against the import."""
+        used = self._used.copy()
+        try:
+            function()
+        except RoundVariableError:
+            self._used = used
+            return False
+        return True
 
     def find_kept_variables(self) -> "list[str]":
-        """Return the unknown variables whose placeholders are still kept."""
+        """Return the round's variables whose placeholders are still kept."""
         if any(placeholder() is not None for _, placeholder in self._placeholders):
             gc.collect()
         self._placeholders = [entry for entry in self._placeholders if entry[1]() is not None]
@@ -101,19 +102,28 @@ class EnvironmentWatch:
             placeholder = self._create_placeholder(name)
             self._placeholders.append((name, ref(placeholder)))
             return placeholder
-        if name == "RANK" and name not in self._unknown_later and (holder := _find_rank_holder(sys._getframe(1))):
+        if name == "RANK" and (holder := _find_rank_holder(sys._getframe(1))):
             if not hasattr(holder, "rank"):
                 holder.rank = self._create_placeholder(name)
                 self._rank_holder, self._rank_placeholder = holder, ref(holder.rank)
             return "0"
+        self._note_use(name)
+        return self._plain.__getitem__(environment, name)
+
+    def _change(self, environment: "os._Environ[str]", name: str, *value: str) -> None:
+        self._note_use(name)
+        if value:
+            self._plain.__setitem__(environment, name, *value)
+        else:
+            self._plain.__delitem__(environment, name)
+        self.changed.add(os.fsdecode(name))
+
+    def _note_use(self, name: object) -> None:
         if isinstance(name, str | bytes):
-            self.variables.add(text := os.fsdecode(name))
-            if not self.is_strict:
-                self._read_first.add(text)
-            elif text in self._listed:
+            if (text := os.fsdecode(name)) in self._listed:
                 self._used.add(text)
                 raise RoundVariableError(text)
-        return self._plain.__getitem__(environment, name)
+            self.variables.add(text)
 
     def _create_placeholder(self, name: str) -> object:
         def refuse(*_: object) -> None:

@@ -1,8 +1,10 @@
 """A spare: an interpreter with the worker's own command line, which imports modules and then waits for its round.
 
-When ``start`` returns, Python runs the script as it always does. Each message of the agent has two descriptors.
-``LEARN`` comes with an import list and a file for the modules that are refused. The last message has the worker's
-environment, what has changed in it, and where to record imports. It comes with standard output and standard error.
+When ``start`` returns, Python runs the script as it always does. The agent passes a file with the plan, which lists the
+imports in their order. Its one message has the worker's environment and what has changed in it, and comes with standard
+output and standard error.
+
+An import that cannot be done in advance may have left traces. So the spare then starts again, and ends before that one.
 """
 
 import _socket
@@ -14,86 +16,125 @@ import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:  # The agent imports this file for its constants.
-    from .rallypoint_environment import EnvironmentWatch, RoundVariableError
-    from .rallypoint_imports import VARIABLE_MARK, ImportRecorder, LibraryGate, Refusal
+    from .rallypoint_environment import EnvironmentWatch
+    from .rallypoint_imports import ImportGate, Refusal
 else:
-    from rallypoint_environment import EnvironmentWatch, RoundVariableError
-    from rallypoint_imports import VARIABLE_MARK, ImportRecorder, LibraryGate, Refusal
+    from rallypoint_environment import EnvironmentWatch
+    from rallypoint_imports import ImportGate, Refusal
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Any
 
 SPARE_VARIABLE = "RALLYPOINT_SPARE"
-PROBLEM_VARIABLE = "RALLYPOINT_SPARE_PROBLEM"
+END_VARIABLE = "RALLYPOINT_SPARE_END"
 MAX_MESSAGE_BYTES = 1 << 20
 OUTPUTS = (1, 2)
-LEARN = b"learn"
 GENERATED_MODULE = "_remote_module_non_scriptable"  # An older torch writes this file anew in each process.
 
 
 class Preload:
-    """Imports modules as the script would, and remembers what the result depends on."""
+    """Imports modules as the script would, and remembers what the result depends on.
 
-    def __init__(self, modules: "list[str]") -> None:
+    ``script_variables`` are those that the script reads between its imports. With ``is_named``, the user has chosen
+    the modules.
+    """
+
+    def __init__(self, script_variables: "frozenset[str]", is_named: bool) -> None:
+        self.count = 0
+        """How many of the planned imports are done."""
+        self._script_variables = script_variables
         self._environment = EnvironmentWatch()
         self._folder = _script_folder()
+        self._gate = ImportGate(self._folder, admits_own_modules=is_named)
         self._outputs = [_create_nameless_file() for _ in OUTPUTS]
-        self._gate = LibraryGate(self._folder)
+        self._late_warnings: list[tuple[list[int], Callable[[], object]]] = []
+        self._taken_names: dict[tuple[str, str], object] = {}
         self._files: dict[str, tuple[int, ...]] = {}
-        self.refusals: dict[str, str] = {}
-        """Why learned modules cannot be preloaded. After such an attempt, this process must not run the script."""
-        local_names = _list_names(self._folder)
-        self._run_imports(lambda: [__import__(name) for name in modules])
-        self._hiding_names = local_names & sys.modules.keys()
-        if names := self._environment.take_used_variables() or self._environment.find_kept_variables():
-            raise RoundVariableError(names[0])
+        self._hiding_names: set[str] = set()
 
-    def learn(self, entries: "dict[str, str]", skipped: "set[str]", report: int, is_due: "Callable[[], bool]") -> None:
-        """Import the libraries of a list, until the next message ``is_due``."""
-
-        def import_libraries() -> None:
-            for name in entries:
-                if name.startswith(VARIABLE_MARK):
-                    self._environment.mark_unknown(name.removeprefix(VARIABLE_MARK))
-                elif name not in skipped and self._gate.should_import(name):
-                    if is_due():
-                        break
-                    os.pwrite(report, marshal.dumps({**self.refusals, name: "it ends the interpreter"}), 0)
-                    if not self._try_import(name):
-                        break
-
-        self._environment.is_strict = True
-        self._gate.locations = {name: location for name, location in entries.items() if location}
-        for name, location in self._gate.locations.items():
-            if self._gate.begun.get(name, location) != location:
-                self.refusals[name] = "the worker finds it in another place"
-        sys.meta_path.insert(0, self._gate)
-        self._run_imports(import_libraries)
-        sys.meta_path.remove(self._gate)
-        os.pwrite(report, marshal.dumps(self.refusals), 0)
-
-    def _try_import(self, name: str) -> bool:
-        """Return whether the faults of further modules can still be told from those of this one."""
-        begun = self._gate.begun.copy()
+    def run(self, imports: "list[tuple[str, str, str, str, int]]", is_due: "Callable[[], bool]") -> None:
+        """Raises Refusal. Once the round ``is_due``, all libraries but torch are left to the script."""
+        began, local_names = time.time_ns(), _list_names(self._folder)
+        originals = [os.dup(target) for target in OUTPUTS]
+        for target, output in zip(OUTPUTS, self._outputs, strict=True):
+            os.dup2(output, target)
+        sys.path.insert(0, self._folder)  # Python adds it only after this file has run.
+        warnings = vars(__import__("warnings"))
+        show_warning = warnings["_showwarnmsg"]
+        warnings["_showwarnmsg"] = lambda message: self._show_warning(warnings, show_warning, message)
         try:
-            __import__(name)
+            with self._environment, self._gate:
+                for module, name, importer, path, line in imports:
+                    if _is_library(module) and module.partition(".")[0] != "torch" and is_due():
+                        break
+                    self._import(module, name, importer, path, line)
+                    self.count += 1
+            sys.stdout.flush()
+        finally:
+            warnings["_showwarnmsg"] = show_warning
+            _redirect_outputs(originals)
+        del sys.path[0]
+        self._hiding_names = local_names & sys.modules.keys()
+        self._identify_files(began)
+        gc.freeze()  # The collector need not walk through the modules again, which also shortens the worker's exit.
+
+    def _import(self, module: str, name: str, importer: str, path: str, line: int) -> None:
+        """The statement seems to stand where the script has it, because warnings and their filters name that place."""
+        statement = f"from {module} import {name}" if name else f"import {module}"
+        names, failure = {"__name__": importer}, ""
+        try:
+            exec(compile("\n" * (line - 1) + statement, path, "exec"), names)
         except BaseException as error:
-            self.refusals[name] = str(error) if isinstance(error, Refusal) else f"it raises {error!r}"
-            self._gate.begun = begun
-        kept = self._environment.find_kept_variables()
-        if names := self._environment.take_used_variables() or kept:
-            self.refusals[name] = f"it reads {names[0]}, which the round or the script sets"
-        if has_device := _is_device_initialized():
-            self.refusals[name] = "it initializes a device"
-        return not kept and not has_device
+            failure = f"it raises {error!r}"
+        if problem := self._find_problem() or failure:
+            raise Refusal(f"at `{statement}` ({problem})")
+        for taken in names.keys() - {"__name__", "__builtins__"} if name else ():
+            self._taken_names[module, taken] = _read_names(sys.modules.get(module)).get(taken)
+
+    def _find_problem(self) -> str:
+        """Return why the last import might have had another result in its place in the script, or ""."""
+        if variables := self._environment.list_used_variables() or self._environment.find_kept_variables():
+            return f"it uses {variables[0]}, which only the round sets"
+        if variables := sorted(self._environment.changed & self._script_variables):
+            return f"it changes {variables[0]}, which the script reads"
+        if sys.path[:1] != [self._folder]:
+            return "it puts a folder before the script's on sys.path"
+        for (module, name), value in self._taken_names.items():
+            if _read_names(sys.modules.get(module)).get(name) is not value:
+                return f"it replaces {module}.{name}, which the script takes earlier"
+        return self._gate.refusal or ("it initializes a device" if _is_device_initialized() else "")
+
+    def _show_warning(self, warnings: "dict[str, Any]", show: "Callable[[object], None]", message: object) -> None:
+        """A handler that needs the rank, as that of torch_npu does, gets the warning when the round has come."""
+        handler = warnings.get("showwarning")
+
+        def show_later() -> None:
+            latest, warnings["showwarning"] = warnings.get("showwarning"), handler
+            try:
+                show(message)
+            finally:
+                warnings["showwarning"] = latest
+
+        if not self._environment.try_without_round(lambda: show(message)):
+            self._late_warnings.append((self._measure_outputs(), show_later))
+
+    def _measure_outputs(self) -> "list[int]":
+        return [os.fstat(output).st_size for output in self._outputs]
+
+    def _identify_files(self, began: int) -> None:
+        for name, module in list(sys.modules.items()):
+            path = None if name == GENERATED_MODULE else _read_names(module).get("__file__")
+            if isinstance(path, str) and os.path.isabs(path):
+                identity = _identify_file(path)
+                is_version_unknown = began <= identity[0] <= time.time_ns()
+                self._files[path] = () if is_version_unknown else identity
 
     def enter_round(self, rank: str, changed_variables: "set[str]") -> str:
         """Return why this process might not behave like a new one, or ""."""
-        for name, reason in self.refusals.items():
-            return f"{name} cannot be preloaded: {reason}"
         if not self._environment.hand_over_rank(rank):
             return "an import has copied Lightning's rank, which only the round sets"
         if names := sorted(self._environment.variables & changed_variables):
-            return f"an import has read {', '.join(names)}, which only the round sets"
+            return f"an import has used {', '.join(names)}, which only the round sets"
         for path, identity in self._files.items():
             if _identify_file(path) != identity:
                 return f"{path} has changed"
@@ -104,16 +145,21 @@ class Preload:
         return ""
 
     def replay_output(self) -> None:
-        """Write what the imports have printed to where the worker's output goes."""
-        for target, output in zip(OUTPUTS, self._outputs, strict=True):
-            if size := os.fstat(output).st_size:
-                os.write(target, os.pread(output, size, 0))
+        """Write what the imports have printed to where the worker's output goes, and show their warnings in between."""
+        starts = [0] * len(OUTPUTS)
+        for ends, show_warning in [*self._late_warnings, (self._measure_outputs(), lambda: None)]:
+            for target, output, start, end in zip(OUTPUTS, self._outputs, starts, ends, strict=True):
+                if end > start:
+                    os.write(target, os.pread(output, end - start, start))
+            show_warning()
+            starts = ends
+        for output in self._outputs:
             os.close(output)
 
     def warn_of_late_variables(self) -> None:
         """Say once that the script changes a variable that the imports have read. ``os.environ`` calls ``putenv``."""
         putenv, worker = os.putenv, os.getpid()
-        values = {name: os.environ.get(name) for name in filter(self._environment.is_late, self._environment.variables)}
+        values = {name: os.environ.get(name) for name in self._environment.variables}
 
         def warn_and_put(name: "str | bytes", value: "str | bytes") -> None:
             text = os.fsdecode(name)
@@ -123,28 +169,6 @@ class Preload:
             putenv(name, value)
 
         vars(os)["putenv"] = warn_and_put
-
-    def _run_imports(self, run: "Callable[[], object]") -> None:
-        began = time.time_ns()
-        originals = [os.dup(target) for target in OUTPUTS]
-        for target, output in zip(OUTPUTS, self._outputs, strict=True):
-            os.dup2(output, target)
-        sys.path.insert(0, self._folder)  # Python adds it only after this file has run.
-        try:
-            with self._environment:
-                run()
-            sys.stdout.flush()
-        finally:
-            sys.path.remove(self._folder)
-            _redirect_outputs(originals)
-        for name, module in list(sys.modules.items()):
-            path = None if name == GENERATED_MODULE else _find_file(module)
-            if isinstance(path, str) and os.path.isabs(path) and path not in self._files:
-                identity = _identify_file(path)
-                is_version_unknown = began <= identity[0] <= time.time_ns()
-                self._files[path] = () if is_version_unknown else identity
-        self._environment.find_kept_variables()  # This collects placeholders, which is impossible once they are frozen.
-        gc.freeze()  # The collector need not walk through the modules again, which also shortens the worker's exit.
 
 
 def start() -> None:
@@ -161,79 +185,69 @@ def start() -> None:
 
 
 def _become_worker(setting: str) -> None:
-    descriptor, *modules = setting.split()
-    problem = os.environ.pop(PROBLEM_VARIABLE, "")
-    preload = None if problem else _preload_or_start_again(modules, descriptor)
-    message, outputs = _wait_for_round(int(descriptor), preload)
-    environment, changes, import_log = marshal.loads(message)
-    if preload is None or (problem := preload.enter_round(environment["RANK"], set(changes))):
-        print(f"rallypoint: rank {environment.get('RANK')} starts cold: {problem}", file=sys.stderr, flush=True)
+    descriptor, plan_file, count = map(int, setting.split())
+    connection = _socket.socket(fileno=descriptor)
+    connection.settimeout(None)  # The user's sitecustomize may have set a default.
+    imports, script_variables, end, is_named = marshal.loads(os.pread(plan_file, os.fstat(plan_file).st_size, 0))
+    end = os.environ.pop(END_VARIABLE, end)
+    preload, first_environment, first_folder = Preload(script_variables, is_named), dict(os.environ), os.getcwd()
+    try:
+        preload.run(imports[:count], lambda: _has_message(connection))
+    except Refusal as refusal:
+        path = os.pathsep.join(filter(None, [os.path.dirname(__file__), first_environment.get("PYTHONPATH")]))
+        again = {SPARE_VARIABLE: f"{descriptor} {plan_file} {preload.count}", END_VARIABLE: str(refusal)}
+        os.chdir(first_folder)
+        os.execve(sys.executable, sys.orig_argv, {**first_environment, **again, "PYTHONPATH": path})
+    os.close(plan_file)
+    if preload.count < count:
+        end = f"before {imports[preload.count][0]} (the round has come)"
+    environment, changes, outputs = _wait_for_round(connection)
+    has_libraries = any(_is_library(module) for module, *_ in imports[: preload.count])
+    problem = preload.enter_round(environment["RANK"], set(changes)) if has_libraries else f"preloading ends {end}"
+    if problem:
+        print(f"rallypoint: rank {environment['RANK']} starts cold: {problem}", file=sys.stderr, flush=True)
         _redirect_outputs(outputs)
+        os.chdir(first_folder)
         os.execve(sys.executable, sys.orig_argv, environment)
-    _confirm_warm_start(environment)
+    _confirm_warm_start(environment, end)
     _redirect_outputs(outputs)
-    preload.replay_output()
     for name, value in changes.items():  # The imports may have set variables, too, which must stay.
         if value is None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+    preload.replay_output()
     sys.path_importer_cache.clear()
-    preload.warn_of_late_variables()
-    if import_log:
-        sys.meta_path.insert(0, ImportRecorder(import_log))
+    if is_named:
+        preload.warn_of_late_variables()
 
 
-def _confirm_warm_start(environment: "dict[str, str]") -> None:
+def _confirm_warm_start(environment: "dict[str, str]", end: str) -> None:
     """One line for each node is enough, because every worker that starts cold says so."""
     if environment.get("LOCAL_RANK") == "0" and environment.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG"):
-        line = f"rallypoint: rank {environment['RANK']} starts warm, with {len(sys.modules)} modules preloaded\n"
+        line = f"rank {environment['RANK']} starts warm, with {len(sys.modules)} modules; preloading ends {end}"
         try:  # noqa: SIM105 (contextlib may not be loaded)
-            os.write(2, line.encode())
+            os.write(2, f"rallypoint: {line}\n".encode(errors="replace"))
         except OSError:
             pass
 
 
-def _preload_or_start_again(modules: "list[str]", descriptor: str) -> Preload:
-    """After a problem, the spare waits as an empty interpreter, which holds neither memory nor a device."""
-    environment = dict(os.environ)
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.path.dirname(__file__), os.getenv("PYTHONPATH")]))
-    try:
-        preload = Preload(modules)
-        problem = "an import has initialized a device" if _is_device_initialized() else ""
-    except RoundVariableError as error:
-        problem = f"an import has copied {error}, which only the round sets"
-    except (Exception, SystemExit) as error:
-        problem = f"an import has failed: {error!r}"
-    if problem:
-        os.execve(sys.executable, sys.orig_argv, {**environment, SPARE_VARIABLE: descriptor, PROBLEM_VARIABLE: problem})
-    return preload
+def _is_library(module: str) -> bool:
+    return module.partition(".")[0] not in sys.stdlib_module_names
 
 
 def _is_device_initialized() -> bool:
-    torch = vars(sys.modules["torch"])
-    return any(torch[name].is_initialized() for name in ("cuda", "npu") if name in torch)
+    torch = _read_names(sys.modules.get("torch"))
+    return any(torch[name].is_initialized() for name in ("cuda", "npu", "xpu") if name in torch)
 
 
-def _wait_for_round(descriptor: int, preload: "Preload | None") -> "tuple[bytes, list[int]]":
-    connection = _socket.socket(fileno=descriptor)
-    connection.settimeout(None)  # A preloaded module may have set a default.
-    while True:
-        message, ancillary, _, _ = connection.recvmsg(MAX_MESSAGE_BYTES, _socket.CMSG_SPACE(4 * len(OUTPUTS)))
-        if not message:  # The agent has died, or will replace this process.
-            os._exit(0)
-        descriptors = list(memoryview(ancillary[0][2]).cast("i"))
-        if message != LEARN:
-            connection.close()
-            return message, descriptors
-        lesson, report = descriptors
-        if preload is not None and not preload.refusals:
-            entries, skipped = marshal.loads(os.pread(lesson, os.fstat(lesson).st_size, 0))
-            preload.learn(entries, skipped, report, lambda: _has_message(connection))
-            if preload.refusals:
-                connection.shutdown(_socket.SHUT_RD)  # A round that has come already is still received.
-        os.close(lesson)
-        os.close(report)
+def _wait_for_round(connection: "_socket.socket") -> "tuple[dict[str, str], dict[str, str | None], list[int]]":
+    message, ancillary, _, _ = connection.recvmsg(MAX_MESSAGE_BYTES, _socket.CMSG_SPACE(4 * len(OUTPUTS)))
+    if not message:  # The agent has died, or will replace this process.
+        os._exit(0)
+    connection.close()
+    environment, changes = marshal.loads(message)
+    return environment, changes, list(memoryview(ancillary[0][2]).cast("i"))
 
 
 def _has_message(connection: _socket.socket) -> bool:
@@ -244,12 +258,13 @@ def _has_message(connection: _socket.socket) -> bool:
     return True
 
 
-def _find_file(module: object) -> object:
+def _read_names(module: object) -> "dict[str, Any]":
     """Asking a lazy module for an attribute would load it."""
     try:
-        return object.__getattribute__(module, "__dict__").get("__file__")
+        names: dict[str, Any] = object.__getattribute__(module, "__dict__")
     except AttributeError:
-        return None
+        return {}
+    return names
 
 
 def _create_nameless_file() -> int:

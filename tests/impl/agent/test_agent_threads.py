@@ -14,13 +14,11 @@ from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 from isolated_tests import in_own_process
 from torch.distributed import DistError, DistStoreError, HashStore
 
-from rallypoint.impl.agent import preloading
 from rallypoint.impl.agent.patches import replaced
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.job import progress
@@ -31,7 +29,6 @@ from rallypoint.impl.job.trace import JobTrace, encode_event
 from rallypoint.model.job.assignments import Address
 from rallypoint.model.job.events import Sent, Written
 from rallypoint.model.job.fencing import Sign
-from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.machine import recording
 from rallypoint.model.job.record import Record
 from rallypoint.testing.contracts.drivers.isolation import await_that, read_log, write_file
@@ -82,29 +79,6 @@ def test_only_a_nodes_last_word_proves_its_end(ending, had_hiccup):
         assert watcher.refused.is_set()
         assert watcher.sign is (Sign.GUARD_WORD if ending == "last word" else Sign.REFUSED)
         assert watcher.descriptor() is None
-
-
-@pytest.mark.parametrize("is_first", [False, True])
-@pytest.mark.parametrize("relaunched", ["same", "another command", "another script"])
-@in_own_process
-def test_a_standby_learns_the_imports_of_the_first_rank_of_its_program(is_first, relaunched):
-    store = HashStore()
-    rendezvous: Any = SimpleNamespace(job_store=lambda: store)
-    member = mock.Mock(is_learning=True, starts=1, has_first_rank=is_first, script_digest="a")
-    standby = mock.Mock(is_learning=True, starts=0, has_first_rank=False)
-    standby.script_digest = "b" if relaunched == "another script" else "a"
-    member.learn.return_value = standby.learn.return_value = b"numpy /lib\n"
-    launches = [Launch("role", (), stable=(it,)) for it in ("a", "b" if relaunched == "another command" else "a")]
-    with replaced(preloading, "LEARN_INTERVAL_S", 0.001), replaced(preloading, "SHARE_INTERVAL_S", 0.001):
-        for spares, launch in zip((member, standby), launches, strict=True):
-            with preloading.learning_imports(spares, rendezvous, launch):
-                await_that(partial(_was_called_twice, spares.learn))
-    assert {call.args for call in member.learn.call_args_list} == {(b"",)}
-    assert standby.learn.call_args_list[0].args == (b"numpy /lib\n" if is_first and relaunched == "same" else b"",)
-
-
-def _was_called_twice(function: mock.Mock) -> bool:
-    return len(function.call_args_list) >= 2
 
 
 @pytest.mark.parametrize("changes_at_s", [10, 100])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from torch.distributed import HashStore
 
-from rallypoint.impl.job.imports import SharedImports
 from rallypoint.impl.job.problems import Problems
 from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.evidence import OWN, Evidence, Failure
@@ -55,16 +54,6 @@ def test_the_record_is_replaced_only_by_a_node_that_knows_its_latest_version(is_
         first.read_record()
     assert first.replace_record(before, Record(round=1)) != is_overtaken
     assert second.read_record().round == (2 if is_overtaken else 1)
-
-
-@pytest.mark.parametrize("max_bytes", [3, 100])
-def test_a_standby_fetches_each_list_of_imports_once(max_bytes):
-    store = HashStore()
-    member, standby = SharedImports(store), SharedImports(store)
-    for text in b"", b"a /lib\n", b"b /lib\n":
-        if text:
-            member.publish("program", text)
-        assert [standby.fetch("program", max_bytes) for _ in range(2)] == [text[:max_bytes], b""]
 
 
 @pytest.mark.parametrize("kind", list(Trouble))

@@ -94,19 +94,19 @@ def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
 
 
 @pytest.mark.parametrize(
-    ("conf", "torch", "reason"),
+    ("torch", "reason"),
     [
-        ("preload=missing", TORCH, "an import has failed: ModuleNotFoundError"),
-        ("preload=torch", f"{TORCH}os.getenv('RANK')", "an import has read RANK"),
-        ("preload=torch", f"{TORCH}class cuda: is_initialized = lambda: True", "an import has initialized a device"),
+        (f"{TORCH}os.environ._data[b'RANK']", "it raises KeyError"),
+        (f"{TORCH}os.getenv('RANK')", "it uses RANK"),
+        (f"{TORCH}class cuda: is_initialized = lambda: True", "it initializes a device"),
     ],
-    ids=["missing", "rank", "device"],
+    ids=["failure", "rank", "device"],
 )
 @isolated(120)
-def test_a_doubtful_import_makes_the_worker_start_cold(conf, torch, reason):
-    job = job_with(conf=conf, torch=torch).runs(SCRIPT, "A")
+def test_a_doubtful_import_makes_the_worker_start_cold(torch, reason):
+    job = job_with(torch=torch).runs(SCRIPT, "A")
     job.hears("started", is_warm=False)
-    assert f"rank 0 starts cold: {reason}" in job.log("A")
+    assert f"rank 0 starts cold: preloading ends at `import torch` ({reason}" in job.log("A")
     assert "starts warm" not in job.log("A")
 
 

@@ -1,4 +1,4 @@
-"""What warm interpreters learn, and when they are not used. A few lines stand for torch and for each library."""
+"""What warm interpreters import, and when they are not used. A few lines stand for torch and for each library."""
 
 from __future__ import annotations
 
@@ -6,15 +6,13 @@ import os
 import signal
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from isolated_tests import in_own_process
 
-from rallypoint.impl.core.options import LEARNED_MODULES
-from rallypoint.impl.workers.spares import Spares
-from rallypoint.model.workers import imports
+from rallypoint.impl.core.options import SCRIPT_IMPORTS
+from rallypoint.impl.workers.spares import Command, Spares
 from rallypoint.testing.contracts.drivers.isolation import (
     await_that,
     list_children,
@@ -22,25 +20,32 @@ from rallypoint.testing.contracts.drivers.isolation import (
     read_log,
     write_file,
 )
-from rallypoint.testing.contracts.drivers.preload import ROUND, SCRIPT, Library, install, keep_spare, run_worker
+from rallypoint.testing.contracts.drivers.preload import (
+    ROUND,
+    SCRIPT,
+    install,
+    keep_spare,
+    run_worker,
+    wait_for_imports,
+)
 
-LEARNED = {
-    "plain": Library("import colorsys, _random; os.getenv('LOCAL_RANK')"),
-    "package": Library(""),
-    "package.part": Library(""),
-    "lists": Library("own = [name for name in os.environ if name.startswith('TQDM_')]"),
-    "probes": Library("sys.meta_path[0].find_spec('mine')\ntry: import missing\nexcept ImportError: pass"),
-    "targeted": Library(""),
-    "fails": Library("raise ValueError('broken')", is_safe=False),
-    "exits": Library("is_early and os._exit(3)", is_safe=False),
-    "uses_device": Library("torch.cuda.is_used = is_early", is_safe=False),
-    "reads_rank": Library("rank = os.getenv('RANK'); value = lambda: rank", is_safe=False),
-    "reads_home": Library("home = os.getenv('HF_HOME'); value = lambda: home", is_safe=False),
-    "copies": Library("copy = dict(os.environ); value = lambda: copy['RANK']", is_safe=False),
-    "imports_moved": Library("import moved; value = moved.value", is_safe=False),
-    "imports_mine": Library("try: import mine\nexcept Exception: pass", is_safe=False),
+DEVICE = {
+    "site-packages/torch/__init__.py": "import torch._C, torch.cuda",
+    "site-packages/torch/_C.py": "def _cuda_init(): open(f'device-{os.getpid()}', 'w').close()",
+    "site-packages/torch/cuda.py": "def is_initialized(): return False",
 }
-OWN_MODULES = {"mine": "job/mine.py", "editable": "source/editable.py", "moved": "vendored/moved.py"}
+
+
+def keep_script_spare(words):
+    spares = Spares([SCRIPT_IMPORTS], [Command(tuple(words), {"LOCAL_RANK": "0"})])
+    spares.refill()
+    return closing(spares)
+
+
+def write_script(imports, path="job/train.py"):
+    """It lists the libraries that were preloaded."""
+    early = "early = [name for name in ('first', 'middle', 'last') if name in sys.modules]"
+    write_file(path, f"import sys\n{early}\nimport {imports}\nsys.stdout.flush()\nprint((early, []))")
 
 
 @pytest.mark.ci
@@ -68,7 +73,6 @@ def test_a_spare_that_does_not_fit_is_ended_and_not_used(problem):
         spares.refill()
         [pid] = list_children(os.getpid())
         assert spares.is_enabled
-        assert not spares.is_learning
         if problem == "has died":
             os.kill(pid, signal.SIGKILL)
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
@@ -79,77 +83,79 @@ def test_a_spare_that_does_not_fit_is_ended_and_not_used(problem):
     assert "cold" in read_log()
 
 
-def _has_learned(spares: Spares, shared: bytes, expected: set[str]) -> bool:
-    """Has the latest spare imported the last library, and no doubtful one before it?"""
-    spares.learn(shared)
-    lines = [line.split() for line in read_file("imports").split("\n")[:-1]]
-    imported = {name for pid, name in lines if pid == lines[-1][0]}
-    if "last" not in imported or not all(LEARNED[name].is_safe for name in imported & LEARNED.keys()):
-        return False
-    assert imported == expected
-    return True
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("path", "source", "reason"),
+    [
+        ("target/middle.py", "", ""),
+        ("site-packages/middle.py", "try: import missing\nexcept ImportError: pass", ""),
+        ("site-packages/middle.py", "import importlib.util; importlib.util.find_spec('mine')", ""),
+        ("site-packages/middle.py", "assert b'RANK' in os.environ._data", "it raises Assert"),
+        ("site-packages/middle.py", "try: os.getenv('RANK')\nexcept BaseException: pass", "it uses RANK"),
+        ("site-packages/middle.py", "try: import mine\nexcept BaseException: pass", "mine is no installed library"),
+        ("site-packages/middle.py", "torch.cuda.is_used = True", "it initializes a device"),
+        ("source/middle.py", "", "middle is no installed library"),
+    ],
+)
+@in_own_process
+def test_preloading_ends_at_the_first_library_that_is_left_out_and_the_log_says_why(path, source, reason):
+    install({"site-packages/first.py": "", path: source, "site-packages/last.py": "", "job/mine.py": ""})
+    write_file("target/middle-1.dist-info/RECORD", "middle.py,,\n")
+    write_script("first, middle, last")
+    words = [sys.executable, "job/train.py"]
+    with keep_script_spare(words) as spares:
+        assert run_worker(words, spares).preloaded == (["first"] if reason else ["first", "middle", "last"])
+    assert (f"preloading ends at `import middle` ({reason}" if reason else "job/train.py:4") in read_log()
 
 
 @pytest.mark.ci
-@settings(max_examples=3)
-@given(order=st.permutations([*LEARNED, *OWN_MODULES]), is_standby=st.booleans())
 @in_own_process
-def test_a_spare_learns_the_installed_libraries_that_are_safe(order, is_standby):
-    files = {f"site-packages/{name}.py": it.source for name, it in LEARNED.items() if not name.startswith("package")}
-    files["target/targeted.py"] = files.pop("site-packages/targeted.py")
-    others = ["site-packages/last.py", *(f"site-packages/package/{it}.py" for it in ("__init__", "part", "__main__"))]
-    install(files | dict.fromkeys([*others, *OWN_MODULES.values()], ""))
-    write_file("site-packages/moved.py", "value = lambda: 'hidden by the script'")
-    write_file("target/targeted-1.dist-info/RECORD", "targeted.py,,\n")
-    words = [sys.executable, "job/train.py", *order, "last"]
-    safe = {"last", *(name for name, library in LEARNED.items() if library.is_safe)}
-    with keep_spare(words, LEARNED_MODULES) as member:
-        first = run_worker(words, member)
-        assert (first.preloaded, member.starts, member.has_first_rank) == ([], 1, True)
-        forged = member.learn(b"").replace(b"\nlast ", b"\npackage.__main__ \nthis \nfails.part \nlast ")
-        os.remove("imports")
-        with keep_spare(words, LEARNED_MODULES) if is_standby else closing(member) as spares:
-            spares.refill()
-            await_that(lambda: _has_learned(spares, forged if is_standby else b"", safe))
-            second = run_worker(words, spares)
-    assert set(second.preloaded) == safe
-    assert second.behaviour == first.behaviour
-    assert not read_file("err")
-    assert any(name in read_log() for name in LEARNED.keys() - safe)
+def test_a_spare_never_initializes_a_device_and_its_worker_can():
+    install({"site-packages/first.py": "", "site-packages/last.py": "torch._C._cuda_init()", **DEVICE})
+    write_script("first, last")
+    words = [sys.executable, "job/train.py"]
+    with keep_script_spare(words) as spares:
+        wait_for_imports()
+        assert not list(Path().glob("device-*"))
+        assert run_worker(words, spares).preloaded == ["first"]
+    assert list(Path().glob("device-*"))
+    assert "it initializes a device" in read_log()
+
+
+@pytest.mark.ci
+@in_own_process
+def test_a_spare_leaves_further_libraries_to_the_script_when_the_round_has_come():
+    waits = "import time\nwhile not os.path.exists('woken'): time.sleep(0.01)"
+    install({"site-packages/first.py": waits, "site-packages/last.py": ""})
+    write_script("first, last")
+    words = [sys.executable, "job/train.py"]
+    with keep_script_spare(words) as spares, open("out", "w") as out:
+        await_that(lambda: read_file("imports"))
+        worker = spares.take(0, words, {**os.environ, **ROUND}, [out.fileno(), 2])
+        Path("woken").touch()
+        assert worker.wait() == 0
+    assert read_file("out") == "(['first'], [])\n"
 
 
 PROGRAMS = [
     ("job/train.py", ("job/train.py",)),
     ("job/train.py", ("-u", "-m", "job.train")),
     ("a/__main__.py", ("-m", "a")),
+    ("site-packages/tool/train.py", ("-m", "tool.train")),
 ]
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize(("path", "arguments"), PROGRAMS)
 @in_own_process
-def test_a_changed_script_does_not_get_the_imports_of_the_old_one(program):
-    path, arguments = program
-    install({"site-packages/last.py": ""}, path)
-    words = [sys.executable, *arguments, "last"]
-    with keep_spare(words, LEARNED_MODULES) as spares:
-        run_worker(words, spares)
-        os.remove("imports")
+def test_an_edited_script_starts_warm_only_if_it_begins_with_the_same_imports(path, arguments):
+    install({"site-packages/last.py": ""})
+    write_script("last", path)
+    words = [sys.executable, *arguments]
+    with keep_script_spare(words) as spares:
+        write_file(path, f"'A docstring.'\n{read_file(path)}")
+        assert run_worker(words, spares).preloaded == ["last"]
         spares.refill()
-        await_that(lambda: _has_learned(spares, b"", {"last"}))
-        write_file(path, f"{SCRIPT}\n")
-        assert not run_worker(words, spares).preloaded
-
-
-def test_a_refused_module_is_logged_once_with_its_reason():
-    line = imports.describe_refusals({"numpy": "it reads RANK"}, ())
-    assert "numpy" in line
-    assert "it reads RANK" in line
-    assert not imports.describe_refusals({"numpy": "it reads RANK"}, ("numpy",))
-
-
-@pytest.mark.parametrize("room", [0, 1])
-def test_a_full_list_of_imports_takes_no_further_module(room):
-    known = dict.fromkeys(map("m{}".format, range(imports.MAX_ENTRIES - room)), "")
-    entries = imports.extend_imports(known, b"new /lib\nm0 /moved\n")
-    assert (len(entries), entries["m0"]) == (imports.MAX_ENTRIES, "/moved")
+        write_file(path, f"import os; os.environ['SETTING'] = '1'\n{read_file(path)}")
+        assert spares.take(0, words, {**os.environ, **ROUND}, [1, 2]) is None
+    assert "the script no longer begins with" in read_log()

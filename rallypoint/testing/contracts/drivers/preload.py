@@ -17,8 +17,10 @@ from rallypoint.impl.workers.hooks import startup_path
 from rallypoint.impl.workers.spares import Command, Spares
 from rallypoint.live.processes import tree
 from rallypoint.testing.contracts.drivers.isolation import (
+    POLL_INTERVAL_S,
     ProcessContract,
-    await_that,
+    is_alive,
+    list_children,
     read_file,
     read_log,
     start_fork,
@@ -112,6 +114,7 @@ def run_worker(words: Sequence[str], spares: Spares | None = None) -> Run:
         if spares is None:
             process = subprocess.Popen(words, env=environment, stdout=out, stderr=err, start_new_session=True)
         else:
+            wait_for_imports()
             environment["PYTHONPATH"] = startup_path()
             taken = spares.take(0, words, environment, [out.fileno(), err.fileno()])
             assert taken is not None
@@ -121,6 +124,13 @@ def run_worker(words: Sequence[str], spares: Spares | None = None) -> Run:
     preloaded, seen = ast.literal_eval(last)
     errors = [line for line in read_file("err").splitlines() if not line.startswith("rallypoint: ")]
     return Run(preloaded, [*seen, printed, errors])
+
+
+def wait_for_imports() -> None:
+    """These libraries never sleep, so a spare that does is waiting for its round."""
+    for pid in list_children(os.getpid()):
+        while is_alive(pid) and read_file(f"/proc/{pid}/stat").rpartition(") ")[2][0] != "S":
+            time.sleep(POLL_INTERVAL_S)
 
 
 def keep_spare(words: Sequence[str], *modules: str) -> closing[Spares]:
@@ -146,7 +156,7 @@ def a_worker_runs_the_code_that_is_on_disk(path: str) -> None:
     install({"site-packages/library.py": ""})
     words, (is_safe, text) = [sys.executable, "job/train.py", "library"], CHANGES[path]
     with keep_spare(words, "library") as spares:
-        await_that(lambda: read_file("imports"))
+        wait_for_imports()
         time.sleep(0.03)  # The clock of a file system is coarse.
         write_file(path, text)
         run = run_worker(words, spares)
