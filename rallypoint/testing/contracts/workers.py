@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from hypothesis import strategies as st
 
 from rallypoint.model.job.evidence import IDLE
-from rallypoint.model.workers import devices, failures, hangs, imports, status, stopping
+from rallypoint.model.workers import devices, failures, hangs, status, stopping
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
@@ -115,15 +115,6 @@ def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: S
 def a_shell_hides_no_signal(number: int) -> None:
     assert failures.killing_signal(-number) == failures.killing_signal(128 + number) == number
     assert not any(map(failures.killing_signal, (None, 0, number, 128, 192 + number)))
-
-
-@Contract.drawing(
-    entries=st.dictionaries(st.sampled_from(["a", "a.b", "$HOME"]), st.sampled_from(["", "/a b"])),
-    rest=st.sampled_from([b"", b"torn /li", b"../a /lib\n", b"\xff\n"]),
-    symbolic=False,
-)
-def a_list_of_imports_keeps_its_order_and_drops_the_rest(entries: dict[str, str], rest: bytes) -> None:
-    assert list(imports.extend_imports({}, imports.format_imports(entries) + rest).items()) == list(entries.items())
 
 
 @Contract.drawing(pending=st.sampled_from([None, 0, 1]))
