@@ -39,7 +39,7 @@ class Processes(Protocol):
         """Return descriptors that become readable when a worker begins to exit, which is before ``wait`` sees it."""
 
     def catches(self, local_rank: int, number: int) -> bool:
-        """Has this worker installed a handler for the signal?"""
+        """Does the kernel show a handler of this worker for the signal?"""
 
     def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
         """Signal a worker and its process group, without running a handler that a fork has inherited."""
@@ -67,7 +67,7 @@ class Processes(Protocol):
     def list_written_files(self) -> Iterable[WrittenFile]: ...
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
-        """Return the processes of the round that still hold one of these kinds of device. It works after ``close``."""
+        """Return the processes of the round that may hold one of these kinds of device. It works after ``close``."""
 
     def release(self) -> None:
         """Let the processes that the workers have left behind go on, beyond the end of the agent."""

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import select
-import subprocess
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from rallypoint.impl.workers import guard, orphans, procfs
 from rallypoint.impl.workers.fencing import Guard, KillOnAgentDeath
+from rallypoint.impl.workers.gpus import GpuQuery
 from rallypoint.impl.workers.guard import GUARD_VARIABLE, ProcessFamily
 from rallypoint.impl.workers.hooks import WorkerHooks
 from rallypoint.impl.workers.startup.rallypoint_hook import END_SIGNAL, RELAY_BASE, RELAYED_SIGNALS
@@ -28,8 +28,6 @@ logger = logging.getLogger(__name__)
 
 DATA_LOADER_NAME = b"pt_data_worker"  # PyTorch names them so, after it has replaced their handler for SIGTERM.
 LISTING_INTERVAL_S = 1.0  # A list of all processes takes milliseconds.
-GPU_QUERY = ("nvidia-smi", "--query-compute-apps=pid", "--format=csv,noheader")
-GPU_QUERY_TIMEOUT_S = 5.0
 
 
 def _describe(process: guard.Process) -> descendants.Process:
@@ -57,6 +55,7 @@ class WorkerProcesses:
         self._handlers = Handlers(procfs.catches, {it: RELAY_BASE + it for it in RELAYED_SIGNALS}, END_SIGNAL)
         self._reaped_at = -math.inf
         self._survivors: set[int] = set()
+        self._gpus = GpuQuery()
         self._counts: list[Mapping[str, int]] = []
         self._families: dict[int, list[int]] = {}
         self._listed_at = -math.inf
@@ -171,15 +170,16 @@ class WorkerProcesses:
         }
 
     def list_written_files(self) -> Iterator[WrittenFile]:
+        families = procfs.find_descendants(self._pids.values())
+        local_ranks = {pid: local_rank for local_rank, worker in self._pids.items() for pid in families[worker]}
         for pid in self._family.find(set(self._pids.values())):
-            yield from procfs.list_written_files(pid)
+            for file in procfs.list_written_files(pid):
+                yield file._replace(local_rank=local_ranks.get(pid))
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         holders = {process.pid for process in map(guard.read_process, self._survivors) if process and process.is_alive}
-        if "cuda" in devices:  # The driver lists a process until it has freed its memory.
-            with suppress(OSError, subprocess.SubprocessError):
-                listed = subprocess.check_output(GPU_QUERY, stderr=subprocess.DEVNULL, timeout=GPU_QUERY_TIMEOUT_S)
-                holders |= {pid for pid in self._all_pids | self._hooks.pids() if b"%d" % pid in listed.split()}
+        if "cuda" in devices:
+            holders |= self._gpus.find_holders(self._all_pids | self._hooks.pids())
         return holders
 
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:

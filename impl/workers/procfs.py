@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -13,8 +11,8 @@ from rallypoint.impl.workers.guard import list_processes, read_process
 from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 
-HEAD_BYTES = 512
 STANDARD_OUTPUTS = ("1", "2")
+KERNEL_FOLDERS = ("/dev/", "/proc/", "/sys/")
 
 
 def catches(pid: int, number: int) -> bool:
@@ -30,20 +28,19 @@ def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample
     fields = _read_fields(pid, "status")
     awaits_disk = b"disk sleep" in fields.get(b"State", b"")
     is_asleep = b"nanosleep" in _read_wait_channel(pid) or awaits_disk
-    own, main_thread = read_usage([pid]), read_process(pid, f"task/{pid}/stat")
-    background_cpu_s = own.cpu_s - main_thread.cpu_ticks / os.sysconf("SC_CLK_TCK") if main_thread else 0.0
+    main = _read_usage_of(pid, f"task/{pid}/")
     wakeups = int(fields.get(b"voluntary_ctxt_switches", 0))
-    return Sample(status, own, read_usage(family), wakeups, is_asleep, background_cpu_s, awaits_disk)
+    return Sample(status, main, read_usage([pid]), read_usage(family), wakeups, is_asleep, awaits_disk)
 
 
 def read_usage(pids: Iterable[int]) -> Usage:
-    ticks = read_bytes = written_bytes = 0
-    for pid in pids:
-        counters, process = _read_fields(pid, "io"), read_process(pid)
-        read_bytes += int(counters.get(b"rchar", 0))
-        written_bytes += int(counters.get(b"wchar", 0))
-        ticks += process.cpu_ticks if process else 0
-    return Usage(ticks / os.sysconf("SC_CLK_TCK"), read_bytes, written_bytes)
+    return Usage(*map(sum, zip(Usage(), *map(_read_usage_of, pids), strict=True)))
+
+
+def _read_usage_of(pid: int, folder: str = "") -> Usage:
+    counters, process = _read_fields(pid, f"{folder}io"), read_process(pid, f"{folder}stat")
+    cpu_s = process.cpu_ticks / os.sysconf("SC_CLK_TCK") if process else 0.0
+    return Usage(cpu_s, int(counters.get(b"rchar", 0)), int(counters.get(b"wchar", 0)))
 
 
 def find_descendants(pids: Iterable[int]) -> dict[int, list[int]]:
@@ -59,21 +56,22 @@ def find_descendants(pids: Iterable[int]) -> dict[int, list[int]]:
 
 
 def list_written_files(pid: int) -> Iterator[WrittenFile]:
-    targets = {}
+    """This reads only the kernel's table of descriptors, and so asks no file system anything."""
+    paths = {}
     with suppress(OSError):
         for name in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):
-                if os.lstat(f"/proc/{pid}/fd/{name}").st_mode & stat.S_IWUSR:
-                    targets[name] = os.readlink(f"/proc/{pid}/fd/{name}")
-    outputs = {targets.get(name) for name in STANDARD_OUTPUTS}
-    for name, target in targets.items():
-        if target.startswith("/") and not target.startswith(("/dev/", "/proc/", "/sys/")) and target not in outputs:
-            with suppress(OSError):
-                status = os.stat(path := f"/proc/{pid}/fd/{name}")
-                if stat.S_ISREG(status.st_mode) and status.st_nlink:
-                    with open(path, "rb", buffering=0) as file:
-                        head = file.read(HEAD_BYTES)
-                    yield WrittenFile(os.path.basename(target), head, time.time() - status.st_mtime)
+                paths[name] = os.readlink(f"/proc/{pid}/fd/{name}")
+    outputs = {paths.get(name) for name in STANDARD_OUTPUTS}
+    stored_bytes = int(_read_fields(pid, "io").get(b"write_bytes", 0))
+    for name, path in paths.items():
+        is_in_memory = path.startswith("/dev/shm/")
+        is_file = path.startswith("/") and (is_in_memory or not path.startswith(KERNEL_FOLDERS))
+        if is_file and not path.endswith(" (deleted)") and path not in outputs:
+            fields = _read_fields(pid, f"fdinfo/{name}")
+            flags, position = int(fields.get(b"flags", b"0"), 8), int(fields.get(b"pos", 0))
+            if flags & (os.O_WRONLY | os.O_RDWR) and (position or not is_in_memory):  # Shared memory is only mapped.
+                yield WrittenFile(path, position, bool(flags & os.O_APPEND), stored_bytes)
 
 
 def _read_wait_channel(pid: int) -> bytes:

@@ -7,18 +7,17 @@ import math
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, WAITED, Evidence, Failure
-from rallypoint.model.workers import outcome
+from rallypoint.model.workers import outcome, saves
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
 from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing
-from rallypoint.model.workers.saves import follow_save
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
     LivingWorker,
@@ -47,7 +46,9 @@ class LocalWorkers:
         """The workers that have got the signal of a node that leaves."""
         self._times_sent: Counter[tuple[int, frozenset[int]]] = Counter()
         self._reported: set[int] = set()
+        self._files = saves.FileWatch(time.monotonic())
         self._saving_at = -math.inf
+        self._writers: dict[int, saves.Writer] = {}
         self._last = LastWorkers()
         self.is_stopped = False
 
@@ -63,6 +64,8 @@ class LocalWorkers:
         """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""
         self.processes.wait(seconds, alarms)
         self._log_failures()
+        if time.monotonic() > self._files.looked_at + saves.LOOK_INTERVAL_S:
+            self._look_at_files(track.sample.status for track in self._watch.tracks.values())
         is_ending = outcome.are_ending(self.processes.exit_codes, self._forewarned, is_job_ending=is_job_ending)
         if not self.has_failed and (hang := self._watch.sample_when_due(is_ending=is_ending)) is not None:
             local_rank, seconds = hang
@@ -103,15 +106,17 @@ class LocalWorkers:
 
     def is_saving(self) -> bool:
         """Is a process of the round writing a checkpoint, or was it found doing so a moment ago?"""
-        statuses, files = self.processes.read_status().values(), self.processes.list_written_files()
-        self._saving_at, is_saving = follow_save(self._saving_at, statuses, files, time.monotonic())
+        statuses = self.processes.read_status().values()
+        self._look_at_files(statuses)
+        self._saving_at, is_saving = saves.follow_save(self._saving_at, statuses, self._files)
         return is_saving
 
     def forward_signal(self, number: int, handled_signals: Collection[int]) -> None:
+        statuses = self.processes.read_status()
         local_ranks = outcome.choose_forewarned(
             self.processes.running,
             self._signalled,
-            lambda rank: self.processes.catches(rank, number),
+            lambda rank: self._has_handler(rank, statuses.get(rank, WorkerStatus()), number),
             is_handled=number in handled_signals,
         )
         self._forewarned |= local_ranks
@@ -148,14 +153,35 @@ class LocalWorkers:
         if not self.processes.running:
             return Survey((), self.processes.list_leftovers(), signals)
         workers, statuses = [], {} if stop.is_forwarded else self.processes.read_status()
+        writing = self._find_writers(statuses) if stop.awaits_writers else set()
         for local_rank in sorted(self.processes.running):
             status = statuses.get(local_rank, WorkerStatus())
             is_victim = outcome.is_victim(self._describe(local_rank, None, status))
-            has_handler = self.processes.catches(local_rank, stop.number)
+            has_handler = self._has_handler(local_rank, status, stop.number)
             has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
-            workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection))
+            is_writing = local_rank in writing
+            workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection, is_writing))
         are_heeded = heeds_leftovers(self.processes.running, self.processes.awaits_child)
         return Survey(tuple(workers), self.processes.list_leftovers() if are_heeded else (), signals)
+
+    def _has_handler(self, local_rank: int, status: WorkerStatus, number: int) -> bool:
+        return outcome.has_script_handler(status, number, lambda: self.processes.catches(local_rank, number))
+
+    def _look_at_files(self, statuses: Iterable[WorkerStatus]) -> None:
+        self._files = saves.follow_files(self._files, self.processes.list_written_files(), statuses, time.monotonic())
+
+    def _find_writers(self, statuses: Mapping[int, WorkerStatus]) -> set[int]:
+        """Return those of the workers that still await their signal that are writing."""
+        if not (awaiting := self.processes.running - self._signalled):
+            return set()
+        self._look_at_files(statuses.values())
+        samples = self.processes.read_samples()
+        for rank in awaiting:
+            sample = samples.get(rank, Sample(statuses.get(rank, WorkerStatus())))
+            self._writers[rank] = saves.follow_writer(
+                self._writers.get(rank, saves.Writer()), rank, sample, self._files
+            )
+        return {rank for rank in awaiting if self._writers[rank].is_writing(self._files.looked_at)}
 
     def _perform(self, action: StopAction, stop: Stop) -> None:
         match action:
@@ -168,10 +194,12 @@ class LocalWorkers:
                 tell(f"the workers have not ended within --shutdown-timeout={stop.timeout_s:g}", logging.WARNING)
                 self._signalled |= self.processes.running
                 self.processes.kill()
-            case TellOfWait(cleaning_up, running):
+            case TellOfWait(cleaning_up, running, writing):
                 awaited = "the processes that the workers have left behind"
                 if cleaning_up:
                     awaited = f"{self._name_ranks(cleaning_up)} to finish handling an exception"
+                elif writing:
+                    awaited = f"{self._name_ranks(writing)} to finish writing"
                 elif running:
                     awaited = f"{self._name_ranks(running)} to end"
                 offer = "; another Ctrl-C kills the workers" if stop.can_be_forced else ""

@@ -23,7 +23,7 @@ from rallypoint.model.job.evidence import (
     Failure,
     Progress,
 )
-from rallypoint.model.workers.status import Track, WorkerStatus, find_posture, has_advanced
+from rallypoint.model.workers.status import Track, WorkerStatus, find_posture, has_advanced, may_wait_unseen
 
 SIGABRT = 6
 LAST_SIGNAL = 64
@@ -87,6 +87,8 @@ def describe_progress(rank: int, status: WorkerStatus, track: Track | None, *, i
     if track is not None and posture == IDLE and track.posture != IDLE:
         posture = BUSY
     is_asleep = posture == IDLE and track is not None and track.sample.is_asleep and not status.is_asynchronous
+    if posture in (IDLE, BUSY) and may_wait_unseen(status) and not is_asleep:
+        posture = UNCLEAR
     return [Progress(group, rank, count, posture, is_asleep) for group, count in status.collectives.items()]
 
 

@@ -3,6 +3,9 @@
 *Progress* is a collective that advances, a long phase, or the writing of much data. *Activity* is any other sign of
 work. It cannot be told from a loop that only spins, so it extends the timeout, but not forever. Both count for all
 nodes: each has a counter in the workers' store, which a node reads when its own workers stand still.
+
+Work in the *background*, that of other threads and of descendants, counts only while it is sustained. A data loader
+or an asynchronous save works most of the time, whereas a tracker takes a sample now and then, also during a hang.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from rallypoint.model.workers.status import Track
 
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
+SUSTAINED_SHARE = 1 / 3  # Work in the background counts once it has filled this much of the last timeout.
 EXCHANGES_PER_TIMEOUT = 8
 PROGRESS_REPORTS_PER_TIMEOUT = 3  # These are all the requests that a job which trains sends.
 SAMPLE_INTERVAL_S = 1.0
@@ -52,6 +56,11 @@ class HangWatch(NamedTuple):
     counters: Counters | None = None
     """The counters as they were last read since this node's workers stand still."""
     read_at: float = -math.inf
+    observed_at: float = 0.0
+    background: tuple[tuple[float, float], ...] = ()
+    """When each span of work in the background began and ended, since the last collective and within the timeout."""
+    unobstructed_at: float = 0.0
+    """When it was last not known that only the longer limit applies."""
 
 
 def select_tracks_before_failure(tracks: Mapping[int, Track]) -> dict[int, Track]:
@@ -71,12 +80,16 @@ def observe(
     Unless the samples are complete, a worker that has none may be making progress.
     """
     interval_s = watch.timeout_s / EXCHANGES_PER_TIMEOUT
-    has_progress = any(
-        now in (track.advanced_at, track.wrote_at) or track.sample.status.in_long_phase for track in tracks.values()
+    watch = _follow_background(watch, tracks, now)._replace(observed_at=now)
+    if not is_training(tracks) or not why_devices_are_unseen(tracks):
+        watch = watch._replace(unobstructed_at=now)
+    is_sustained = sum(end - start for start, end in watch.background) >= SUSTAINED_SHARE * watch.timeout_s
+    working = [it for it in tracks.values() if it.active_at == now or (is_sustained and it.background_at == now)]
+    has_progress = any(track.wrote_at == now for track in working) or any(
+        track.advanced_at == now or track.sample.status.in_long_phase for track in tracks.values()
     )
-    is_active = any(
-        track.active_at == now or (track.posture == UNCLEAR and track.sample.status.is_asynchronous)
-        for track in tracks.values()
+    is_active = bool(working) or any(
+        track.posture == UNCLEAR and track.sample.status.is_asynchronous for track in tracks.values()
     )
     if has_progress or is_ending or not is_complete or not is_training(tracks):
         watch = watch._replace(progress_at=now, activity_at=now, counters=None)
@@ -91,6 +104,17 @@ def observe(
         return watch._replace(told_activity_at=now), Counters(activity=1)
     is_read_due = now >= max(watch.progress_at, watch.read_at) + interval_s
     return watch, Counters() if is_read_due or find_hang(watch, tracks, now) is not None else None
+
+
+def _follow_background(watch: HangWatch, tracks: Mapping[int, Track], now: float) -> HangWatch:
+    if any(track.advanced_at == now for track in tracks.values()):
+        return watch._replace(background=())
+    horizon = now - watch.timeout_s
+    spans = [(max(start, horizon), end) for start, end in watch.background if end > horizon]
+    if any(track.background_at == now for track in tracks.values()):
+        start = spans.pop()[0] if spans and spans[-1][1] == watch.observed_at else watch.observed_at
+        spans.append((start, now))
+    return watch._replace(background=tuple(spans))
 
 
 def take_counters(watch: HangWatch, counters: Counters, now: float) -> HangWatch:
@@ -118,10 +142,22 @@ def is_training(tracks: Mapping[int, Track]) -> bool:
     return bool(totals) and min(totals) > 0 and max(totals) > STARTUP_COLLECTIVES
 
 
+def why_devices_are_unseen(tracks: Mapping[int, Track]) -> str:
+    """Return why a device may work although nothing shows it, or "". Then only the longer limit applies."""
+    statuses = [track.sample.status for track in tracks.values() if track.sample.status.is_asynchronous]
+    if unrecorded := sorted({backend for status in statuses for backend in status.unrecorded}):
+        return f"no flight recorder shows the collectives of the backend {' or '.join(unrecorded)}"
+    return "a worker may replay graphs" if any(status.has_graphs for status in statuses) else ""
+
+
 def describe_coverage(watch: HangWatch, tracks: Mapping[int, Track], complete_at: float, now: float) -> Log | None:
     """Say whether hangs are watched, once that is known. All workers last had a working hook at ``complete_at``."""
     if complete_at == now and is_training(tracks):
-        return Log(f"hangs are watched from now on, with a timeout of {watch.timeout_s:g} s")
+        if not (reason := why_devices_are_unseen(tracks)):
+            return Log(f"hangs are watched from now on, with a timeout of {watch.timeout_s:g} s")
+        limit = f"{PATIENCE_WITH_ACTIVITY * watch.timeout_s:g} s ({PATIENCE_WITH_ACTIVITY} times hang_timeout)"
+        is_settled = now > watch.unobstructed_at + Limits.stall_s  # The first collectives may still be under way.
+        return Log(f"hangs are watched only with a limit of {limit}: {reason}", "WARNING") if is_settled else None
     if now > complete_at + Limits.missing_hook_s:
         return Log("hangs are not watched while a worker's hook is off (hook=false), not loaded or failing", "WARNING")
     if tracks and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values()):

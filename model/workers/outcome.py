@@ -60,6 +60,11 @@ def are_ending(exit_codes: Mapping[int, int | None], forewarned: Collection[int]
     return is_job_ending or bool(exit_codes or forewarned)
 
 
+def has_script_handler(status: WorkerStatus, number: int, is_caught: Callable[[], bool]) -> bool:
+    """Only Python knows the script's handlers. The kernel also shows native ones like CANN's, which save nothing."""
+    return is_caught() if status.handlers is None or status.is_exiting else number in status.handlers
+
+
 def choose_forewarned(
     running: Iterable[int], signalled: Collection[int], has_handler: Callable[[int], bool], *, is_handled: bool
 ) -> set[int]:

@@ -1,36 +1,131 @@
-"""Tells a checkpoint that is being written from a log. This is a hint, and only ever makes a restart wait."""
+"""Tells a checkpoint that is being written from a log. This is a hint, and only ever makes a restart or a stop wait.
+
+The agent never touches a file of the user: on NFS that would flush it, and on gcsfuse publish it. It knows only how the
+file was opened and how it grows. A checkpoint grows fast, or is new. A log stays open while the training goes on.
+"""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
 from typing import NamedTuple
 
+from rallypoint.model.job.evidence import WAITING
 from rallypoint.model.job.limits import Limits
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.workers.status import Sample, WorkerStatus, find_posture
 
-OTHER_FILES = re.compile(r"\.(log|out|err|txt|csv|tsv|jsonl|wandb|lock|pid|db|sqlite3?)(-\w+|\.\d+)?$|tfevents")
+OTHER_FILES = re.compile(r"\.(log|out|err|txt|csv|tsv|jsonl|lock|pid|db|sqlite3?)(-\w+|\.\d+)?$")
+LOOK_INTERVAL_S = 5.0  # The files are listed this often while nobody asks, so that their age is known.
+FAST_BYTES_PER_S = 1 << 18
+RATE_INTERVAL_S = 1.0  # In a shorter time, a log that flushes its buffer would seem fast.
+NEW_FILE_S = 10.0  # A file that has grown slowly during so much training is a log.
+PAUSE_S = 3.0  # A file that has not changed for this long holds up no stop, and no longer counts as fast.
 
 
 class WrittenFile(NamedTuple):
-    """A regular file that a process of the round has open for writing, other than as its standard output."""
+    """A file that a process of the round has open for writing, other than as its standard output."""
 
-    name: str
-    head: bytes
-    """Its first bytes."""
-    age_s: float
-    """How long ago it was last modified."""
+    path: str
+    position: int
+    is_appended: bool = False
+    stored_bytes: int = 0
+    """What its process has written to all files. Only this shows writes that leave the position at 0."""
+    local_rank: int | None = None
+    """The worker from which that process descends, unless it is an orphan."""
+
+    @property
+    def is_opened_as_log(self) -> bool:
+        return self.is_appended or OTHER_FILES.search(self.path) is not None
+
+    @property
+    def size(self) -> int:
+        """It rises as the file is written."""
+        return self.position or (0 if self.is_opened_as_log else self.stored_bytes)
 
 
-def may_be_checkpoint(file: WrittenFile) -> bool:
-    has_lines_of_text = b"\n" in file.head and all(byte >= 32 or byte in b"\t\n\r\x1b" for byte in file.head)
-    return file.age_s < Limits.abandoned_file_s and not has_lines_of_text and OTHER_FILES.search(file.name) is None
+class FileTrack(NamedTuple):
+    file: WrittenFile
+    changed_at: float
+    measured_size: int
+    measured_at: float
+    """Its rate is measured from this time and that size."""
+    fast_at: float = -math.inf
+    slow_s: float = 0.0
+    """For how long it has grown slowly or not at all, apart from the time in which the training stood still."""
 
 
-def follow_save(
-    seen_at: float, statuses: Iterable[WorkerStatus], files: Iterable[WrittenFile], now: float
-) -> tuple[float, bool]:
+class FileWatch(NamedTuple):
+    looked_at: float
+    collectives: int = 0
+    """The sum of all workers at that time. It is 0 if nothing counts them."""
+    tracks: Mapping[tuple[int | None, str], FileTrack] = MappingProxyType({})
+    """By local rank and path."""
+
+
+def follow_files(
+    watch: FileWatch, files: Iterable[WrittenFile], statuses: Iterable[WorkerStatus], now: float
+) -> FileWatch:
+    collectives = sum(count for status in statuses for count in status.collectives.values())
+    trained_s = 0.0 if 0 < collectives == watch.collectives else now - watch.looked_at
+    largest = {(file.local_rank, file.path): file for file in sorted(files, key=lambda file: file.size)}
+    tracks = {key: _follow_file(watch.tracks.get(key), file, trained_s, now) for key, file in largest.items()}
+    return FileWatch(now, collectives, tracks)
+
+
+def _follow_file(track: FileTrack | None, file: WrittenFile, trained_s: float, now: float) -> FileTrack:
+    if track is None or file.position < track.file.position:
+        return FileTrack(file, now, file.size, now)
+    seconds = now - track.measured_at
+    if file.size - track.measured_size > FAST_BYTES_PER_S * max(seconds, RATE_INTERVAL_S):
+        return FileTrack(file, now, file.size, now, fast_at=now, slow_s=track.slow_s)
+    if seconds >= RATE_INTERVAL_S:
+        track = track._replace(measured_size=file.size, measured_at=now)
+    changed_at = track.changed_at if file.size == track.file.size else now
+    slow_s = track.slow_s + (0.0 if now < track.fast_at + PAUSE_S else trained_s)
+    return track._replace(file=file, changed_at=changed_at, slow_s=slow_s)
+
+
+def find_checkpoints(watch: FileWatch, patience_s: float) -> list[WrittenFile]:
+    """Return the files that may be checkpoints. A new one still counts for ``patience_s`` after its last change."""
+    now, new_s = watch.looked_at, NEW_FILE_S if watch.collectives else Limits.abandoned_file_s
+    return [
+        track.file
+        for track in watch.tracks.values()
+        if now < track.fast_at + PAUSE_S
+        or (track.slow_s < new_s and now < track.changed_at + patience_s and not track.file.is_opened_as_log)
+    ]
+
+
+def follow_save(seen_at: float, statuses: Iterable[WorkerStatus], watch: FileWatch) -> tuple[float, bool]:
     """Return when a save was last seen, and whether it may go on. A checkpoint has pauses between its files."""
-    if any(status.is_saving and not status.is_exiting for status in statuses) or any(map(may_be_checkpoint, files)):
-        seen_at = now
-    return seen_at, now < seen_at + Limits.save_watch_s
+    is_in_save = any(status.is_saving and not status.is_exiting for status in statuses)
+    if is_in_save or find_checkpoints(watch, Limits.abandoned_file_s):
+        seen_at = watch.looked_at
+    return seen_at, watch.looked_at < seen_at + Limits.save_watch_s
+
+
+class Writer(NamedTuple):
+    """What a stop remembers of a worker that may be writing."""
+
+    seen_at: float = -math.inf
+    written_bytes: int | None = None
+
+    def is_writing(self, now: float) -> bool:
+        return now < self.seen_at + Limits.save_watch_s
+
+
+def follow_writer(writer: Writer, local_rank: int, sample: Sample, watch: FileWatch) -> Writer:
+    """A stop waits only for a save that goes on. Once the training is over, whatever a worker writes is its result."""
+    status, written_bytes = sample.status, sample.own.written_bytes
+    if status.is_exiting:  # After a save it may end by itself, because a signal would also hit a child that uploads.
+        has_saved = writer.is_writing(watch.looked_at) and not status.errors
+        return Writer(watch.looked_at) if has_saved else Writer()
+    files = find_checkpoints(watch, math.inf if sample.awaits_disk else PAUSE_S)
+    is_seen = (
+        any(file.local_rank == local_rank for file in files)
+        or (status.is_saving and find_posture(status) != WAITING)
+        or (status.has_left_groups and written_bytes != writer.written_bytes)
+    )
+    return Writer(watch.looked_at if is_seen else writer.seen_at, written_bytes)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -30,13 +30,18 @@ class WorkerStatus(NamedTuple):
     has_left_groups: bool = False
     """Whether it was seen with process groups and has destroyed them, so that it no longer trains."""
     recorder: tuple[tuple[int, int], ...] | None = None
-    """The flight recorder's last enqueued and last completed number for each group, if they were read."""
+    """The flight recorder's last enqueued and last completed number for each group, if they were read.
+
+    One more such pair counts the entries of a recorder that shows sends and receives only there.
+    """
+    unrecorded: tuple[str, ...] = ()
+    """Its asynchronous backends whose flight recorder has not been seen to work."""
     is_asynchronous: bool = False
-    """Whether it has a backend whose calls return before the collective is complete, unlike gloo's."""
+    """Whether it has a backend other than gloo, whose calls may return before the collective is complete."""
     has_left: bool = False
     """Whether it has had such a backend, and has ended its script or is destroying its process groups."""
     has_graphs: bool = False
-    """Whether it has captured graphs. No counter shows their replays."""
+    """Whether it may have captured graphs. No counter shows their replays."""
     is_in_collective: bool = False
     """Whether its main thread is in a function of ``torch.distributed``."""
     is_in_backward: bool = False
@@ -50,14 +55,39 @@ class WorkerStatus(NamedTuple):
     """Whether it has left a question unanswered, so that all the rest may be out of date."""
     is_unreadable: bool = False
     """Whether its hook has failed at the last question. Then nothing is known about its progress."""
+    handlers: tuple[int, ...] | None = None
+    """The signals for which its Python code has a handler, if that is known."""
 
 
-def make_status(exceptions: Iterable[tuple[str, bool, int]] = (), **fields: Any) -> WorkerStatus:
+class Record(NamedTuple):
+    """What the flight recorder of one backend says, as pairs of the last enqueued and the last completed number."""
+
+    groups: Sequence[tuple[int, int]] = ()
+    entries: tuple[int, int] | None = None
+
+    @property
+    def is_live(self) -> bool:
+        """A recorder that is off, unknown or never updated looks like that of a rank that waits for nothing."""
+        return any(completed > 0 for _, completed in self.groups)
+
+
+def make_status(
+    exceptions: Iterable[tuple[str, bool, int]] = (),
+    records: Mapping[str, Mapping[str, Any]] = MappingProxyType({}),
+    are_records_current: bool = False,
+    **fields: Any,
+) -> WorkerStatus:
     """Return the status for a hook's answer. An exception no longer counts once the script trains inside its block.
 
     The hook tells of each one its text, whether it is a RuntimeError, and how many collectives have followed it.
+    ``records`` has the arguments of each backend's ``Record``, as they were last read.
     """
-    status = WorkerStatus(**fields)
+    by_backend = {backend: Record(**record) for backend, record in records.items()}
+    live = [record for record in by_backend.values() if record.is_live]
+    unrecorded = tuple(backend for backend, record in by_backend.items() if backend != "gloo" and not record.is_live)
+    numbers = tuple(pair for record in live for pair in (*record.groups, record.entries) if pair is not None)
+    recorder = numbers if numbers and are_records_current and not unrecorded else None
+    status = WorkerStatus(recorder=recorder, unrecorded=unrecorded, **fields)
     for depth, (text, is_runtime_error, collectives) in enumerate(exceptions):
         if collectives <= TRAINING_COLLECTIVES or (status.is_uncaught and depth == 0):
             has_runtime_error = status.has_runtime_error or is_runtime_error
@@ -100,6 +130,13 @@ def find_posture(status: WorkerStatus) -> str:
     return IDLE
 
 
+def may_wait_unseen(status: WorkerStatus) -> bool:
+    """Was its last operation one that the recorder does not show? gloo only counts an ``isend`` or ``irecv``."""
+    if status.is_asynchronous or status.recorder is None:
+        return False
+    return sum(status.collectives.values()) > sum(enqueued for enqueued, _ in status.recorder)
+
+
 def has_advanced(before: WorkerStatus, after: WorkerStatus) -> bool:
     if before.recorder is not None and after.recorder is not None and before.recorder != after.recorder:
         return True
@@ -116,15 +153,16 @@ class Usage(NamedTuple):
 
 class Sample(NamedTuple):
     status: WorkerStatus
+    main: Usage = Usage()
+    """What the worker's main thread has used."""
     own: Usage = Usage()
+    """It includes the worker's other threads."""
     total: Usage = Usage()
-    """It includes the worker's descendants, such as those of a DataLoader."""
+    """It also includes the worker's descendants, such as those of a DataLoader."""
     wakeups: int = 0
     """How often its main thread has slept and woken up."""
     is_asleep: bool = False
     """Whether that thread waits for a timer or a disk. A wait for a ``send`` or ``recv`` of gloo looks different."""
-    background_cpu_s: float = 0.0
-    """What its other threads have used."""
     awaits_disk: bool = False
     """Whether its main thread waits for a disk, as in the ``fsync`` of a checkpoint. No counter rises meanwhile."""
 
@@ -143,15 +181,19 @@ class Track(NamedTuple):
     sampled_at: float
     advanced_at: float
     active_at: float
+    """When its main thread last worked."""
     moved_at: float
     """When its main thread was last found at another instruction."""
     wrote_at: float = -math.inf
     """When it last wrote as much as a checkpoint does."""
+    background_at: float = -math.inf
+    """When its threads and descendants together last worked. That may have been only the sample of a tracker."""
 
     @property
     def posture(self) -> str:
         posture = find_posture(self.sample.status)
-        is_active = self.sampled_at - self.active_at < Limits.stall_s or self.sample.status.in_long_phase
+        worked_at = max(self.active_at, self.background_at)
+        is_active = self.sampled_at - worked_at < Limits.stall_s or self.sample.status.in_long_phase
         return BUSY if posture == IDLE and is_active else posture
 
     @property
@@ -170,7 +212,7 @@ def follow(track: Track | None, sample: Sample, now: float) -> Track:
         has_progressed
         or has_moved
         or (sample.status.is_saving and not sample.status.is_in_collective)
-        or _has_worked(last, sample, seconds)
+        or _has_main_thread_worked(last, sample, seconds)
     )
     has_written = sample.total.written_bytes - last.total.written_bytes > BULK_BYTES_PER_S * seconds
     return Track(
@@ -180,19 +222,34 @@ def follow(track: Track | None, sample: Sample, now: float) -> Track:
         active_at=now if is_active else track.active_at,
         moved_at=now if has_moved else track.moved_at,
         wrote_at=now if has_written else track.wrote_at,
+        background_at=now if _has_background_worked(last, sample, seconds) else track.background_at,
     )
 
 
-def _has_worked(last: Sample, sample: Sample, seconds: float) -> bool:
-    transferred = (
-        sample.total.read_bytes + sample.total.written_bytes - last.total.read_bytes - last.total.written_bytes
-    )
-    if transferred > BUSY_BYTES_PER_S * seconds or sample.own.written_bytes != last.own.written_bytes:
+def _has_main_thread_worked(last: Sample, sample: Sample, seconds: float) -> bool:
+    if _has_transferred(last.main, sample.main, seconds) or sample.main.written_bytes != last.main.written_bytes:
         return True
-    if sample.status.is_asynchronous and find_posture(sample.status) == WAITING:
-        return False  # A wait for a device spins.
-    if sample.awaits_disk or sample.wakeups - last.wakeups > BUSY_WAKEUPS_PER_S * seconds:
+    if _may_spin(sample.status):
+        return False
+    has_looped = sample.wakeups - last.wakeups > BUSY_WAKEUPS_PER_S * seconds
+    return sample.awaits_disk or has_looped or sample.main.cpu_s - last.main.cpu_s > BUSY_CPU_SHARE * seconds
+
+
+def _has_background_worked(last: Sample, sample: Sample, seconds: float) -> bool:
+    if _has_transferred(last.total, sample.total, seconds):
         return True
     watchdogs = len(sample.status.collectives) if sample.status.is_asynchronous else 0
-    polling_s = min(sample.background_cpu_s - last.background_cpu_s, watchdogs * WATCHDOG_CPU_SHARE * seconds)
-    return sample.total.cpu_s - last.total.cpu_s - polling_s > BUSY_CPU_SHARE * seconds
+    threads_s = (sample.own.cpu_s - sample.main.cpu_s) - (last.own.cpu_s - last.main.cpu_s)
+    polling_s = min(threads_s, watchdogs * WATCHDOG_CPU_SHARE * seconds)
+    has_computed = sample.total.cpu_s - last.total.cpu_s - polling_s > BUSY_CPU_SHARE * seconds
+    return has_computed and not _may_spin(sample.status)
+
+
+def _has_transferred(before: Usage, after: Usage, seconds: float) -> bool:
+    transferred = after.read_bytes + after.written_bytes - before.read_bytes - before.written_bytes
+    return transferred > BUSY_BYTES_PER_S * seconds
+
+
+def _may_spin(status: WorkerStatus) -> bool:
+    """A wait for a device uses the processor."""
+    return status.is_asynchronous and find_posture(status) == WAITING

@@ -1,6 +1,7 @@
 """The machine that stops the workers of one node.
 
-First the workers get their signal. One that is *cleaning up* after an exception gets it late, so that it can finish.
+First the workers get their signal. One that is *cleaning up* after an exception, or that is writing when another has
+failed, gets it late, so that it can finish.
 When all have ended, their *leftovers* remain: the descendants that are still alive. These get no signal while any
 works, because they may be writing a checkpoint or freeing shared memory. At the timeout, everything is killed.
 
@@ -19,6 +20,7 @@ from rallypoint.model.workers.status import WorkerStatus
 
 SIGINT, SIGKILL, SIGTERM = 2, 9, 15
 CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
+SHARE_BEFORE_HANDLER = 0.5  # A save under way leaves the rest to a handler that PyTorch would have run at once.
 STOP_POLL_INTERVAL_S = 0.05
 
 
@@ -33,6 +35,13 @@ class Stop(NamedTuple):
     is_final: bool = False
     """Whether no round follows, so that a worker that is exiting need not be hurried."""
     has_anything_failed: bool = False
+    has_failed_here: bool = False
+    """Whether a worker of this node has failed."""
+
+    @property
+    def awaits_writers(self) -> bool:
+        """PyTorch's agent does not learn of a failure on another node, so a save under way is completed there."""
+        return self.has_anything_failed and not self.is_forwarded
 
     @property
     def can_be_forced(self) -> bool:
@@ -46,9 +55,10 @@ class LivingWorker(NamedTuple):
     is_victim: bool = False
     """Whether its exception says that a collective has failed."""
     has_handler: bool = False
-    """Whether it catches the stop's signal."""
+    """Whether its script catches the stop's signal."""
     has_lost_connection: bool = False
     """Whether its exception says that a connection of its own has broken, perhaps one to a peer."""
+    is_writing: bool = False
 
 
 class Leftover(NamedTuple):
@@ -96,6 +106,7 @@ class KillAll:
 class TellOfWait:
     cleaning_up: frozenset[int]
     running: frozenset[int]
+    writing: frozenset[int] = frozenset()
 
 
 StopAction = SignalWorkers | TerminateLeftovers | KillAll | TellOfWait
@@ -128,7 +139,7 @@ def plan_stop(
         return None
     number = order.received_signal or (order.peer_signal if order.peer_signal in handled_signals else SIGTERM)
     has_anything_failed = has_failed or order.has_lost_peer or order.root_cause is not None
-    return Stop(number, timeout_s, bool(order.received_signal), is_final, has_anything_failed)
+    return Stop(number, timeout_s, bool(order.received_signal), is_final, has_anything_failed, has_failed)
 
 
 def heeds_leftovers(running: Collection[int], awaits_child: Callable[[int], bool]) -> bool:
@@ -143,8 +154,9 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
         return StopStep(state)
     is_late = now >= state.began_at + CLEAN_UP_SHARE * stop.timeout_s
     actions: list[StopAction] = []
-    spared = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
-    if due := running - spared - state.signalled:
+    cleaning_up = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
+    writing = {worker.local_rank for worker in survey.workers if now < state.began_at + _time_to_write_s(worker, stop)}
+    if due := running - cleaning_up - writing - state.signalled:
         exiting = {worker.local_rank for worker in survey.workers if worker.is_victim and worker.status.is_exiting}
         if hurried := frozenset() if stop.is_forwarded else due & exiting:
             actions.append(SignalWorkers(hurried, stop.number, spares_children=True))
@@ -165,7 +177,8 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
         actions.append(TerminateLeftovers(pids))
     if now > state.began_at + Limits.slow_stop_s and not state.has_told:
         state = state._replace(has_told=True)
-        actions.append(TellOfWait(running - state.signalled, running))
+        spared = running - state.signalled
+        actions.append(TellOfWait(spared & cleaning_up, running, spared & writing))
     return StopStep(state, tuple(actions), min(deadline, now + STOP_POLL_INTERVAL_S))
 
 
@@ -182,6 +195,12 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
     if status.is_uncaught or worker.is_victim:
         return True
     return stop.has_anything_failed and (status.has_left_groups or worker.has_lost_connection or not worker.has_handler)
+
+
+def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:
+    if not (worker.is_writing and stop.awaits_writers):
+        return 0.0
+    return stop.timeout_s * (SHARE_BEFORE_HANDLER if worker.has_handler and stop.has_failed_here else CLEAN_UP_SHARE)
 
 
 def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: bool) -> tuple[StopState, frozenset[int]]:

@@ -30,6 +30,8 @@ COMMANDS = {
 REASONS = ("success", "exception", "killed", "peer killed", "SIGTERM", "SIGINT", "SIGINT twice", "join", "node lost")
 LOST_IN_A_STEP = "node lost in a long step"
 """It is not drawn, because the agents differ in it by design."""
+REMOTE_FAILURES = ("peer aborts", "all raise")
+"""Rank 0 begins its last save after a success or an exception. Then the worker of the other node fails."""
 DESCENDANTS = ("child", "fork", "daemon", "forked daemon")
 HELPERS = [(origin, task) for origin in DESCENDANTS for task in ("server", "upload", "cleaner")]
 BATCH_JOB = ("submitted", "server")
@@ -48,6 +50,9 @@ class Case(NamedTuple):
     last_save: str = "none"
     save: str = "quick"
     helpers: tuple[tuple[str, str], ...] = ()
+    has_group: bool = False
+    earlier_error: str = "none"
+    """What the process that launches a function has done with an error that has nothing to do with the job."""
 
     def __repr__(self):
         chosen = (f"{name}={value!r}" for name, value in self._asdict().items() if not self._is_default(name))
@@ -73,6 +78,24 @@ def cases(reason):
         last_save=st.sampled_from(["finally", "atexit", "thread", "none"]),
         save=st.sampled_from(["slow", "holds the GIL", "from a device", "quick"]),
         helpers=st.builds(lambda own, other: (*own, *other), descendants, st.sampled_from([(), (BATCH_JOB,)])),
+        has_group=st.just(False),
+        earlier_error=st.just("none"),
+    )
+
+
+def cases_with_group(reason):
+    """The workers make real collectives first. A script must import torch for that, so there are few of these."""
+    return st.builds(
+        Case,
+        reason=st.just(reason),
+        launch=st.sampled_from(["function", "script"]),
+        handler=st.sampled_from(["saves", "exits", "native", "none"]),
+        last_save=st.sampled_from(["finally", "thread"]),
+        save=st.sampled_from(["to a file", "slow"]),
+        trains_in=st.just("main"),
+        helpers=st.just(()),
+        has_group=st.just(True),
+        earlier_error=st.sampled_from(["printed", "handled", "none"]),
     )
 
 
@@ -85,12 +108,12 @@ class ComposedJob(Job):
     """It has two workers. ``release`` is the folder of an earlier release of rallypoint, or ""."""
 
     def __init__(self, case, backend, release):
-        self.members = "AB" if case.reason in ("node lost", LOST_IN_A_STEP) else "A"
+        self.members = "AB" if case.reason in ("node lost", LOST_IN_A_STEP, *REMOTE_FAILURES) else "A"
         nodes = "1:2" if case.reason == "join" or "B" in self.members else "1"
         last_call_s = PATIENCE_S if "B" in self.members else 1
         options = [
             f"--nproc-per-node={2 // len(self.members)}",
-            "--max-restarts=1",
+            f"--max-restarts={int(case.reason not in REMOTE_FAILURES)}",
             f"--shutdown-timeout={SHUTDOWN_TIMEOUT_S}",
             "--start-method=fork",
         ]
@@ -121,6 +144,9 @@ class ComposedJob(Job):
         match reason := self.case.reason:
             case "success" | "exception":
                 self.touch(reason)
+            case "peer aborts" | "all raise":
+                self.touch("success" if reason == "peer aborts" else "exception")
+                self._cancel_when_only_servers_run()
             case "killed":
                 self._kill_rank(0)
             case "peer killed":
@@ -173,8 +199,19 @@ class ComposedJob(Job):
             use_release(self.release, self.backend)
         if self.case.launch == "function":
             config, _, _ = torchrun.config_from_args(torchrun.parse_args(sys.argv[1:]))
-            elastic_launch(config, composed_worker.main)()
+            launch_after_error(elastic_launch(config, composed_worker.main), self.case.earlier_error)
             sys.exit()
+
+
+def launch_after_error(launch, earlier_error):
+    try:
+        next(1 / 0 for _ in "x")
+    except ZeroDivisionError as error:
+        if earlier_error == "handled":
+            return launch()
+        if earlier_error == "printed":  # As after an input of an interactive session, the failed frame has no caller.
+            sys.last_value, sys.last_traceback = error, error.__traceback__.tb_next
+    return launch()
 
 
 def is_running(pid):

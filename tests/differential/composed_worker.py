@@ -1,13 +1,16 @@
 """The worker of ``composed_jobs.py``. In the first round, rank 0 behaves as ``case.json`` says, and the others wait.
 
-Every process writes what it has done into the file ``facts``. This program imports neither torch nor rallypoint.
+Every process writes what it has done into the file ``facts``. This program does not import rallypoint, and it
+imports torch only for a case with a process group.
 """
 
 import atexit
 import ctypes
+import faulthandler
 import fcntl
 import json
 import os
+import resource
 import signal
 import sys
 import threading
@@ -16,11 +19,19 @@ from pathlib import Path
 
 SLOW_S = 4  # This is longer than any grace period of an agent, and much shorter than --shutdown-timeout.
 STEP_S = 0.1
+COLLECTIVES = 20
 
 
 def note(fact):
     with open("facts", "a") as file:
         file.write(f"{os.getpid()} {fact}\n")
+
+
+def write_slowly(path):
+    with open(path, "wb", buffering=0) as file:
+        for _ in range(round(SLOW_S / STEP_S)):
+            file.write(bytes(1024))
+            time.sleep(STEP_S)
 
 
 def run_helper(origin, task):
@@ -35,15 +46,27 @@ def run_helper(origin, task):
     if task == "cleaner":  # torch_shm_manager, too, sleeps for a moment before it cleans up.
         time.sleep(1)
     else:
-        with open(f"{origin}.upload", "wb", buffering=0) as file:
-            for _ in range(round(SLOW_S / STEP_S)):
-                file.write(bytes(1024))
-                time.sleep(STEP_S)
+        write_slowly(f"{origin}.upload")
     note(f"{origin} {task} has finished")
 
 
 def helper_command(origin, task):
     return [sys.executable, "-IS", __file__, origin, task]
+
+
+def train_together(case):
+    """Make real collectives, as a worker does before the moment that a case is about."""
+    if case["has_group"]:
+        import torch
+        import torch.distributed as dist
+
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        dist.init_process_group("gloo")
+        for _ in range(COLLECTIVES):
+            dist.all_reduce(total := torch.ones(1))
+            assert total.item() == 2
+        if case["reason"] == "peer aborts":
+            dist.destroy_process_group()
 
 
 class Tensor:
@@ -58,12 +81,15 @@ class Trainer:
         self.is_warned = False
 
     def run(self):
-        if self.case["handler"] != "none":
+        train_together(self.case)
+        if self.case["handler"] == "native":  # As CANN's does, it prints the stack and lets the signal take effect.
+            faulthandler.register(signal.SIGTERM, chain=True)
+        elif self.case["handler"] != "none":
             for number in signal.SIGTERM, signal.SIGINT:
                 signal.signal(number, self.handle)
         self.start_helpers()
         if self.case["last_save"] == "atexit":
-            atexit.register(self.save, "the exit handler")
+            atexit.register(self.checkpoint, "the exit handler")
         try:
             if self.case["trains_in"] == "except":
                 try:
@@ -74,15 +100,15 @@ class Trainer:
                 self.train()
         finally:
             if self.case["last_save"] == "finally":
-                self.save("the finally block")
+                self.checkpoint("the finally block")
             elif self.case["last_save"] == "thread":
-                threading.Thread(target=self.save, args=["a thread"]).start()
+                threading.Thread(target=self.checkpoint, args=["a thread"]).start()
 
     def train(self):
         note("rank 0 has started")
         while not os.path.exists("success"):
             if self.is_warned:
-                self.save("the training loop")
+                self.checkpoint("the training loop")
                 sys.exit(1)
             if os.path.exists("exception"):
                 raise ValueError("the loss is not finite")
@@ -98,12 +124,16 @@ class Trainer:
         if self.helper_name:
             note(f"{self.helper_name} has run the worker's handler")
         elif self.case["handler"] == "saves":
-            self.save("the signal handler")
+            self.checkpoint("the signal handler")
         if self.case["handler"] != "sets a flag":
             sys.exit(1)
 
-    def save(self, who):
-        if self.case["save"] == "slow":
+    def checkpoint(self, who):
+        """Our agent would know a function with the name ``save`` for what it is."""
+        Path("save-has-begun").touch()
+        if self.case["save"] == "to a file":
+            write_slowly("model")
+        elif self.case["save"] == "slow":
             time.sleep(SLOW_S)
         elif self.case["save"] == "from a device":
             time.sleep(Tensor().cpu())
@@ -142,12 +172,19 @@ class Trainer:
 def main():
     if os.path.exists("first-round-is-running"):
         return
+    case = json.loads(Path("case.json").read_text())
     if os.environ["RANK"] == "0":
-        Trainer(json.loads(Path("case.json").read_text())).run()
+        Trainer(case).run()
         return
+    train_together(case)
     note(f"rank {os.environ['RANK']} has started")
-    while not os.path.exists("success"):
+    while not os.path.exists("save-has-begun" if case["reason"] in ("peer aborts", "all raise") else "success"):
         time.sleep(STEP_S)
+    if case["reason"] == "all raise":
+        raise ValueError("the loss is not finite")
+    if case["reason"] == "peer aborts":
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        os.abort()
 
 
 if __name__ == "__main__":

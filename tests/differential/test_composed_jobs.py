@@ -7,7 +7,7 @@ import importlib
 from pathlib import Path
 
 import pytest
-from composed_jobs import DESCENDANTS, LOST_IN_A_STEP, REASONS, Case, cases, run_case
+from composed_jobs import DESCENDANTS, LOST_IN_A_STEP, REASONS, REMOTE_FAILURES, Case, cases, cases_with_group, run_case
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripts import needs_option
@@ -22,44 +22,55 @@ pytestmark = needs_option("--shutdown-timeout")
 GUIDE = Path(__file__).parents[2] / "docs/guides/migration.md"
 JOBS_AT_ONCE = 8
 EXAMPLES_PER_CASE = 20  # For each reason to stop, CI's 100 examples become 5 cases.
+EXAMPLES_PER_GROUP = 50
 HARM = "has run the worker's handler"
 LEFT_BEHIND = "Descendants end with their round"
 ONE_TIMEOUT = "Workers and descendants share one timeout"
 EARLY_SIGNAL = "SIGTERM can come before a collective fails"
+UNSEEN_SAVE = "A failure on another node stops all workers"
 LISTED = {
     LEFT_BEHIND: Case("exception", helpers=(("daemon", "server"),)),
     ONE_TIMEOUT: Case("peer killed", trains_in="except", helpers=(("daemon", "upload"),)),
     EARLY_SIGNAL: Case(LOST_IN_A_STEP, last_save="finally"),
+    UNSEEN_SAVE: Case("peer aborts", last_save="finally", save="slow"),
 }
 FOUND_EARLIER = [
     Case("peer killed", launch="function", handler="saves", trains_in="except", save="slow"),
     Case("node lost", last_save="finally", save="slow", helpers=(("child", "upload"),)),
     Case("node lost", launch="function", last_save="thread", save="slow"),
 ]
+CUT_BY_22373EA = [
+    Case("peer aborts", launch="function", last_save="finally", save="to a file", has_group=True),
+    Case("all raise", handler="native", last_save="finally", save="slow", has_group=True),
+    Case("peer killed", launch="function", handler="saves", save="slow", has_group=True, earlier_error="printed"),
+]
 
 
-def draw_cases(examples):
+def draw_cases(examples, strategy=cases, reasons=REASONS, step=EXAMPLES_PER_CASE):
     """Return as many cases for each reason. Neighboring examples of Hypothesis are alike, so most are passed over."""
     drawn = []
 
     @settings(max_examples=examples)
-    @given(st.tuples(*map(cases, REASONS)))
+    @given(st.tuples(*map(strategy, reasons)))
     def collect(one_for_each_reason):
         drawn.append(one_for_each_reason)
 
     collect()
-    return list(dict.fromkeys(case for row in drawn[::-EXAMPLES_PER_CASE] for case in row))
+    return list(dict.fromkeys(case for row in drawn[::-step] for case in row))
 
 
 def find_listed(case, fact):
     """Return the entry of the migration guide by which this fact may be lost under our agent, or ""."""
     if case.reason != "success" and fact in {f"{origin} server is alive" for origin in DESCENDANTS}:
         return LEFT_BEHIND
-    has_handler = case.handler != "none" or case.launch == "function"  # A forked function inherits the agent's.
+    has_handler = case.handler not in ("none", "native") or case.launch == "function"  # A fork inherits the agent's.
     if (case.reason, case.trains_in) == ("peer killed", "except") and not has_handler and fact.endswith("finished"):
         return ONE_TIMEOUT
     if case.reason == LOST_IN_A_STEP and fact.endswith(("saved", "a collective has failed")):
         return EARLY_SIGNAL
+    is_cleaning_up = case.reason == "all raise" and (case.last_save == "thread" or not has_handler)
+    if case.reason in REMOTE_FAILURES and case.save != "to a file" and not is_cleaning_up and fact.endswith("saved"):
+        return UNSEEN_SAVE
     return ""
 
 
@@ -104,7 +115,9 @@ def describe(found):
 @pytest.mark.ci
 @pytest.mark.timeout(0)  # Each job has a deadline, and the profile sets their number.
 def test_our_agent_destroys_nothing_that_pytorchs_keeps():
-    if found := find_differences([*FOUND_EARLIER, *draw_cases(settings().max_examples)]):
+    examples = settings().max_examples
+    with_group = draw_cases(examples, cases_with_group, (*REMOTE_FAILURES, "peer killed"), EXAMPLES_PER_GROUP)
+    if found := find_differences([*FOUND_EARLIER, *CUT_BY_22373EA, *with_group, *draw_cases(examples)]):
         (case, text), logs = next(iter(found.items()))
         smallest = case if text.startswith("no result") else shrink(case, text)  # Each hang costs a whole deadline.
         pytest.fail(f"{describe(found)}\n\nThe first case shrinks to {smallest}. Its log was:\n{logs}")
@@ -118,6 +131,12 @@ def test_the_search_finds_the_faults_of_ee20036(unpack_release):
     for name, difference in faults.items():
         print(f"{name}; {describe([difference])}")
     assert len(faults) >= 3, describe(found)
+
+
+@pytest.mark.slow
+def test_the_saves_that_22373ea_cuts_are_found(unpack_release):
+    found = find_differences(CUT_BY_22373EA, unpack_release("22373ea"))
+    assert {case for case, text in found if text.endswith("has saved")} == set(CUT_BY_22373EA), describe(found)
 
 
 def name_fault(case, text):

@@ -388,39 +388,158 @@ WAITS_FOR_DEVICE = ON_DEVICE._replace(is_in_collective=True)
     [
         (Sample(TRAINING), False),
         (Sample(TRAINING, total=Usage(cpu_s=0.001), wakeups=1), False),
+        (Sample(TRAINING, main=Usage(cpu_s=1)), True),
         (Sample(TRAINING, total=Usage(cpu_s=1)), True),
         (Sample(TRAINING, total=Usage(read_bytes=10**7)), True),
-        (Sample(TRAINING, own=Usage(written_bytes=10)), True),
+        (Sample(TRAINING, main=Usage(written_bytes=10)), True),
         (Sample(TRAINING, wakeups=1000), True),
         (Sample(TRAINING, awaits_disk=True), True),
         (Sample(TRAINING._replace(position="next line")), True),
         (Sample(TRAINING._replace(is_saving=True)), True),
-        (Sample(ON_DEVICE, total=Usage(cpu_s=POLLING_S), background_cpu_s=POLLING_S), False),
-        (Sample(WAITS_FOR_DEVICE, total=Usage(cpu_s=1), wakeups=1000), False),
+        (Sample(ON_DEVICE, own=Usage(cpu_s=POLLING_S), total=Usage(cpu_s=POLLING_S)), False),
+        (Sample(WAITS_FOR_DEVICE, main=Usage(cpu_s=1), total=Usage(cpu_s=1), wakeups=1000), False),
         (Sample(WAITS_FOR_DEVICE, total=Usage(written_bytes=10**7)), True),
     ],
 )
 def test_a_second_of_work_counts_unless_it_is_only_a_wait_that_spins(sample, is_work):
     before = Sample(sample.status._replace(position="", is_saving=False))
-    assert (status.follow(status.follow(None, before, 10), sample, 11).active_at == 11) == is_work
+    track = status.follow(status.follow(None, before, 10), sample, 11)
+    assert (11 in (track.active_at, track.background_at)) == is_work
+
+
+@pytest.mark.parametrize("burst", [Usage(cpu_s=1), Usage(read_bytes=10**6), Usage(written_bytes=10**7)])
+@pytest.mark.parametrize(("period_s", "length_s"), [(5, 1), (10, 3), (15, 1), (2, 1), (10, 5), (1, 1)])
+@pytest.mark.parametrize("is_main_thread", [False, True])
+def test_brief_work_in_the_background_does_not_postpone_a_hang(burst, period_s, length_s, is_main_thread):
+    watch, track, bursts = hangs.HangWatch(30), None, 0
+    for now in range(200):
+        bursts += now % period_s < length_s
+        used = Usage(*(bursts * amount for amount in burst))
+        track = status.follow(track, Sample(POSTURES[WAITING], used if is_main_thread else Usage(), used, used), now)
+        watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
+        is_tracker = not is_main_thread and length_s < period_s / 3
+        assert (hangs.find_hang(watch, {0: track}, now) is not None) == (is_tracker and now > 30)
+
+
+@pytest.mark.parametrize("backend", ["nccl", "nccl2", "hccl"])
+@pytest.mark.parametrize(
+    ("record", "posture"),
+    [
+        ({}, UNCLEAR),
+        ({"groups": [(-1, -1)]}, UNCLEAR),
+        ({"groups": [(0, 0)]}, UNCLEAR),
+        ({"groups": [(50, -1)]}, UNCLEAR),
+        ({"groups": [(50, 49)]}, WAITING),
+        ({"groups": [(50, 50)], "entries": (70, 69)}, WAITING),
+        ({"groups": [(50, 50), (-1, -1)], "entries": (70, 70)}, IDLE),
+    ],
+)
+def test_only_a_recorder_that_has_moved_shows_that_a_device_is_idle(backend, record, posture):
+    records = {"gloo": {"groups": [(9, 9)]}, backend: record}
+    last = status.make_status((), records, True, collectives={"0": 50}, is_asynchronous=True)
+    assert status.find_posture(last) == posture
+    assert status.find_posture(status.make_status((), records, collectives={"0": 50}, is_asynchronous=True)) == UNCLEAR
+
+
+@pytest.mark.parametrize(("count", "is_asleep", "posture"), [(50, False, IDLE), (51, False, UNCLEAR), (51, True, IDLE)])
+def test_a_rank_whose_last_operation_is_not_recorded_is_idle_only_if_it_sleeps(count, is_asleep, posture):
+    last = TRAINING._replace(collectives={"0": count}, recorder=((50, 50),))
+    [progress] = failures.describe_progress(0, last, _stand(last, 60, is_asleep=is_asleep), is_victim=False)
+    assert progress.posture == posture
 
 
 @pytest.mark.parametrize(
-    ("name", "head", "age_s", "is_save"),
+    ("last", "said"),
     [
-        ("model.pt", b"PK\x03\n", 0, True),
-        ("model.pt", b"", 0, True),
-        ("state.json", b'{"a": 1}', 0, True),
-        ("model.pt", b"PK\x03\n", 3600, False),
-        ("train.log.1", b"", 0, False),
-        ("output", b"step 1\tloss 2\n", 0, False),
-        ("output", b"\x1b[1m\r\n", 0, False),
+        (TRAINING, "with a timeout of 8 s"),
+        (ON_DEVICE, "with a timeout of 8 s"),
+        (ON_DEVICE._replace(unrecorded=("xccl",)), "only with a limit of 80 s"),
+        (ON_DEVICE._replace(has_graphs=True), "only with a limit of 80 s"),
     ],
 )
-def test_only_a_recent_file_that_is_no_log_is_a_save(name, head, age_s, is_save):
-    assert saves.follow_save(0, [], [saves.WrittenFile(name, head, age_s)], 100)[1] == is_save
+def test_the_log_promises_only_the_limit_that_applies(last, said):
+    watch, tracks, lines = hangs.HangWatch(8), {}, set()
+    for now in range(5):
+        tracks = {0: status.follow(tracks.get(0), Sample(last), now)}
+        watch, _ = hangs.observe(watch, tracks, now, is_ending=False)
+        if log := hangs.describe_coverage(watch, tracks, now, now):
+            lines.add(log.line)
+    assert [said in line for line in lines] == [True]
+
+
+def _watch_file(file, bytes_per_s, seconds, *, trains=True):
+    """The file is opened at the time 0."""
+    watch = saves.FileWatch(0)
+    for now in range(seconds + 1):
+        statuses = [TRAINING._replace(collectives={"0": 50 + now * trains})]
+        watch = saves.follow_files(watch, [file._replace(position=bytes_per_s * now)], statuses, now)
+    return watch
+
+
+MODEL = saves.WrittenFile("/out/model.pt", 0, local_rank=0)
+
+
+@pytest.mark.parametrize(
+    ("file", "bytes_per_s", "seconds", "trains", "is_save"),
+    [
+        pytest.param(MODEL, 0, 0, True, True, id="just opened"),
+        pytest.param(MODEL, 100, 100, False, True, id="slow save while the training stands still"),
+        pytest.param(MODEL, 10**6, 100, True, True, id="asynchronous save"),
+        pytest.param(MODEL, 0, 31, False, False, id="abandoned"),
+        pytest.param(MODEL._replace(path="/out/run.tracker"), 30_000, 11, True, False, id="binary log"),
+        pytest.param(MODEL._replace(is_appended=True), 100, 1, True, False, id="appended log"),
+        pytest.param(MODEL._replace(path="/out/train.log.1"), 100, 1, True, False, id="named log"),
+        pytest.param(MODEL._replace(path="/out/predictions.jsonl"), 10**6, 1, False, True, id="large text"),
+    ],
+)
+def test_a_checkpoint_grows_fast_or_is_new(file, bytes_per_s, seconds, trains, is_save):
+    assert saves.follow_save(-99, [], _watch_file(file, bytes_per_s, seconds, trains=trains))[1] == is_save
 
 
 def test_a_save_that_a_worker_has_announced_ends_with_the_worker():
-    assert saves.follow_save(0, [WorkerStatus(is_saving=True)], [], 100)[1]
-    assert not saves.follow_save(0, [WorkerStatus(is_saving=True, is_exiting=True)], [], 100)[1]
+    watch = saves.FileWatch(100)
+    assert saves.follow_save(0, [WorkerStatus(is_saving=True)], watch)[1]
+    assert not saves.follow_save(0, [WorkerStatus(is_saving=True, is_exiting=True)], watch)[1]
+
+
+@pytest.mark.parametrize(
+    ("sample", "file", "bytes_per_s", "is_writing"),
+    [
+        pytest.param(Sample(TRAINING), MODEL, 100, True, id="growing file"),
+        pytest.param(Sample(TRAINING), MODEL._replace(local_rank=1), 100, False, id="another worker's"),
+        pytest.param(Sample(TRAINING), MODEL, 0, False, id="idle file"),
+        pytest.param(Sample(TRAINING, awaits_disk=True), MODEL, 0, True, id="fsync"),
+        pytest.param(Sample(TRAINING._replace(is_saving=True)), MODEL, 0, True, id="torch.save"),
+        pytest.param(Sample(POSTURES[WAITING]._replace(is_saving=True)), MODEL, 0, False, id="barrier in a save"),
+        pytest.param(Sample(WorkerStatus(has_left_groups=True), own=Usage(0, 0, 1)), MODEL, 0, True, id="results"),
+    ],
+)
+def test_a_stop_waits_only_for_a_save_that_goes_on(sample, file, bytes_per_s, is_writing):
+    writer = saves.follow_writer(saves.Writer(written_bytes=0), 0, sample, _watch_file(file, bytes_per_s, 5))
+    assert writer.is_writing(5) == is_writing
+
+
+@pytest.mark.parametrize(
+    ("stop", "has_handler", "writes_s", "due_s"),
+    [
+        (Stop(SIGTERM, 30, has_anything_failed=True), False, 6, 6),
+        (Stop(SIGTERM, 30, has_anything_failed=True), True, 99, 27),
+        (Stop(SIGTERM, 30, has_anything_failed=True, has_failed_here=True), False, 99, 27),
+        (Stop(SIGTERM, 30, has_anything_failed=True, has_failed_here=True), True, 99, 15),
+        (Stop(SIGTERM, 30, is_forwarded=True, has_anything_failed=True), False, 99, 0),
+        (Stop(SIGTERM, 30), False, 99, 0),
+    ],
+)
+def test_a_worker_that_writes_when_another_fails_may_finish(stop, has_handler, writes_s, due_s):
+    machine, times = StopState(stop, 0), []
+    for now in range(30):
+        worker = LivingWorker(0, has_handler=has_handler, is_writing=now < writes_s)
+        machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), now)
+        times += [now for it in actions if isinstance(it, stopping.SignalWorkers)]
+    assert times == [due_s]
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_the_kernel_is_asked_for_handlers_only_without_a_hook(is_caught):
+    statuses = WorkerStatus(handlers=(SIGINT,)), WorkerStatus(handlers=(SIGTERM,)), WorkerStatus()
+    assert [outcome.has_script_handler(it, SIGTERM, lambda: is_caught) for it in statuses] == [False, True, is_caught]

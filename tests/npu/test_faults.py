@@ -66,6 +66,14 @@ while time.monotonic() < busy_until:  # One rank evaluates while the other waits
 train(1)
 dist.destroy_process_group()
 """
+PIPELINE = """
+if NODE == "B":
+    stall_device(900)
+    dist.send(loss, 0)
+else:
+    dist.recv(loss, 1), float(loss)
+train(1)
+"""
 TRAINING = """
 while not FAILURES:
     train(1), time.sleep(0.1)
@@ -180,6 +188,15 @@ def test_a_job_that_makes_progress_is_not_ended_as_hung(environment):
     job.run_on(environment, "AB", PROGRESSING, rounds=1)
     job.ends(A=0, B=0)
     assert "hangs are watched from now on" in job.log("A"), job.logs()
+
+
+@pytest.mark.ci
+@isolated(600)
+def test_a_rank_that_waits_in_a_recv_is_not_named(environment):
+    job = NpuJob(C10D, "2", "--max-restarts=0", conf=WATCHED)
+    job.run_on(environment, "AB", PIPELINE, rounds=1)
+    job.ends(A=1, B=1)
+    check_verdict(job, FAULTS["stalls"])
 
 
 def kill_a_worker_once(environment, nodes):

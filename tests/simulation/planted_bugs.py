@@ -18,7 +18,7 @@ BUGS = {
     "FatalExitFailsTheJob": (AGENT, "self._handler.options.fatal_exit_codes", "()"),
     "HealthIsChecked": (AGENT, "check_health(options.health_command, options.health_timeout)", "pass"),
     "MisfitStaysOut": ("model/job/machine/arriving.py", "if not phase.record.job_id:", "if True:"),
-    "NewcomerAwaitsSave": ("model/workers/saves.py", "and not has_lines_of_text", "and False"),
+    "NewcomerAwaitsSave": ("model/workers/saves.py", " or find_checkpoints(watch, Limits.abandoned_file_s)", ""),
     "StopCutsNothingShort": ("model/workers/stopping.py", "if now >= deadline:", "if now >= state.began_at + 1:"),
     "HostEndsTheJob": ("model/job/machine/leaving.py", "case Done() if not phase.at_once:", "case Done():"),
     "StoreFollowsModel": ("impl/etcd/client.py", '{"value": value, "prevValue": prev,', '{"value": value,'),

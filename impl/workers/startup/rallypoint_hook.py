@@ -3,6 +3,10 @@
 Each byte from the agent is a question, and each answer is one line: a dictionary of arguments for ``make_status``.
 On ``STACKS_SIGNAL``, the stacks of all threads are written to the same connection, even if a thread
 holds the GIL. A question that comes at a bad moment gets the answer None, and the next one is answered as usual.
+
+A frame or an exception that this thread refers to keeps the tensors of the training alive. Python can switch threads
+between any two lines, so no variable here ever holds one. Instead, a chain of built-in iterators finds them and reduces
+them to plain values within one call, during which no other thread runs.
 """
 
 # ruff: noqa: SIM105 (contextlib is not loaded yet)
@@ -13,12 +17,17 @@ import faulthandler
 import gc
 import os
 import sys
+from _operator import attrgetter, itemgetter, methodcaller
 from _thread import allocate_lock, get_ident, start_new_thread  # Later, gevent may replace them in their module.
+from itertools import accumulate, chain, islice, repeat, starmap, takewhile
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from types import FrameType
+    from collections.abc import Callable, Iterator
     from typing import Any
+
+    Stack = list[tuple[str, str, int, int]]
+    """The file, function, first line and current instruction of each frame, innermost first."""
 
 HOOK_VARIABLE = "RALLYPOINT_HOOK"
 
@@ -32,16 +41,20 @@ FINISH_TIMEOUT_S = 5
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
 C10D = "torch.distributed.distributed_c10d"
+C10D_FILE = "/torch/distributed/distributed_c10d.py"
+BACKWARD_FILES = ("/torch/autograd/", "/torch/nn/parallel/", "/torch/distributed/", "/torch/_ops.py")
 RECORDERS = {
-    "gloo": ("torch._C._distributed_c10d", "_dump_fr_trace_json"),
-    "nccl": ("torch._C._distributed_c10d", "_dump_nccl_trace_json"),
-    "hccl": ("torch_npu._C._distributed_c10d", "_dump_hccl_trace_json"),
+    "gloo": ("torch._C._distributed_c10d", "_dump_fr_trace_json", {}),
+    "nccl": ("torch._C._distributed_c10d", "_dump_nccl_trace_json", {}),
+    "nccl2": ("torch._C._distributed_c10d", "_dump_fr_trace_json", {"backend": "nccl2"}),
+    "hccl": ("torch_npu._C._distributed_c10d", "_dump_hccl_trace_json", {}),
 }
-DEVICES = {"cuda": ("torch.cuda", "CUDAGraph"), "npu": ("torch_npu.npu", "NPUGraph")}
-SAVING_PACKAGES = ("torch", "torch_npu", "safetensors", "transformers", "accelerate", "lightning", "pytorch_lightning")
+DEVICES = {"cuda": "torch.cuda", "npu": "torch_npu.npu"}
+GRAPHS = (("torch.cuda", "CUDAGraph"), ("torch_npu.npu", "NPUGraph"), ("torch.accelerator", "Graph"))
 SAVING_FUNCTIONS = ("save", "save_file", "save_state", "save_pretrained", "save_checkpoint", "_save_checkpoint")
 
 _signal: "Any" = __import__("_signal")
+_FrameType = type(sys._getframe())
 hooks: "list[Hook]" = []
 """The hook of this process, if it has one. ``rallypoint.worker`` finds it here."""
 
@@ -60,7 +73,11 @@ class Hook:
         self._collectives: dict[str, int] = {}
         self._had_groups = False
         self._handled_since: dict[tuple[int, str], int] = {}
+        self._inherited_errors = getattr(sys, "last_value", None), sys.exc_info()[1]  # A fork has its parent's.
+        self._records: dict[str, object] = {}
+        self._recorded_count = 0
         self._graphs = 0, False
+        self._frozen_count = gc.get_freeze_count()
         self._was_asynchronous = self._has_script_ended = False
         self._socket = _socket.socket(_socket.AF_UNIX)
         self._socket.settimeout(None)  # A preloaded module may have set a default.
@@ -116,23 +133,26 @@ class Hook:
             return None
 
     def _read_status(self, is_exiting: bool) -> "dict[str, object]":
-        frames, exceptions = _inspect_threads()
         collectives, backends = _count_collectives()
-        stands_still = collectives == self._collectives and not is_exiting  # Otherwise, training is not disturbed.
+        stands_still = collectives == self._collectives and not is_exiting
         self._collectives = collectives
         # Groups can come and go between two questions, but the exception hook of ``init_process_group`` stays.
         self._had_groups |= bool(collectives) or getattr(sys.excepthook, "__module__", "") == C10D
-        uncaught = self.function_error or _uncaught_error()
-        errors = self._current_errors(uncaught, exceptions.get(self._thread_id))
-        frame = frames.get(self._thread_id)
-        module = str(frame.f_globals.get("__name__")) if frame else ""
-        device = next((kind for kind, (name, _) in DEVICES.items() if _find(name, "_initialized")), "")
-        phases = _marked_phases()
+        device = next((kind for kind, module in DEVICES.items() if _find(module, "_initialized")), "")
+        has_graphs = bool(device) and self._may_have_graphs()
+        if not is_exiting:
+            self._update_records(backends, stands_still, has_graphs)
         is_asynchronous = bool(backends - {"gloo"})
         if is_asynchronous and not self._was_asynchronous and not is_exiting:
             self._was_asynchronous = True
             atexit.register(self._tell_of_end)  # It is registered after the backend's handler, so it runs before that.
-        is_destroying = frame is not None and frame.f_code.co_name == "destroy_process_group"
+        uncaught = self._find_uncaught_error()
+        errors = self._list_errors(uncaught)
+        stacks = _read_stacks()
+        stack = stacks.pop(self._thread_id, [])
+        file, function, line, instruction = stack[0] if stack else ("", "", 0, 0)
+        is_destroying = function == "destroy_process_group"
+        phases = _marked_phases()
         return {
             "exceptions": errors,
             "is_uncaught": uncaught is not None,
@@ -140,41 +160,62 @@ class Hook:
             "uses_torch": C10D in sys.modules,
             "collectives": collectives,
             "has_left_groups": self._had_groups and not collectives,
-            "recorder": _read_recorders(backends) if stands_still else None,
+            "records": self._records,
+            "are_records_current": stands_still,
             "is_asynchronous": is_asynchronous,
             "has_left": self._was_asynchronous and (self._has_script_ended or is_destroying or not collectives),
-            "has_graphs": bool(device) and stands_still and self._has_graphs(device),
-            "is_in_collective": module == C10D,
-            "is_in_backward": module.startswith(
-                ("torch.autograd", "torch.nn.parallel", "torch.distributed.", "torch._ops")
-            ),
-            "position": f"{frame.f_code.co_filename}:{frame.f_lineno}:{frame.f_lasti}" if frame else "",
+            "has_graphs": has_graphs,
+            "is_in_collective": file.endswith(C10D_FILE),
+            "is_in_backward": any(part in file for part in BACKWARD_FILES),
+            "position": f"{file}:{line}:{instruction}" if stack else "",
             "in_long_phase": phases["in_long_phase"],
-            "is_saving": phases["is_saving"] or any(map(_is_saving, frames.values())),
+            "is_saving": phases["is_saving"] or _is_saving(stack, list(stacks.values())),
             "device": device,
+            "handlers": tuple(number for number in range(1, _signal.NSIG) if callable(_signal.getsignal(number))),
         }
 
-    def _current_errors(self, uncaught: "BaseException | None", handled: "Any") -> "list[tuple[str, bool, int]]":
+    def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
+        """While the training advances, look only each time that its count has doubled, to see which recorders work."""
+        count = sum(self._collectives.values())
+        if stands_still or count >= 2 * self._recorded_count or backends != self._records.keys():
+            reads_entries = stands_still and not has_graphs  # That queries events, which would break a capture.
+            self._records = {backend: _read_recorder(backend, reads_entries) for backend in sorted(backends)}
+            self._recorded_count = count
+
+    def _find_uncaught_error(self) -> "BaseException | None":
+        """An extension that only prints an error sets ``sys.last_value``, too. Then the failed code has a caller."""
+        error, traceback = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
+        has_ended_script = isinstance(error, SyntaxError) if traceback is None else traceback.tb_frame.f_back is None
+        return self.function_error or (error if has_ended_script and error is not self._inherited_errors[0] else None)
+
+    def _list_errors(self, uncaught: "BaseException | None") -> "list[tuple[str, bool, int]]":
         """Describe the exception that has ended the script or whose block it is in, and those that led to it."""
-        error = uncaught or (handled[1] if isinstance(handled, tuple) else handled)
+        if uncaught is None:
+            found = _read_errors(lambda: _find_handled_error(self._thread_id), _read_text_arguments)
+        else:
+            found = _read_errors(lambda: iter([uncaught]), lambda errors: map(_read_message, errors))
         total, errors, since = sum(self._collectives.values()), [], {}
-        for _ in range(MAX_ERRORS):
-            if error is None or isinstance(error, StopIteration | GeneratorExit):
+        for identity, kind, message in found[:MAX_ERRORS]:
+            if issubclass(kind, StopIteration | GeneratorExit) or identity in map(id, self._inherited_errors):
                 break
-            text = _describe_error(error)
-            key = id(error), text
+            text = f"{kind.__name__}: {message}"[:MAX_ERROR_LENGTH].removesuffix(": ")
+            key = identity, text
             since[key] = self._handled_since.get(key, total)
-            errors.append((text, isinstance(error, RuntimeError), total - since[key]))
-            error = error.__cause__ or error.__context__
+            errors.append((text, issubclass(kind, RuntimeError), total - since[key]))
         self._handled_since = since
         return errors
 
-    def _has_graphs(self, device: str) -> bool:
-        """Each instance refers to its class, so the slow search is repeated only when that count has changed."""
-        kind = _find(*DEVICES[device])
-        if isinstance(kind, type) and (references := sys.getrefcount(kind)) != self._graphs[0]:
-            self._graphs = references, any(type(referrer) is kind for referrer in gc.get_referrers(kind))
-        return self._graphs[1]
+    def _may_have_graphs(self) -> bool:
+        """Each instance refers to its class, so the slow search is repeated only if that count says that it must be."""
+        kinds = [kind for kind in starmap(_find, GRAPHS) if isinstance(kind, type)]
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+        references, (known_references, has_graphs) = sum(map(sys.getrefcount, kinds)), self._graphs
+        if references < known_references or (references > known_references and not has_graphs):
+            has_graphs = not set(kinds).isdisjoint(map(type, chain.from_iterable(starmap(gc.get_referrers, [kinds]))))
+            has_graphs |= gc.get_freeze_count() > self._frozen_count  # The search misses what the script has frozen.
+        self._graphs = references, has_graphs
+        return has_graphs
 
 
 def start() -> None:
@@ -236,17 +277,66 @@ def _shield_inherited_handlers() -> None:
         _signal.signal(END_SIGNAL, end)
 
 
-def _inspect_threads() -> "tuple[dict[int, FrameType], dict[int, Any]]":
-    """Return the frames and exceptions of the threads. CPython 3.11 deadlocks if it collects garbage meanwhile."""
+def _list_at_once(values: "Iterator[Any]") -> "list[Any]":
+    """Run a chain of iterators that looks at other threads. CPython 3.11 deadlocks if it collects garbage meanwhile."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        frames, exceptions = sys._current_frames(), sys._current_exceptions()
+        return list(values)
     finally:
         if was_enabled:
             gc.enable()
-    del frames[get_ident()]  # This frame would form a cycle, and keep the tensors of all other frames alive.
-    return frames, exceptions
+
+
+def _find_for_thread(take_snapshot: "Callable[[], dict[int, Any]]", thread_id: int) -> "Iterator[Any]":
+    """Yield the thread's entry, or None. The snapshot is taken only when the iterator is used."""
+    return map(methodcaller("get", thread_id), starmap(take_snapshot, [()]))
+
+
+def _follow_links(first: "Iterator[Any]", link: str, kind: type) -> "Iterator[Any]":
+    """Yield the first object, its attribute ``link``, that one's attribute, and so on while they are of this kind."""
+    return takewhile(kind.__instancecheck__, accumulate(chain(first, repeat(link)), getattr))
+
+
+def _read_stacks() -> "dict[int, Stack]":
+    describe = attrgetter("f_code.co_filename", "f_code.co_name", "f_code.co_firstlineno", "f_lasti")
+    stacks = {}
+    for thread_id in _list_at_once(chain.from_iterable(starmap(sys._current_frames, [()]))):
+        if thread_id != get_ident():
+            frames = _follow_links(_find_for_thread(sys._current_frames, thread_id), "f_back", _FrameType)
+            stacks[thread_id] = _list_at_once(map(describe, frames))
+    return stacks
+
+
+def _find_handled_error(thread_id: int) -> "Iterator[Any]":
+    found = _find_for_thread(sys._current_exceptions, thread_id)
+    return found if sys.version_info >= (3, 12) else map(itemgetter(1), filter(None, found))
+
+
+def _read_errors(
+    find_first: "Callable[[], Iterator[Any]]", read_messages: "Callable[[Iterator[Any]], Iterator[str]]"
+) -> "list[tuple[int, type, str]]":
+    """Return the id, the class and the message of an exception, of its causes, and of its context."""
+
+    def describe(link: str) -> "Iterator[tuple[int, type, str]]":
+        ids, kinds, messages = (_follow_links(find_first(), link, BaseException) for _ in range(3))
+        return zip(map(id, ids), map(type, kinds), read_messages(messages), strict=False)
+
+    # At its end, ``islice`` lets go of the iterators before it, and so of the exception at which they stand.
+    found = [_list_at_once(islice(describe(link), MAX_ERRORS)) for link in ("__cause__", "__context__")]
+    return list(dict.fromkeys(chain(*found)))
+
+
+def _read_text_arguments(errors: "Iterator[BaseException]") -> "Iterator[str]":
+    """``str`` could run code of the script, and so let the training go on while this thread holds the exception."""
+    return map(", ".join, map(filter, repeat(str.__instancecheck__), map(attrgetter("args"), errors)))
+
+
+def _read_message(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return ""
 
 
 def _find(module: str, name: str) -> "Any":
@@ -259,58 +349,51 @@ def _marked_phases() -> "dict[str, bool]":
     return {"in_long_phase": bool(phases), "is_saving": "saving" in phases}
 
 
-def _is_saving(frame: "FrameType | None") -> bool:
-    while frame is not None:
-        if (
-            frame.f_code.co_name in SAVING_FUNCTIONS
-            and str(frame.f_globals.get("__name__")).partition(".")[0] in SAVING_PACKAGES
-        ):
-            return True
-        frame = frame.f_back
-    return False
-
-
-def _uncaught_error() -> "BaseException | None":
-    """An extension that only prints an error sets ``sys.last_value``, too. But then the failed code has a caller."""
-    error, traceback = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
-    if traceback is None:
-        return error if isinstance(error, SyntaxError) else None
-    return error if traceback.tb_frame.f_back is None else None
-
-
-def _describe_error(error: BaseException) -> str:
-    try:
-        return f"{type(error).__name__}: {error}"[:MAX_ERROR_LENGTH].removesuffix(": ")
-    except Exception:
-        return type(error).__name__
+def _is_saving(main_stack: "Stack", other_stacks: "list[Stack]") -> bool:
+    """Of other threads only torch's functions count, because a script's thread may wait in its ``save`` for good."""
+    frames = [*main_stack, *(frame for stack in other_stacks for frame in stack if "/torch/" in frame[0])]
+    return any(function in SAVING_FUNCTIONS for _, function, _, _ in frames)
 
 
 def _count_collectives() -> "tuple[dict[str, int], set[str]]":
-    """Return the sequence number of each process group by its name, and the backends that have been used."""
+    """Return the sequence number of each process group by its name, and the names of their backends."""
     world = _find(C10D, "_world")
     counts: dict[str, int] = {}
     used: set[str] = set()
     for group, name in list(world.pg_names.items()) if world else ():
-        try:  # A group can have one backend for each kind of device, and each backend counts for itself.
-            backends = {backend.name(): backend for backend in map(group._get_backend, group._device_types)}
-            counts[str(name)] = sum(int(backend._get_sequence_number_for_group()) for backend in backends.values())
-            used |= backends.keys()
-        except (RuntimeError, AttributeError):
-            pass  # Backends such as ``fake`` tell no number.
+        for backend, count in _count_by_backend(group).items():
+            if backend != "fake":  # It never waits for another rank.
+                counts[str(name)] = counts.get(str(name), 0) + count
+                used.add(backend)
     return counts, used
 
 
-def _read_recorders(backends: "set[str]") -> "tuple[tuple[int, int], ...] | None":
-    """Return None unless the flight recorder of every device is on. This reads no entry, and asks no device."""
-    numbers = []
-    for backend in sorted(backends):
+def _count_by_backend(group: "Any") -> "dict[str, int]":
+    """A group can have one backend for each kind of device. The number of one that tells none stays at 0."""
+    counts = {}
+    try:
+        backends = {backend.name(): backend for backend in map(group._get_backend, group._device_types)}
+    except (RuntimeError, AttributeError):
+        backends = {}
+    for name, backend in backends.items():
         try:
-            dump = _find(*RECORDERS[backend])(includeCollectives=False)
-            groups = sys.modules["json"].loads(dump)["pg_status"].values()
-            found = [(int(it["last_enqueued_collective"]), int(it["last_completed_collective"])) for it in groups]
-        except (LookupError, TypeError, ValueError, RuntimeError, AttributeError):
-            found = []
-        if not found and backend != "gloo":
-            return None
-        numbers += found
-    return tuple(numbers) or None
+            counts[name] = int(backend._get_sequence_number_for_group())
+        except (RuntimeError, AttributeError):
+            counts[name] = 0
+    return counts or {"unknown": 0}
+
+
+def _read_recorder(backend: str, reads_entries: bool) -> "dict[str, object]":
+    """Return the arguments of a ``Record``. Only HCCL's entries are read, because only they show its sends."""
+    reads_entries &= backend == "hccl"
+    try:
+        module, function, options = RECORDERS[backend]
+        dump = sys.modules["json"].loads(_find(module, function)(includeCollectives=reads_entries, **options))
+        numbers = itemgetter("last_enqueued_collective", "last_completed_collective")
+        record: dict[str, object] = {"groups": [tuple(map(int, numbers(it))) for it in dump["pg_status"].values()]}
+        if reads_entries:
+            enqueued = max(entry["record_id"] for entry in dump["entries"]) + 1
+            record["entries"] = enqueued, enqueued - sum(entry["state"] != "completed" for entry in dump["entries"])
+    except (LookupError, TypeError, ValueError, RuntimeError, AttributeError):
+        return {}
+    return record

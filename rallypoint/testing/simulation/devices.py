@@ -70,6 +70,7 @@ class Device:
         return status._replace(
             collectives=dict(self._counts),
             recorder=((self._recorded, self._recorded_as_complete),) if self._spec.has_recorder else None,
+            unrecorded=() if self._spec.has_recorder else ("nccl",),
             is_asynchronous=True,
             has_graphs=Operation.REPLAY in self._spec.step,
             is_in_collective=False,

@@ -27,6 +27,7 @@ STOP_S = (0.01, 0.2)
 NOTICE_S = (0.02, 0.3)
 FINISH_S = (0.0, 0.3)
 COLLECTIVES_PER_SECOND = 20
+SAVED_BYTES_PER_S = 1e6
 ERRORS = {Outcome.FAILED: "ValueError: the test's fault", Outcome.LOST_PEER: "RuntimeError: gloo: connection closed"}
 TIMEOUT_ERROR = "RuntimeError: gloo: timed out"
 
@@ -217,9 +218,9 @@ class WorkerProcess:
         return status if self.device is None else self.device.describe(status)
 
     def list_written_files(self) -> list[WrittenFile]:
-        files = [WrittenFile("progress", b"step 1\n", 0)] if self.record.is_running else []
+        files = [WrittenFile("progress", 1, is_appended=True)] if self.record.is_running else []
         if self._has_save_under_way and not self._marks_saves:
-            files.append(WrittenFile("model.pt", b"PK\x03\x04\n", 0))
+            files.append(WrittenFile("model.pt", int(SAVED_BYTES_PER_S * self.agent.world.now)))
         return files
 
     @property

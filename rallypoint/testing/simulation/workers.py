@@ -216,7 +216,7 @@ class WorkerProcesses:
 
     def list_written_files(self) -> list[WrittenFile]:
         self._traffic = -1  # An agent that watches for a save is not idle, so its next poll must not be skipped.
-        return [file for worker in self._workers.values() for file in worker.list_written_files()]
+        return [it._replace(local_rank=n) for n, worker in self._workers.items() for it in worker.list_written_files()]
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         return set()

@@ -24,18 +24,20 @@ from rallypoint.testing.contracts.drivers.isolation import (
     read_file,
     read_log,
     start_fork,
+    write_file,
 )
 from rallypoint.testing.contracts.drivers.scripts import Script
 
 C10D = "torch.distributed.distributed_c10d"
 WORKER_API = os.path.join(os.path.dirname(rallypoint.__file__), "worker.py")
 PLACES = {
-    "script": ("__main__", "save"),
+    "script": ("__main__", "step"),
     "collective": (C10D, "all_reduce"),
     "destroy": (C10D, "destroy_process_group"),
     "backward": ("torch.autograd.graph", "run_backward"),
     "forward": ("torch.nn.modules.linear", "forward"),
     "save": ("torch.serialization", "save"),
+    "save of a library": ("deepspeed.runtime.engine", "save_checkpoint"),
 }
 """The module and the function in which a worker's main thread stands."""
 TRAINING = f"""
@@ -51,25 +53,33 @@ def join(groups, pending=0, unrecorded=()):
     def dump(backend):
         counts = [count for name, count in groups if name == backend and backend not in unrecorded]
         status = [dict(last_enqueued_collective=str(n), last_completed_collective=str(n - pending)) for n in counts]
-        text = json.dumps(dict(pg_status=dict(enumerate(status))))
-        return lambda includeCollectives: None if includeCollectives else text
-    module("torch._C._distributed_c10d", _dump_fr_trace_json=dump("gloo"), _dump_nccl_trace_json=dump("nccl"))
+        states = ["completed"] * (50 - pending) + ["scheduled"] * pending
+        entries = [dict(record_id=n, state=state) for n, state in enumerate(states)]
+        may_read = lambda includeCollectives: backend == "hccl" or not includeCollectives
+        text = json.dumps(dict(pg_status=dict(enumerate(status)), entries=entries))
+        return lambda includeCollectives: text if may_read(includeCollectives) else None
+    by_name = lambda backend="gloo", **options: dump(backend)(**options)
+    module("torch._C._distributed_c10d", _dump_fr_trace_json=by_name, _dump_nccl_trace_json=dump("nccl"))
     module("torch_npu._C._distributed_c10d", _dump_hccl_trace_json=dump("hccl"))
     module({C10D!r}, _world=types.SimpleNamespace(pg_names={{Group(*it): n for n, it in enumerate(groups)}}))
 def use(device, has_graphs):
     kind = type("Graph", (), {{}})
     name, graph = dict(cuda=("torch.cuda", "CUDAGraph"), npu=("torch_npu.npu", "NPUGraph"))[device]
-    module(name, _initialized=True, graphs=[kind()] if has_graphs else [], **{{graph: kind}})
+    subclass = type("Subclass", (kind,), {{}})
+    graphs = [dict(plain=kind, subclass=subclass, frozen=kind)[has_graphs]()] if has_graphs else []
+    if has_graphs == "frozen":
+        __import__("gc").freeze()
+    module(name, _initialized=True, graphs=graphs, **{{graph: kind}})
 def stand(label, name="__main__", function="step"):
     names = dict(__name__=name, say=say, read=os.read)
-    exec(compile(f"def {{function}}(): say(); read(0, 1)", label, "exec"), names)
+    exec(compile(f"def {{function}}(): say(); read(0, 1)", f"{{label}}:/{{name.replace('.', '/')}}.py", "exec"), names)
     names[function]()
 def fail(kinds, text):
     try:
         if kinds[1:]:
             fail(kinds[1:], text)
     finally:
-        raise getattr(__builtins__, kinds[0])(text)
+        raise getattr(__builtins__, kinds[0])(str(text))
 api = module("rallypoint.worker")
 exec(open({WORKER_API!r}).read(), vars(api))
 """
@@ -113,10 +123,10 @@ def _observe(hooks: WorkerHooks, script: Script, label: str, local_rank: int = 0
 
 
 KINDS_OF_ERRORS = st.sampled_from(["ValueError", "RuntimeError", "NotImplementedError"])
-BACKENDS = st.sampled_from(["gloo", "nccl", "hccl"])
+BACKENDS = st.sampled_from(["gloo", "nccl", "nccl2", "hccl", "xccl"])
 SCENE = st.builds(
     Scene,
-    st.lists(st.tuples(BACKENDS, st.integers(1, 99)), max_size=3),
+    st.lists(st.tuples(BACKENDS, st.integers(2, 99)), max_size=3),
     st.integers(0, 1),
     st.lists(BACKENDS, max_size=1),
     st.sampled_from(list(PLACES)),
@@ -130,13 +140,13 @@ SCENE = st.builds(
 @given(
     scenes=st.lists(SCENE, min_size=8, max_size=12),
     device=st.sampled_from(["", "cuda", "npu"]),
-    has_graphs=st.booleans(),
+    has_graphs=st.sampled_from(["", "plain", "subclass", "frozen"]),
 )
 @in_own_process
 def test_the_status_tells_what_the_worker_does(scenes, device, has_graphs):
     hooks = WorkerHooks()
     plain = [(it.groups, it.pending, it.unrecorded, PLACES[it.place], it.phase, it.errors) for it in scenes]
-    setup = f"use({device!r}, {has_graphs})" if device else ""
+    setup = f"use({device!r}, {has_graphs!r})" if device else ""
     script = Script(f"{TRAINING}scenes = {plain}\n{setup}{SCENES}", hooks.environment(3))
     had_groups = was_asynchronous = False
     for number, scene in enumerate(scenes):
@@ -144,11 +154,15 @@ def test_the_status_tells_what_the_worker_does(scenes, device, has_graphs):
         status = _observe(hooks, script, f"second{number}", 3)
         is_asynchronous = any(backend != "gloo" for backend, _ in scene.groups)
         had_groups, was_asynchronous = had_groups or bool(scene.groups), was_asynchronous or is_asynchronous
-        recorded = [(count, count - scene.pending) for name, count in scene.groups if name not in scene.unrecorded]
-        has_blind_device = any(name in scene.unrecorded and name != "gloo" for name, _ in scene.groups)
-        assert sorted(status.recorder or ()) == ([] if has_blind_device else sorted(recorded))
+        unrecorded, backends = {*scene.unrecorded, "xccl"}, {backend for backend, _ in scene.groups}
+        recorded = [(count, count - scene.pending) for name, count in scene.groups if name not in unrecorded]
+        if "hccl" in backends and not (device and has_graphs):
+            recorded.append((50, 50 - scene.pending))
+        blind = tuple(sorted(backends & unrecorded - {"gloo"}))
+        assert sorted(status.recorder or ()) == ([] if blind else sorted(recorded))
         assert status.recorder != ()
-        assert status._replace(position="", recorder=None, is_silent=False) == WorkerStatus(
+        assert status._replace(position="", recorder=None, is_silent=False, handlers=None) == WorkerStatus(
+            unrecorded=blind,
             errors=tuple(f"{kind}: {number}" for kind in scene.errors),
             has_runtime_error=any(issubclass(getattr(builtins, kind), RuntimeError) for kind in scene.errors),
             uses_torch=True,
@@ -156,11 +170,11 @@ def test_the_status_tells_what_the_worker_does(scenes, device, has_graphs):
             has_left_groups=had_groups and not scene.groups,
             is_asynchronous=is_asynchronous,
             has_left=was_asynchronous and (scene.place == "destroy" or not scene.groups),
-            has_graphs=bool(device) and has_graphs,
+            has_graphs=bool(device and has_graphs),
             is_in_collective=scene.place in ("collective", "destroy"),
             is_in_backward=scene.place in ("collective", "destroy", "backward"),
             in_long_phase=bool(scene.phase),
-            is_saving=scene.phase == "saving" or scene.place == "save",
+            is_saving=scene.phase == "saving" or scene.place.startswith("save"),
             device=device,
         )
 
@@ -176,6 +190,62 @@ def test_an_exception_no_longer_counts_once_the_script_trains_in_its_block(colle
     assert _observe(hooks, script, "before").errors == ("OSError: 1",)
     assert bool(_observe(hooks, script, "after").errors) == (collectives <= 10)
     assert script.read_line() == "True"
+
+
+STEPS = """
+import threading, weakref
+class Activation: pass
+class Slow(Exception):
+    def __str__(self): time.sleep(0.001); return "slow"
+class Releasing(Group):
+    def __init__(self): super().__init__("gloo", 0); self._get_sequence_number_for_group = lambda: time.sleep(0) or 1
+def forward(fails):
+    activation = Activation()
+    living.add(activation)
+    time.sleep(0)
+    if fails:
+        raise Slow
+def train():
+    while not os.path.exists("enough"):
+        for fails in False, True:
+            try:
+                forward(fails)
+            except Slow:
+                time.sleep(0)
+            outlived.extend(map(id, living))
+living, outlived = weakref.WeakSet(), []
+module("torch.distributed.distributed_c10d", _world=types.SimpleNamespace(pg_names={Releasing(): 0}))
+sys.setswitchinterval(1e-6)
+say()
+if IN_THREAD:
+    (thread := threading.Thread(target=train)).start(), thread.join()
+else:
+    train()
+say(len(outlived))
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("in_thread", [False, True])
+@in_own_process
+def test_no_object_outlives_its_step_because_of_a_question(in_thread):
+    """Python switches threads as often as it can, and each call of the hook into the script releases the GIL."""
+    hooks = WorkerHooks()
+    script = Script(f"{TRAINING}IN_THREAD = {in_thread}{STEPS}", hooks.environment(0))
+    script.read_line()
+    for _ in range(300):
+        assert not hooks.read_status()[0].is_unreadable
+    write_file("enough", "")
+    assert script.read_line() == "0"
+
+
+@pytest.mark.ci
+@in_own_process
+def test_a_native_handler_is_not_the_scripts():
+    hooks = WorkerHooks()
+    handlers = "import faulthandler, signal; faulthandler.register(15); signal.signal(10, print)"
+    script = Script(f"{TRAINING}{handlers}; stand('step')", hooks.environment(0))
+    assert {10, 15} & set(_observe(hooks, script, "step").handlers) == {10}
 
 
 ENDINGS = {

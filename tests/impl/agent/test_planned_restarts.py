@@ -29,7 +29,7 @@ def test_a_newcomer_waits_for_a_checkpoint_on_another_node_but_not_for_a_log():
         if (RANK, ROUND) == (1, 1):
             write_until("saved", "model.pt", bytes(64))
             say("saved")
-        write_until("finish", f"progress-{RANK}", b"one more step\\n")
+        write_until("finish", f"progress-{RANK}.txt", b"one more step\\n")
     """
     job = ScriptJob(C10D, "2:3", conf="last_call_timeout=1").runs(script, "AB")
     job.hears("writing", 2)

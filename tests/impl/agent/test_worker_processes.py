@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from isolated_tests import in_own_process
 
-from rallypoint.impl.workers import procfs
+from rallypoint.impl.workers import gpus, procfs
 from rallypoint.testing.contracts.drivers.isolation import (
     SLEEP,
     await_that,
@@ -101,12 +103,12 @@ def test_work_is_counted_for_the_process_and_the_thread_that_do_it(where):
         own_cpu_s, total_cpu_s = after.own.cpu_s - before.own.cpu_s, after.total.cpu_s - before.total.cpu_s
         assert total_cpu_s > 0.03
         assert (total_cpu_s - own_cpu_s > 0.03) == (where == "child")
-        assert (after.background_cpu_s - before.background_cpu_s > 0.025) or where != "thread"
-        assert after.background_cpu_s < after.own.cpu_s - 0.025 or where != "main thread"
+        assert (after.main.cpu_s - before.main.cpu_s > 0.03) == (where == "main thread")
         if os.path.exists(f"/proc/{pid}/io"):
             assert (after.total.read_bytes - before.total.read_bytes) // 1_000_000 == 3
             assert (after.total.written_bytes - before.total.written_bytes) // 1_000_000 == 1
             assert (after.own.written_bytes - before.own.written_bytes > 500_000) == (where != "child")
+            assert (after.main.written_bytes != before.main.written_bytes) == (where == "main thread")
             assert max(it.work for it in processes.list_leftovers()) >= 1_000_000
 
 
@@ -130,47 +132,67 @@ def test_a_process_that_a_handler_starts_gets_no_signal_of_its_own(is_signalled)
         assert [it.was_signalled for it in processes.list_leftovers() if it.pid == child] == [is_signalled]
 
 
+FLAGS = {"written": os.O_RDWR, "appended": os.O_WRONLY | os.O_APPEND, "read": os.O_RDONLY, "deleted": os.O_RDWR}
+
+
 @settings(max_examples=20)
-@given(
-    uses=st.lists(st.sampled_from(["written", "read", "deleted", "pipe", "device"]), max_size=9),
-    age_s=st.sampled_from([0, 1000]),
-)
+@given(uses=st.lists(st.sampled_from([*FLAGS, "device"]), max_size=9))
 @in_own_process
-def test_only_regular_files_that_are_open_for_writing_are_listed(uses, age_s):
-    files = {}
+def test_the_files_that_are_open_for_writing_are_listed_without_being_touched(uses):
+    descriptors, expected = [], []
     for number, use in enumerate(uses):
-        path = Path(f"file{number}")
-        if use == "pipe":
-            os.mkfifo(path)
-        else:
-            path.write_bytes(b"head%d" % number)
-            os.utime(path, (time.time() - age_s,) * 2)
-        files[path] = os.open(os.devnull if use == "device" else path, os.O_RDONLY if use == "read" else os.O_RDWR)
-        if use == "deleted":
+        path = Path(f"file{number}").resolve()
+        descriptors.append(os.open(os.devnull if use == "device" else path, FLAGS.get(use, os.O_RDWR) | os.O_CREAT))
+        if use in ("written", "appended"):
+            expected.append((str(path), os.write(descriptors[-1], bytes(1 + number)), use == "appended"))
+        elif use == "deleted":
             path.unlink()
     with open("output", "wb") as output:
-        child = subprocess.Popen(SLEEP, pass_fds=[output.fileno(), *files.values()], stdout=output)
-    for descriptor in files.values():
-        os.close(descriptor)
-    listed = sorted(procfs.list_written_files(child.pid))
+        child = subprocess.Popen(SLEEP, pass_fds=[output.fileno(), *descriptors], stdout=output)
+    opened = []
+    sys.addaudithook(lambda event, arguments: event == "open" and opened.append(str(arguments[0])))
+    with mock.patch.object(os, "stat", side_effect=AssertionError):
+        listed = sorted(procfs.list_written_files(child.pid))
+    assert all(re.fullmatch(r"/proc/\d+/(io|fdinfo/\d+)", path) for path in opened)
     child.kill()
     child.wait()
-    if not os.getcwd().startswith("/dev/"):  # Shared memory is no place for a checkpoint.
-        written = [number for number, use in enumerate(uses) if use == "written"]
-        assert [it[:2] for it in listed] == [(f"file{number}", b"head%d" % number) for number in written]
-        assert all(age_s - 5 < it.age_s < age_s + 500 for it in listed)
+    assert [it[:3] for it in listed] == expected
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("device", ["cuda", "npu"])
-@pytest.mark.parametrize("is_listed", [False, True])
-@in_own_process
-def test_the_next_round_waits_for_the_workers_that_the_gpu_lists(device, is_listed):
+def ended_round_with_tool(command):
+    """Return the processes of a round that is over, and the id of its worker. ``command`` stands for nvidia-smi."""
     with open_round() as processes:
         worker = subprocess.Popen(SLEEP)
         processes.watch({0: worker.pid}, {})
-    write_file("bin/nvidia-smi", f"#!/bin/sh\necho {os.getpid()}; echo {worker.pid if is_listed else worker.pid * 10}")
-    os.chmod("bin/nvidia-smi", 0o700)
-    os.environ["PATH"] = os.path.abspath("bin")
-    is_held = is_listed and device == "cuda" and os.access("bin/nvidia-smi", os.X_OK)
-    assert processes.find_device_holders({device}) == ({worker.pid} if is_held else set())
+    write_file("nvidia-smi", f"#!/bin/sh\necho >> calls\n{command.format(pid=worker.pid)}")
+    os.chmod("nvidia-smi", 0o700)
+    os.environ["PATH"] = f"{os.getcwd()}:{os.environ['PATH']}"
+    if not os.access("nvidia-smi", os.X_OK):
+        pytest.skip("not checked: the temporary folder allows no programs")
+    return processes, worker.pid
+
+
+@pytest.mark.ci
+@in_own_process
+def test_the_next_round_waits_for_the_workers_that_the_gpu_lists():
+    gpus.has_host_pids, gpus.TIMEOUT_S = lambda: True, 600
+    processes, pid = ended_round_with_tool("echo 1; test -e freed || echo {pid}")
+    assert not processes.find_device_holders({"npu"})
+    while len(read_file("calls")) < 3:
+        assert processes.find_device_holders({"cuda"}) == {pid}
+        time.sleep(0.01)
+    write_file("freed", "")
+    await_that(lambda: not processes.find_device_holders({"cuda"}))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("has_host_pids", [False, True])
+@in_own_process
+def test_a_tool_that_hangs_is_not_awaited_and_none_is_run_in_a_container(has_host_pids):
+    gpus.has_host_pids, gpus.TIMEOUT_S = lambda: has_host_pids, 0.2
+    processes, _ = ended_round_with_tool("exec sleep 600")
+    with mock.patch.object(subprocess.Popen, "wait", side_effect=AssertionError):
+        if not has_host_pids:
+            with mock.patch.object(subprocess, "Popen", side_effect=AssertionError):
+                assert not processes.find_device_holders({"cuda"})
+        await_that(lambda: not processes.find_device_holders({"cuda"}))
