@@ -19,7 +19,7 @@ from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.run import (
     Difference,
     Run,
-    _child,
+    _start_child,
     judged,
     running,
 )
@@ -284,12 +284,12 @@ def test_only_what_ran_holds() -> None:
 def test_a_child_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> None:
     pause = "import signal; signal.pause()"
     code = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', '{pause}', sys.argv[1]]); {pause}"
-    with _child([sys.executable, "-c", code, str(tmp_path)], tmp_path, {}, 2) as ended:
+    with _start_child([sys.executable, "-c", code, str(tmp_path)], tmp_path, {}, 2) as ended:
         assert ended() == "ended after 2 s"
     assert wait_until(lambda: _running(str(tmp_path)) == [], 30)  # A killed process takes a moment to go.
     dead = "import os, signal; os.kill(os.getpid(), signal.SIGSEGV)"
     for what, said in ((dead, "the process died of SIGSEGV"), ("print(1); print('last')", "last")):
-        with _child([sys.executable, "-c", what], tmp_path, {}, 60) as ended:
+        with _start_child([sys.executable, "-c", what], tmp_path, {}, 60) as ended:
             assert ended() == said
 
 
