@@ -20,6 +20,7 @@ import sys
 from _operator import attrgetter, itemgetter, methodcaller
 from _thread import allocate_lock, get_ident, start_new_thread  # Later, gevent may replace them in their module.
 from itertools import accumulate, chain, islice, repeat, starmap, takewhile
+from time import monotonic, thread_time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ END_SIGNAL = 56  # It ends such a fork, unless that has installed its own handle
 STACKS_SIGNAL = 57
 
 FINISH_TIMEOUT_S = 5
+FULL_DUMP_SHARE = 0.004  # A dump of all entries of a recorder keeps the GIL, so it gets only this share of the time.
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
 C10D = "torch.distributed.distributed_c10d"
@@ -49,6 +51,7 @@ RECORDERS = {
     "nccl2": ("torch._C._distributed_c10d", "_dump_fr_trace_json", {"backend": "nccl2"}),
     "hccl": ("torch_npu._C._distributed_c10d", "_dump_hccl_trace_json", {}),
 }
+RECORDER_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, AttributeError)
 DEVICES = {"cuda": "torch.cuda", "npu": "torch_npu.npu"}
 GRAPHS = (("torch.cuda", "CUDAGraph"), ("torch_npu.npu", "NPUGraph"), ("torch.accelerator", "Graph"))
 SAVING_FUNCTIONS = ("save", "save_file", "save_state", "save_pretrained", "save_checkpoint", "_save_checkpoint")
@@ -74,8 +77,9 @@ class Hook:
         self._had_groups = False
         self._handled_since: dict[tuple[int, str], int] = {}
         self._inherited_errors = getattr(sys, "last_value", None), sys.exc_info()[1]  # A fork has its parent's.
-        self._records: dict[str, object] = {}
-        self._recorded_count = 0
+        self._records: dict[str, dict[str, object]] = {}
+        self._recorded_count = self._entry_count = 0
+        self._full_dump_due = 0.0
         self._graphs = 0, False
         self._frozen_count = gc.get_freeze_count()
         self._was_asynchronous = self._has_script_ended = False
@@ -178,9 +182,22 @@ class Hook:
         """While the training advances, look only each time that its count has doubled, to see which recorders work."""
         count = sum(self._collectives.values())
         if stands_still or count >= 2 * self._recorded_count or backends != self._records.keys():
-            reads_entries = stands_still and not has_graphs  # That queries events, which would break a capture.
-            self._records = {backend: _read_recorder(backend, reads_entries) for backend in sorted(backends)}
-            self._recorded_count = count
+            records = {backend: _read_recorder(backend) for backend in sorted(backends)}
+            if records.get("hccl") and stands_still and not has_graphs:  # A query of events would break a capture.
+                try:
+                    records["hccl"]["entries"] = self._count_hccl_entries()
+                except RECORDER_ERRORS:
+                    records["hccl"] = {}
+            self._records, self._recorded_count = records, count
+
+    def _count_hccl_entries(self) -> "tuple[int, int]":
+        """Return how many operations were enqueued and completed. Only the entries show HCCL's sends and receives."""
+        is_full, began = monotonic() >= self._full_dump_due, thread_time()
+        entries = _dump_recorder("hccl", includeCollectives=True, onlyActive=not is_full).get("entries") or ()
+        if is_full:
+            self._full_dump_due = monotonic() + (thread_time() - began) / FULL_DUMP_SHARE
+        self._entry_count = max([self._entry_count, *(entry["record_id"] + 1 for entry in entries)])
+        return self._entry_count, self._entry_count - sum(entry["state"] != "completed" for entry in entries)
 
     def _find_uncaught_error(self) -> "BaseException | None":
         """An extension that only prints an error sets ``sys.last_value``, too. Then the failed code has a caller."""
@@ -383,17 +400,16 @@ def _count_by_backend(group: "Any") -> "dict[str, int]":
     return counts or {"unknown": 0}
 
 
-def _read_recorder(backend: str, reads_entries: bool) -> "dict[str, object]":
-    """Return the arguments of a ``Record``. Only HCCL's entries are read, because only they show its sends."""
-    reads_entries &= backend == "hccl"
+def _dump_recorder(backend: str, **options: bool) -> "Any":
+    module, function, arguments = RECORDERS[backend]
+    return sys.modules["json"].loads(_find(module, function)(**arguments, **options))
+
+
+def _read_recorder(backend: str) -> "dict[str, object]":
+    """Return the arguments of a ``Record``. This reads no entry, and asks no device."""
+    numbers = itemgetter("last_enqueued_collective", "last_completed_collective")
     try:
-        module, function, options = RECORDERS[backend]
-        dump = sys.modules["json"].loads(_find(module, function)(includeCollectives=reads_entries, **options))
-        numbers = itemgetter("last_enqueued_collective", "last_completed_collective")
-        record: dict[str, object] = {"groups": [tuple(map(int, numbers(it))) for it in dump["pg_status"].values()]}
-        if reads_entries:
-            enqueued = max(entry["record_id"] for entry in dump["entries"]) + 1
-            record["entries"] = enqueued, enqueued - sum(entry["state"] != "completed" for entry in dump["entries"])
-    except (LookupError, TypeError, ValueError, RuntimeError, AttributeError):
+        groups = _dump_recorder(backend, includeCollectives=False)["pg_status"].values()
+        return {"groups": [tuple(map(int, numbers(group))) for group in groups]}
+    except RECORDER_ERRORS:
         return {}
-    return record

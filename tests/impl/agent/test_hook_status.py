@@ -57,7 +57,7 @@ def join(groups, pending=0, unrecorded=()):
         entries = [dict(record_id=n, state=state) for n, state in enumerate(states)]
         may_read = lambda includeCollectives: backend == "hccl" or not includeCollectives
         text = json.dumps(dict(pg_status=dict(enumerate(status)), entries=entries))
-        return lambda includeCollectives: text if may_read(includeCollectives) else None
+        return lambda includeCollectives, onlyActive=False: text if may_read(includeCollectives) else None
     by_name = lambda backend="gloo", **options: dump(backend)(**options)
     module("torch._C._distributed_c10d", _dump_fr_trace_json=by_name, _dump_nccl_trace_json=dump("nccl"))
     module("torch_npu._C._distributed_c10d", _dump_hccl_trace_json=dump("hccl"))
