@@ -170,3 +170,13 @@ def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_p
     assert results.records[0].values == {"seconds": 0.05}
     with pytest.raises(ValueError, match="not all of one commit"):
         report.page(results)
+
+
+@pytest.mark.slow
+def test_the_overhead_is_measured_for_each_launcher() -> None:
+    command = [sys.executable, str(BENCHMARKS / "overhead.py"), "--starts=1", "--turns=1"]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+    assert ran.returncode == 0, ran.stderr
+    rows = [line.split(" | ") for line in ran.stdout.splitlines()[-3:]]
+    assert [row[0] for row in rows] == ["| c10d again", "| rallypoint-c10d", "| rallypoint-c10d, hang_timeout"]
+    assert all(float(cell.split()[0]) > 0 for row in rows for cell in row[1:])
