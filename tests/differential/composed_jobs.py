@@ -30,7 +30,7 @@ COMMANDS = {
 REASONS = ("success", "exception", "killed", "peer killed", "SIGTERM", "SIGINT", "SIGINT twice", "join", "node lost")
 LOST_IN_A_STEP = "node lost in a long step"
 """It is not drawn, because the agents differ in it by design."""
-REMOTE_FAILURES = ("peer aborts", "all raise")
+REMOTE_FAILURES = ("peer aborts", "both fail")
 """Rank 0 begins its last save after a success or an exception. Then the worker of the other node fails."""
 DESCENDANTS = ("child", "fork", "daemon", "forked daemon")
 HELPERS = [(origin, task) for origin in DESCENDANTS for task in ("server", "upload", "cleaner")]
@@ -144,7 +144,7 @@ class ComposedJob(Job):
         match reason := self.case.reason:
             case "success" | "exception":
                 self.touch(reason)
-            case "peer aborts" | "all raise":
+            case "peer aborts" | "both fail":
                 self.touch("success" if reason == "peer aborts" else "exception")
                 self._cancel_when_only_servers_run()
             case "killed":

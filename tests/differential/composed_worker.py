@@ -178,10 +178,10 @@ def main():
         return
     train_together(case)
     note(f"rank {os.environ['RANK']} has started")
-    while not os.path.exists("save-has-begun" if case["reason"] in ("peer aborts", "all raise") else "success"):
+    while not os.path.exists("save-has-begun" if case["reason"] in ("peer aborts", "both fail") else "success"):
         time.sleep(STEP_S)
-    if case["reason"] == "all raise":
-        raise ValueError("the loss is not finite")
+    if case["reason"] == "both fail":
+        os._exit(1)  # With torch, an orderly exit can take longer than the save.
     if case["reason"] == "peer aborts":
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         os.abort()

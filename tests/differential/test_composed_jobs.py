@@ -41,7 +41,7 @@ FOUND_EARLIER = [
 ]
 CUT_BY_22373EA = [
     Case("peer aborts", launch="function", last_save="finally", save="to a file", has_group=True),
-    Case("all raise", handler="native", last_save="finally", save="slow", has_group=True),
+    Case("both fail", handler="native", last_save="finally", save="slow", has_group=True),
     Case("peer killed", launch="function", handler="saves", save="slow", has_group=True, earlier_error="printed"),
 ]
 
@@ -68,7 +68,7 @@ def find_listed(case, fact):
         return ONE_TIMEOUT
     if case.reason == LOST_IN_A_STEP and fact.endswith(("saved", "a collective has failed")):
         return EARLY_SIGNAL
-    is_cleaning_up = case.reason == "all raise" and (case.last_save == "thread" or not has_handler)
+    is_cleaning_up = case.reason == "both fail" and (case.last_save == "thread" or not has_handler)
     if case.reason in REMOTE_FAILURES and case.save != "to a file" and not is_cleaning_up and fact.endswith("saved"):
         return UNSEEN_SAVE
     return ""
