@@ -6,6 +6,7 @@ It prints each violation with the faults of its job, which shows whether the job
 from __future__ import annotations
 
 import argparse
+import signal
 import subprocess
 import tempfile
 from collections.abc import Iterable
@@ -22,11 +23,13 @@ from rallypoint.testing.invariants.promises.restarts import RESTART_POLICIES
 from rallypoint.testing.invariants.regressions.costs import COST_POLICIES
 from rallypoint.testing.invariants.regressions.log_wording import LOG_POLICIES
 from rallypoint.testing.results import Violation
-from rallypoint.testing.simulation import BACKENDS, Program, workers
+from rallypoint.testing.simulation import BACKENDS, Program, linux
+from rallypoint.testing.simulation.kernel import WaitQueue, current_process
+from rallypoint.testing.simulation.network import Descriptor, wait_for_input
 
 RELEASE = "cf02cc5"
 NEWER_PROMISES = {
-    *("CutOffWorkersStop", "HungWorkerIsKilled", "NoRoundIsWasted", "RepeatedLossUsesARestart"),
+    *("CutOffWorkersStop", "HungWorkerIsKilled", "NoRoundIsWasted", "RepeatedLossUsesARestart", "NoSignalIsRepeated"),
     *COST_POLICIES,
     *LOG_POLICIES,
     *REQUESTS,
@@ -37,23 +40,39 @@ NEWER_PROMISES = {
 
 
 class WorkerProcesses:
-    """The simulation's stand-in, with the interface that this class had in that release."""
+    """A stand-in for the class of this name in that release. The workers die with their agent."""
 
     def __init__(self) -> None:
         self.environment: dict[str, str] = {}
-        self._processes = workers.WorkerProcesses()
-        self.wait, self.close = self._processes.wait, self._processes.close
+        self._workers: list[linux.Child] = []
+        self._exits = WaitQueue()
+        self._exit_codes: list[int] = []
+        current_process().on_death.append(self.close)
 
     @property
     def failed(self) -> bool:
-        return any(self._processes.exit_codes.values())
+        return any(self._exit_codes)
 
     @property
     def killed(self) -> bool:
-        return any((code or 0) < 0 for code in self._processes.exit_codes.values())
+        return any(code < 0 for code in self._exit_codes)
 
     def watch(self, pids: Iterable[int]) -> None:
-        self._processes.watch(dict(enumerate(pids)), {})
+        self._workers = [linux.find_process(pid) for pid in pids]
+        for worker in self._workers:
+            worker.on_exit.append(self._exits.wake_all)
+
+    def wait(self, seconds: float, alarms: Iterable[Descriptor] = ()) -> None:
+        def exit_codes() -> list[int]:
+            return [worker.exit_code for worker in self._workers if worker.exit_code is not None]
+
+        files = [alarm.file for alarm in alarms]
+        wait_for_input(files, seconds, self._exits, lambda: exit_codes() != self._exit_codes)
+        self._exit_codes = exit_codes()
+
+    def close(self) -> None:
+        for worker in self._workers:
+            worker.send_signal(signal.SIGKILL)
 
 
 def show(number: int, violation: Violation, folder: Path | None) -> None:

@@ -83,6 +83,8 @@ class NodeSpec(_PrintedBriefly):
     conf: str = ""
     """A simulated node's own ``--rdzv-conf``, which goes before the job's."""
     kind: NodeKind = NodeKind.AGENT
+    repeat_signal_s: float = 0
+    """If it is not 0, a simulated agent gets SIGTERM again this long after the first, as from a wrapper script."""
 
     @property
     def options(self) -> dict[str, str]:
@@ -134,6 +136,10 @@ class FaultKind(_Kind):
     """The store performs the node's next request, and the reply comes ``Fault.seconds`` late."""
     STORE_SLOW = "store slow"
     """Every reply of the store takes more than a second."""
+    STORE_ERRATIC = "store erratic"
+    """Any request or reply of any node can be late, split or lost, and notifications lag behind by up to 2 s."""
+    STORE_REORDERING = "store reordering"
+    """The store is erratic, and can perform a request up to 2 s after its sender has seen the connection fail."""
     STORE_PAUSE = "store pause"
     """The process that serves the store stands still."""
     STORE_FULL = "store full"

@@ -10,22 +10,25 @@ from typing import ClassVar, TypeVar
 from rallypoint.testing.choices import Choices
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.invariants.limits import REGISTRATION_S
-from rallypoint.testing.moves import MOVES, Move
+from rallypoint.testing.moves import MOVES, Move, draw_erratic_store
 from rallypoint.testing.results import Violation
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import Settle, Start, Step, Wait
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
-from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.cluster import C10D, installed_program
 from rallypoint.testing.simulation.training import Habit
 
 _T = TypeVar("_T")
 MOVES_PER_JOB = 4
 MAX_INCIDENTS = 12
+BATCHING_MAX_NODES = 20
+"""A job on a TCPStore with this MAX writes in batches, even if it has only a few nodes."""
 SHORT_CLOSED_TTL_S = 300
 LONGER_THAN_ANY_LEASE_S = 620
 """With ``SHORT_CLOSED_TTL_S``, nothing that a job keeps in etcd lasts this long unless it is renewed."""
 AFTER_START: Mapping[Step, int] = {Settle(): 6, Wait(0): 1, Wait(0.2): 1}
 HABITS = {Habit.HANDLER: 4, Habit.NONE: 1, Habit.CLEAN_UP: 2, Habit.BUSY_CHILD: 1, Habit.IDLE_CHILD: 1}
+REPEAT_SIGNAL_S = {0: 9, 0.002: 1, 0.1: 1, 1: 1}
 OWN_OPTIONS = ("health_command", "true", 4), ("fatal_exit_codes", "42+43", 3), ("outage_timeout", "70", 10)
 """One node in so many has this option for itself."""
 MIX_FACTORS = (0, 0, 1, 1, 4)
@@ -44,6 +47,8 @@ class Opening:
     has_late_node: bool = False
     mix: int = 0
     """The seed of the job's ``MIX_FACTORS``, or 0 if it has none."""
+    fault: Fault | None = None
+    """It begins before the first nodes start."""
 
 
 class JobGenerator:
@@ -176,6 +181,8 @@ class JobGenerator:
         conf = self.draw_options()
         unit = int(conf.get("node_unit", 1))
         low, high = max(unit, low - low % unit), max(unit, min(high + unit - 1, self.max_nodes) // unit * unit)
+        if self.is_simulated() and self.backend == C10D and self.one_in(4):
+            high = max(high, BATCHING_MAX_NODES - BATCHING_MAX_NODES % unit)
         return JobSpec(self.backend, low, high, max_restarts, conf, hangs, self.pick(range(1000)))
 
     def draw_node(self) -> NodeSpec:
@@ -186,7 +193,8 @@ class JobGenerator:
         habits = ",".join(self.pick(HABITS).value for _ in range(spec.workers if stop_s else 0))
         own = {name: value for name, value, rarity in OWN_OPTIONS if self.one_in(rarity) and name not in self.conf}
         conf = ",".join(f"{name}={value}" for name, value in self._drop_unknown_options(own).items())
-        return replace(spec, start_s=start_s, stop_s=stop_s, finish_s=finish_s, habits=habits, conf=conf)
+        spec = replace(spec, start_s=start_s, stop_s=stop_s, finish_s=finish_s, habits=habits, conf=conf)
+        return replace(spec, repeat_signal_s=self.pick(REPEAT_SIGNAL_S))
 
     def draw_opening(self) -> Opening:
         count = self.pick(range(min(self.min_size, self.max_nodes), self.max_nodes + 1))
@@ -196,13 +204,16 @@ class JobGenerator:
         if not self.is_simulated():
             return opening
         rest_s = self.pick({0: 2, REGISTRATION_S: 1})
-        return replace(opening, rest_s=rest_s, has_late_node=self.one_in(3), mix=self.pick(range(1000)))
+        opening = replace(opening, rest_s=rest_s, has_late_node=self.one_in(3), mix=self.pick(range(1000)))
+        return replace(opening, fault=draw_erratic_store(self, self.pick([2, 8]))) if self.one_in(8) else opening
 
     def start_job(self) -> None:
         opening = self._opening or self.draw_opening()
         self._rest_s, self._has_late_node, self._mix = opening.rest_s, opening.has_late_node, opening.mix
         self.cluster = self.create_cluster(opening.job)
         self.run = self.create_run()
+        if opening.fault is not None:
+            self.perform(opening.fault)
         for spec in opening.nodes:
             self.start_node(spec)
         self.perform(opening.afterwards)

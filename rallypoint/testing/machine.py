@@ -170,6 +170,7 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
 
     strike_during_a_change = _rule_for(moves.strike_during_a_change)
     race_changes = _rule_for(moves.race, name="race_changes", variant_of="strike_during_a_change")
+    race_on_an_erratic_store = _rule_for(moves.race_on_an_erratic_store, variant_of="strike_during_a_change")
     delay_a_write = _rule_for(moves.delay_a_write)
 
     leave_alone = _rule_for(moves.leave_alone)

@@ -50,7 +50,14 @@ AGENT_FAULTS = {
     FaultKind.DELAY_REPLY: 1,
 }
 DISTURBANCES = {**AGENT_FAULTS, FaultKind.KILL_GUARD: 1, FaultKind.HANG_WORKER: 1}
-AIMED_FAULTS = {**AGENT_FAULTS, **LOSSES, **STORE_FAULTS, FaultKind.LOSE_REPLY: 10, FaultKind.PAUSE: 10}
+AIMED_FAULTS = {
+    **AGENT_FAULTS,
+    **LOSSES,
+    **STORE_FAULTS,
+    FaultKind.STORE_ERRATIC: 3,
+    FaultKind.LOSE_REPLY: 10,
+    FaultKind.PAUSE: 10,
+}
 """The faults that strike at an exact request."""
 
 EXIT_CODES = {1: 3, 137: 1, 42: 2}
@@ -220,6 +227,19 @@ def race(job: JobGenerator, changes: Iterable[tuple[str, int, float]]) -> None:
         _begin_change(job, change, node)
         job.perform(Wait(gap_s))
     job.perform(Settle())
+
+
+def draw_erratic_store(job: JobGenerator, seconds: float) -> Fault:
+    """A request that is overtaken can block a round of rallypoint-etcd. The manual lists that as a known violation."""
+    reorders = job.backend != "rallypoint-etcd" and job.one_in(2)
+    return Fault(FaultKind.STORE_REORDERING if reorders else FaultKind.STORE_ERRATIC, seconds=seconds)
+
+
+@draws(fault=lambda job: draw_erratic_store(job, job.pick(SECONDS)), changes=_draw_racing_changes)
+def race_on_an_erratic_store(job: JobGenerator, fault: Fault, changes: Iterable[tuple[str, int, float]]) -> None:
+    """All nodes then write to the same keys, while requests and replies are late or lost."""
+    job.perform(fault)
+    race(job, changes)
 
 
 @draws(node=NUMBERS, failing_node=NUMBERS)
@@ -428,6 +448,7 @@ MOVES = (
     Move(put_members_behind_firewall, 3, _trains),
     Move(delay_a_write, 4, _trains),
     Move(race, 6, _trains),
+    Move(race_on_an_erratic_store, 8, _trains),
     Move(leave_repeatedly, 2, _trains),
     Move(fail_health_command, 6, _checks_health),
     Move(join_during_a_save, 15, _has_room),

@@ -4,7 +4,6 @@ import pytest
 from watched_job import C10D, ETCD3, LIFETIME_S, SHORT, Job, both, on_all, on_etcd
 
 from rallypoint.testing.cluster import FaultKind, NodeSpec
-from rallypoint.testing.simulation.workers import WorkerProcesses
 
 pytestmark = pytest.mark.ci
 
@@ -156,17 +155,10 @@ def test_an_outage_timeout_above_the_join_timeout_is_obeyed():
         assert (job.rounds(), job.training_nodes()) == (1, ["A", "B"]), job.timeline()
 
 
-def test_workers_that_the_guard_kills_after_a_suspend_cost_no_restart(monkeypatch):
+def test_workers_that_the_guard_kills_after_a_suspend_cost_no_restart():
     """The guard's clock goes on while the machine is suspended, and the agent's does not."""
-    guards, limit_lifetime = [], WorkerProcesses.limit_lifetime
-
-    def remember(processes, seconds):
-        guards.append(processes)
-        limit_lifetime(processes, seconds)
-
-    monkeypatch.setattr(WorkerProcesses, "limit_lifetime", remember)
     with Job(ETCD3, 1, 1).started("A") as job:
-        limit_lifetime(guards[-1], 0)
+        job.agents["A"].suspended_s = 1000
         job.advance(5)
         assert (job.rounds(), job.training_nodes()) == (2, ["A"]), job.timeline()
 

@@ -74,7 +74,7 @@ FIXED_JOBS = (
         ("NewcomerAwaitsSave",), (Fault(FaultKind.TERMINATE, "B"), Wait(34), Fault(FaultKind.SAVE, "A", 9), Start("C"))
     ),
     FixedJob(
-        ("StopCutsNothingShort", "NoChildOutlivesRound"),
+        ("StopCutsNothingShort", "NoChildOutlivesRound", "NoSignalIsRepeated"),
         (Fault(FaultKind.FAIL_WORKER, "A"),),
         node_b=NodeSpec(4, stop_s=5, habits="handler,clean-up,busy child,idle child"),
     ),

@@ -30,10 +30,19 @@ from rallypoint.testing.cluster import (
 from rallypoint.testing.simulation.etcd import EtcdServer
 from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
-from rallypoint.testing.simulation.network import Cut, Firewall, Network, NetworkProcess, Server, Socket
+from rallypoint.testing.simulation.network import (
+    MISHAPS,
+    Cut,
+    Firewall,
+    Mishap,
+    Network,
+    NetworkProcess,
+    Server,
+    Socket,
+)
 from rallypoint.testing.simulation.places import is_within
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
-from rallypoint.testing.simulation.training import Activity, Agent, Habit, Training
+from rallypoint.testing.simulation.training import Activity, Agent, Habit, Training, WorkerProcess
 
 C10D, ETCD3 = "rallypoint-c10d", "rallypoint-etcd3"
 BACKENDS = (C10D, ETCD3, "rallypoint-etcd", "rallypoint-etcd-v2")
@@ -199,7 +208,7 @@ class SimulatedCluster(Cluster):
         if fault.at_request:
             self._traps.append(_Trap(fault, fault.at_request))
         elif fault.kind is FaultKind.FAIL_HEALTH:
-            self.agents[fault.node].fail_health_check = partial(self._fail_health_check, fault)
+            self.agents[fault.node].fail_health_check = partial(self._strike, fault)
         elif fault.kind is FaultKind.MISFIT:
             self._start_misfit(self.agents[fault.node].spec.role)
         else:
@@ -245,6 +254,9 @@ class SimulatedCluster(Cluster):
     def workers(self) -> Sequence[Worker]:
         return [worker.record for worker in self._training.workers if worker.record.node in self.agents]
 
+    def worker_processes(self) -> Sequence[WorkerProcess]:
+        return [worker for worker in self._training.workers if worker.record.node in self.agents]
+
     def activities(self) -> Sequence[Activity]:
         return self._training.activities
 
@@ -272,10 +284,6 @@ class SimulatedCluster(Cluster):
         address = self.network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
         return address
 
-    def _fail_health_check(self, fault: Fault) -> None:
-        self._strike(fault)
-        raise self.program.module("rallypoint.impl.core.errors").UnhealthyNodeError("the health command exited with 1")
-
     def _start_misfit(self, role: str) -> None:
         job, unit = self.job, int(self.job.conf.get("node_unit", 1))
         launches: list[tuple[dict[str, Any], str]] = [({"max_nodes": job.max_nodes + unit}, SCRIPT), ({}, "/evaluate")]
@@ -290,6 +298,7 @@ class SimulatedCluster(Cluster):
 
     def _run_agent(self, agent: Agent, options: Mapping[str, Any], script: str = SCRIPT) -> None:
         task, job, code = current_task(), self.job, 1
+        agent.run_script = self.program.run_script
         task.sleep(self.world.random.random() * LAUNCH_S)
         launcher = self.program.module("torch.distributed.launcher.api")
         arguments = {
@@ -369,7 +378,7 @@ class SimulatedCluster(Cluster):
             case FaultKind.HANG_WORKER if agent.workers:
                 agent.workers[-1].hang(fault.seconds)
             case FaultKind.KILL:
-                _kill(agent)
+                agent.kill_all()
             case FaultKind.KILL_AGENT:
                 agent.exit(-signal.SIGKILL)
             case FaultKind.KILL_GUARD if agent.guard is not None:
@@ -379,9 +388,11 @@ class SimulatedCluster(Cluster):
                 self.network.add_cut(self._powered_off[here])
                 for other in self.agents.values():
                     if other.address == here:
-                        _kill(other)
+                        other.kill_all()
             case FaultKind.TERMINATE:
-                agent.send_signal(signal.SIGTERM)
+                _terminate(agent)
+                if agent.spec.repeat_signal_s:
+                    self.world.call_later(agent.spec.repeat_signal_s, _terminate, agent)
             case FaultKind.PAUSE:
                 agent.pause()
                 return agent.resume
@@ -415,6 +426,10 @@ class SimulatedCluster(Cluster):
             case FaultKind.STORE_SLOW if server:
                 _delay_replies(server, SLOW_REPLY_S)
                 return partial(_delay_replies, server, -SLOW_REPLY_S)
+            case FaultKind.STORE_ERRATIC:
+                return self.network.make_erratic(self.store_port, MISHAPS)
+            case FaultKind.STORE_REORDERING:
+                return self.network.make_erratic(self.store_port, {**MISHAPS, Mishap.OVERTAKEN: 3})
             case FaultKind.STORE_PAUSE if server:
                 server.process.pause()
                 return server.process.resume
@@ -451,11 +466,9 @@ class SimulatedCluster(Cluster):
         return listener is not None and listener.server is None
 
 
-def _kill(agent: Agent) -> None:
-    if agent.guard is not None:
-        agent.guard.exit(-signal.SIGKILL)
-    agent.kill_workers()
-    agent.exit(-signal.SIGKILL)
+def _terminate(agent: Agent) -> None:
+    agent.signalled_at.append(agent.world.now)
+    agent.send_signal(signal.SIGTERM)
 
 
 def _delay_replies(server: Server, seconds: float) -> None:

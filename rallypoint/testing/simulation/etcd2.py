@@ -136,7 +136,7 @@ class V2Api:
     def _end_watch(self, connection: Socket, event: _Event) -> None:
         del self.watches[connection]
         body = json.dumps(event.content)
-        self._server.reply(connection, f"{len(body):x}\r\n{body}\r\n0\r\n\r\n".encode())
+        self._server.notify(connection, f"{len(body):x}\r\n{body}\r\n0\r\n\r\n".encode())
 
     def _refusal(self, code: int, cause: str) -> bytes:
         content = {"errorCode": code, "message": model.ERROR_NAMES.get(code), "cause": cause, "index": self.store.index}

@@ -177,7 +177,7 @@ class V3Api:
     def _notify(self, connection: Socket, events: Sequence[tuple[int, str, Fields]]) -> None:
         low, high = self.watches[connection]
         if watched := [event for _, key, event in events if low <= key < high]:
-            self._server.reply(connection, self._line({"events": watched}))
+            self._server.notify(connection, self._line({"events": watched}))
 
     def _line(self, fields: Fields) -> bytes:
         return json.dumps({"result": self._with_header(fields)}).encode() + b"\n"

@@ -17,9 +17,10 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from enum import Enum
+from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import rallypoint
@@ -28,13 +29,14 @@ from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
-    "rallypoint.impl.workers.fencing": {"Guard": workers.Guard},
-    "rallypoint.impl.workers.health": {"check_health": workers.check_health},
-    "rallypoint.impl.workers.processes": {"WorkerProcesses": workers.create_processes},
+    **workers.STAND_INS,
     "rallypoint.impl.core.trace": {"open_trace": requests.open_trace},
     "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
 }
 """What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""
+GUARD_MODULE = "rallypoint.impl.workers.guard"
+GUARD_INTERVAL_FACTOR = 4
+"""A guard and its keeper poll so many times less often, which saves work. No deadline and no death waits for a poll."""
 
 _copies = itertools.count()
 
@@ -45,6 +47,11 @@ class _Definition(NamedTuple):
     expression: CodeType
     slots: list[tuple[dict[str, Any], str]]
     is_rebound: bool
+
+
+@cache
+def _compile_last_statement(source: str, file: str) -> CodeType:
+    return compile(ast.Module(ast.parse(source).body[-1:], []), file, "exec")
 
 
 class Program:
@@ -92,6 +99,13 @@ class Program:
             if variable.is_rebound:
                 process.rebound_variables += own
 
+    def run_script(self, arguments: Sequence[str]) -> None:
+        """Run a file of the product as ``python FILE ARGUMENTS`` would. Its last statement tests ``__name__``."""
+        file = Path(arguments[0]).relative_to(self._folder).as_posix()
+        module, source = self.loaded_files[file]
+        names = {**vars(module), "__name__": "__main__", "sys": SimpleNamespace(argv=arguments)}
+        exec(_compile_last_statement(source, arguments[0]), names)
+
     def _import(
         self, name: str, importer: Any = None, _: object = None, fromlist: Sequence[str] | None = (), level: int = 0
     ) -> Any:
@@ -134,6 +148,8 @@ class Program:
         )
         exec(code, vars(module))
         vars(module).update(STAND_INS.get(name, {}))
+        if name == GUARD_MODULE and hasattr(module, "CHECK_INTERVAL_S"):
+            vars(module)["CHECK_INTERVAL_S"] *= GUARD_INTERVAL_FACTOR
         if is_ours:
             setattr(package, last, module)
             self.loaded_files[file.relative_to(self._folder).as_posix()] = module, source

@@ -12,9 +12,10 @@ import os
 import select
 import socket
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import Any
+from functools import partial
+from typing import Any, Protocol
 
 from rallypoint.testing.simulation.kernel import PROCESSOR, Process, WaitQueue, World, current_process, current_task
 
@@ -24,6 +25,8 @@ FIRST_FREE_PORT = 40000
 SYN_INTERVAL_S = 1.0
 MAX_RETRANSMISSION_PAUSE_S = 3.0
 KEEPALIVE_TIMEOUT_S = 25.0
+ERRATIC_DELAY_S = 0.1
+LATE_MESSAGE_S = 2.0
 
 Cut = Callable[[str, str, int], bool]
 """Whether packets from the first address to the second are dropped, on connections to this port."""
@@ -34,6 +37,20 @@ Firewall = Callable[[str, str, int], bool]
 class Control(Enum):
     FIN = "FIN"
     RESET = "RESET"
+
+
+class Mishap(Enum):
+    """What happens to a message on a connection to an erratic port."""
+
+    NONE = "it arrives as usual"
+    DELAYED = "it takes up to ERRATIC_DELAY_S"
+    SPLIT = "its second part takes that long"
+    LOST = "the connection is reset in its place"
+    CUT_OFF = "the connection ends after its first part"
+    OVERTAKEN = "its sender sees a reset, and yet it arrives, up to LATE_MESSAGE_S later"
+
+
+MISHAPS = {Mishap.NONE: 50, Mishap.DELAYED: 30, Mishap.SPLIT: 10, Mishap.LOST: 7, Mishap.CUT_OFF: 3}
 
 
 def os_error(number: int) -> OSError:
@@ -50,6 +67,8 @@ class Network:
         self.sockets: dict[Socket, None] = {}
         self.cuts: list[Cut] = []
         self.firewalls: list[Firewall] = []
+        self.erratic_ports: dict[int, list[Mapping[Mishap, int]]] = {}
+        """For each port, the weights of the mishaps. The latest ones count."""
         self.before_send: Callable[[Socket], None] = lambda _: None
         self.free_ports: dict[str, itertools.count[int]] = defaultdict(lambda: itertools.count(FIRST_FREE_PORT))
 
@@ -74,6 +93,11 @@ class Network:
     def remove_firewall(self, firewall: Firewall) -> None:
         self.firewalls.remove(firewall)
         self.world.call_later(0, self._reset_rejected_connections)
+
+    def make_erratic(self, port: int, mishaps: Mapping[Mishap, int]) -> Callable[[], None]:
+        """Return what ends that."""
+        self.erratic_ports.setdefault(port, []).append(mishaps)
+        return partial(self.erratic_ports[port].remove, mishaps)
 
     def add_cut(self, cut: Cut) -> None:
         self.cuts.append(cut)
@@ -145,6 +169,8 @@ class Socket:
             self._held.append(message)
             self._network.sockets[self] = None
             self.update()
+        elif self._network.erratic_ports.get(self.port) and isinstance(message, bytes) and not self.error:
+            self._transmit_erratically(message)
         else:
             self._put_on_wire(message)
 
@@ -237,6 +263,22 @@ class Socket:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
+    def _transmit_erratically(self, message: bytes) -> None:
+        random, weights = self._world.random, self._network.erratic_ports[self.port][-1]
+        (mishap,) = random.choices(list(weights), list(weights.values()))
+        if mishap is Mishap.LOST:
+            self.reset()
+            return
+        if mishap in (Mishap.SPLIT, Mishap.CUT_OFF):
+            size = random.randrange(len(message) + 1)
+            self._put_on_wire(message[:size])
+            message = message[size:]
+        if mishap is not Mishap.NONE:
+            self.next_delay += random.random() * (LATE_MESSAGE_S if mishap is Mishap.OVERTAKEN else ERRATIC_DELAY_S)
+        self._put_on_wire(Control.FIN if mishap is Mishap.CUT_OFF else message)
+        if mishap in (Mishap.CUT_OFF, Mishap.OVERTAKEN):
+            self._fail(errno.ECONNRESET)
+
     def _put_on_wire(self, message: bytes | Control) -> None:
         world = self._world
         delay, self.next_delay = self.next_delay + LATENCY_S * (0.2 + world.random.random()), 0.0
@@ -276,51 +318,62 @@ class Socket:
             self.on_input(self)
 
 
+class Readable(Protocol):
+    """A file for which threads can wait."""
+
+    readers: WaitQueue
+
+    def is_readable(self) -> bool: ...
+
+    def fileno(self) -> int: ...
+
+
 class Descriptor(int):
-    """A file descriptor that knows its socket."""
+    """A file descriptor that knows its file."""
 
-    socket: Socket
+    file: Any
 
-    def __new__(cls, end: Socket) -> Descriptor:
-        descriptor = super().__new__(cls, 3)
-        descriptor.socket = end
+    def __new__(cls, file: object, number: int = 3) -> Descriptor:
+        descriptor = super().__new__(cls, number)
+        descriptor.file = file
         return descriptor
 
 
 def wait_for_input(
-    sockets: Sequence[Socket], timeout: float | None, queue: WaitQueue, condition: Callable[[], object]
+    files: Sequence[Readable], timeout: float | None, queue: WaitQueue, condition: Callable[[], object]
 ) -> bool:
-    """Wait in ``queue`` until a socket is readable or the condition holds, and return whether that was in time."""
+    """Wait in ``queue`` until a file is readable or the condition holds, and return whether that was in time."""
 
     def has_news() -> object:
-        for end in sockets:
-            if end.is_readable():
+        for file in files:
+            if file.is_readable():
                 return True
         return condition()
 
     task = PROCESSOR.task or current_task()
-    for end in sockets:
-        end.readers.tasks.append(task)
+    for file in files:
+        file.readers.tasks.append(task)
     try:
         return queue.wait_until(has_news, timeout)
     finally:
-        for end in sockets:
-            end.readers.tasks.remove(task)
+        for file in files:
+            file.readers.tasks.remove(task)
 
 
 class Poll:
-    """``select.poll``, for sockets that are read."""
+    """``select.poll``, for files that are read."""
 
     def __init__(self) -> None:
-        self._sockets: list[Socket] = []
+        self.files: list[Readable] = []
 
     def register(self, file: Socket | Descriptor, events: int = select.POLLIN) -> None:
-        self._sockets.append(file.socket if isinstance(file, Descriptor) else file)
+        self.files.append(file.file if isinstance(file, Descriptor) else file)
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
-        if milliseconds != 0:
-            wait_for_input(self._sockets, None if milliseconds is None else milliseconds / 1000, WaitQueue(), bool)
-        return [(end.fileno(), select.POLLIN) for end in self._sockets if end.is_readable()]
+        timeout = None if milliseconds is None else milliseconds / 1000
+        if timeout != 0 and not wait_for_input(self.files, timeout, WaitQueue(), bool):
+            return []
+        return [(file.fileno(), select.POLLIN) for file in self.files if file.is_readable()]
 
 
 class Listener:
@@ -336,6 +389,7 @@ class Listener:
         self.is_closed = False
         self.connections: list[Socket] = []
         self.acceptors = WaitQueue()
+        self.shares: list[SharedListener] = []
         self._timeout: float | None = None
         network.listeners[process.address, self.port] = self
         process.files[self] = None
@@ -350,6 +404,17 @@ class Listener:
 
     def getsockname(self) -> tuple[str, int]:
         return "0.0.0.0", self.port
+
+    def fileno(self) -> int:
+        return -1 if self.is_closed else Descriptor(self)
+
+    def share_with(self, heir: Process) -> SharedListener:
+        """From now on, the socket belongs to no single process, and stays open while any of them has it."""
+        if not self.shares:
+            owner, self.process = self.process, NetworkProcess(self.process.network, "shared", self.process.address)
+            self.process.files[self] = owner.files.pop(self)
+            SharedListener(self, owner)
+        return SharedListener(self, heir)
 
     def shutdown(self, how: int) -> None:
         self.close()
@@ -375,6 +440,27 @@ class Listener:
         self.close()
 
 
+class SharedListener:
+    """One process's hold on a listening socket."""
+
+    def __init__(self, listener: Listener, process: Process) -> None:
+        self._listener = listener
+        self.accept, self.setblocking = listener.accept, listener.setblocking
+        listener.shares.append(self)
+        process.files[self] = None
+
+    def close(self) -> None:
+        self._listener.shares = [share for share in self._listener.shares if share is not self]
+        if not self._listener.shares:
+            self._listener.close()
+
+    def __enter__(self) -> SharedListener:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
 class Server:
     """Answers requests at once, in callbacks. It stands still while its process is paused."""
 
@@ -392,8 +478,15 @@ class Server:
         """Drop what is kept for a connection that has ended."""
 
     def reply(self, connection: Socket, data: bytes) -> None:
-        connection.next_delay += self.reply_delay
-        connection.transmit(data)
+        if not connection.error:
+            connection.next_delay += self.reply_delay
+            connection.transmit(data)
+
+    def notify(self, connection: Socket, data: bytes) -> None:
+        """Tell a client of the change that it waits for. On an erratic port, that can lag far behind other replies."""
+        if self.process.network.erratic_ports.get(connection.port) and self.world.random.random() < 0.5:
+            connection.next_delay += self.world.random.random() * LATE_MESSAGE_S
+        self.reply(connection, data)
 
     def handle_input(self, connection: Socket) -> None:
         if self.process.pauses:

@@ -24,8 +24,8 @@ FOLDERS = {
     "impl/job": DRIVERS,
     "impl/workers": DRIVERS,
 }
-REPLACED_MODULES = frozenset({"fencing", "guard", "health", "hooks", "orphans", "processes", "procfs", "spares"})
-"""These modules of impl/workers handle real processes, so no simulated job can reach them."""
+UNPROBED_MODULES = frozenset({"guard", "hooks", "orphans", "procfs", "spares"})
+"""These modules of impl/workers have stand-ins, or run in another process than the agent's."""
 INTERRUPTIONS = ("Failed", "Aborted")
 """The machine takes an error and a signal in every phase."""
 
@@ -61,7 +61,7 @@ class Probes:
         self._definitions: dict[FunctionType, ast.FunctionDef] = {}
         for file, (module, source) in program.loaded_files.items():
             folder, _, name = file.removesuffix(".py").rpartition("/")
-            if folder in FOLDERS and name not in REPLACED_MODULES:
+            if folder in FOLDERS and name not in UNPROBED_MODULES:
                 self._probe_branches(FOLDERS[folder], file, module, ast.parse(source))
         if "model/job/machine/life.py" in program.loaded_files:  # Earlier releases have no machine.
             self._probe_steps(program.module("rallypoint.model.job.machine.life"))

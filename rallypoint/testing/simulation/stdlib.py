@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import datetime
 import importlib
+import io
 import logging
 import math
 import os
@@ -23,7 +24,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from rallypoint.testing.cluster import ClusterError
-from rallypoint.testing.simulation import kernel, network, threads
+from rallypoint.testing.simulation import kernel, linux, network, subprocesses, threads, workers
 from rallypoint.testing.simulation.kernel import PROCESSOR, current_process, current_task
 
 PURE_MODULES = frozenset(
@@ -32,7 +33,6 @@ PURE_MODULES = frozenset(
     operator pathlib pickle pickletools posixpath re shlex statistics string struct textwrap traceback types typing
     typing_extensions unicodedata urllib warnings zlib""".split()  # noqa: SIM905
 )
-OPEN_FILES = 1 << 20
 
 
 class SimulatedModule(ModuleType):
@@ -206,6 +206,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     },
     "os": {
         **_real("os", "fspath strerror PathLike"),
+        **linux.OS_CALLS,
         "path": os.path,
         "environ": ENVIRONMENT,
         "getenv": ENVIRONMENT.get,
@@ -214,9 +215,9 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "register_at_fork": _do_nothing,
     },
     "random": {name: _seeded(name) for name in ("random", "uniform", "randrange", "randint", "choice", "shuffle")},
-    "resource": {"getrlimit": lambda _: (OPEN_FILES, OPEN_FILES), "setrlimit": _do_nothing},
+    "resource": {"getrlimit": linux.getrlimit, "prlimit": linux.prlimit, "setrlimit": _do_nothing},
     "secrets": {"token_hex": lambda size: _random().randbytes(size).hex(), "randbits": _seeded("getrandbits")},
-    "select": {"poll": network.Poll},
+    "select": {"poll": workers.Poll, "select": linux.select},
     "signal": {
         **_real("signal", "Signals strsignal default_int_handler"),
         "signal": _set_signal_handler,
@@ -227,13 +228,14 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     "socket": {
         "create_connection": network.create_connection,
         "create_server": lambda address, **_: network.Listener(network.current_network_process(), address[1]),
-        "socket": network.RouteProbe,
+        "socket": subprocesses.create_socket,
         "socketpair": network.socketpair,
         "getaddrinfo": network.getaddrinfo,
         "gethostname": network.gethostname,
         "getfqdn": lambda name="": name or network.gethostname(),
         "has_dualstack_ipv6": lambda: False,
     },
+    "subprocess": {"Popen": subprocesses.Popen},
     "sys": {
         **_real("sys", "exc_info exit intern _getframe"),
         "argv": ["torchrun"],
@@ -242,6 +244,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "stderr": STANDARD_ERROR,
         "stdout": STANDARD_ERROR,
     },
+    "tempfile": {"TemporaryFile": io.BytesIO},
     "threading": {
         **{kind.__name__: kind for kind in (threads.Lock, threads.RLock, threads.Condition, threads.Event)},
         "Thread": threads.Thread,
@@ -252,6 +255,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "get_ident": lambda: current_task().ident,
     },
     "time": {
+        "clock_gettime": linux.clock_gettime,
         "monotonic": kernel.monotonic,
         "perf_counter": kernel.monotonic,
         "sleep": kernel.sleep,

@@ -126,4 +126,4 @@ class TcpStoreServer(Server):
             self._awaited[connection].remove(key)
             if not self._awaited[connection]:
                 del self._awaited[connection]
-                self.reply(connection, _READY)
+                self.notify(connection, _READY)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -18,11 +19,16 @@ from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import WorkerStatus
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation import devices
-from rallypoint.testing.simulation.network import Listener, Network, NetworkProcess
+from rallypoint.testing.simulation.kernel import current_process
+from rallypoint.testing.simulation.linux import Child, Launcher, Script
+from rallypoint.testing.simulation.network import Listener, Network
 
 RETRY_S = 1.0
 OVERSLEEP_S = 0.9
+FORK_S = (0.001, 0.01)
 START_S = (0.05, 0.3)
+EXIT_S = (0.001, 0.04)
+"""From a worker's last work until its process is gone. Even one that is killed takes this long."""
 STOP_S = (0.01, 0.2)
 NOTICE_S = (0.02, 0.3)
 FINISH_S = (0.0, 0.3)
@@ -90,6 +96,8 @@ class Training:
         self.device_spec: devices.DeviceSpec | None = None
         """If it is set, the workers train on asynchronous devices."""
         self.workers: list[WorkerProcess] = []
+        self.tables: dict[str, dict[int, Child]] = defaultdict(dict)
+        """The processes that agents have started, by the address of their machine."""
         self.activities: list[Activity] = []
         self.ranks_by_store: dict[Listener, dict[int, WorkerProcess]] = {}
         self._groups: list[list[WorkerProcess]] = []
@@ -148,49 +156,82 @@ class Training:
         return all(self.network.connects(one, other) for one in addresses for other in addresses if one < other)
 
 
-class Agent(NetworkProcess):
+class Agent(Launcher):
     """The process of one torchrun."""
+
+    run_script: Callable[[Sequence[str]], None]
+    """It runs a file of the agent's program."""
 
     def __init__(self, training: Training, name: str, address: str, spec: NodeSpec) -> None:
         super().__init__(training.network, name, address)
         self.training = training
         self.spec = spec
         self.workers: list[WorkerProcess] = []
-        self.guard: NetworkProcess | None = None
+        self.table = training.tables[address]
+        self.traffic_at_last_poll = 0
+        self.signalled_at: list[float] = []
+        """When it has got a signal from outside."""
+        self.guard: Script | None = None
         """The latest guard that it has started."""
         self.habits = [Habit(word) for word in (spec.habits or Habit.HANDLER.value).split(",")]
         self.health_checks: list[float] = []
         """When it has passed its health command."""
         self.fail_health_check: Callable[[], None] | None = None
-        """It raises the product's error, once the node is unhealthy."""
+        """Once the node is unhealthy, each health command calls it and fails."""
 
-    def kill_workers(self) -> None:
-        """Kill the workers and their children."""
-        for worker in self.training.workers:
-            if worker.agent is self:
-                worker.send_signal(signal.SIGKILL)
-                worker.kill_child()
+    def kill_all(self) -> None:
+        """Kill the agent and all processes that descend from it."""
+        for _ in range(2):  # A worker can leave a child behind.
+            for child in [child for child in self.table.values() if child.launcher is self]:
+                child.send_signal(signal.SIGKILL)
+        self.exit(-signal.SIGKILL)
 
 
-class WorkerProcess:
-    """One worker. ``group`` has its peers while it takes part in collectives."""
+def current_agent() -> Agent:
+    process = current_process()
+    assert isinstance(process, Agent)
+    return process
+
+
+class Leftover(Child):
+    """The child that a worker leaves behind. It has left the worker's session, and ends on any signal."""
+
+    def __init__(self, worker: WorkerProcess, activity: Activity) -> None:
+        super().__init__(worker.agent, worker.environment)
+        self.lock_limit, self.is_astray = worker.lock_limit, not worker.agent.is_subreaper
+        self._activity, self._world = activity, worker.agent.world
+        self.on_exit.append(lambda: activity.cut_short(self._world.now))
+        if activity.due_at < math.inf:
+            self._world.call_later(activity.due_at - activity.began_at, self.exit, 0)
+
+    @property
+    def written_bytes(self) -> int:
+        return round(1000 * self._world.now) if self._activity.habit is Habit.BUSY_CHILD else 0
+
+
+class WorkerProcess(Child):
+    """One worker. ``group`` has its peers while it takes part in collectives.
+
+    ``record`` says when it has ended its work. It gets its ``exit_code`` a moment later, when its process is gone.
+    """
 
     def __init__(self, agent: Agent, environment: Mapping[str, str]) -> None:
+        super().__init__(agent, dict(environment))
         self.agent = agent
-        self.record = Worker(agent.name, next(agent.world.pids), environment, agent.world.now)
-        self.exit_code: int | None = None
+        self.record = Worker(agent.name, self.pid, environment, agent.world.now)
+        self.gone_at = math.inf
+        self.signalled_at: list[float] = []
+        """When it has got a signal other than SIGKILL."""
         self.group: list[WorkerProcess] = []
         self.device: devices.Device | None = None
-        self.is_hung = self.is_stopping = self.is_saving = False
+        self.is_hung = self.is_stopping = self.is_saving = self.was_killed = False
         self.habit = (
             agent.habits[int(environment["LOCAL_RANK"]) % len(agent.habits)] if agent.spec.stop_s else Habit.NONE
         )
         self.has_handler = self.habit is Habit.HANDLER
-        self.child: Activity | None = None
         self._activities: list[Activity] = []
         self._hung_at = math.inf
         self._error = ""
-        self.on_exit: list[Callable[[], None]] = []
         self._training = agent.training
         self._training.workers.append(self)
         agent.workers.append(self)
@@ -238,10 +279,6 @@ class WorkerProcess:
     def fail(self, exit_code: int) -> None:
         self.end(Outcome.FAILED, exit_code if exit_code <= SHELL_SIGNAL_BASE else SHELL_SIGNAL_BASE - exit_code)
 
-    def kill_child(self) -> None:
-        if self.child is not None and not self.agent.world.is_closed:
-            self.child.cut_short(self.agent.world.now)
-
     def _begin(self, habit: Habit | None, seconds: float) -> Activity:
         now = self.agent.world.now
         self._training.activities.append(activity := Activity(habit, self.record, now, now + seconds))
@@ -249,6 +286,8 @@ class WorkerProcess:
 
     def send_signal(self, number: int) -> None:
         """A worker that takes time to stop has a handler, which does not run while it hangs."""
+        if number != signal.SIGKILL and self.record.is_running and not self.agent.is_dead:
+            self.signalled_at.append(self.agent.world.now)
         if number == signal.SIGKILL or ((self.is_hung or self._error) and not self.has_handler):
             self.end(Outcome.STOPPED, -number)
         elif not (self.is_hung or self.is_stopping):
@@ -273,18 +312,19 @@ class WorkerProcess:
         if self.agent.world.is_closed or not self.record.is_running:
             return
         self._error = error or ERRORS.get(outcome, "")
-        self.exit_code, self.record.outcome, self.record.ended_at = exit_code, outcome, self.agent.world.now
+        self.was_killed, self.record.outcome, self.record.ended_at = exit_code < 0, outcome, self.agent.world.now
+        self.gone_at = self.agent.world.now + self.agent.world.random.uniform(*EXIT_S)
+        self.agent.world.call_later(self.gone_at - self.agent.world.now, self.exit, exit_code)
         self.agent.world.write_log(self.agent.name, f"worker with rank {self.record.rank}: {outcome.value}")
         self.agent.workers.remove(self)
         for activity in self._activities:
             activity.cut_short(self.agent.world.now)
         if self.habit in (Habit.BUSY_CHILD, Habit.IDLE_CHILD) and outcome is not Outcome.FINISHED:
-            self.child = self._begin(self.habit, self.agent.spec.stop_s if self.habit is Habit.BUSY_CHILD else math.inf)
+            seconds = self.agent.spec.stop_s if self.habit is Habit.BUSY_CHILD else math.inf
+            Leftover(self, self._begin(self.habit, seconds))
         if not self._training.collectives_hang and self.device is None:
             for peer in self.group:
                 self._training.call_after(NOTICE_S, 0, peer._notice_loss, self)
-        for callback in self.on_exit:
-            callback()
         self._training.on_change()
 
     def _left_collectives_at(self) -> float:

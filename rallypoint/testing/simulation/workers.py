@@ -1,53 +1,38 @@
-"""Stand-ins for the classes through which an agent reaches the processes of its workers."""
+"""Stand-ins for what lies below the agent's ``WorkerProcesses``: PyTorch's start of workers, their hooks, and /proc."""
 
 from __future__ import annotations
 
+import io
 import signal
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SignalException
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rallypoint.impl.job.trace import encode_event
-from rallypoint.impl.workers.interface import Processes
+from rallypoint.impl.workers import guard
+from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.model.workers.saves import WrittenFile
-from rallypoint.model.workers.status import Sample, WorkerStatus
-from rallypoint.model.workers.stopping import Leftover
-from rallypoint.testing.simulation.kernel import WaitQueue, current_process, wall_time
-from rallypoint.testing.simulation.network import Descriptor, Listener, NetworkProcess, Socket, wait_for_input
-from rallypoint.testing.simulation.training import Agent, Habit, WorkerProcess
-
-GUARD_LATENCY_S = 0.002
-GUARD_CHECK_S = 0.25
-
-
-def _current_agent() -> Agent:
-    process = current_process()
-    assert isinstance(process, Agent)
-    return process
+from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.testing.simulation import linux, network
+from rallypoint.testing.simulation.kernel import WaitQueue, current_process, current_task, wall_time
+from rallypoint.testing.simulation.training import FORK_S, Leftover, WorkerProcess, current_agent
 
 
 def _raise_signal_exception(number: int, frame: object) -> None:
     raise SignalException(f"process {current_process().pid} has received signal {number}", signal.Signals(number))
 
 
-def check_health(command: str, timeout: float) -> None:
-    """The function of this name in ``impl/workers/health.py``. A command takes no time."""
-    agent = _current_agent()
-    if agent.fail_health_check is not None:
-        agent.fail_health_check()
-    agent.health_checks.append(agent.world.now)
-
-
 def is_tracing_on() -> bool:
-    return _current_agent().training.traces is not None
+    return current_agent().training.traces is not None
 
 
 def open_trace_file() -> Callable[[Event], None]:
     """The function of this name in ``impl/job/trace.py``. The trace stays in memory."""
-    agent = _current_agent()
+    agent = current_agent()
     training = agent.training
     trace = None if training.traces is None else training.traces.setdefault(agent.name, bytearray())
 
@@ -64,9 +49,10 @@ class WorkerContext:
     """What PyTorch's ``start_processes`` does and returns."""
 
     def __init__(self, *, envs: Mapping[int, Mapping[str, str]], **_: object) -> None:
-        agent = _current_agent()
+        agent = current_agent()
         for name in agent.environment.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(","):
-            agent.signal_handlers[signal.Signals[name.strip()]] = _raise_signal_exception
+            if not callable(agent.signal_handlers.get(number := signal.Signals[name.strip()])):
+                agent.signal_handlers[number] = _raise_signal_exception
         self.workers = {rank: WorkerProcess(agent, environment) for rank, environment in envs.items()}
         self.error_files = dict.fromkeys(envs, "")
         self._exits = WaitQueue()
@@ -74,201 +60,173 @@ class WorkerContext:
             worker.on_exit.append(self._exits.wake_all)
         ranks = ",".join(environment["RANK"] for environment in envs.values())
         agent.world.write_log(agent.name, f"workers start with ranks {ranks} of {envs[0]['WORLD_SIZE']}")
+        current_task().sleep(len(envs) * agent.world.random.uniform(*FORK_S))  # Nobody knows their ids meanwhile.
 
     def pids(self) -> dict[int, int]:
-        return {rank: worker.record.pid for rank, worker in self.workers.items()}
+        return {rank: worker.pid for rank, worker in self.workers.items()}
 
     def wait(self, timeout: float) -> Any:
         """Return None while all is well. After the first failure, stop the other workers."""
         assert timeout == 0
-        codes = [worker.exit_code for worker in self.workers.values()]
+        current_task().allow_preemption()
+        if not (codes := self._reap()):
+            return None
         if not any(codes):
-            return None if None in codes else RunProcsResult(return_values=dict.fromkeys(self.workers))
+            is_done = len(codes) == len(self.workers)
+            return RunProcsResult(return_values=dict.fromkeys(self.workers)) if is_done else None
         self.close()
         failures = {}
         for rank, worker in self.workers.items():
             if worker.exit_code:
-                failures[rank] = ProcessFailure(rank, worker.record.pid, worker.exit_code, "")
+                failures[rank] = ProcessFailure(rank, worker.pid, worker.exit_code, "")
                 failures[rank].timestamp = int(wall_time())
         return RunProcsResult(failures=failures)
 
     def close(self, death_sig: int | None = None, timeout: float = 30) -> None:
-        workers = self.workers.values()
-        for worker in workers:
-            worker.send_signal(death_sig or signal.SIGTERM)
-        self._exits.wait_until(lambda: not any(worker.record.is_running for worker in workers), timeout)
-        for worker in workers:
-            worker.send_signal(signal.SIGKILL)
+        for number, limit_s in (death_sig or signal.SIGTERM, timeout), (signal.SIGKILL, None):
+            for worker in self.workers.values():
+                worker.send_signal(number)
+            if not current_process().is_dead:
+                self._exits.wait_until(lambda: len(self._reap()) == len(self.workers), limit_s)
+
+    def _reap(self) -> list[int]:
+        """Return the exit codes so far."""
+        codes = []
+        for worker in self.workers.values():
+            if worker.exit_code is not None:
+                worker.reap()
+                codes.append(worker.exit_code)
+        return codes
 
 
-class Guard:
-    """The class of this name in ``impl/workers/fencing.py``. The liveness socket stays open for its last word."""
+class WorkerHooks:
+    """The class of this name in ``impl/workers/hooks.py``. A hook is there from the start, and answers at once."""
 
-    def __init__(self, listener: Listener | None, word: str) -> None:
-        agent = self._agent = _current_agent()
-        self._listener, self._word = listener, word.encode()
-        if listener is not None:  # The agent and its guard share the socket, so it belongs to neither process.
-            listener.process = NetworkProcess(agent.network, f"{agent.name} liveness", agent.address)
-            listener.process.files[listener] = agent.files.pop(listener)
-        agent.on_death.append(lambda: agent.world.call_later(2 * GUARD_LATENCY_S, self._say_last_word))
-        self.on_start: Callable[[], None] = lambda: None
-        self._start()
-
-    @property
-    def is_alive(self) -> bool:
-        return self._agent.guard is not None and not self._agent.guard.is_dead
-
-    def _start(self) -> None:
-        agent = self._agent
-        if agent.pauses:
-            agent.defer(self._start)
-        elif not agent.is_dead:
-            agent.guard = NetworkProcess(agent.network, f"{agent.name} guard", agent.address)
-            agent.guard.on_death.append(lambda: agent.world.call_later(GUARD_CHECK_S, self._start))
-            self.on_start()
-
-    def close(self) -> None:
-        """The liveness socket is closed by then, so there is nothing left to say."""
-
-    def _say_last_word(self) -> None:
-        if self._listener is not None and not self._listener.is_closed:
-            if self.is_alive:
-                for connection in self._listener.connections:
-                    connection.transmit(self._word)
-            self._listener.close()
-
-
-def create_processes(guard: Guard) -> Processes:
-    return WorkerProcesses(guard)
-
-
-class WorkerProcesses:
-    """The class of this name in ``impl/workers/processes.py``, with its guard. That also acts for a paused agent."""
-
-    def __init__(self, guard: Guard | None = None) -> None:
-        self.exit_codes: dict[int, int | None] = {}
-        self.running: set[int] = set()
-        self.has_expired = False
-        self._agent = _current_agent()
-        self._guard = guard or Guard(None, "")
-        self._guard.on_start = self._enforce_if_overdue
+    def __init__(self) -> None:
+        self._agent = current_agent()
+        self._first = len(self._agent.training.workers)
         self._workers: dict[int, WorkerProcess] = {}
-        self._exits = WaitQueue()
-        self._deadline: float | None = None
-        self._is_closed = False
-        self._traffic = 0
         self._statuses: dict[int, WorkerStatus] = {}
-        self._agent.on_death.append(lambda: self._agent.world.call_later(GUARD_LATENCY_S, self.kill))
 
     def environment(self, local_rank: int) -> dict[str, str]:
-        return {}
-
-    def limit_lifetime(self, seconds: float | None) -> None:
-        world = self._agent.world
-        self._deadline = None if seconds is None else world.now + seconds
-        if seconds is not None:
-            world.call_later(max(0.0, seconds), self._enforce, self._deadline)
-
-    def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
-        by_pid = {worker.record.pid: worker for worker in self._agent.training.workers}
-        self._workers, self.running = {local_rank: by_pid[pid] for local_rank, pid in pids.items()}, set(pids)
-        for worker in self._workers.values():
-            worker.on_exit += [self._exits.wake_all, self._agent.input_waiters.wake_all]
-        if self.has_expired:
-            self.kill()
-
-    def wait(self, seconds: float, alarms: Sequence[Descriptor] = ()) -> None:
-        sockets = [alarm.socket for alarm in alarms]
-        has_news = wait_for_input(sockets, seconds, self._exits, self._ended_workers)
-        if sockets and not has_news:
-            has_news = self._skip_idle_polls(sockets)
-        if has_news:
-            for local_rank in self._ended_workers():
-                self.exit_codes[local_rank] = self._workers[local_rank].exit_code
-                self.running = self.running - {local_rank}
-
-    def exit_alarms(self) -> list[Descriptor]:
-        return []
-
-    def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
-        self._workers[local_rank].send_signal(number)
-
-    def catches(self, local_rank: int, number: int) -> bool:
-        return self._workers[local_rank].has_handler
-
-    def awaits_child(self, local_rank: int) -> bool:
-        return False
-
-    def list_leftovers(self) -> tuple[Leftover, ...]:
-        """A child is known by the number of its worker."""
-        now = self._agent.world.now
-        children = (it.child for it in self._workers.values() if it.child is not None and now < it.child.ends_at)
-        return tuple(
-            Leftover(child.worker.pid, work=round(1000 * now) if child.habit is Habit.BUSY_CHILD else 0)
-            for child in children
-        )
-
-    def terminate_leftover(self, pid: int) -> None:
-        next(worker for worker in self._workers.values() if worker.record.pid == pid).kill_child()
-
-    def read_samples(self) -> dict[int, Sample]:
-        return {rank: Sample(status) for rank, status in self._read_hooks().items() if not status.is_exiting}
-
-    def list_written_files(self) -> list[WrittenFile]:
-        self._traffic = -1  # An agent that watches for a save is not idle, so its next poll must not be skipped.
-        return [it._replace(local_rank=n) for n, worker in self._workers.items() for it in worker.list_written_files()]
-
-    def find_device_holders(self, devices: Collection[str]) -> set[int]:
-        return set()
-
-    def kill(self) -> None:
-        if not self._is_closed:
-            self._agent.kill_workers()
+        return {HOOK_VARIABLE: f"simulated {local_rank}"}
 
     def read_status(self) -> dict[int, WorkerStatus]:
-        return self._read_hooks()
-
-    def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
-        return dict.fromkeys(local_ranks, "(simulated)")
-
-    def read_traceback(self, local_rank: int) -> str:
-        return ""
-
-    def release(self) -> None:
-        """Simulated workers that have finished leave no processes behind."""
-
-    def close(self) -> None:
-        self.kill()
-        self._is_closed = True
-
-    def _read_hooks(self) -> dict[int, WorkerStatus]:
         """A worker that a signal has ended has said nothing since the last question."""
-        for local_rank, worker in self._workers.items():
+        for local_rank, worker in self._connected().items():
             status = worker.status()
-            if (worker.exit_code or 0) < 0:
+            if worker.was_killed:
                 status = self._statuses.get(local_rank, WorkerStatus())._replace(is_exiting=True)
             self._statuses[local_rank] = status
         return dict(self._statuses)
 
-    def _skip_idle_polls(self, sockets: Sequence[Socket]) -> bool:
-        """Oversleep while an agent polls and no byte has come or gone, so that only the clock can tell it anything."""
-        agent = self._agent
+    def pids(self) -> set[int]:
+        return {worker.pid for worker in self._connected().values()}
+
+    def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
+        return dict.fromkeys(local_ranks, "(simulated)")
+
+    def pid_of(self, local_rank: int) -> int | None:
+        worker = self._connected().get(local_rank)
+        return worker.pid if worker is not None and worker.record.is_running else None
+
+    def descriptors(self) -> list[int]:
+        return []
+
+    def receive(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+    def _connected(self) -> dict[int, WorkerProcess]:
+        if not self._workers:
+            own = (worker for worker in self._agent.training.workers[self._first :] if worker.agent is self._agent)
+            self._workers = {int(it.environment["LOCAL_RANK"]): it for it in own if HOOK_VARIABLE in it.environment}
+        return self._workers
+
+
+class KillOnAgentDeath:
+    """The class of this name in ``impl/workers/fencing.py``."""
+
+    def __init__(self, pid: int) -> None:
+        self._agent = current_process()
+        self._kill = partial(linux.find_process(pid).send_signal, signal.SIGKILL)
+        self._agent.on_death.append(self._kill)
+
+    def cancel(self) -> None:
+        self._agent.on_death.remove(self._kill)
+
+
+class Poll(network.Poll):
+    """An agent that polls its workers and sockets oversleeps, if only the clock can tell it anything."""
+
+    def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
+        if (ready := super().poll(milliseconds)) or not (milliseconds and self.files):
+            return ready
+        if not (isinstance(self.files[0], linux.ProcessDescriptor) and isinstance(self.files[-1], network.Socket)):
+            return ready
+        agent = current_agent()
         inputs, traffic = agent.inputs, agent.inputs + len(agent.request_times)
-        is_idle, self._traffic = traffic == self._traffic, traffic
+        is_idle, agent.traffic_at_last_poll = traffic == agent.traffic_at_last_poll, traffic
+        if is_idle:
+            seconds = agent.training.oversleep_s
+            network.wait_for_input(self.files, seconds, agent.input_waiters, lambda: agent.inputs > inputs)
+        return super().poll(0)
 
-        def has_news() -> bool:
-            return agent.inputs > inputs or bool(self._ended_workers())
 
-        return is_idle and wait_for_input(sockets, agent.training.oversleep_s, agent.input_waiters, has_news)
+def read_process(pid: int) -> guard.Process | None:
+    if (child := linux.current_launcher().table.get(pid)) is None:
+        return None
+    return guard.Process(pid, b"python", child.parent, pid, pid, child.exit_code is None, False, 0)
 
-    def _ended_workers(self) -> list[int]:
-        return [local_rank for local_rank in sorted(self.running) if self._workers[local_rank].exit_code is not None]
 
-    def _enforce_if_overdue(self) -> None:
-        if self._deadline is not None and self._deadline <= self._agent.world.now:
-            self._enforce(self._deadline)
+def list_processes() -> Iterator[guard.Process]:
+    current_task().allow_preemption()
+    return filter(None, map(read_process, list(linux.current_launcher().table)))
 
-    def _enforce(self, deadline: float) -> None:
-        if self._deadline == deadline and self._guard.is_alive:
-            self.has_expired = True
-            self.kill()
+
+def open_environment(path: str, mode: str) -> io.BytesIO:
+    """``open``, for /proc/PID/environ."""
+    environment = linux.find_process(int(path.split("/")[2])).environment
+    return io.BytesIO("\0".join(f"{name}={value}" for name, value in environment.items()).encode())
+
+
+def catches(pid: int, number: int) -> bool:
+    process = current_agent().table.get(pid)
+    return isinstance(process, WorkerProcess) and process.has_handler
+
+
+def read_usage(pids: Iterable[int]) -> Usage:
+    processes = map(current_agent().table.get, pids)
+    return Usage(written_bytes=sum(it.written_bytes for it in processes if isinstance(it, Leftover)))
+
+
+def list_written_files(pid: int) -> list[WrittenFile]:
+    agent = current_agent()
+    agent.traffic_at_last_poll = -1  # An agent that watches for a save is not idle, so it must not oversleep.
+    return process.list_written_files() if isinstance(process := agent.table.get(pid), WorkerProcess) else []
+
+
+def set_subreaper(is_subreaper: bool) -> Callable[[object], None]:
+    return lambda adopter: setattr(current_agent(), "is_subreaper", is_subreaper)
+
+
+STAND_INS: Mapping[str, Mapping[str, object]] = {
+    "rallypoint.impl.workers.fencing": {"KillOnAgentDeath": KillOnAgentDeath},
+    "rallypoint.impl.workers.guard": {
+        "list_processes": list_processes,
+        "read_process": read_process,
+        "open": open_environment,
+    },
+    "rallypoint.impl.workers.hooks": {"WorkerHooks": WorkerHooks},
+    "rallypoint.impl.workers.orphans": {"adopt_orphans": set_subreaper(True), "stop_adopting": set_subreaper(False)},
+    "rallypoint.impl.workers.procfs": {
+        "catches": catches,
+        "awaits_child": lambda pid: False,
+        "read_sample": lambda status, *_: Sample(status),
+        "read_usage": read_usage,
+        "list_written_files": list_written_files,
+    },
+}
+"""What the product uses in place of its own names. Behind these lies all contact with the files of real processes."""

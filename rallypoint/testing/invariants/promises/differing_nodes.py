@@ -10,7 +10,7 @@ from rallypoint.testing.invariants import limits
 from rallypoint.testing.invariants.definition import Promises, excuse
 from rallypoint.testing.invariants.history import DEATHS, History, end_of, simulated, simulated_to_its_end
 from rallypoint.testing.invariants.situations import Reaction, next_event, reactions, simulation_of
-from rallypoint.testing.simulation.training import Activity, Agent, Habit
+from rallypoint.testing.simulation.training import Activity, Agent, Habit, WorkerProcess
 
 NODE_POLICIES = Promises()
 SIGNAL_UNDER_WAY_S = 0.1
@@ -111,6 +111,22 @@ def stop_cuts_nothing_short(history: History, activity: Activity) -> Iterator[st
     has_crossed_signal = activity.habit is Habit.CLEAN_UP and lasted_s < SIGNAL_UNDER_WAY_S
     if activity.habit and lasted_s < limits.SHUTDOWN_TIMEOUT_S / 2 and not (has_failed or has_crossed_signal):
         yield f"the {activity.habit.value} of rank {worker.rank} was cut short at {activity.cut_at:.1f} s"
+
+
+def signalled_workers(history: History) -> list[WorkerProcess]:
+    return [worker for worker in simulation_of(history).worker_processes() if worker.signalled_at]
+
+
+@NODE_POLICIES.add("NoSignalIsRepeated", signalled_workers, when=simulated_to_its_end)
+def no_signal_is_repeated(history: History, worker: WorkerProcess) -> Iterator[str]:
+    """A worker is told once to stop, and again only if its agent gets a further signal."""
+    received = worker.agent.signalled_at
+    first = worker.signalled_at[0]
+    if any(worker.record.started_at < end_of(other) < first for other in history.cluster.workers()):
+        first -= SIGNAL_UNDER_WAY_S  # The agent may have begun a stop just before it got its own signal.
+    later = sum(time > first for time in received)
+    if (count := len(worker.signalled_at)) > max(len(received), 1 + later):
+        yield f"rank {worker.record.rank} has got {count} signals from {worker.agent.name}, which got {len(received)}"
 
 
 def children(history: History) -> list[Activity]:

@@ -169,10 +169,14 @@ def workers_of_ended_agents(history: History) -> list[Worker]:
 
 @ENDINGS.add("WorkersEndWithAgent", workers_of_ended_agents)
 def workers_end_with_their_agent(history: History, worker: Worker) -> Iterator[str]:
-    """Workers end within a second of their agent."""
+    """Workers and their children end within a second of their agent."""
     alive_at = history.cluster.now if worker.ended_at is None else worker.ended_at
-    if alive_at > history.nodes[worker.node].exited_at + 1 + history.cluster.slack_s:
+    deadline = history.nodes[worker.node].exited_at + 1 + history.cluster.slack_s
+    if alive_at > deadline:
         yield f"the worker with rank {worker.rank} has outlived {worker.node}"
+    for child in children_of(history, worker.node) if history.cluster.is_simulated else ():
+        if child.worker is worker and min(child.ends_at, history.cluster.now) > deadline:
+            yield f"a child of the worker with rank {worker.rank} has outlived {worker.node}"
 
 
 def _was_cut_off(history: History, name: str, time: float) -> bool:

@@ -24,6 +24,7 @@ from rallypoint.testing.invariants.situations import (
     complete_rounds,
     reactions,
     restarts,
+    simulation_of,
 )
 
 RESTART_POLICIES = Promises()
@@ -123,7 +124,9 @@ def ranks_follow_nodes(history: History, group: Group) -> Iterator[str]:
 
 @RESTART_POLICIES.add("OldWorkersEndFirst", changes_within_a_job, when=simulated, once=True)
 def old_workers_end_first(history: History, change: Change) -> Iterator[str]:
-    """A node never runs workers of two rounds."""
+    """A node never runs workers of two rounds, not even one that is still exiting."""
+    gone_at = {worker.pid: worker.gone_at for worker in simulation_of(history).worker_processes()}
     for new in change.after.workers:
-        if any(old.started_at < new.started_at < end_of(old) for old in change.before.workers_of(new.node)):
+        earlier = change.before.workers_of(new.node)
+        if any(old.started_at < new.started_at < max(end_of(old), gone_at[old.pid]) for old in earlier):
             yield f"{new.node} has started workers of {change.after} beside those of {change.before}"

@@ -1,0 +1,65 @@
+"""Bugs in the drivers break an invariant, because the simulation runs their code."""
+
+from typing import NamedTuple
+
+import pytest
+from scripted_jobs import C10D, ETCD3
+
+from rallypoint.testing import Fault, FaultKind, JobSpec, NodeSpec, Settle, Start, Wait
+from rallypoint.testing.campaign import simulate
+from rallypoint.testing.generator import BATCHING_MAX_NODES
+from rallypoint.testing.schedule import Schedule
+from rallypoint.testing.simulation import Program
+from rallypoint.testing.simulation.loader import PACKAGE
+
+pytestmark = pytest.mark.ci
+SEEDS = range(10)
+SLOW_NODE = NodeSpec(2, stop_s=5, habits="handler,idle child")
+TRAINING = Start("A"), Start("B", SLOW_NODE), Settle(), Wait(3)
+PAUSE = Fault(FaultKind.PAUSE, "B", 70)
+
+
+class Bug(NamedTuple):
+    file: str
+    right: str
+    wrong: str
+    steps: tuple
+    backend: str = ETCD3
+    max_nodes: int = 3
+
+
+BUGS = {
+    "the guard kills late": Bug("workers/guard.py", "float(values[0])", "float(values[0]) + 30", (*TRAINING, PAUSE)),
+    "the guard spares the children of a dead agent": Bug(
+        "workers/guard.py",
+        "ProcessFamily(token, agent_pid).doom(workers)",
+        "pass",
+        (*TRAINING, Fault(FaultKind.KILL_AGENT, "B")),
+    ),
+    "a new guard gets no orders": Bug(
+        "workers/fencing.py",
+        'b"".join(self._orders.values())',
+        'b""',
+        (*TRAINING, Fault(FaultKind.KILL_GUARD, "B"), Fault(FaultKind.KILL_AGENT, "B")),
+    ),
+    "a signal is forwarded twice": Bug(
+        "agent/signals.py", "if skips_first else 0", "if False else 0", (*TRAINING, Fault(FaultKind.TERMINATE, "B"))
+    ),
+    "nobody writes a batch": Bug(
+        "dynamic/batch.py", "entry.count == 1", "False", tuple(map(Start, "ABC")), C10D, BATCHING_MAX_NODES
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_breaks_a_job_that_holds_without_it(name):
+    bug = BUGS[name]
+    source = (PACKAGE / "impl" / bug.file).read_text()
+    assert source.count(bug.right) == 1
+    program = Program(sources={f"impl/{bug.file}": source.replace(bug.right, bug.wrong)})
+    conf = {"last_call_timeout": "1", "outage_timeout": "15"}
+    schedules = (Schedule(JobSpec(bug.backend, 2, bug.max_nodes, 1, conf, seed=seed), bug.steps) for seed in SEEDS)
+    violation = next(filter(None, (simulate(schedule, program) for schedule in schedules)), None)
+    assert violation is not None
+    assert violation.invariant != "NoCrash", violation.evidence
+    assert simulate(violation.schedule) is None
