@@ -49,6 +49,8 @@ IN_CI = bool(os.environ.get("CI"))
 TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "ci")
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
 WHOLLY_CI = re.compile(r"^pytestmark = \[?pytest\.mark\.ci\b", re.MULTILINE)
+LISTED_RULES = re.compile(r"sampled_from\(\[Rule\(.*")
+"""In the statistics of a state machine, hypothesis spells out all rules in lines of thousands of characters."""
 left_out: dict[str, Counter[str]] = {"tests": Counter(), "whole files": Counter()}  # by folder
 RUN = "quick" if "ci" in TOO_LONG else "ci"
 
@@ -73,8 +75,21 @@ for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
 settings.load_profile(os.environ.get("RALLYPOINT_PROFILE") or ("ci" if IN_CI else "default"))
 
 
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store-durations", action="store_true", help="write tests/durations.json after a whole run")
+    group = parser.getgroup("rendezvous", "the state machine in tests/stateful/test_rendezvous.py")
+    group.addoption("--device", choices=("cpu", "npu"), default="cpu", help="the workers use gloo, or hccl")
+    group.addoption("--endpoint", default="", metavar="HOST:PORT", help="use this running etcd, and never restart it")
+    group.addoption(
+        "--examples", type=positive, metavar="N", help="the number of examples for each backend (default: 4)"
+    )
+    group.addoption("--pytorch", action="store_true", help="test PyTorch's own EtcdRendezvousHandler, which fails")
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
@@ -151,6 +166,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """What was not checked, or not run at all, is said, whatever the verbosity."""
     if (seed := terminalreporter.config.option.hypothesis_seed) is not None:
         terminalreporter.write_line(f"to draw the same examples again: --hypothesis-seed={seed}")
+    ended = [report for outcome in ("passed", "failed") for report in terminalreporter.stats.get(outcome, [])]
+    for devices in {dict(getattr(report, "user_properties", ())).get("devices") for report in ended} - {None}:
+        terminalreporter.write_line(devices)
     reports = terminalreporter.stats.get("skipped", [])
     reasons = {str(report.longrepr[2]) for report in reports if isinstance(report.longrepr, tuple)}
     for reason in sorted(reason for reason in reasons if "not checked" in reason):
@@ -174,7 +192,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
     def note(statistics: Any) -> None:
         statistics["nodeid"] = item.nodeid
-        shown.append(describe_statistics(statistics))
+        shown.append(LISTED_RULES.sub("the rules", describe_statistics(statistics)))
         item.hypothesis_statistics = "\n".join(shown)  # type: ignore[attr-defined]
 
     with collector.with_value(note):  # type: ignore[arg-type,unused-ignore]

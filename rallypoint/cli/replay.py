@@ -173,3 +173,5 @@ def _check_handlers_exist(schedule: Schedule) -> None:
     kinds = {step.spec.kind for step in schedule.steps if isinstance(step, Start)}
     if NodeKind.PYTORCH_HANDLER in kinds and not PROTOCOLS[job.backend].has_pytorch_handler:
         raise ValueError(f"PyTorch has no handler for {job.backend}")
+    if NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND in kinds and job.backend != "rallypoint-etcd-v2":
+        raise ValueError("job.backend: PyTorch's handler runs on our backend only with rallypoint-etcd-v2")

@@ -40,6 +40,8 @@ class NodeKind(_Kind):
     """rallypoint's rendezvous handler, without an agent or workers. The schedule calls its methods."""
     PYTORCH_HANDLER = "pytorch handler"
     """PyTorch's own handler for the same protocol."""
+    PYTORCH_HANDLER_ON_OUR_BACKEND = "pytorch handler on our backend"
+    """For rallypoint-etcd-v2: PyTorch's dynamic handler, on what our ``create_backend`` returns."""
 
 
 @dataclass(frozen=True)

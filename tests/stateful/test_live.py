@@ -23,6 +23,7 @@ from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing import JobMachine, Violation
+from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
@@ -202,7 +203,7 @@ def test_a_request_of_a_dead_worker_is_rejected(played: RecordedRun) -> None:
 
 
 def test_the_fork_server_has_one_thread_and_leaves_no_process() -> None:
-    job = HandlerConfig(True, {}, {})  # The process waits for its first call.
+    job = HandlerConfig(NodeKind.HANDLER, {}, {})  # The process waits for its first call.
     with closing(ForkServer()) as fork_server:
         assert fork_server.threads == 1
         (pid, sock), (other, others) = (fork_server.start(serve_calls, job) for _ in range(2))

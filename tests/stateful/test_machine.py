@@ -25,7 +25,7 @@ from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import COUNTED
 from rallypoint.testing.handlers.servers import OwnEtcd, RunningEtcd
-from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget
+from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget, Session
 from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.schedule import Method, Schedule
 from rallypoint.testing.schedule_reader import load_schedule
@@ -38,7 +38,7 @@ SERVER_FAULTS = (*OwnEtcd.faults, FaultKind.STORE_KILL_LEADER)
 
 def draw(seed, server_faults=SERVER_FAULTS, kinds=(OURS,)):
     server = SimpleNamespace(prefix="/p", run_name="x", faults=server_faults)
-    generator, steps = HandlerTarget(ETCD, kinds=kinds).generator_on(server, None)(RandomChoices(seed)), []
+    generator, steps = HandlerTarget(ETCD, kinds=kinds).generator_on(Session(server, None))(RandomChoices(seed)), []
     generator.create_run = lambda: mock.Mock(perform=steps.append)
     generator.play(20)
     return Schedule(generator.cluster.job, tuple(steps), is_simulated=False)

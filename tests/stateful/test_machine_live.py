@@ -4,7 +4,6 @@ import json
 import math
 import re
 import socket
-from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,6 @@ from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
-from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.traces.record import Record
 from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.live.traces.timeline import timeline
@@ -23,7 +21,6 @@ from rallypoint.testing import Fault, FaultKind, validation
 from rallypoint.testing.campaign import search
 from rallypoint.testing.handlers import run
 from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
-from rallypoint.testing.handlers.servers import OwnEtcd
 from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule_reader import load_schedule
@@ -37,8 +34,8 @@ OLD_SCHEDULES = json.loads(Path(__file__).with_name("old_schedules.json").read_t
 @pytest.fixture(scope="module")
 def play():
     target = HandlerTarget(ETCD)
-    with closing(ForkServer()) as fork_server, closing(OwnEtcd(1, fork_server)) as etcd:
-        yield partial(target.play, target.generator_on(etcd, fork_server))
+    with target.open_session() as session:
+        yield partial(target.play, target.generator_on(session))
 
 
 @pytest.fixture(autouse=True)

@@ -19,11 +19,13 @@ from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_bac
 from rallypoint.cli.check.proof_cache import prove_unless_unchanged
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.check.simulation import check_simulation
+from rallypoint.cli.check.stateful import check_machine
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.live.processes import network
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.spec.protocols import JOB
+from rallypoint.testing.handlers.machine import MACHINES
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.tla.tools.manifest import Config, load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
@@ -92,6 +94,12 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
     yield Task("live jobs", run, "live", mostly_waits=True, needs_torch=True)
 
 
+def _plan_stateful(options: Options) -> Iterator[Task]:
+    for name in MACHINES:
+        run = partial(check_machine, name, max(2, options.examples // 5), options.seed, options.devices)
+        yield Task(f"state machine on {name}", run, "live", mostly_waits=True, needs_torch=True)
+
+
 def _plan_simulation(options: Options) -> Iterator[Task]:
     for backends_of_task in (("rallypoint-c10d", "rallypoint-etcd-v2"), ("rallypoint-etcd3", "rallypoint-etcd")):
         run = partial(check_simulation, backends_of_task, options.examples, options.seed)
@@ -145,16 +153,21 @@ def _find_tlc() -> dict[str, str]:
     return {"java": find_java().version, "jar": find_jar().sha256}
 
 
+def _find_etcd() -> dict[str, str]:
+    return {"etcd": find_etcd().version}
+
+
 def _find_etcd_and_tlc() -> dict[str, str]:
-    return {"etcd": find_etcd().version, **_find_tlc()}
+    return {**_find_etcd(), **_find_tlc()}
 
 
 PARTS = {
     "model": Part(_plan_model),
     "live": Part(_plan_live, _find_etcd_and_tlc),
+    "stateful": Part(_plan_stateful, _find_etcd),
     "simulation": Part(_plan_simulation),
     "tlc": Part(_plan_tlc, _find_tlc),
-    "torchrun": Part(_plan_torchrun, lambda: {"etcd": find_etcd().version}),
+    "torchrun": Part(_plan_torchrun, _find_etcd),
     "proof": Part(_plan_proofs, _find_tlc),
 }
 """Their tasks start in this order, but for the short ones. Those that are long or that also wait come first."""

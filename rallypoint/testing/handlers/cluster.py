@@ -35,11 +35,12 @@ from rallypoint.testing.cluster import (
     NodeSpec,
     Worker,
 )
+from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.monitor import CallError, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, GateEvent, HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
 from rallypoint.testing.handlers.registry import PROTOCOLS
-from rallypoint.testing.handlers.traces import Recording
+from rallypoint.testing.handlers.traces import Recording, read_at_one_moment
 from rallypoint.testing.schedule import Method
 
 BLOCK_TIMEOUT_S = 3.0  # PyTorch's handlers sleep for a second now and then.
@@ -67,6 +68,7 @@ class HandlerCluster(Cluster):
         self._server = server
         self._fork_server = fork_server
         self._created_at = time.monotonic()
+        self._backend_calls: list[BackendCall] = []
         self._log: list[LogLine] = []
         self._reported_numbers: dict[int, int] = {}  # what the members of each unique round call it
         self._gate_events: deque[tuple[HandlerNode, GateEvent]] = deque()
@@ -121,12 +123,13 @@ class HandlerCluster(Cluster):
         node.gate = self._resources.enter_context(closing(gate))
         address = {"backend": job.backend, "endpoint": gate.endpoint, "run_id": protocol.run_id}
         parameters = {**protocol.conf, **address, "min_nodes": job.min_nodes, "max_nodes": job.max_nodes}
+        # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
         environment = {
             TRACE_VARIABLE: str(node.trace_folder),
-            "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is NodeKind.HANDLER)),  # Mixed jobs need it.
+            "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is not NodeKind.PYTORCH_HANDLER)),
         }
-        bug = job.bug if node.is_ours else ""
-        config = HandlerConfig(node.is_ours, parameters, environment, self._fork_server.device, bug)
+        bug = "" if node.kind is NodeKind.PYTORCH_HANDLER else job.bug
+        config = HandlerConfig(node.kind, parameters, environment, self._fork_server.device, bug)
         node.pid, node.pipe = self._fork_server.start(serve_calls, config)
         self.nodes[name] = node
         self.counts["processes"] += 1
@@ -228,6 +231,17 @@ class HandlerCluster(Cluster):
         self.wait_until(lambda: not any(node.call for node in nodes), timeout_s)
         for node in nodes:
             self.monitor.expect("BoundedCalls", not node.call, f"after {timeout_s:g} s, {node}", node)
+
+    def read_backend_calls(self) -> list[BackendCall]:
+        """Return the calls that PyTorch's handlers have made to our backend, up to the last moment at which any ran."""
+
+        def read() -> list[BackendCall]:
+            self._receive(0)
+            return [call for node in self.nodes.values() for call in node.backend_calls.values()]
+
+        if self.living:
+            self._backend_calls = read_at_one_moment(read)
+        return self._backend_calls
 
     def check_store(self) -> Snapshot:
         snapshot = self.protocol.read_snapshot()
@@ -331,6 +345,9 @@ class HandlerCluster(Cluster):
                 node.request = value
             case "renewed":
                 node.has_renewed = True
+            case "backend call":
+                number, call = value
+                node.backend_calls[number] = call
             case "killed":
                 node.was_killed = True
                 self.counts["kills"] += 1
@@ -349,6 +366,8 @@ class HandlerCluster(Cluster):
         if has_raised or node.call == Method.SHUTDOWN:
             self.check_store()  # The cause of a failure may have been written just now.
         self.monitor.check_outcome(node, result)
+        if node.call == Method.LEAVE:
+            self.counts["departures"] += 1
         if node.call in (Method.LEAVE, Method.SHUTDOWN) or (has_raised and node.member is None):
             node.abandoned_lease = node.lease
             node.departures.append(node.trace_lengths())

@@ -23,7 +23,7 @@ from rallypoint.live.proxies.proxy import Exchange, is_write
 from rallypoint.live.proxies.tcpstore import StoreProxy
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
-from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
 from rallypoint.testing.handlers.protocol import Protocol
@@ -52,6 +52,8 @@ class DynamicMonitor(Monitor):
 
     def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
         """A node that has seen its run closed answers accordingly while it is cut off."""
+        if method is Method.COUNT_WAITING and node.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
+            return None  # That handler misses a broken round until a node waits (D-K), whichever backend it has.
         return None if node.is_cut_off and self.closed_rounds else super().expected_answer(node, method, snapshot)
 
 
@@ -60,6 +62,19 @@ def _parse_state(text: str) -> Document:
     if not text or text == on_c10d.C10dRendezvousBackend._NULL_SENTINEL:
         return NOTHING
     return wire.document_of(wire.load_state(b64decode(text)))
+
+
+def create_dynamic_handler(
+    backend: Any, store: Any, parameters: RendezvousParameters, on_round: Callable[[Any], Any]
+) -> Any:
+    """Return PyTorch's dynamic handler on this backend. It polls faster, and reports the number of each round."""
+    dynamic_rendezvous._delay = lambda seconds: time.sleep(PYTORCH_POLL_S)  # type: ignore[attr-defined]
+    parameters.config["last_call_timeout"] = max(1, int(parameters.get("last_call_timeout")))  # It refuses 0.
+    handler: Any = dynamic_rendezvous.create_handler(store, backend, parameters)
+    handler._state_holder._cache_duration = PYTORCH_POLL_S
+    get_store = handler._get_store
+    handler._get_store = lambda: on_round(handler._state_holder.state.round) or get_store()
+    return handler
 
 
 class Dynamic(Protocol):
@@ -85,15 +100,9 @@ class Dynamic(Protocol):
 
     @classmethod
     def create_pytorch_handler(cls, parameters: RendezvousParameters, on_round: Callable[[Any], Any]) -> Any:
-        dynamic_rendezvous._delay = lambda seconds: time.sleep(PYTORCH_POLL_S)  # type: ignore[attr-defined]
         backend, store = cls.pytorch_backend.create_backend(parameters)
         store.set_timeout(timedelta(seconds=PYTORCH_ADDRESS_TIMEOUT_S))
-        parameters.config["last_call_timeout"] = max(1, int(parameters.get("last_call_timeout")))  # It refuses 0.
-        handler: Any = dynamic_rendezvous.create_handler(store, backend, parameters)
-        handler._state_holder._cache_duration = PYTORCH_POLL_S
-        get_store = handler._get_store
-        handler._get_store = lambda: on_round(handler._state_holder.state.round) or get_store()
-        return handler
+        return create_dynamic_handler(backend, store, parameters, on_round)
 
     @abstractmethod
     def _read_state(self) -> Document: ...

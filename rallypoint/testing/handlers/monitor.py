@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 from rallypoint.live.traces.ranks import find_rank_violations
@@ -25,6 +25,18 @@ class Snapshot(NamedTuple):
     live_members: int = 0
     waiting: int = 0
     text: str = ""
+
+
+class RoundView(NamedTuple):
+    """The ranks and world sizes of one round, as one source reports them."""
+
+    source: str
+    round: int
+    ranks: list[int]
+    world_sizes: list[int]
+
+    def __str__(self) -> str:
+        return f"in round {self.round}, {self.source} the ranks {self.ranks} and the world sizes {self.world_sizes}"
 
 
 class CallError(NamedTuple):
@@ -61,6 +73,7 @@ class Monitor:
         self.violation: Observation | None = None
         self.snapshot = Snapshot(ABSENT)
         self.joins: list[tuple[HandlerNode, Met]] = []
+        self._gathered: list[RoundView] = []
         self.last_writer: HandlerNode | None = None
         self.corrupted_rounds: set[int] = set()
         self.closed_rounds: set[int] = set()
@@ -94,6 +107,14 @@ class Monitor:
 
     def joiners_of(self, round_number: int | None) -> list[HandlerNode]:
         return [node for node, join in self.joins if join.version == round_number]
+
+    def views_of_rounds(self) -> Iterator[RoundView]:
+        """Yield what ``next_rendezvous`` has returned in each round so far, and then what each worker has gathered."""
+        for number in dict.fromkeys(join.version for _, join in self.joins):
+            joins = [join for _, join in self.joins if join.version == number]
+            ranks, world_sizes = [join.rank for join in joins], [join.world for join in joins]
+            yield RoundView("next_rendezvous has returned", number, ranks, world_sizes)
+        yield from self._gathered
 
     def note_lost_state(self) -> None:
         self._state_was_lost, self.snapshot = True, Snapshot(ABSENT)
@@ -149,6 +170,11 @@ class Monitor:
 
     def check_group(self, members: Sequence[HandlerNode], round_number: int) -> bool:
         """Return whether all members have gathered what they should."""
+        for node in members:
+            if isinstance(node.result, dict):
+                _, ranks, world_sizes = map(list, zip(*node.result["rows"], strict=True))
+                source = f"the worker of node {node.name} has gathered"
+                self._gathered.append(RoundView(source, round_number, ranks, world_sizes))
         size = len(members)
         expected = {"rows": [[round_number, rank, size] for rank in range(size)], "sum": size * (size + 1) // 2}
         wrong = "; ".join(f"node {node.name} has {node.result}" for node in members if node.result != expected)

@@ -13,6 +13,7 @@ from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
 from rallypoint.live.proxies.proxy import Exchange, Fault, is_write
 from rallypoint.live.traces.record import Met
 from rallypoint.testing.cluster import NodeKind
+from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.schedule import Method
 
 TraceLengths: TypeAlias = dict[Path, int]
@@ -102,6 +103,7 @@ class HandlerNode:
     has_renewed: bool = False  # since it became a member
     abandoned_lease: str = ""  # from when it leaves until it joins again
     departures: list[TraceLengths] = field(default_factory=list)  # each time that it has left or died
+    backend_calls: dict[int, BackendCall] = field(default_factory=dict)  # of PyTorch's handler to our backend
 
     @property
     def is_ours(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import os
 import signal
 import threading
@@ -10,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
@@ -21,10 +22,13 @@ from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousPara
 
 from rallypoint.impl.core import trace
 from rallypoint.impl.core.driver import ProtocolDriver
+from rallypoint.impl.etcd_rendezvous_backend import create_backend
 from rallypoint.live.mutants.faults import inject_fault
 from rallypoint.npu.pool import start_allowance
 from rallypoint.npu.worker import prove
-from rallypoint.testing.cluster import Fault, KillPoint
+from rallypoint.testing.cluster import Fault, KillPoint, NodeKind
+from rallypoint.testing.handlers.backend_calls import BackendCall
+from rallypoint.testing.handlers.dynamic import create_dynamic_handler
 from rallypoint.testing.handlers.monitor import CallError
 from rallypoint.testing.handlers.registry import PROTOCOLS
 
@@ -33,7 +37,7 @@ BROKEN_GATHER_TIMEOUT_S = 1.0
 
 
 class HandlerConfig(NamedTuple):
-    is_ours: bool
+    kind: NodeKind
     parameters: Mapping[str, Any]
     environment: Mapping[str, str]
     device: str = "cpu"
@@ -65,6 +69,7 @@ class _HandlerProcess:
         self._info: Any = None
         self._round = 0
         self._kill_countdowns: Counter[str] = Counter()
+        self._backend_calls = itertools.count()
         self._lock = threading.Lock()
         _observe(trace.Trace, "record_request", lambda _, traced, request: self._on_request(traced, request))
         _observe(trace.Trace, "record_reply", lambda _, traced, *reply: self._on_request(traced, None))
@@ -106,9 +111,22 @@ class _HandlerProcess:
     @cached_property
     def _handler(self) -> Any:
         parameters = RendezvousParameters(local_addr="127.0.0.1", **self._config.parameters)
-        if self._config.is_ours:
+        if self._config.kind is NodeKind.HANDLER:
             return PROTOCOLS[parameters.backend].create_handler(parameters)
-        return PROTOCOLS[parameters.backend].create_pytorch_handler(parameters, self._on_round)
+        if self._config.kind is NodeKind.PYTORCH_HANDLER:
+            return PROTOCOLS[parameters.backend].create_pytorch_handler(parameters, self._on_round)
+        backend, store = create_backend(parameters)
+        for method in ("get_state", "set_state"):
+            setattr(backend, method, partial(self._call_backend, getattr(backend, method)))
+        return create_dynamic_handler(backend, store, parameters, self._on_round)
+
+    def _call_backend(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        """Report the call before it is made, too, because other nodes can see its effect before it returns."""
+        number, call = next(self._backend_calls), BackendCall(*arguments)
+        self._report("backend call", (number, call))
+        result = method(*arguments)
+        self._report("backend call", (number, call._replace(has_returned=True, result=result)))
+        return result
 
     def next_rendezvous(self) -> tuple[int, int, int, str]:
         info = self._info = self._handler.next_rendezvous()
@@ -142,7 +160,7 @@ class _HandlerProcess:
 
     def leave(self) -> None:
         self._info = None
-        if self._config.is_ours:
+        if self._config.kind is NodeKind.HANDLER:
             self._handler._rdzv_impl.leave()
         else:  # PyTorch's handlers have no such method. Their threads end when they are collected.
             vars(self).pop("_handler", None)

@@ -10,6 +10,7 @@ from functools import partial
 from rallypoint.live.proxies.proxy import is_write
 from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
+from rallypoint.testing.handlers.backend_calls import find_deviation
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
@@ -37,6 +38,8 @@ from rallypoint.testing.schedule_reader import MAX_NODES
 LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
 SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.
 MAX_REQUESTS_PER_STEP = 40
+MAX_TURNS = 25
+IDLE_TURN_S = 0.25  # While no node has a request, the nodes wait for a lease or a last call to end.
 RACE_TIMEOUT_S = 10.0
 RECOVERY_TIMEOUT_S = 30.0
 NOTIFICATION_TIMEOUT_S = 5.0  # from the end of a dead member's lease
@@ -94,16 +97,73 @@ class HandlerRun(JobRun):
     def play_to_end(self) -> None:
         self._perform(Settle())
         self.cluster.close()
-        recorded = self.cluster.recording.run
-        if recorded and not self.monitor.violation and all(node.is_ours for node in self.cluster.nodes.values()):
-            problem = ""
+        self.compare_with_model()
+        self.check_all()
+
+    def compare_with_model(self) -> str:
+        """Return how the run so far deviates from the model, if it does.
+
+        Nothing is compared after another violation, or if a node has PyTorch's handler and backend.
+        """
+        cluster, deviation = self.cluster, ""
+        kinds = set() if self.monitor.violation else {node.kind for node in cluster.nodes.values()}
+        if kinds == {NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND}:
+            calls = cluster.read_backend_calls()
+            cluster.counts["requests replayed"] = len(calls)
+            deviation = find_deviation(calls)
+        elif kinds == {NodeKind.HANDLER} and (recorded := cluster.recording.read_traces()):
             try:
                 size = replay(recorded.rules, recorded.histories)
-                self.cluster.counts.update({"requests replayed": size.requests, "expiries replayed": size.expiries})
+                cluster.counts["requests replayed"], cluster.counts["expiries replayed"] = size.requests, size.expiries
             except RejectedError as error:
-                problem = str(error)
-            self.monitor.expect("Model", not problem, problem, None)
-        self.check_all()
+                deviation = str(error)
+        else:
+            return ""
+        self.monitor.expect("Model", not deviation, deviation, None)
+        return deviation
+
+    def take_turns(self) -> bool:
+        """Let each node join if its agent would, and go on until its next write. Return whether any has a request left.
+
+        So all nodes decide on the same state before the first of them writes, which makes their writes conflict.
+        """
+        for node in self.cluster.living:
+            if node.is_ready and node.member:
+                self.perform(Call(node.name, Method.COUNT_WAITING))
+            has_reason_to_join = (node.member is None or node.result) and self.monitor.snapshot.status != CLOSED
+            if node.is_ready and (has_reason_to_join or not node.calls):
+                self.perform(Call(node.name, Method.JOIN))
+            if node.held:
+                self.perform(Advance(node.name, Until.WRITE))
+        return any(node.held and node.can_reach_store for node in self.cluster.living)
+
+    def meet(self) -> int:
+        """Let the nodes take turns until a new group has formed, and then run freely. Return the last group's size.
+
+        PyTorch's handlers only take turns, so that a defect repeats exactly.
+        """
+        cluster = self.cluster
+        awake = [node for node in cluster.living if node.can_reach_store]
+        must_recover = len(awake) >= cluster.job.min_nodes and cluster.job.kind is not NodeKind.PYTORCH_HANDLER
+        earlier_groups = len(cluster.gathered_rounds)
+        for _ in range(MAX_TURNS):
+            if must_recover and len(cluster.gathered_rounds) > earlier_groups:
+                break
+            if self.take_turns():
+                continue
+            if not must_recover or self._size_of_group() or self.monitor.violation or self.monitor.closed_rounds:
+                break
+            self.perform(Wait(IDLE_TURN_S))
+        if must_recover:
+            self.perform(Settle() if awake == cluster.living else Race())
+        return self._size_of_group()
+
+    def _size_of_group(self) -> int:
+        """Return the size of the current round if its workers have formed a group and none of its nodes is missing."""
+        number, status = self.monitor.snapshot.round, self.monitor.snapshot.status
+        size = sum(node.can_reach_store for node in self.cluster.members_of(number))
+        is_whole = status == FINAL and size == len(self.monitor.joiners_of(number))
+        return size if is_whole and number in self.cluster.gathered_rounds else 0
 
     def _fingerprint(self) -> object:
         nodes = [
@@ -188,14 +248,21 @@ class HandlerRun(JobRun):
         elif method is Method.IS_CLOSED:
             self._query(node, method)
         elif method is Method.JOIN:
-            node.begin_call(method)
-            self.cluster.wait_until_blocked(node)
+            if self._may_join(node):
+                node.begin_call(method)
+                self.cluster.wait_until_blocked(node)
         else:
             if method is not Method.LEAVE and self.cluster.check_store().status != CLOSED:
                 self.monitor.closing_since = self.cluster.now
             self.cluster.call([node], method)
             if method is Method.CLOSE and not node.call:
                 self._ask_whether_closed()
+
+    def _may_join(self, node: HandlerNode) -> bool:
+        """PyTorch's agent stays in its round until all members have arrived, and its dynamic handler relies on that."""
+        if node.kind is not NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND or node.member is None:
+            return True
+        return node.member.version in self.cluster.gathered_rounds
 
     def _ask_whether_closed(self) -> None:
         for node in self.cluster.living:
@@ -236,7 +303,7 @@ class HandlerRun(JobRun):
             return
         self._ask_whether_closed()
         for node in cluster.living:
-            if not node.is_ours:
+            if node.kind is NodeKind.PYTORCH_HANDLER:
                 cluster.kill(node)
                 continue
             node.runs_freely = True
@@ -263,7 +330,7 @@ class HandlerRun(JobRun):
                 if node.member and node.member.version in self.monitor.closed_rounds:
                     cluster.kill(node)
             for _ in range(cluster.job.min_nodes - len(cluster.living)):
-                self._start(self.unused_name("R"), NodeSpec(kind=NodeKind.HANDLER))
+                self._start(self.unused_name("R"), NodeSpec(kind=cluster.job.kind))
 
     def _check_members_learn_of_deaths(self, since: dict[tuple[HandlerNode, int], float], asked_at: float) -> None:
         limit_s = self.cluster.protocol.ttl_s + NOTIFICATION_TIMEOUT_S
@@ -290,7 +357,7 @@ class HandlerRun(JobRun):
         problem = self._why_not_recovered(cluster.check_store(), [node for node in nodes if node.is_alive])
         if problem not in ("", NOT_RENEWED):
             for node in idle:
-                if node.is_ready and (node.member is None or node.result):
+                if node.is_ready and (node.member is None or node.result) and self._may_join(node):
                     node.begin_call(Method.JOIN)
         return problem
 

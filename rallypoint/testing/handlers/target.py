@@ -6,8 +6,8 @@ import itertools
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
@@ -54,6 +54,22 @@ FLOORS = {
 """The minimum of each count in each of the profiles."""
 
 
+class Session:
+    """What several jobs share: a store, a process that has imported torch, and the devices for ``max_nodes``."""
+
+    def __init__(self, server: Any, fork_server: ForkServer, max_nodes: int = MAX_HANDLERS) -> None:
+        self.max_nodes = max_nodes
+        self.owns_store = not isinstance(server, RunningEtcd)
+        self.results: list[Result] = []
+        """The state machine adds one for each example that has passed."""
+        self._server = server
+        self._fork_server = fork_server
+        self._numbers = itertools.count(1)
+
+    def create_cluster(self, job: JobSpec) -> HandlerCluster:
+        return HandlerCluster(job, self._server, self._fork_server, f"{self._server.run_name}-{next(self._numbers)}")
+
+
 @dataclass(frozen=True)
 class HandlerTarget(Target):
     """The further fields are the attributes of ``HandlerGenerator``."""
@@ -93,26 +109,36 @@ class HandlerTarget(Target):
         return []
 
     def in_session(self, work: Callable[[type[JobGenerator]], _T]) -> _T:
-        """The jobs share a store, a process that has imported torch, and the NPUs."""
-        protocol, device = PROTOCOLS[self.backend], self.device or "cpu"
-
         def start_and_work(environment: Mapping[str, str]) -> _T:
-            with closing(ForkServer(device, environment)) as fork_server:
-                if self.endpoint:
-                    server = RunningEtcd(self.endpoint, protocol.server_type.client_type)
-                else:
-                    server = protocol.server_type(self.store_members, fork_server)
-                with closing(server):
-                    return work(self.generator_on(server, fork_server))
+            with self._start_session(environment) as session:
+                return work(self.generator_on(session))
 
-        with lease_for(device, self.environment or os.environ, self.max_nodes) as environment:
-            if protocol.needs_own_network and not self.endpoint:
+        with self._lease_devices() as environment:
+            if PROTOCOLS[self.backend].needs_own_network and not self.endpoint:
                 return isolated(SESSION_TIMEOUT_S)(start_and_work)(environment)
             return start_and_work(environment)
 
-    def generator_on(self, server: Any, fork_server: ForkServer) -> type[HandlerGenerator]:
-        numbers = itertools.count(1)
+    @contextmanager
+    def open_session(self) -> Iterator[Session]:
+        """Start a session in this process's network, for jobs that open no TCPStore. Raises UnusableError."""
+        with self._lease_devices() as environment, self._start_session(environment) as session:
+            yield session
 
+    def _lease_devices(self) -> AbstractContextManager[Mapping[str, str]]:
+        return lease_for(self.device or "cpu", self.environment or os.environ, self.max_nodes)
+
+    @contextmanager
+    def _start_session(self, environment: Mapping[str, str]) -> Iterator[Session]:
+        server_type = PROTOCOLS[self.backend].server_type
+        with closing(ForkServer(self.device or "cpu", environment)) as fork_server:
+            if self.endpoint:
+                server = RunningEtcd(self.endpoint, server_type.client_type)
+            else:
+                server = server_type(self.store_members, fork_server)
+            with closing(server):
+                yield Session(server, fork_server, self.max_nodes)
+
+    def generator_on(self, session: Session) -> type[HandlerGenerator]:
         class Generator(HandlerGenerator):
             backend = self.backend
             kinds = self.kinds
@@ -121,7 +147,7 @@ class HandlerTarget(Target):
             max_nodes = self.max_nodes
 
             def create_cluster(self, job: JobSpec) -> HandlerCluster:
-                return HandlerCluster(job, server, fork_server, f"{server.run_name}-{next(numbers)}")
+                return session.create_cluster(job)
 
         return Generator
 

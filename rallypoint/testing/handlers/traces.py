@@ -3,13 +3,32 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TypeVar
 
-from rallypoint.live.traces.files import Source, read
+from rallypoint.live.traces.files import Source, parse
 from rallypoint.live.traces.record import History, Killed, Record
 from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
+from rallypoint.testing.cluster import ClusterError
 from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
 from rallypoint.testing.handlers.protocol import Protocol
+
+_T = TypeVar("_T")
+MAX_READS = 10_000
+
+
+def read_at_one_moment(read: Callable[[], _T]) -> _T:
+    """Read the growing records of several running nodes until two reads agree.
+
+    A single read could have an effect without its cause, because it visits the nodes one after the other.
+    """
+    previous = read()
+    for _ in range(MAX_READS):
+        if (current := read()) == previous:
+            return current
+        previous = current
+    raise ClusterError(f"the records of the nodes have changed between each two of {MAX_READS} reads")
 
 
 class Recording:
@@ -25,12 +44,12 @@ class Recording:
     def add_event(self, text: str, node: str, position: TraceLengths) -> None:
         self._events.append((text, f"node {node}" if node else "", position))
 
-    def read_traces(self) -> None:
-        """Set ``run``, when all nodes have ended. PyTorch's nodes leave no trace."""
-        nodes = self._nodes.values()
-        traces = [(node, read(path)) for node in nodes for path, length in node.trace_lengths().items() if length]
+    def read_traces(self) -> RecordedRun | None:
+        """Set ``run`` to what has happened up to now, and return it. PyTorch's nodes leave no trace."""
+        files = read_at_one_moment(self._read_files)
+        traces = [(node, parse(path, data)) for node, path, data in files if b"\n" in data]
         if not traces:
-            return
+            return self.run
         histories = tuple(self._history(node, source) for node, source in traces)
         events = []
         for text, lane, lengths in self._events:
@@ -38,6 +57,11 @@ class Recording:
             events.append(InjectedEvent(text, lane, positions))
         lanes = tuple(f"node {node.name}" for node, _ in traces)
         self.run = RecordedRun("", traces[-1][1].rules, lanes, histories, tuple(events), None)
+        return self.run
+
+    def _read_files(self) -> list[tuple[HandlerNode, Path, bytes]]:
+        files = [(node, path) for node in self._nodes.values() for path in sorted(node.trace_folder.glob("*.jsonl"))]
+        return [(node, path, path.read_bytes()) for node, path in files]
 
     def _history(self, node: HandlerNode, source: Source) -> History:
         """For the model, a node dies when it leaves, and is a new one when it joins again."""

@@ -1,0 +1,36 @@
+"""Ranks are unique, world sizes agree and the live code follows the model, on a real etcd and with real workers.
+
+    python -m pytest tests/stateful/test_rendezvous.py -n 4 --hypothesis-show-statistics
+
+Read the rules and the invariants in rallypoint/testing/handlers/machine.py. They are in the package because
+``rallypoint check`` runs them, too.
+
+``--device npu`` gives the nodes NPU workers, ``--endpoint HOST:PORT`` uses your etcd, and ``--examples N`` makes the
+run longer. ``--pytorch`` tests PyTorch's own handler instead, and so shows what a failure looks like.
+"""
+
+import pytest
+
+from rallypoint.cli.check.devices import find_devices
+from rallypoint.model.errors import UnusableError
+from rallypoint.testing.handlers.machine import MACHINES, PyTorchEtcdMachine
+from rallypoint.testing.handlers.machine_runner import run_machine
+
+# The user chooses how long it runs, and each wait within an example has a deadline of its own.
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
+
+
+def pytest_generate_tests(metafunc):
+    machines = {"pytorch": PyTorchEtcdMachine} if metafunc.config.option.pytorch else MACHINES
+    metafunc.parametrize("machine", machines.values(), ids=list(machines))
+
+
+def test_rendezvous(machine, pytestconfig, record_property):
+    option = pytestconfig.option
+    examples = option.examples or (100 if option.pytorch else 4)
+    try:
+        devices = find_devices(option.device, None)
+        record_property("devices", devices.text)
+        run_machine(machine, examples, option.hypothesis_seed or 0, devices.kind, devices.environment, option.endpoint)
+    except UnusableError as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None

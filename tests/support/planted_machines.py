@@ -1,0 +1,32 @@
+"""Lets the state machine of the rendezvous fail, and reads the example that hypothesis prints."""
+
+import pytest
+
+from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
+
+PLANTED_RANKS = [("rank_always_zero", "ranks_are_unique"), ("world_too_large", "world_size_agrees")]
+"""Two bugs, each with the invariant that must find it."""
+
+
+def with_bug(machine, bug):
+    return type(machine.__name__, (machine,), {"bug": bug})
+
+
+def find_failure(machine, examples=4, shrinks=False, **devices):
+    """Return the violation, with hypothesis's notes."""
+    with pytest.raises(Exception) as raised:  # noqa: PT011
+        run_machine(machine, examples, shrinks=shrinks, **devices)
+    if (violation := find_violation(raised.value)) is None:
+        raise raised.value
+    violation.__notes__ = raised.value.__notes__
+    return violation
+
+
+def story_of(violation):
+    lines = "\n".join(violation.__notes__).splitlines()
+    return "\n".join(line for line in lines if "state." in line or line.startswith("state = "))
+
+
+def invariant_that_failed(violation):
+    *_, last_call, _teardown = story_of(violation).splitlines()
+    return last_call.removeprefix("state.").removesuffix("()")
