@@ -31,7 +31,7 @@ unexport PYTHONPATH PYTHONHOME
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup check test lint matrix figures frameworks clean
+.PHONY: help setup environment check test lint matrix figures frameworks clean
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
@@ -40,44 +40,44 @@ help:
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
 	@echo 'make frameworks  install Trainer, accelerate, Lightning and torchx for the tests of examples/; CI=1 does so, too'
-	@echo 'make setup   only the set-up that the others do when it is due'
+	@echo 'make setup   only the set-up that the others do when it is due, with torch-npu for NPU workers'
 	@echo 'make clean   remove .venv, build and the caches; .matrix stays'
 
-check: setup $(ARCHIVE)
+check: environment $(ARCHIVE)
 	@$(BIN)/rallypoint check $(ARGS)
 
-test: setup $(NPU) $(ARCHIVE) $(if $(CI)$(SLOW),frameworks)
+test: environment $(NPU) $(ARCHIVE) $(if $(CI)$(SLOW),frameworks)
 	@$(BIN)/python -m pytest -n $(PROCESSES) --dist loadfile --no-loadscope-reorder $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
 	@$(if $(WHOLE),$(BIN)/rallypoint explore --json $(EXPLORED) >$(VENV)/explored.txt || { tail -n 3 $(VENV)/explored.txt; exit 1; }; \
 	    $(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
 	    status=$$?; grep -v '[│┃━─]' $(VENV)/review.txt; exit $$status)
 
 # Apart, on the path of NPU workers only: with torch_npu there, every import of torch loads it.
-$(NPU): | setup
+$(NPU): | environment
 	@$(PIP) -q --no-deps --target $(VENV)/npu torch-npu PyYAML >>$(LOG) 2>&1 && touch $(NPU) || \
 	    echo 'not checked: NPU workers (no torch-npu for this platform: see $(LOG))'
 
 # Apart, too, and with pins of their own: torchx needs an older urllib3.
-frameworks: setup
+frameworks: environment
 	@cmp -s tests/examples/frameworks.txt $(FRAMEWORKS) || { rm -rf $(VENV)/frameworks && \
 	    $(BIN)/python -m pip install -q --no-deps --no-compile --target $(VENV)/frameworks -r tests/examples/frameworks.txt && \
 	    cp tests/examples/frameworks.txt $(FRAMEWORKS); }
 
 # It shortens each start of TLC. Everything works without it.
-$(ARCHIVE): | setup
+$(ARCHIVE): | environment
 	@$(BIN)/python -m rallypoint.tla.tools.archive >>$(LOG) 2>&1; touch $(ARCHIVE)
 
-lint: setup
+lint: environment
 	$(BIN)/python -m ruff check .
 	$(BIN)/python -m ruff format --check .
 	$(BIN)/python -m mypy --strict -p rallypoint -p tools
 
 # Not in CI: an environment of its own for each version, in .matrix (see docs/reference/versions.md).
-matrix: setup
+matrix: environment
 	@$(BIN)/python -m tools.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 
 # On a machine that does nothing else. ARGS=--resume goes on with what was interrupted. ft_launcher is in .venv/ft.
-figures: setup frameworks
+figures: environment frameworks
 	@$(PIP) -q matplotlib
 	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/run.py $(ARGS)
 	$(BIN)/python benchmarks/report.py
@@ -86,7 +86,9 @@ clean:
 	rm -rf $(VENV) build .mypy_cache .ruff_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
-setup:
+setup: environment $(NPU)
+
+environment:
 	@[ "$$(cat $(READY) 2>/dev/null)" = '$(INPUTS)' ] && $(BIN)/python -c '' 2>/dev/null && exit 0; \
 	fail() { echo "rallypoint: $$1" >&2; exit 2; }; \
 	'$(PYTHON)' -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null || \

@@ -413,7 +413,8 @@ def test_the_chinese_page_has_the_commands_of_the_english_one() -> None:
     def scripts(page: str) -> list[str]:
         return [block.text for block in BLOCKS if block.page == page and block.language == "sh"]
 
-    assert scripts("README.zh.md") == scripts("README.md")
+    for page in ("README", "docs/guides/ascend"):
+        assert scripts(f"{page}.zh.md") == scripts(f"{page}.md")
 
 
 def test_the_readme_counts_the_defects() -> None:
