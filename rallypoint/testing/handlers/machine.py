@@ -41,8 +41,8 @@ MAX_SLOW_FAULTS = 2
 NNODES = st.sampled_from([(2, 2), (1, 2), (2, 3), (1, 3), (2, 4), (1, 4), (1, 1)])
 """The minimum and the maximum of a round, as in torchrun's ``--nnodes``."""
 MAX_NODES = 4
-THEN = st.sampled_from(["meet", "take turns"])
-"""What the nodes do after a rule. They meet until a round is complete, or they take only one turn each, so that the
+THEN = st.sampled_from(["complete a round", "take turns"])
+"""What the nodes do after a rule. They go on until a round is complete, or take only one turn each, so that the
 next rule strikes in the middle of a rendezvous."""
 FAULTS = {
     "departures": "a node has left",
@@ -152,7 +152,7 @@ class RendezvousMachine(RuleBasedStateMachine):
             self.run.perform(Start(node, NodeSpec(kind=self.kind)))
         self.run.perform(Call(node, Method.CLOSE))
         self._count("the run was closed")
-        self._go_on("meet")
+        self._go_on("complete a round")
 
     # --- what must hold -----------------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class RendezvousMachine(RuleBasedStateMachine):
         """Whatever has happened, the nodes must be able to complete a round, unless the run is closed."""
         with self._resources:
             if self.living and sys.exc_info()[1] is None:
-                self._go_on("meet")
+                self._go_on("complete a round")
                 self.run.play_to_end()
                 self.session.results.append(self.run.result())
 
@@ -215,7 +215,7 @@ class RendezvousMachine(RuleBasedStateMachine):
         self.happened["progress"] += 1
         if then == "take turns":
             self.run.take_turns()
-        elif size := self.run.meet():
+        elif size := self.run.complete_round():
             self._count(f"a round of size {size}")
             for fault in (self.cluster.counts - self._counted).keys() & FAULTS:
                 self._count(f"a round of size {size} after {FAULTS[fault]}")

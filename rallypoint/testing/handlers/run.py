@@ -137,7 +137,7 @@ class HandlerRun(JobRun):
                 self.perform(Advance(node.name, Until.WRITE))
         return any(node.held and node.can_reach_store for node in self.cluster.living)
 
-    def meet(self) -> int:
+    def complete_round(self) -> int:
         """Let the nodes take turns until a new group has formed, and then run freely. Return the last group's size.
 
         PyTorch's handlers only take turns, so that a defect repeats exactly.
