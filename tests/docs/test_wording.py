@@ -39,7 +39,7 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 
 SOURCES = (
     *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
-    "rallypoint/cli/check/[!l]*.py",
+    "rallypoint/cli/check/*.py",
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
     *(
         f"rallypoint/{folder}/*.py"

@@ -61,7 +61,7 @@ def _run_torchrun_jobs(devices: Devices, no_network: str) -> Checked:
 
 
 def check_live(backends: Sequence[str], examples: int, whole_jobs: int, seed: int, devices: Devices) -> Checked:
-    """Play random jobs of bare handlers and of whole agents. They run in forks of this process, which has torch."""
+    """Run random jobs of bare handlers and of whole agents. They run in forks of this process, which has torch."""
     device, environment = ("npu", devices.environment) if devices.kind == "npu" else ("", None)
     handlers = [HandlerTarget(name, "", device, environment, max_nodes=devices.members) for name in backends]
     results = search([target.with_profile("sample") for target in handlers], examples, seed, at_once=len(backends))
