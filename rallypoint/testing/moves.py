@@ -13,16 +13,14 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
 from rallypoint.testing.invariants.history import FATAL_FAULTS
 from rallypoint.testing.invariants.limits import MISFIT_S, PROMPT_EXIT_S, SHUTDOWN_TIMEOUT_S
+from rallypoint.testing.random_job import RandomJob
 from rallypoint.testing.schedule import Finish, Settle, Start, Step, Wait
 from rallypoint.testing.simulation.sites import request_sites
-
-if TYPE_CHECKING:
-    from rallypoint.testing.generator import JobGenerator
 
 REAL_WAIT_S = 5
 """No fault and no wait lasts longer on a real cluster."""
@@ -70,46 +68,46 @@ SECONDS = {1: 5, 4: 3, 7: 2, 8.5: 2, 12: 3, 19: 2, 50: 1}
 AFTERWARDS: Mapping[Step, int] = {Settle(): 5, Wait(0): 2, Wait(0.1): 1, Wait(0.5): 1, Wait(3): 1, Wait(12): 1}
 SETTLE = Settle()
 
-Source: TypeAlias = "Iterable[object] | Callable[[JobGenerator], object]"
-"""Where an argument comes from: options for ``JobGenerator.pick``, or a function that draws it."""
+Source: TypeAlias = Iterable[object] | Callable[[RandomJob], object]
+"""Where an argument comes from: options for ``RandomJob.pick``, or a function that draws it."""
 
 
-def _always(job: JobGenerator) -> bool:
+def _always(job: RandomJob) -> bool:
     return True
 
 
-def _runs_simulated(job: JobGenerator) -> bool:
+def _runs_simulated(job: RandomJob) -> bool:
     return job.cluster.is_simulated and job.is_running
 
 
-def _trains(job: JobGenerator) -> bool:
+def _trains(job: RandomJob) -> bool:
     return _runs_simulated(job) and not job.run.history.is_finishing and bool(job.cluster.training_nodes())
 
 
-def _is_untouched(job: JobGenerator) -> bool:
+def _is_untouched(job: RandomJob) -> bool:
     return _trains(job) and not job.run.history.incidents
 
 
-def _has_room(job: JobGenerator) -> bool:
+def _has_room(job: RandomJob) -> bool:
     return _trains(job) and job.run.history.is_calm() and len(job.cluster.training_nodes()) < job.cluster.job.max_nodes
 
 
-def _checks_health(job: JobGenerator) -> bool:
+def _checks_health(job: RandomJob) -> bool:
     return _trains(job) and bool(_members_with_health_command(job))
 
 
-def members_without_store(job: JobGenerator) -> list[str]:
+def members_without_store(job: RandomJob) -> list[str]:
     return [name for name in job.cluster.training_nodes() if name != job.cluster.store_node]
 
 
-def _members_with_health_command(job: JobGenerator) -> list[str]:
+def _members_with_health_command(job: RandomJob) -> list[str]:
     return [name for name in members_without_store(job) if "health_command" in job.run.history.options_of(name)]
 
 
 class Move(NamedTuple):
-    make: Callable[[JobGenerator], None]
+    make: Callable[[RandomJob], None]
     weight: int = 1
-    is_possible: Callable[[JobGenerator], bool] = _always
+    is_possible: Callable[[RandomJob], bool] = _always
 
 
 class MoveFunction:
@@ -120,12 +118,12 @@ class MoveFunction:
         self.function = function
         self.sources = sources
 
-    def __call__(self, job: JobGenerator, *arguments: Any, **keywords: Any) -> None:
+    def __call__(self, job: RandomJob, *arguments: Any, **keywords: Any) -> None:
         if not (arguments or keywords):
             keywords = {name: self.draw_argument(job, name) for name in self.sources}
         self.function(job, *arguments, **keywords)
 
-    def draw_argument(self, job: JobGenerator, name: str) -> object:
+    def draw_argument(self, job: RandomJob, name: str) -> object:
         source = self.sources[name]
         return source(job) if callable(source) else job.pick(source)
 
@@ -147,11 +145,11 @@ def _choose(nodes: Sequence[str], number: int) -> str:
     return nodes[number % len(nodes)] if nodes else ""
 
 
-def draw_fault(job: JobGenerator, kind: FaultKind, seconds: float = 0) -> Fault:
+def draw_fault(job: RandomJob, kind: FaultKind, seconds: float = 0) -> Fault:
     return aim_fault(job, kind, job.pick(NUMBERS), seconds)
 
 
-def aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
+def aim_fault(job: RandomJob, kind: FaultKind, number: int, seconds: float = 0) -> Fault:
     """The loss of the store's host is the end of the job on most backends, so it is spared on real clusters."""
     nodes = job.run.history.healthy_nodes()
     if kind in FATAL_FAULTS and (number % 3 or not job.cluster.is_simulated):
@@ -170,12 +168,12 @@ def aim_fault(job: JobGenerator, kind: FaultKind, number: int, seconds: float = 
 
 
 @draws(node=NUMBERS, afterwards=AFTERWARDS, worker=_if_simulated(range(3)), exit_code=_if_simulated(EXIT_CODES))
-def fail_worker(job: JobGenerator, node: int, afterwards: Step, worker: int = 0, exit_code: int = 1) -> None:
+def fail_worker(job: RandomJob, node: int, afterwards: Step, worker: int = 0, exit_code: int = 1) -> None:
     job.perform(replace(aim_fault(job, FaultKind.FAIL_WORKER, node), worker=worker, exit_code=exit_code), afterwards)
 
 
 @draws(kind=_kind_from(LOSSES), node=NUMBERS, afterwards=AFTERWARDS)
-def lose_node(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step, comes_back: bool = False) -> None:
+def lose_node(job: RandomJob, kind: FaultKind, node: int, afterwards: Step, comes_back: bool = False) -> None:
     fault = aim_fault(job, kind, node)
     if comes_back:
         job.perform(fault, Wait(0.1) if afterwards == Settle() else afterwards)
@@ -186,12 +184,12 @@ def lose_node(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step, c
 
 
 @draws(**lose_node.sources)
-def restart_node(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step) -> None:
+def restart_node(job: RandomJob, kind: FaultKind, node: int, afterwards: Step) -> None:
     lose_node(job, kind, node, afterwards, comes_back=True)
 
 
 @draws(node=NUMBERS, afterwards=AFTERWARDS)
-def lose_machine_repeatedly(job: JobGenerator, node: int, afterwards: Step) -> None:
+def lose_machine_repeatedly(job: RandomJob, node: int, afterwards: Step) -> None:
     """Kill a node and start it again, three times, as if it kept running out of memory."""
     if not job.can_inject(FaultKind.KILL) or job.run.history.count_failures() >= job.cluster.job.max_restarts:
         return
@@ -204,7 +202,7 @@ def lose_machine_repeatedly(job: JobGenerator, node: int, afterwards: Step) -> N
 
 
 @draws(node=NUMBERS)
-def leave_repeatedly(job: JobGenerator, node: int) -> None:
+def leave_repeatedly(job: RandomJob, node: int) -> None:
     """Pre-empt one machine more often than it may crash."""
     job.perform(Settle())
     name = _choose(members_without_store(job), node)
@@ -215,13 +213,13 @@ def leave_repeatedly(job: JobGenerator, node: int) -> None:
             job.perform(Start(name, NodeSpec(host=host)), Settle())
 
 
-def _draw_racing_changes(job: JobGenerator) -> list[tuple[str, int, float]]:
+def _draw_racing_changes(job: RandomJob) -> list[tuple[str, int, float]]:
     count = job.pick({2: 3, 3: 1})
     return [(job.pick(RACING_CHANGES), job.pick(NUMBERS), job.pick(RACE_GAPS_S)) for _ in range(count)]
 
 
 @draws(changes=_draw_racing_changes)
-def race(job: JobGenerator, changes: Iterable[tuple[str, int, float]]) -> None:
+def race(job: RandomJob, changes: Iterable[tuple[str, int, float]]) -> None:
     """Let several changes begin within the time of a few requests. Each has a node, and the seconds until the next."""
     for change, node, gap_s in changes:
         _begin_change(job, change, node)
@@ -229,28 +227,28 @@ def race(job: JobGenerator, changes: Iterable[tuple[str, int, float]]) -> None:
     job.perform(Settle())
 
 
-def draw_erratic_store(job: JobGenerator, seconds: float) -> Fault:
+def draw_erratic_store(job: RandomJob, seconds: float) -> Fault:
     """A request that is overtaken can block a round of rallypoint-etcd. The manual lists that as a known violation."""
     reorders = job.backend != "rallypoint-etcd" and job.one_in(2)
     return Fault(FaultKind.STORE_REORDERING if reorders else FaultKind.STORE_ERRATIC, seconds=seconds)
 
 
 @draws(fault=lambda job: draw_erratic_store(job, job.pick(SECONDS)), changes=_draw_racing_changes)
-def race_on_an_erratic_store(job: JobGenerator, fault: Fault, changes: Iterable[tuple[str, int, float]]) -> None:
+def race_on_an_erratic_store(job: RandomJob, fault: Fault, changes: Iterable[tuple[str, int, float]]) -> None:
     """All nodes then write to the same keys, while requests and replies are late or lost."""
     job.perform(fault)
     race(job, changes)
 
 
 @draws(node=NUMBERS, failing_node=NUMBERS)
-def fail_health_command(job: JobGenerator, node: int, failing_node: int) -> None:
+def fail_health_command(job: RandomJob, node: int, failing_node: int) -> None:
     """A member finds out that it is unhealthy when it comes back from a failure."""
     unhealthy = Fault(FaultKind.FAIL_HEALTH, _choose(_members_with_health_command(job), node))
     job.perform(unhealthy, aim_fault(job, FaultKind.FAIL_WORKER, failing_node), Settle())
 
 
 @draws(node=NUMBERS, worker=range(3), seconds=(4, 9), afterwards=AFTERWARDS)
-def join_during_a_save(job: JobGenerator, node: int, worker: int, seconds: float, afterwards: Step) -> None:
+def join_during_a_save(job: RandomJob, node: int, worker: int, seconds: float, afterwards: Step) -> None:
     job.perform(Fault(FaultKind.SAVE, _choose(job.cluster.training_nodes(), node), seconds, worker=worker), Wait(0.1))
     for _ in range(int(job.run.history.option("node_unit", 1))):
         job.start_node(NodeSpec())
@@ -258,14 +256,14 @@ def join_during_a_save(job: JobGenerator, node: int, worker: int, seconds: float
 
 
 @draws(node=NUMBERS)
-def start_misfit(job: JobGenerator, node: int) -> None:
+def start_misfit(job: RandomJob, node: int) -> None:
     job.perform(Settle())
     if _is_untouched(job):
         job.perform(Fault(FaultKind.MISFIT, _choose(job.cluster.training_nodes(), node)), Wait(MISFIT_S + 1))
 
 
 @draws(spec=lambda job: job.draw_node(), afterwards=AFTERWARDS, has_rival=_if_simulated((False, True)))
-def add_node(job: JobGenerator, spec: NodeSpec, afterwards: Step, has_rival: bool = False) -> None:
+def add_node(job: RandomJob, spec: NodeSpec, afterwards: Step, has_rival: bool = False) -> None:
     """A rival is a second newcomer, which competes for the vacant places."""
     job.start_node(spec)
     if has_rival:
@@ -278,7 +276,7 @@ def add_node(job: JobGenerator, spec: NodeSpec, afterwards: Step, has_rival: boo
     node=NUMBERS,
     seconds=SECONDS,
 )
-def disturb_warm_job(job: JobGenerator, kind: FaultKind | None, node: int, seconds: float) -> None:
+def disturb_warm_job(job: RandomJob, kind: FaultKind | None, node: int, seconds: float) -> None:
     """Let one fault take its course in a job that has trained for a while. Without a kind, the store is restarted."""
     job.perform(Settle(), Wait(WARM_UP_S))
     if kind is None or kind.is_of_store:
@@ -288,12 +286,12 @@ def disturb_warm_job(job: JobGenerator, kind: FaultKind | None, node: int, secon
 
 
 @draws(kind=_kind_from(DISTURBANCES), node=NUMBERS, seconds=SECONDS, afterwards=AFTERWARDS)
-def disturb_node(job: JobGenerator, kind: FaultKind, node: int, seconds: float, afterwards: Step) -> None:
+def disturb_node(job: RandomJob, kind: FaultKind, node: int, seconds: float, afterwards: Step) -> None:
     job.perform(aim_fault(job, kind, node, seconds), afterwards)
 
 
 @draws(kind=_kind_from(STORE_FAULTS), seconds=SECONDS, afterwards=AFTERWARDS)
-def disturb_store(job: JobGenerator, kind: FaultKind, seconds: float, afterwards: Step) -> None:
+def disturb_store(job: RandomJob, kind: FaultKind, seconds: float, afterwards: Step) -> None:
     """A store in an agent cannot be full or restarted. Instead, it stalls together with its network."""
     host = job.cluster.store_node
     if host is not None and job.cluster.is_simulated and kind not in job.cluster.supported_faults:
@@ -304,12 +302,12 @@ def disturb_store(job: JobGenerator, kind: FaultKind, seconds: float, afterwards
 
 
 @draws(seconds=SECONDS, afterwards=AFTERWARDS)
-def cut_members_from_store(job: JobGenerator, seconds: float, afterwards: Step) -> None:
+def cut_members_from_store(job: RandomJob, seconds: float, afterwards: Step) -> None:
     job.perform(*(Fault(FaultKind.CUT_STORE, name, seconds) for name in members_without_store(job)), afterwards)
 
 
 @draws(kind=(FaultKind.KILL_AGENT, FaultKind.PAUSE), node=NUMBERS, afterwards=AFTERWARDS)
-def lose_guard_and_then_agent(job: JobGenerator, kind: FaultKind, node: int, afterwards: Step) -> None:
+def lose_guard_and_then_agent(job: RandomJob, kind: FaultKind, node: int, afterwards: Step) -> None:
     """A pause outlasts the lifetime of the workers, so that only a new guard can stop them."""
     job.perform(Settle())
     lifetime_s = job.run.history.longest_outage_timeout_s() + SHUTDOWN_TIMEOUT_S
@@ -318,13 +316,13 @@ def lose_guard_and_then_agent(job: JobGenerator, kind: FaultKind, node: int, aft
 
 
 @draws(seconds={19: 2, 50: 2, 4: 1}, afterwards=AFTERWARDS)
-def put_members_behind_firewall(job: JobGenerator, seconds: float, afterwards: Step) -> None:
+def put_members_behind_firewall(job: RandomJob, seconds: float, afterwards: Step) -> None:
     """The members go on training, and look dead to the standbys that watch them."""
     job.perform(Settle(), Wait(WARM_UP_S))
     job.perform(*(Fault(FaultKind.REJECT, name, seconds) for name in job.cluster.training_nodes()), afterwards)
 
 
-def _draw_traps(job: JobGenerator) -> list[Fault]:
+def _draw_traps(job: RandomJob) -> list[Fault]:
     sites, traps = request_sites(job.backend, job.program), []
     for _ in range(job.pick({1: 2, 2: 1})):
         fault, site = draw_fault(job, job.pick_kind(AIMED_FAULTS), job.pick(SECONDS)), job.pick(list(sites))
@@ -334,7 +332,7 @@ def _draw_traps(job: JobGenerator) -> list[Fault]:
 
 @draws(traps=_draw_traps, change=ROUND_CHANGES, node=NUMBERS, afterwards=AFTERWARDS)
 def strike_during_a_change(
-    job: JobGenerator,
+    job: RandomJob,
     data: object = None,
     node: int = 0,
     afterwards: Step = SETTLE,
@@ -350,7 +348,7 @@ def strike_during_a_change(
     job.perform(Wait(0.5), afterwards)
 
 
-def _draw_delays(job: JobGenerator) -> list[Fault]:
+def _draw_delays(job: RandomJob) -> list[Fault]:
     sites = request_sites(job.backend, job.program)
     pattern = job.pick([SWAPPING_FUNCTION, WRITING_FUNCTION])
     site = job.pick([name for name in sites if pattern.search(name)] or list(sites))
@@ -362,7 +360,7 @@ def _draw_delays(job: JobGenerator) -> list[Fault]:
 
 @draws(traps=_draw_delays, change=ROUND_CHANGES, node=NUMBERS, afterwards=AFTERWARDS)
 def delay_a_write(
-    job: JobGenerator,
+    job: RandomJob,
     data: object = None,
     node: int = 0,
     afterwards: Step = SETTLE,
@@ -373,7 +371,7 @@ def delay_a_write(
     strike_during_a_change(job, data, node, afterwards, traps or _draw_delays(job), change)
 
 
-def _begin_change(job: JobGenerator, change: str, node: int) -> None:
+def _begin_change(job: RandomJob, change: str, node: int) -> None:
     if isinstance(change, FaultKind):
         job.perform(aim_fault(job, change, node))
     elif change == "join":
@@ -383,7 +381,7 @@ def _begin_change(job: JobGenerator, change: str, node: int) -> None:
 
 
 @draws(choice=NUMBERS, node=NUMBERS)
-def leave_alone(job: JobGenerator, choice: int, node: int) -> None:
+def leave_alone(job: RandomJob, choice: int, node: int) -> None:
     """Let a job run for long. With a ``choice`` of 1 to 3, it has to recover while another fault outlasts all waits."""
     lasting = {1: FaultKind.BLOCK, 2: FaultKind.PAUSE}
     # A slow store starves the heartbeats of etcd-v2, which share one value, and outlasts a short outage_timeout.
@@ -399,7 +397,7 @@ def leave_alone(job: JobGenerator, choice: int, node: int) -> None:
 
 
 @draws(afterwards=(Wait(0), Wait(0.2), Wait(1)))
-def end_training(job: JobGenerator, afterwards: Step, node: int = 0, fails: bool = False) -> None:
+def end_training(job: RandomJob, afterwards: Step, node: int = 0, fails: bool = False) -> None:
     """Let the workers finish while further faults come, or let those of ``node`` fail until no restart is left."""
     if fails:
         use_up_restarts(job, node)
@@ -408,7 +406,7 @@ def end_training(job: JobGenerator, afterwards: Step, node: int = 0, fails: bool
 
 
 @draws(node=NUMBERS, fails_late=_if_simulated((False, True)))
-def use_up_restarts(job: JobGenerator, node: int, fails_late: bool = False) -> None:
+def use_up_restarts(job: RandomJob, node: int, fails_late: bool = False) -> None:
     """The last failure can come late, when other workers have already finished."""
     for _ in range(job.cluster.job.max_restarts - job.run.history.count_failures()):
         job.perform(Settle(), aim_fault(job, FaultKind.FAIL_WORKER, node))
@@ -419,7 +417,7 @@ def use_up_restarts(job: JobGenerator, node: int, fails_late: bool = False) -> N
         job.perform(aim_fault(job, FaultKind.FAIL_WORKER, node))
 
 
-def _fail_after_first_node_finishes(job: JobGenerator) -> None:
+def _fail_after_first_node_finishes(job: RandomJob) -> None:
     members = job.cluster.training_nodes()
     job.perform(Finish())
     for _ in range(10):

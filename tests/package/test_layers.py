@@ -64,13 +64,15 @@ def test_every_package_has_a_layer():
     assert {file.parent.name for file in PACKAGE.glob("*/__init__.py")} <= MAY_IMPORT.keys()
 
 
-def test_the_modules_of_the_live_checks_import_each_other_without_a_circle():
-    paths = [*PACKAGE.glob("live/*/*.py"), *PACKAGE.glob("testing/handlers/*.py")]
+def test_the_modules_of_live_and_testing_import_each_other_without_a_cycle():
+    paths = [*PACKAGE.glob("live/*/*.py"), *PACKAGE.glob("testing/**/*.py")]
     files = {".".join(file.relative_to(PACKAGE).with_suffix("").parts): file for file in paths}
+    files = {module.removesuffix(".__init__"): file for module, file in files.items()}
     graph = networkx.DiGraph()
     for module, file in files.items():
         for name in imports_of(file):
-            graph.add_edges_from((module, target) for target in (name, name.rpartition(".")[0]) if target in files)
+            if (target := name if name in files else name.rpartition(".")[0]) in files:
+                graph.add_edge(module, target)
     assert graph.number_of_edges() > 100
     assert list(networkx.simple_cycles(graph)) == []
 

@@ -10,6 +10,7 @@ from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.run import LATE_EXPIRY_S, HandlerRun
 from rallypoint.testing.moves import Move
+from rallypoint.testing.random_job import RandomJob
 from rallypoint.testing.schedule import Advance, Call, Method, Race, Recover, Reuse, Start, Step, Until, Wait
 
 MAX_HANDLERS = 6
@@ -24,7 +25,7 @@ DELAY_S = 0.4
 
 
 def _move(make: Callable[[HandlerGenerator], None], weight: int) -> Move:
-    return Move(cast("Callable[[JobGenerator], None]", make), weight)
+    return Move(cast("Callable[[RandomJob], None]", make), weight)
 
 
 class HandlerGenerator(JobGenerator):
