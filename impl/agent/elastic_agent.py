@@ -32,7 +32,7 @@ from torch.distributed.launcher import api as launcher
 from rallypoint.impl.agent.environment import recorder_variables, round_variables, spare_commands
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
-from rallypoint.impl.agent.patches import read_failure, replaced, starting_from
+from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, replaced, starting_from
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
@@ -94,11 +94,14 @@ EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 class _AgentSelector(LocalElasticAgent):
     """Stands for ``LocalElasticAgent`` in PyTorch's launcher, and creates our agent for our handlers only.
 
-    Both agents are instances of this class, so that a patch on the launcher's class reaches them.
+    Our agent would skip or break a patch of PyTorch's, so a patched agent runs as it is.
     """
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         is_ours = cls is _AgentSelector and isinstance((args[0] if args else kwargs["spec"]).rdzv_handler, Handler)
+        if is_ours and (methods := find_foreign_methods(cls)):
+            _warn_of_other_agent(f"another package has patched {', '.join(methods)}, and that agent runs in our place")
+            is_ours = False
         return super().__new__(RallypointAgent if is_ours else cls)
 
 
@@ -450,7 +453,13 @@ def install_agent() -> None:
         selector = partial(_AgentSelector, **current.keywords) if isinstance(current, partial) else _AgentSelector
         vars(launcher)["LocalElasticAgent"] = selector
     elif not (kind is _AgentSelector or (isinstance(kind, type) and issubclass(kind, RallypointAgent))):
-        logger.warning(
-            "PyTorch's launcher has been given an agent that is not a RallypointAgent, "
-            "so a lost node may cost a restart or fail the job"
-        )
+        _warn_of_other_agent("PyTorch's launcher has been given an agent that is not a RallypointAgent")
+
+
+def _warn_of_other_agent(reason: str) -> None:
+    logger.warning(
+        "%s, so a lost node may cost a restart or fail the job. Only rallypoint's rendezvous is used: ranks may "
+        "change, workers are neither watched nor fenced, and the options preload, hang_timeout, health_command, "
+        "fatal_exit_codes, node_unit and outage_timeout have no effect",
+        reason,
+    )

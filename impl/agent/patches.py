@@ -1,13 +1,18 @@
-"""Replaces parts of PyTorch for the time of a block, above all the way in which it starts a worker's process."""
+"""Replaces parts of PyTorch for the time of a block, above all the way in which it starts a worker's process.
+
+It also finds what other packages have replaced in PyTorch's agent.
+"""
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +20,9 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
 from rallypoint.impl.workers.spares import Spares
+
+DECORATING_MODULES = ("contextlib", "functools", "typing_extensions", "warnings", "_py_warnings")
+"""PyTorch may wrap its own methods with the decorators of these modules."""
 
 _spares_lock = threading.Lock()  # Agents in several threads would undo each other's replacement of ``_popen``.
 
@@ -35,6 +43,32 @@ def replaced(owner: object, name: str, value: object) -> Iterator[None]:
         else:
             with suppress(AttributeError):
                 delattr(owner, name)
+
+
+def find_foreign_methods(agent: type) -> list[str]:
+    """Return the methods that other packages have put into this class or its bases, as MindCluster's TaskD does."""
+    return [
+        f"{kind.__name__}.{name}"
+        for kind in agent.__mro__
+        if kind.__module__ not in ("abc", "builtins")
+        for name, value in vars(kind).items()
+        if _is_foreign(name, value)
+    ]
+
+
+def _is_foreign(name: str, value: object) -> bool:
+    """A wrapper may have copied the name and module of PyTorch's method, but not the place of its code."""
+    if isinstance(value, staticmethod | classmethod):
+        return _is_foreign(name, value.__func__)
+    if isinstance(value, property | cached_property):
+        return _is_foreign(name, value.fget if isinstance(value, property) else value.func)
+    if not inspect.isfunction(value):
+        is_method = not isinstance(value, type) and (callable(value) or hasattr(value, "__get__"))
+        return is_method and not name.startswith("__")
+    module, wrapped = value.__globals__.get("__name__", ""), getattr(value, "__wrapped__", None)
+    is_decorator = wrapped is not None and module in DECORATING_MODULES
+    is_known = is_decorator or "/torch/distributed/" in value.__code__.co_filename or "rallypoint." in module
+    return not is_known or _is_foreign(name, wrapped)
 
 
 def why_no_spares(spec: Any) -> str:

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -131,7 +132,9 @@ class Spares:
     def _plan(self, words: Sequence[str], environment: Mapping[str, str]) -> Plan:
         if self._is_named:
             return Plan(tuple(map(Import, self._modules)), end="after the named modules")
-        return plan_script(words, environment)
+        with warnings.catch_warnings():  # The worker will show the parser's warnings about its script.
+            warnings.simplefilter("ignore")
+            return plan_script(words, environment)
 
 
 def plan_script(words: Sequence[str], environment: Mapping[str, str]) -> Plan:

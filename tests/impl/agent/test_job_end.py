@@ -1,7 +1,7 @@
 """How a job ends, who may exit with 0, and the seam to PyTorch's launcher."""
 
 import os
-from functools import partial
+from functools import partial, wraps
 from unittest import mock
 
 import pytest
@@ -12,6 +12,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
+from rallypoint.impl.agent import elastic_agent
 from rallypoint.impl.agent.elastic_agent import install_agent
 from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
@@ -156,6 +157,28 @@ def test_without_our_agent_the_job_runs_and_no_success_is_guessed():
     job.finishes("A")
     job.says("A", "so a lost node may cost a restart")
     job.ends(B=1)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"), [(api.SimpleElasticAgent, "_invoke_run"), (LocalElasticAgent, "_monitor_workers")]
+)
+@isolated(120)
+def test_a_patch_of_pytorchs_agent_runs_and_the_log_says_what_is_lost(owner, name):
+    original, agents = getattr(owner, name), []
+
+    @wraps(original)
+    def patched(agent, *arguments):
+        agents.append(agent)
+        return original(agent, *arguments)
+
+    config = launcher.LaunchConfig(1, 1, 1, run_id="job", rdzv_backend=C10D, rdzv_endpoint="127.0.0.1:0")
+    with mock.patch.object(owner, name, patched), mock.patch.object(elastic_agent.logger, "warning") as warn:
+        launcher.elastic_launch(config, "true")()
+    assert agents
+    assert not isinstance(agents[0], elastic_agent.RallypointAgent)
+    template, reason = warn.call_args.args
+    assert f"{owner.__name__}.{name}" in reason
+    assert "hang_timeout" in template
 
 
 @isolated(60)

@@ -13,6 +13,7 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl import torchrun
 from rallypoint.impl.agent import elastic_agent
+from rallypoint.impl.agent.patches import find_foreign_methods
 from rallypoint.impl.agent.private_names import AGENT, PRIVATE_NAMES
 from rallypoint.model.errors import UnusableError
 
@@ -65,3 +66,7 @@ def test_the_list_of_private_names_is_complete():
     assert users == {"elastic_agent.py", "private_names.py"}
     imports = " ".join(re.findall(r"from torch\S* import (\([^)]*|.*)", "".join(sources.values())))
     assert set(re.findall(r"\b_\w+", imports)) <= {private.name for private in PRIVATE_NAMES}
+
+
+def test_no_method_of_pytorchs_own_agent_is_taken_for_a_patch():
+    assert find_foreign_methods(LocalElasticAgent) == []
