@@ -1,1 +1,1 @@
-"""torch-npu without hardware: an emulation of CANN, and what workers on NPUs do."""
+"""Runs the checks' workers on NPUs, and emulates CANN so that torch-npu works without hardware."""

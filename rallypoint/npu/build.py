@@ -1,11 +1,8 @@
-"""Builds the stand-ins for the CANN libraries that an installed torch_npu misses, into a cache.
+"""Builds and caches stand-ins for the CANN libraries that an installed torch_npu lacks.
 
-May live here: compiling, the cache, the proof that torch_npu imports on what was built. Must not live here: which
-names are missing (``stubs.py``), and whether the emulation is used at all (``cann.py``).
-
-The cache is ``$XDG_CACHE_HOME/rallypoint/npu`` (default ``~/.cache``). An entry is a folder of libraries, named after
-the version of torch_npu and the content of all that it was built from. It appears whole or not at all. One process
-builds at a time, in the folder ``building``; the others wait for it.
+The cache is ``$XDG_CACHE_HOME/rallypoint/npu``, by default below ``~/.cache``. Each entry is a folder of libraries,
+whose name has the version of torch_npu and a digest of the build's inputs. An entry appears atomically. One process
+builds at a time, in the folder ``building``, and the others wait for it.
 """
 
 from __future__ import annotations
@@ -29,24 +26,24 @@ from rallypoint.npu import elf, stubs
 from rallypoint.npu.stubs import CORE, CUDA_PART, Missing
 
 SOURCES = Path(__file__).with_name("emulation")
-BESIDE_CUDA = "beside_cuda"  # a source of its own there, and the name of what is made of it
+BESIDE_CUDA = "beside_cuda"  # This source file becomes a separate library of the same name.
 COMPILER = shlex.split(os.environ.get("CC", "")) or ["cc"]
 FLAGS = ("-fPIC", "-O1", "-fwrapv", "-w")
 SHARED = ("-shared", *FLAGS)
 EMULATION = "emulation.o"
 EXPORTED = "{ global: acl*; Hccl*; rt*; Msprof*; rallypoint_cann_*; _Z*; *_s; cu*; __cuda*; nv*; nccl*; local: *; };\n"
-LIBRARY = "-l:libstdc++.so.6"  # by its file's name: the name for compiling comes with a C++ compiler only
-LONGEST = 300.0  # seconds for one compilation or one import on a busy machine
-ROUNDS = 20  # names that the dynamic linker may ask for, one by one, beyond those that the libraries list
+LIBRARY = "-l:libstdc++.so.6"  # The short name -lstdc++ exists only where a C++ compiler is installed.
+LONGEST = 300.0  # One compilation or import may take so many seconds on a busy machine.
+ROUNDS = 20  # The dynamic linker may ask for so many names that the libraries do not list, one in each attempt.
 IMPORT = "import torch, torch_npu; assert torch.npu.device_count() == 1, torch.npu.device_count()"
 IMPORT_TORCH = "import torch"
 
 
 def built(torch: Path, torch_npu: Path | None, version: str) -> Path:
-    """The folder of libraries for the two packages' folders; built now if it is not in the cache. Without torch_npu
-    it stands in for what a CUDA build of torch misses.
+    """Return the folder of stand-in libraries for these packages, and build it if it is not in the cache.
 
-    Raises UnusableError without a C compiler or pyelftools, and when torch_npu does not import on what was built.
+    Without torch_npu, the libraries only supply what a CUDA build of torch lacks. Raises UnusableError without a C
+    compiler or pyelftools, and if torch_npu cannot be imported with the result.
     """
     place = _cache() / f"torch_npu-{version}-{_content(torch, torch_npu)}"
     if place.is_dir():
@@ -70,7 +67,7 @@ def built(torch: Path, torch_npu: Path | None, version: str) -> Path:
 
 @contextlib.contextmanager
 def _workshop(cache: Path) -> Iterator[Path]:
-    """An empty folder for this process alone; what a process that was killed left there is removed."""
+    """Yield an empty folder that no other process uses. Whatever a killed build has left there is removed."""
     place = cache / "building"
     turn = os.open(cache, os.O_RDONLY)
     try:
@@ -86,7 +83,7 @@ def _workshop(cache: Path) -> Iterator[Path]:
 
 
 def _lock(turn: int, place: Path) -> None:
-    """Until the process that has it is done, or has ended. Raises UnusableError after LONGEST."""
+    """Wait for the lock, which its holder releases when it is done or dies. Raises UnusableError after LONGEST."""
     deadline = time.monotonic() + LONGEST
     while time.monotonic() < deadline:
         with contextlib.suppress(BlockingIOError):
@@ -96,14 +93,14 @@ def _lock(turn: int, place: Path) -> None:
 
 
 def environment(libraries: Path, torch_npu: Path | None) -> dict[str, str]:
-    """This process's environment, with the libraries and the package where Python and the dynamic linker look."""
+    """Return this process's environment, extended so that Python and the dynamic linker find the emulation."""
     paths = {"LD_LIBRARY_PATH": libraries, **({"PYTHONPATH": torch_npu.parent} if torch_npu else {})}
     surroundings = {
         **os.environ,
         **{name: os.pathsep.join(filter(None, [str(path), os.environ.get(name)])) for name, path in paths.items()},
     }
-    # torch's libraries look into their own folder first: only what is loaded already comes before it. By name, to be
-    # found on the path above: a folder's name may hold a space, which ends a name here.
+    # torch's libraries search their own folder first, so only a preloaded library takes precedence. It is given by
+    # name and found on the path above, because a space in a folder's name would split an entry of LD_PRELOAD.
     first = [name for name in (f"{BESIDE_CUDA}.so", *CUDA_PART) if (libraries / name).exists()]
     if first:
         surroundings["LD_PRELOAD"] = " ".join(filter(None, [*first, os.environ.get("LD_PRELOAD")]))
@@ -115,7 +112,7 @@ def _cache() -> Path:
 
 
 def _content(torch: Path, torch_npu: Path | None) -> str:
-    """A hash of what is compiled and for what: our texts, and names and sizes of the packages' libraries."""
+    """Return a digest of our sources, and of the names and sizes of the packages' libraries."""
     digest = hashlib.sha256(f"{platform.machine()} {sys.version} {COMPILER} {torch} {torch_npu}".encode())
     for source in sorted([*SOURCES.iterdir(), *map(Path, (__file__, stubs.__file__, elf.__file__))]):
         digest.update(source.read_bytes())
@@ -153,7 +150,7 @@ def _link(place: Path, missing: Missing) -> None:
     (place / "exported.map").write_text(EXPORTED)
     linking = f"-Wl,-soname,{CORE},--version-script,exported.map"
     _compile(place, *SHARED, linking, "-o", CORE, "core.c", EMULATION, LIBRARY, "-lm", "-pthread")
-    # Each of the others leads to the core, so that a name is found in whichever library it is looked up.
+    # Every other library links to the core, so that a symbol is found through any of them.
     for name in missing.libraries - {CORE}:
         versions = missing.versioned.get(name, {})
         symbols = {symbol for group in versions.values() for symbol in group}
@@ -169,8 +166,11 @@ def _compile(place: Path, *arguments: str | Path) -> None:
 
 
 def _run(place: Path, *command: str | Path) -> str:
-    """What it prints. It runs in the folder: a compiler that outlives us cannot write into the next one of that name,
-    and no linker's option holds a path. Raises UnusableError."""
+    """Run a command and return its output. Raises UnusableError.
+
+    It runs inside the folder, so that no option of the linker contains a path, and a compiler that outlives this
+    process cannot write into a later folder of the same name.
+    """
     try:
         ran = subprocess.run(command, cwd=place, capture_output=True, text=True, timeout=LONGEST, check=False)
     except FileNotFoundError:
@@ -186,7 +186,7 @@ def _run(place: Path, *command: str | Path) -> str:
 
 
 def _import_trouble(place: Path, torch_npu: Path | None) -> str | None:
-    """What goes wrong when the packages are imported on the libraries, None if nothing does."""
+    """Import the packages with the built libraries, and return the error, or None if there is none."""
     surroundings = environment(place, torch_npu) | {
         "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
         "RALLYPOINT_EMULATED_NPUS": "1",

@@ -1,10 +1,6 @@
-"""What NPU processes run on: real devices if there are any, else the emulation; and what every report says about it.
+"""Chooses between real NPUs and the emulation, and returns the environment for processes that use them.
 
-May live here: finding torch_npu and the driver, and the environment of an NPU process. Must not live here: how the
-emulation is built (``build.py``), which job gets which device (``pool.py``), and what a worker does on a device
-(``worker.py``).
-
-This module imports neither torch nor torch_npu: their processes get an environment of their own.
+This module imports neither torch nor torch_npu, because those need that environment.
 """
 
 from __future__ import annotations
@@ -23,16 +19,18 @@ from packaging.version import InvalidVersion, Version
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu import build, pool
 
-DRIVER = Path("/dev/davinci_manager")  # there where Ascend's driver is loaded
+DRIVER = Path("/dev/davinci_manager")  # It exists if Ascend's driver is loaded.
 PLACE = "RALLYPOINT_NPU"
-CLASH = "Duplicated key"  # what libc10 says of the second of two equal names of allocator options
+CLASH = "Duplicated key"  # This is libc10's error when an allocator option is registered twice.
 REMEDY = f"pip install --no-deps --target DIRECTORY torch-npu pyyaml, and set {PLACE}=DIRECTORY"
-IMPORTING = 240.0  # seconds to import torch and torch_npu and to open a device, with the default time limit
+IMPORTING = 240.0  # With the default time limit, the imports and the opening of a device may take so many seconds.
 EMULATED = "CANN: emulated"
 EMULATED_DEVICES = 8
 MIN_CONNECT_TIMEOUT_S = 120  # HCCL accepts no shorter one.
 # A collective with a dead member must raise an error; by default torch_npu would end the process.
-GROUPS = {"TORCH_HCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
+# torch_npu 2.7.1 to 2.11.0 know only the first of these names, and 2.13.0 knows both.
+WATCHDOG_VARIABLES = ("HCCL_ASYNC_ERROR_HANDLING", "TORCH_HCCL_ASYNC_ERROR_HANDLING")
+GROUPS = {**dict.fromkeys(WATCHDOG_VARIABLES, "0"), "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
 ASK = """
 import json, torch, torch_npu
 devices = torch.npu.device_count()
@@ -50,7 +48,7 @@ class Cann:
     text: str
     """What reports say about CANN and the hardware."""
     environment: dict[str, str] = field(repr=False)
-    """Of a process that imports torch_npu. Pass it through ``pool.lease_devices`` before a device is used."""
+    """A process that imports torch_npu needs it. Pass it through ``pool.lease_devices`` before a device is used."""
 
 
 def find_cann(devices: int | None = None) -> Cann:
@@ -101,8 +99,10 @@ def _hccl_timeouts() -> dict[str, str]:
 
 
 def find_torch_npu() -> Path:
-    """The folder of the package torch_npu: under ``$RALLYPOINT_NPU``, ``sys.path``, or the folder ``npu`` of this
-    Python's environment. Raises UnusableError if it is in none of them."""
+    """Return the folder of the package torch_npu. Raises UnusableError if it is not found.
+
+    It is searched in ``$RALLYPOINT_NPU``, in the folder ``npu`` of this Python's environment, and on ``sys.path``.
+    """
     for place in (os.environ.get(PLACE), os.path.join(sys.prefix, "npu")):
         if place and Path(place, "torch_npu", "__init__.py").is_file():
             return Path(place, "torch_npu").resolve()
@@ -110,7 +110,7 @@ def find_torch_npu() -> Path:
 
 
 def version_of(package: Path) -> str:
-    """The version that the distribution of a package's folder has; "unknown" without one."""
+    """Return the version of the distribution that has installed this package, or "unknown"."""
     names = [folder.name for folder in package.parent.glob(f"{package.name}-*.dist-info")]
     return names[0].removeprefix(f"{package.name}-").removesuffix(".dist-info") if names else "unknown"
 
@@ -158,7 +158,7 @@ def _ask_driver(environment: dict[str, str]) -> tuple[int, str]:
 
 
 def _cann_version() -> str:
-    """From the file that CANN's installer writes; "of unknown version" if there is none."""
+    """Return the version that CANN's installer has recorded, or "of unknown version"."""
     home = os.environ.get("ASCEND_HOME_PATH") or os.environ.get("ASCEND_TOOLKIT_HOME") or ""
     for file in sorted(Path(home).glob("*-linux/ascend_toolkit_install.info")) if home else []:
         for line in file.read_text(errors="replace").splitlines():

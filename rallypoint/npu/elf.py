@@ -1,6 +1,6 @@
-"""What the dynamic linker reads in a shared library. Must not live here: what to do about it (``stubs.py``).
+"""Reads the dependencies and symbols of a shared library.
 
-``elftools`` comes with the extra ``npu``, so it is imported only to read a library.
+``elftools`` comes with the extra ``npu``, so it is imported only when a library is read.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ if TYPE_CHECKING:
     from elftools.elf.elffile import ELFFile
     from elftools.elf.sections import Section
 
-SYMBOL = struct.Struct("<IBBHQQ")  # 64-bit, little-endian: x86-64 and aarch64
+SYMBOL = struct.Struct("<IBBHQQ")  # This is the 64-bit, little-endian layout of x86-64 and aarch64.
 LOCAL, WEAK = 0, 2
 UNDEFINED = 0
 
 
 class Version(NamedTuple):
-    """A symbol's version: of which library, and its name there."""
+    """The version of a symbol, and the library that must define it."""
 
     library: str
     name: str
 
 
 class Library(NamedTuple):
-    """``needed``: libraries by name; ``undefined``: symbols that others must define, weak ones left out."""
+    """``needed`` names other libraries, and ``undefined`` has the symbols, except weak ones, that they define."""
 
     needed: tuple[str, ...]
     undefined: dict[str, Version | None]
@@ -39,7 +39,7 @@ def is_elf(path: Path) -> bool:
 
 
 def read(path: Path) -> Library:
-    """The facts of a 64-bit ELF library."""
+    """Read a 64-bit ELF library."""
     from elftools.elf.dynamic import DynamicSection
     from elftools.elf.elffile import ELFFile
     from elftools.elf.sections import Section
@@ -47,13 +47,13 @@ def read(path: Path) -> Library:
     with path.open("rb") as file:
         elf = ELFFile(file)
         tags = _section(elf, ".dynamic", DynamicSection).iter_tags("DT_NEEDED")
-        needed = tuple(str(getattr(tag, "needed")) for tag in tags)  # noqa: B009  (its type does not tell)
+        needed = tuple(str(getattr(tag, "needed")) for tag in tags)  # noqa: B009  (the type lacks this field)
         names, versions = _section(elf, ".dynstr", Section).data(), _versions(elf)
         table = elf.get_section_by_name(".gnu.version")
         indices = [index for (index,) in struct.iter_unpack("<H", table.data())] if table else []
         undefined: dict[str, Version | None] = {}
         defined = set()
-        # Not by the package's own symbols: they cost seconds for the 75 000 of torch's largest library.
+        # The symbol objects of elftools would take seconds for the 75,000 symbols of torch's largest library.
         for number, symbol in enumerate(SYMBOL.iter_unpack(_section(elf, ".dynsym", Section).data())):
             start, info, _, section, _, _ = symbol
             name = names[start : names.index(b"\0", start)].decode()

@@ -1,7 +1,6 @@
-"""Which libraries and symbols an installed torch_npu misses, and the C text of stand-ins for them.
+"""Finds the libraries and symbols that an installed torch_npu lacks, and writes C source for their stand-ins.
 
-May live here: names, and what a stand-in does when it is called. Must not live here: the emulation
-(``emulation/``), and compiling (``build.py``). A stand-in has only a name: nothing here is taken from CANN or CUDA.
+A stand-in shares only its name with the original. Nothing here is taken from CANN or CUDA.
 """
 
 from __future__ import annotations
@@ -16,17 +15,17 @@ from typing import NamedTuple
 
 from rallypoint.npu import elf
 
-CORE = "libascendcl.so"  # holds the emulation and every stand-in that needs no version
-MARK = "rallypoint_cann_refuse"  # a library that leads to this symbol is one of ours
-# A torch_npu with ADDS_OPTIONS adds names of allocator options to libc10's, as CUDA's part of torch does; one is the
-# same, and the second one ends the process. OPTION_NAMES is the set, where it can be had (see emulation/beside_cuda.c);
-# in older versions of torch it cannot, and CUDA's part is stood in for instead.
+CORE = "libascendcl.so"  # It contains the emulation and every stand-in without a version.
+MARK = "rallypoint_cann_refuse"  # Only our own libraries provide this symbol.
+# A torch_npu that defines ADDS_OPTIONS registers allocator options with libc10, as torch's CUDA libraries do. Both
+# register one common name, and the duplicate ends the process. If torch exports the set of names as OPTION_NAMES,
+# emulation/beside_cuda.c avoids that. Older versions do not, so their CUDA libraries are replaced with stand-ins.
 ADDS_OPTIONS = "_ZN3c1016CachingAllocator26AcceleratorAllocatorConfig30registerDeviceConfigParserHook"
 OPTION_NAMES = "_ZN3c1016CachingAllocator26AcceleratorAllocatorConfig14getMutableKeysB5cxx11Ev"
-CUDA_PART = ("libtorch_cuda.so", "libc10_cuda.so")  # what torch's other libraries are linked to
-LOOKED_UP = ("libopapi.so",)  # opened by torch_npu itself, to ask for functions by name
+CUDA_PART = ("libtorch_cuda.so", "libc10_cuda.so")  # torch's other libraries link to these.
+LOOKED_UP = ("libopapi.so",)  # torch_npu opens these itself, and looks up functions by name.
 
-# Stand-ins whose callers look at more than an error code, in CUDA builds of torch: a machine without a device.
+# A CUDA build of torch reads more than an error code from these functions. They describe a machine without a GPU.
 CUDA = {
     "cudaGetDeviceCount": "int cudaGetDeviceCount(int *n) { *n = 0; return 100; }",
     "cudaGetLastError": "int cudaGetLastError(void) { return 0; }",
@@ -37,7 +36,7 @@ CUDA = {
     "cudaRuntimeGetVersion": "int cudaRuntimeGetVersion(int *v) { *v = 0; return 0; }",
     "__cudaRegisterFatBinary": "static void *fat[8]; void **__cudaRegisterFatBinary(void *p) { return fat; }",
     "__cudaPushCallConfiguration": "unsigned __cudaPushCallConfiguration(void) { return 1; }",
-    # torch assigns to what this refers to while it is loaded.
+    # While torch is loaded, it writes through the reference that this function returns.
     "_ZN4c10d15get_gil_checkerEv": (
         "static void *checker[64]; void *_ZN4c10d15get_gil_checkerEv(void) { return checker; }"
     ),
@@ -49,21 +48,20 @@ TORCH = re.compile(r"_ZN?K?(3c10|2at|4c10d|5torch|5caffe)")
 
 
 class Missing(NamedTuple):
-    """``libraries``: names that nothing provides; ``symbols``: those of no version; ``versioned``: library -> version
-    -> symbols."""
+    """The libraries that nothing provides, and their symbols. ``versioned`` groups symbols by library and version."""
 
     libraries: frozenset[str]
     symbols: frozenset[str]
     versioned: dict[str, dict[str, set[str]]]
 
     def with_more(self, library: str | None, symbol: str | None) -> Missing:
-        """One more name, learnt from the dynamic linker."""
+        """Add a library or symbol that the dynamic linker has asked for."""
         libraries = self.libraries | ({library} if library else set())
         return Missing(libraries, self.symbols | ({symbol} if symbol else set()), self.versioned)
 
 
 def libraries_of(folders: Iterable[Path]) -> dict[str, Path]:
-    """Shared libraries under the folders, by file name."""
+    """Return the shared libraries below these folders, by file name."""
     found: dict[str, Path] = {}
     for folder in folders:
         for path in sorted(folder.rglob("*.so*")):
@@ -73,7 +71,7 @@ def libraries_of(folders: Iterable[Path]) -> dict[str, Path]:
 
 
 def _of_system(name: str) -> ctypes.CDLL | None:
-    """The system's library of this name; None if it has none. One of our own, built before, is none of the system's."""
+    """Load the system's library of this name. Return None if there is none, or if it is one of our stand-ins."""
     try:
         found = ctypes.CDLL(name)
     except OSError:
@@ -82,25 +80,25 @@ def _of_system(name: str) -> ctypes.CDLL | None:
 
 
 def shares_option_names(torch: Path) -> bool:
-    """Whether this is a CUDA build whose names of allocator options can be had."""
+    """Is this a CUDA build of torch that exports its set of allocator options?"""
     libraries = torch / "lib"
     return (libraries / CUDA_PART[1]).exists() and OPTION_NAMES in elf.read(libraries / "libc10.so").defined
 
 
 def missing(torch: Path, torch_npu: Path | None) -> Missing:
-    """What the libraries of the two packages need and neither they nor the system provide."""
+    """Return what the two packages' libraries need, and neither they nor the system provide."""
     folders = filter(None, [torch / "lib", torch_npu])
     ours = {name: elf.read(path) for name, path in libraries_of(folders).items()}
     ours |= {path.name: elf.read(path) for path in torch.glob("_C*.so")}
     adds_options = any(symbol.startswith(ADDS_OPTIONS) for library in ours.values() for symbol in library.defined)
     if adds_options and OPTION_NAMES not in ours["libc10.so"].defined:
         ours = {name: library for name, library in ours.items() if not OF_CUDA.match(name)}
-    # CUDA builds of torch find NVIDIA's packages by themselves, whatever the linker's path is.
+    # CUDA builds of torch find NVIDIA's packages without the linker's search path.
     beside = {path.name for path in torch.parent.glob("nvidia/*/lib/*.so*")}
     names = {name for library in ours.values() for name in library.needed} - ours.keys() - beside
     system = {name: _of_system(name) for name in names}
     libraries = {name for name, library in system.items() if library is None}
-    # Python's own functions and the C library's are there already.
+    # The symbols of Python and of the C library are already loaded.
     others = [ctypes.CDLL(None), *(library for library in system.values() if library is not None)]
     defined = frozenset[str]().union(*(library.defined for library in ours.values()))
     symbols: set[str] = set()
@@ -117,7 +115,7 @@ def missing(torch: Path, torch_npu: Path | None) -> Missing:
 
 
 def c_text(symbols: Iterable[str]) -> str:
-    """The stand-ins for these symbols."""
+    """Return the C source of the stand-ins for these symbols."""
     names = sorted(symbols)
     variables = _variables(names)
     lines = [f"int {MARK}(const char *);", "void rallypoint_cann_abort(const char *);"]
@@ -128,11 +126,11 @@ def c_text(symbols: Iterable[str]) -> str:
 def _stand_in(name: str, is_variable: bool) -> str:
     if name in CUDA:
         return CUDA[name]
-    if name.startswith("_ZTI"):  # C++ type information: pybind11 reads the name in it
+    if name.startswith("_ZTI"):  # This is C++ type information, from which pybind11 reads the name.
         return f'const void *{name}[4] = {{ _ZTVN10__cxxabiv117__class_type_infoE + 16, "{name[4:]}" }};'
     if is_variable or name.startswith(("_ZTV", "_ZTS")):
         return f"void *{name}[64];"
-    if name.startswith("_ZTH"):  # sets up a thread's variable
+    if name.startswith("_ZTH"):  # This function initializes a thread-local variable.
         return f"void {name}(void) {{ }}"
     if CUDA_SET_UP.match(name) or TORCH.match(name):
         return f"int {name}() {{ return 0; }}"
@@ -140,13 +138,13 @@ def _stand_in(name: str, is_variable: bool) -> str:
         return f"int {name}() {{ return 100; }}"
     if name.startswith("_Z"):
         return f'void {name}() {{ rallypoint_cann_abort("{name}"); }}'
-    if "Create" in name and not name.startswith("aclrt"):  # returns a pointer
+    if "Create" in name and not name.startswith("aclrt"):  # Such a function returns a pointer.
         return f'void *{name}() {{ {MARK}("{name}"); return 0; }}'
     return f'int {name}() {{ return {MARK}("{name}"); }}'
 
 
 def _variables(names: list[str]) -> set[str]:
-    """C++ names of variables: those that read without a parameter list."""
+    """Return the C++ symbols that are variables. Their demangled names have no parameter list."""
     mangled = [name for name in names if name.startswith("_ZN")]
     if not mangled:
         return set()

@@ -1,7 +1,6 @@
-"""A worker's proof of its group: it gathers what every member was given, on its device.
+"""All-gathers each worker's round, rank and world size on its device, with gloo on a CPU and hccl on an NPU.
 
-May live here: the group and its collective, on a CPU (gloo) and on an NPU (hccl). Must not live here: judgement, and
-which NPU it is (``cann.py``). torch_npu is imported only for a proof on an NPU.
+torch_npu is imported only for workers on NPUs.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from rallypoint.npu.pool import release_time
 
-DEATH_SIGNAL = 1  # prctl's option PR_SET_PDEATHSIG
+DEATH_SIGNAL = 1  # This is prctl's option PR_SET_PDEATHSIG.
 
 
 class Given(NamedTuple):
@@ -35,7 +34,7 @@ class Given(NamedTuple):
 
 
 def prepare(device: str) -> None:
-    """Import what a proof on this device needs, once for a process and its forks."""
+    """Import what this kind of device needs, so that forks of this process need not."""
     if device == "npu":
         import torch_npu  # noqa: F401
 
@@ -56,13 +55,13 @@ def select_device(rank: int) -> None:
 
 
 def prove(device: str, store: Store, rank: int, world: int, version: int, timeout: float) -> list[Given]:
-    """All-gather (version, rank, world size) over the members of a version; what each of them gave, by rank.
+    """All-gather the version, rank and world size of each member, and return them in rank order.
 
-    ``device``: "cpu" or "npu"; on NPUs rank r uses the r-th device of the job's lease. ``store``: the one that
-    the rendezvous returned; for NPUs it must serve in a fork, as ours does. ``timeout``: seconds for all of it.
-    On an NPU a fork of this process does it, as torchrun's agent leaves devices to its workers: a device on which a
-    collective failed is of no more use to its process, and HCCL's own time limits are minutes.
-    Raises RuntimeError (torch's own errors are), LookupError or ValueError when it fails, as when a member ended.
+    ``device`` is "cpu" or "npu". On NPUs, rank r uses device r of the job's lease, and ``store`` must work in a fork,
+    as ours does. The whole call has ``timeout`` seconds.
+
+    On an NPU, a fork does the work, because a failed collective makes a device useless to its process, and HCCL's own
+    time limits are minutes. Raises RuntimeError, LookupError or ValueError on a failure, such as a member's death.
     """
     if device == "cpu":
         return _gathered(_gloo, store, Given(version, rank, world), timeout)
@@ -74,8 +73,8 @@ Form = Callable[[Store, Given, datetime.timedelta], "tuple[Any, torch.device]"]
 
 
 def _gathered(form: Form, store: Store, mine: Given, timeout: float) -> list[Given]:
-    # Not by init_process_group: it names groups by a count of the process, which a group that broke leaves behind, so
-    # that this process and a fresh one would never meet in the next.
+    # init_process_group names groups by a counter of the process. After a broken group, this process and a new one
+    # would count differently, and never find each other.
     group, place = form(PrefixStore("group", store), mine, datetime.timedelta(seconds=timeout))
     given = torch.tensor(mine).to(place)
     rows = [torch.zeros_like(given) for _ in range(mine.world)]
@@ -96,17 +95,17 @@ def _hccl(store: Store, mine: Given, timeout: datetime.timedelta) -> tuple[Any, 
     options._timeout = timeout
     options.global_ranks_in_group = list(range(mine.world))
     options.group_id = f"version {mine.version}"
-    # HCCL is asked only once all members are there.
+    # HCCL is called only when all members have arrived.
     store.set(f"here/{mine.rank}", "yes")
     store.wait([f"here/{rank}" for rank in range(mine.world)], timeout)
     return kind(store, mine.rank, mine.world, options), torch.device("npu", mine.rank)
 
 
 def _in_fork(call: Callable[[], list[Given]], timeout: float) -> list[Given]:
-    """What the call returns, made in a child that is ended after ``timeout`` seconds. Raises RuntimeError."""
+    """Return the result of the call in a child, which is killed after ``timeout`` seconds. Raises RuntimeError."""
     reading, writing = Pipe(duplex=False)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # the child uses nothing that another thread may hold
+        warnings.simplefilter("ignore", DeprecationWarning)  # The child takes no lock of another thread.
         pid = os.fork()
     if pid == 0:
         _child(call, writing)

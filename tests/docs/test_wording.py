@@ -40,6 +40,7 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 SOURCES = (
     *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
     "rallypoint/cli/check/*.py",
+    *("rallypoint/npu/*.py", "tests/npu/*.py"),
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
     *(
         f"rallypoint/{folder}/*.py"

@@ -1,4 +1,4 @@
-"""As a script: torchrun's worker. Rank 1 of the first group is killed; the group that comes after it does the job."""
+"""A worker for torchrun. Rank 1 of the first round is killed, and the next round finishes the job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""As a script: what rank 0 sees when rank 1, or its device, is late. Prints what came of each case, as JSON."""
+"""A script that prints, as JSON, what rank 0 sees when rank 1 or its device is late."""
 
 import json
 import os
@@ -14,11 +14,13 @@ import torch.distributed as dist
 from misuses import FORK, WAIT_S, Case, all_reduce, forked
 from stalling import stall_device
 
+from rallypoint.npu.cann import WATCHDOG_VARIABLES
+
 TIMED_OUT = "ACL stream synchronize failed, error code:507048"
-WATCHDOG = {"TORCH_HCCL_ASYNC_ERROR_HANDLING": None, "TORCH_HCCL_TRACE_BUFFER_SIZE": "16"}
+WATCHDOG = {**dict.fromkeys(WATCHDOG_VARIABLES), "TORCH_HCCL_TRACE_BUFFER_SIZE": "16"}
 
 
-def play(first, second, **variables):
+def run_pair(first, second, **variables):
     """Return the result of rank 0, or the signal that has ended it. Both ranks get the same event."""
     event = FORK.Event()
 
@@ -100,12 +102,14 @@ def outlast_the_group_timeout(event):
 
 
 CASES = {
-    "a rank runs ahead": Case(partial(play, run_ahead, follow, **WATCHDOG), "False, completed 1 of 6, the sum is 63"),
-    "another stream goes on": Case(partial(play, use_another_stream, stay_away), "the sum is 3"),
-    "the peer stays away": Case(partial(play, time_out, stay_away), TIMED_OUT),
-    "the peer's device stalls": Case(partial(play, time_out, stall), TIMED_OUT),
-    "the watchdog finds an error": Case(partial(play, time_out_unseen, stay_away, **WATCHDOG), "exit code -6"),
-    "the watchdog times out": Case(partial(play, outlast_the_group_timeout, stay_away, **WATCHDOG), "exit code -6"),
+    "a rank runs ahead": Case(
+        partial(run_pair, run_ahead, follow, **WATCHDOG), "False, completed 1 of 6, the sum is 63"
+    ),
+    "another stream goes on": Case(partial(run_pair, use_another_stream, stay_away), "the sum is 3"),
+    "the peer stays away": Case(partial(run_pair, time_out, stay_away), TIMED_OUT),
+    "the peer's device stalls": Case(partial(run_pair, time_out, stall), TIMED_OUT),
+    "the watchdog finds an error": Case(partial(run_pair, time_out_unseen, stay_away, **WATCHDOG), "exit code -6"),
+    "the watchdog times out": Case(partial(run_pair, outlast_the_group_timeout, stay_away, **WATCHDOG), "exit code -6"),
 }
 
 

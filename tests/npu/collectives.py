@@ -1,4 +1,4 @@
-"""As a script: what each collective gives three ranks, and what becomes of a rank whose peer fails; as JSON."""
+"""A script that prints, as JSON, the result of each collective on three ranks, also when a peer fails."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import torch.distributed as dist
 from rallypoint.npu.worker import select_device
 
 RANKS = 3
-LARGE = 300_000  # elements: more than fit into shared memory at once
+LARGE = 300_000  # So many elements do not fit into the shared memory at once.
 Op = dist.ReduceOp
 
 
@@ -69,12 +69,12 @@ def scatters(rank: int, device: str) -> Any:
 
 
 def parts(rank: int, device: str) -> list[torch.Tensor]:
-    """What a rank has for each of the ranks."""
+    """Return the tensor that this rank sends to each rank."""
     return [numbers(10 * rank + other, device) for other in range(RANKS)]
 
 
 def all_to_alls(rank: int, device: str) -> Any:
-    """As one tensor that is cut into equal parts. gloo has none: there, what the others would have sent."""
+    """Exchange equal parts of one tensor. gloo lacks this collective, so its result is computed locally."""
     if device == "cpu":
         return [torch.cat([parts(other, device)[rank] for other in range(RANKS)])]
     made = torch.zeros(4 * RANKS, dtype=torch.int64).to(device)
@@ -83,7 +83,7 @@ def all_to_alls(rank: int, device: str) -> Any:
 
 
 def reduce_scatters(rank: int, device: str) -> Any:
-    """gloo has none in every version: there, the sum and the maximum of what the others would have sent."""
+    """Some versions of gloo lack this collective, so its sum and maximum are computed locally."""
     if device == "cpu":
         mine = torch.stack([parts(other, device)[rank] for other in range(RANKS)])
         return [mine.sum(0), mine.max(0).values, mine.sum(0)]
@@ -132,12 +132,12 @@ def all_collectives(rank: int, device: str) -> dict[str, list[str]]:
 
 
 def gathered(rank: int) -> list[int]:
-    """The sum of each rank's numbers, by all_gather."""
+    """All-gather each rank's numbers, and return their sums."""
     return [int(one.cpu().sum()) for one in all_gathers(rank, "npu")]
 
 
 def begin(rank: int) -> None:
-    """All ranks come together, however late one of them is. From then on, a collective has one second."""
+    """Wait for all ranks, however late they are. After that, each collective has one second."""
     gathered(rank)
     os.environ["HCCL_EXEC_TIMEOUT"] = "1"
 
@@ -150,7 +150,7 @@ def killed(rank: int, _: str) -> Any:
 
 
 def refusing(rank: int, _: str) -> Any:
-    """One rank asks for what is not emulated: its part never reaches the others."""
+    """One rank calls something that is not emulated, so its data never reaches the others."""
     begin(rank)
     made = numbers(rank, "npu")
     if rank == 2:
@@ -169,7 +169,7 @@ def unequal(rank: int, _: str) -> Any:
 
 
 def alike(rank: int, _: str) -> Any:
-    """Two collectives of one size are two collectives."""
+    """Two different collectives do not match, even if they have the same size."""
     begin(rank)
     made = numbers(rank, "npu")
     if rank:
@@ -185,7 +185,7 @@ def different(rank: int, _: str) -> Any:
 
 
 def stopped(rank: int, _: str) -> Any:
-    """A peer that only stands still: HCCL's time limit."""
+    """A peer that is only suspended makes the others wait for HCCL's time limit."""
     begin(rank)
     if rank == 2:
         signal.alarm(4)
@@ -214,8 +214,8 @@ def rank_main(what: Callable[[int, str], Any], backend: str, rank: int, meeting:
         return {"error": str(error).splitlines()[0], "seconds": time.monotonic() - started}
 
 
-def play(what: Callable[[int, str], Any], backend: str) -> list[Any]:
-    """What each rank brings back; None for one that was killed. Each is a fork."""
+def run_ranks(what: Callable[[int, str], Any], backend: str) -> list[Any]:
+    """Run each rank in a fork, and return their results. That of a killed rank is None."""
     children = []
     with tempfile.TemporaryDirectory() as place:
         for rank in range(RANKS):
@@ -239,8 +239,8 @@ def play(what: Callable[[int, str], Any], backend: str) -> list[Any]:
 def main() -> None:
     import torch_npu  # noqa: F401
 
-    results = {backend: play(all_collectives, backend) for backend in ("gloo", "hccl")}
-    trouble = {name: play(what, "hccl") for name, what in TROUBLE.items()}
+    results = {backend: run_ranks(all_collectives, backend) for backend in ("gloo", "hccl")}
+    trouble = {name: run_ranks(what, "hccl") for name, what in TROUBLE.items()}
     print(json.dumps({**results, "trouble": trouble}))
 
 

@@ -1,6 +1,6 @@
-"""As a script: agents meet by our handler and prove their group on NPUs while some are killed and others come; as JSON.
+"""A script in which agents join by our handler and all-gather on NPUs, while some are killed and others arrive.
 
-Each agent is a fork; a proof is ``worker.prove``. What comes out is every proof and every break, in order.
+Each agent is a fork that calls ``worker.prove``. The script prints every result and failure in order, as JSON.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.npu import pool, worker
 
-BOUND = 90.0  # seconds for each phase
-PROOF = 11.0 + pool.release_time()  # seconds for a proof, and so for noticing that it will not come
+PHASE_TIMEOUT_S = 90.0
+GATHER_TIMEOUT_S = 11.0 + pool.release_time()  # It takes this long to notice that a member is missing.
 OPTIONS = {"last_call_timeout": 1, "setup_ttl": 2, "joinable_ttl": 2, "frozen_ttl": 2, "keep_alive_ttl": 4}
 DIES = "dies before it gathers"
 
 
 def agent(name: str, endpoint: str, run_id: str, tell: Callable[[dict[str, Any]], None]) -> None:
-    """Meet, prove, and meet again when told, until killed. One that is called ``DIES`` is killed in its proof."""
+    """Join a round and all-gather, again and again. The agent named ``DIES`` is killed during its collective."""
     if name == DIES:
         form = worker._hccl
         me = os.getpid()
@@ -45,7 +45,7 @@ def agent(name: str, endpoint: str, run_id: str, tell: Callable[[dict[str, Any]]
         version = int(handler._rdzv_impl._worker.version or 0)
         met = {"name": name, "version": version, "rank": info.rank, "world": info.world_size}
         try:
-            rows = worker.prove("npu", info.store, info.rank, info.world_size, version, PROOF)
+            rows = worker.prove("npu", info.store, info.rank, info.world_size, version, GATHER_TIMEOUT_S)
             tell({**met, "rows": rows})
         except (RuntimeError, LookupError, ValueError) as error:
             tell({**met, "broken": str(error)})
@@ -53,8 +53,8 @@ def agent(name: str, endpoint: str, run_id: str, tell: Callable[[dict[str, Any]]
             time.sleep(0.1)
 
 
-class Stage:
-    """The agents, and what they have told."""
+class Agents:
+    """The running agents and their reports."""
 
     def __init__(self, endpoint: str, run_id: str) -> None:
         self.endpoint, self.run_id = endpoint, run_id
@@ -73,7 +73,7 @@ class Stage:
         self.pids[name] = pid
 
     def tell(self, report: dict[str, Any]) -> None:
-        os.write(self.writing, json.dumps(report).encode() + b"\n")  # shorter than a pipe's atomic write
+        os.write(self.writing, json.dumps(report).encode() + b"\n")  # So short a write to a pipe is atomic.
 
     def kill(self, name: str) -> None:
         pid = self.pids.pop(name)
@@ -81,8 +81,8 @@ class Stage:
         os.waitpid(pid, 0)
 
     def proved(self, names: set[str]) -> None:
-        """Wait until these have proved a version of just them. Raises TimeoutError."""
-        deadline = time.monotonic() + BOUND
+        """Wait until exactly these agents have all-gathered in one round. Raises TimeoutError."""
+        deadline = time.monotonic() + PHASE_TIMEOUT_S
         start = len(self.told)
         while True:
             groups: dict[int, set[str]] = {}
@@ -99,21 +99,21 @@ class Stage:
 
 def main(endpoint: str, run_id: str) -> None:
     worker.prepare("npu")
-    stage = Stage(endpoint, run_id)
+    agents = Agents(endpoint, run_id)
     try:
         for name in ("a", "b", "c"):
-            stage.start(name)
-        stage.proved({"a", "b", "c"})
-        stage.kill("b")
-        stage.proved({"a", "c"})
-        stage.start(DIES)
-        stage.proved({"a", "c"})
-        stage.start("d")
-        stage.proved({"a", "c", "d"})
+            agents.start(name)
+        agents.proved({"a", "b", "c"})
+        agents.kill("b")
+        agents.proved({"a", "c"})
+        agents.start(DIES)
+        agents.proved({"a", "c"})
+        agents.start("d")
+        agents.proved({"a", "c", "d"})
     finally:
-        for name in list(stage.pids):
-            stage.kill(name)
-    print(json.dumps(stage.told))
+        for name in list(agents.pids):
+            agents.kill(name)
+    print(json.dumps(agents.told))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""As a script: do what real devices refuse, and the same with its remedy. Prints what came of each case, as JSON."""
+"""A script that does what real devices refuse, with and without the remedy, and prints the results as JSON."""
 
 import json
 import multiprocessing
 import os
+import signal
 import socket
 import sys
 import tempfile
@@ -11,6 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from multiprocessing.connection import wait
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -137,6 +139,17 @@ def start_is_slow():
     return f"at least 5 s: {time.monotonic() - started >= 5}"
 
 
+def is_sigterm_caught():
+    torch.ones(1).to("npu")
+    caught = int(Path("/proc/self/status").read_text().partition("SigCgt:")[2].split()[0], 16)
+    return f"SIGTERM is caught: {bool(caught >> signal.SIGTERM - 1 & 1)}"
+
+
+def end_by_sigterm():
+    torch.ones(1).to("npu")
+    signal.raise_signal(signal.SIGTERM)
+
+
 def count_devices(listed):
     return alone(lambda: f"{torch.npu.device_count()} devices", RALLYPOINT_EMULATED_NPUS="8", **{VISIBLE: listed})
 
@@ -160,6 +173,9 @@ CASES = {
     "after a clean exit": Case(partial(after_another_process, None, exits_cleanly=True), "the sum is 1"),
     "a fork after use": Case(partial(alone, fork_after_use, TASK_QUEUE_ENABLE="0"), "had already used CANN"),
     "a slow start": Case(partial(alone, start_is_slow, RALLYPOINT_EMULATED_START=None), "at least 5 s: True"),
+    "a native handler": Case(partial(alone, is_sigterm_caught), "caught: True"),
+    "no native handler": Case(partial(alone, is_sigterm_caught, ASCEND_COREDUMP_SIGNAL="none"), "caught: False"),
+    "a signal that is passed on": Case(partial(alone, end_by_sigterm), "exit code -15"),
     "a list up to a missing device": Case(partial(count_devices, "1,3,8,4"), "2 devices"),
     "a list up to a space": Case(partial(count_devices, "1, 2,3"), "1 devices"),
     "a list that descends": Case(partial(count_devices, "3,1"), "0 devices"),

@@ -1,4 +1,4 @@
-"""The operations that are emulated, each as a function of the device. As a script: what they give on an NPU, as JSON.
+"""The emulated operations, as functions of the device. As a script, it prints their results on an NPU as JSON.
 
 rallypoint/npu/README.md lists them by these names.
 """
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 WHOLE = (torch.int8, torch.uint8, torch.int16, torch.int32, torch.int64)
-REAL = (torch.float16, torch.bfloat16, torch.float32)  # torch_npu makes float32 of a float64 on these devices
+REAL = (torch.float16, torch.bfloat16, torch.float32)  # torch_npu converts float64 to float32 on these devices.
 EVERY = (*WHOLE, *REAL, torch.bool)
 VALUES = [0, 1, 2, 3, 5, 100]
 
@@ -64,7 +64,7 @@ def arithmetic(device: str) -> Any:
         made.append(c)
     truth = tensor(device, torch.bool)
     half, whole = tensor(device, torch.float16), tensor(device, torch.int32, [70000] * 6)
-    made += [half + whole, half * whole, half - whole]  # the whole numbers are infinite there
+    made += [half + whole, half * whole, half - whole]  # These integers overflow to infinity in float16.
     return [*made, truth + truth, truth * truth, torch.add(truth, truth, alpha=-1)]
 
 
@@ -74,7 +74,7 @@ def broadcasts(device: str) -> Any:
 
 
 def numbers(device: str) -> Any:
-    """Python's numbers are 64 bits wide, and torch rounds them first."""
+    """Python's numbers have 64 bits, and torch rounds them before it calculates."""
     made = []
     for dtype in REAL:
         a = torch.tensor([0.1, 1.0, 2.5, -3.3], dtype=dtype).to(device)
@@ -87,7 +87,7 @@ def comparisons(device: str) -> Any:
     for dtype in EVERY:
         a, b = tensor(device, dtype), tensor(device, dtype, [1, 1, 2, 0, 5, 99])
         made += [a == b, a != b, a < b, a <= b, a > b, a >= b, a == 1, a > 2]
-    # A number, or a tensor without dimensions, is first brought to the type of the others.
+    # A number, or a tensor without dimensions, is first converted to the type of the others.
     a, far = tensor(device, torch.uint8), torch.tensor(257, dtype=torch.int16).to(device)
     return [*made, a == -255, a < 1000, a == far, far > a, tensor(device, torch.int32) < far]
 
@@ -129,13 +129,13 @@ OPERATIONS: dict[str, Callable[[str], Any]] = {
 
 
 def results(name: str, device: str) -> list[str]:
-    """Each tensor with its type and shape, bit for bit."""
+    """Describe each resulting tensor exactly, with its type and shape."""
     tensors = [one.cpu() for one in OPERATIONS[name](device)]
     return [f"{one.dtype} {list(one.shape)} {one.tolist()}" for one in tensors]
 
 
 def main() -> None:
-    """Each in a fork: what is refused in one leaves the others alone."""
+    """Run each operation in a fork, so that a refusal does not affect the others."""
     import torch_npu  # noqa: F401
 
     found = {}

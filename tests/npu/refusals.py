@@ -1,6 +1,6 @@
-"""As a script: what torch operations beyond the emulated ones give on an NPU, each in a fork, as JSON.
+"""A script that runs operations beyond the emulated ones on an NPU, each in a fork, and prints the outcomes as JSON.
 
-An outcome is "same" (as on a CPU), "refused", or what else came back: that would be made-up data.
+An outcome is "same" if it equals that on a CPU, or "refused". Anything else is data that the emulation has made up.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ OPERATIONS: dict[str, Operation] = {
 }
 
 
-# What no device can do: a CPU refuses these, too.
+# These operations are invalid, so a CPU refuses them, too.
 OPERATIONS |= {
     "copy of another shape": lambda a, b: a.clone().copy_(b[:2]),
     "sum in place with another shape": lambda a, b: a[0].clone().add_(b),
@@ -72,21 +72,21 @@ OPERATIONS |= {
 
 
 def refused_before(a: torch.Tensor, b: torch.Tensor) -> Any:
-    """What is on the device already is out of reach, too, once something was refused and nobody looked."""
+    """After an unnoticed refusal, even data that is already on the device cannot be read."""
     with contextlib.suppress(RuntimeError):
         (a @ b).cpu()
     return a.cpu()
 
 
 def refused_again(a: torch.Tensor, b: torch.Tensor) -> Any:
-    """torch_npu raises an error of its queue once; then it skips what is queued, and would return what memory held."""
+    """torch_npu raises an error of its queue only once. Then it skips queued work, and would return stale memory."""
     with contextlib.suppress(RuntimeError):
         (a @ b).cpu()
     return (a + b).cpu()
 
 
 def refused_unseen(a: torch.Tensor, b: torch.Tensor) -> Any:
-    """A queued operator that is refused spoils those behind it."""
+    """When a queued operator is refused, those behind it fail, too."""
     c = a @ b
     return (c * 0 + a).cpu()
 
@@ -102,7 +102,7 @@ def operands(device: str) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def result(operation: Operation, device: str) -> torch.Tensor | None:
-    """None if it is refused."""
+    """Return the operation's result, or None if it is refused."""
     try:
         found: torch.Tensor = operation(*operands(device)).detach().cpu()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""A long kernel for the NPU of this process."""
+"""Imitates a long kernel on the NPU of this process."""
 
 import ctypes
 

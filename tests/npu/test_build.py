@@ -1,4 +1,4 @@
-"""The emulation is built once, whole or not at all, and what it needs is said in one line."""
+"""The emulation is built once and atomically, and a missing prerequisite is reported in one line."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ print(*found.libraries, *found.symbols)
 
 @pytest.fixture
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cann: Cann) -> Path:
-    """An empty cache, where the emulation would be built."""
+    """Return an empty cache for the emulation."""
     if not cann.emulated:
         pytest.skip("not checked: the build of the emulation: there is a real NPU")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
@@ -53,7 +53,7 @@ def test_a_text_that_does_not_compile_is_shown(cache: Path, monkeypatch: pytest.
 def test_any_folder_will_do_and_what_a_killed_build_left_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cache: Path
 ) -> None:
-    """Names that a shell, a linker's options or another working directory would take apart."""
+    """A shell or the linker would split these names, and a relative one depends on the working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", "a, b 'c'")
     entries = tmp_path / "a, b 'c'" / "rallypoint" / "npu"
@@ -127,7 +127,7 @@ def test_a_real_npu_that_cannot_be_used_is_one_line(
 
 @pytest.mark.ci
 def test_what_was_built_before_is_not_taken_for_the_systems(cann: Cann) -> None:
-    """Where the libraries are on the linker's path already, as for everything that runs on the emulation."""
+    """Every process that runs on the emulation has our libraries on the linker's path."""
     if not cann.emulated:
         pytest.skip("not checked: the build of the emulation: there is a real NPU")
     ran = subprocess.run(
@@ -141,7 +141,7 @@ def test_what_was_built_before_is_not_taken_for_the_systems(cann: Cann) -> None:
 def test_what_must_come_before_torchs_own_libraries_is_loaded_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CUDA builds of torch: only there are such libraries built."""
+    """These libraries are built only for CUDA builds of torch."""
     monkeypatch.setenv("LD_PRELOAD", "another.so")
     for name in ("beside_cuda.so", "libc10.so", "libtorch_cuda.so"):
         (tmp_path / name).touch()

@@ -1,4 +1,4 @@
-"""The emulation computes what a CPU computes, or refuses; it is said which of real and emulated it is."""
+"""The emulation computes what a CPU computes, or refuses. Reports say whether the devices are real or emulated."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_an_operation_gives_what_it_gives_on_a_cpu(name: str, computed: Any) -> 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", refusals.OPERATIONS)
 def test_no_operation_gives_made_up_data(name: str, beyond: Any, cann: Cann) -> None:
-    """Beyond the emulated operations: an error, or what a CPU gives."""
+    """An operation that is not emulated either fails or gives the same result as on a CPU."""
     assert beyond[name] in {"refused", "same"} if cann.emulated else {"same"}
 
 

@@ -15,6 +15,7 @@ from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.workers import devices
+from rallypoint.npu.cann import WATCHDOG_VARIABLES
 from rallypoint.npu.pool import LOCKS, RELEASE, VISIBLE
 
 PATIENCE_S = 300  # Each round imports torch_npu, and waits for its devices.
@@ -118,7 +119,8 @@ class NpuJob(ScriptJob):
         os.environ.update(environment, RALLYPOINT_EMULATED_NPUS="6", RALLYPOINT_EMULATED_START="0")
         os.environ[LOCKS] = str(self.path / "devices")
         os.environ["PYTHONPATH"] += os.pathsep + str(Path(__file__).parent)
-        del os.environ[RELEASE], os.environ["TORCH_HCCL_ASYNC_ERROR_HANDLING"]
+        for name in RELEASE, *WATCHDOG_VARIABLES:
+            del os.environ[name]
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         self.runs(SCRIPT.format(rounds=rounds) + script, nodes)
 

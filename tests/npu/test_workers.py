@@ -1,4 +1,4 @@
-"""NPU workers: ranks and world sizes are judged on what they gathered by hccl, through kills and rejoins."""
+"""NPU workers all-gather the right ranks and world sizes with hccl, also after kills and rejoins."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rallypoint.testing.run import replay
 
 Script = Callable[..., Any]
 HERE = Path(__file__).parent
-DEVICES = 4  # as the fixture has them
+DEVICES = 4  # The fixture has so many.
 
 
 @pytest.mark.ci
@@ -52,11 +52,11 @@ def test_a_whole_job_with_hccl_survives_a_killed_node(cann: Cann) -> None:
 
 ON_V3 = pytest.param("rallypoint-etcd3", marks=pytest.mark.v3)
 BACKENDS = ("rallypoint", ON_V3, "rallypoint-etcd-v2", "etcd", "etcd-v2")
-TORCHRUN = 200.0  # seconds for two agents with their workers, each of which imports torch_npu
+TORCHRUN = 200.0  # A job may take so many seconds, because each agent and worker imports torch_npu.
 
 
 def job(backend: str, cann: Cann, etcd_server: EtcdServer, *worker: str, **variables: str) -> str:
-    """A torchrun job of two agents; torch_npu is loaded in the agents, too."""
+    """Run a job of two torchrun agents, which load torch_npu, too."""
     where = (backend, etcd_server.get_endpoint(), uuid.uuid4().hex)
     with lease_devices(cann.environment | {"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"} | variables, 2) as environment:
         return run_job(*where, device="npu", environment=environment, timeout=TORCHRUN, worker=worker or WORKER)
@@ -79,8 +79,8 @@ def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", PROTOCOLS)
-def test_drawn_jobs_prove_their_groups_by_hccl(cann: Cann, backend: str) -> None:
-    """What `rallypoint check --device npu` plays: kills and rejoins, every request replayed in the model."""
+def test_random_jobs_all_gather_by_hccl(cann: Cann, backend: str) -> None:
+    """These are the jobs of `rallypoint check --device npu`, whose requests are all replayed in the model."""
     target = HandlerTarget(backend, "", "npu", cann.environment, max_nodes=DEVICES).with_profile("sample")
     result = search([target], 8, 1)[backend]
     assert result.verdict == "holds", result.failure

@@ -1,8 +1,8 @@
-/* A library of its own, loaded before all others, where torch is a CUDA build (2.13.0).
+/* A separate library, which is loaded before all others if torch is a CUDA build (2.13.0).
  *
- * libc10 holds the names of the allocator options that devices add to its own, and ends the process at a name that is
- * there already. CUDA's part of torch and torch_npu add one of the same name. So torch_npu gets a set of its own here,
- * and everybody else the one of libc10: all that is lost is that options of NPUs are not looked up in it.
+ * libc10 keeps the names of the devices' allocator options, and ends the process when a name is added twice. torch's
+ * CUDA libraries and torch_npu add one common name. So torch_npu gets a separate set here, and all other callers get
+ * that of libc10. The only loss is that libc10 does not find the options of NPUs.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,4 +1,4 @@
-/* The collectives of the emulated HCCL: each rank lays its part into its slot, all meet, each reads, all meet again. */
+/* The collectives of the emulated HCCL: each rank writes its slot, waits for all, reads, and waits for all again. */
 #include "hccl.h"
 
 #include "cann.h"
@@ -30,7 +30,7 @@ static int all_ask_for(communicator *it, const request *wanted) {
   return 1;
 }
 
-/* Every rank's part, in the order of ranks, to every rank. ``from`` NULL: nobody looks at this one's. */
+/* Gives every rank all parts in rank order. `from` is NULL if no rank needs this rank's part. */
 static int gather(communicator *it, request wanted, size_t size, const char *from, char *to) {
   int error = H_OK;
   size_t done = 0;
@@ -47,7 +47,7 @@ static int gather(communicator *it, request wanted, size_t size, const char *fro
   return H_OK;
 }
 
-/* Those of HcclReduceOp, and two ways to take shares as they are. */
+/* The values of HcclReduceOp, and two ways to take shares without reducing them. */
 enum { SUM = 0, PRODUCT = 1, MAXIMUM = 2, MINIMUM = 3, SIDE_BY_SIDE = 1000, OF_ROOT };
 
 #define COMBINED(a, b, how) \
@@ -69,7 +69,7 @@ static void combine(char *result, const char *part, uint64_t count, int type, in
   }
 }
 
-/* Any collective: all get all parts, and each takes its shares from them. ``to`` NULL: this rank takes nothing. */
+/* In every collective, each rank gets all parts and takes its shares. `to` is NULL if this rank takes nothing. */
 static int collect(communicator *it, request wanted, const char *from, char *to) {
   size_t size = bytes_of(wanted.count, wanted.type), part = wanted.is_split ? size * it->ranks : size;
   char *parts = malloc(part * it->ranks + 1);
@@ -148,7 +148,7 @@ int HcclAlltoAll(void *from, uint64_t count, int type, void *to, uint64_t other_
 int HcclAlltoAllV(void) { return refuse("%s", __func__); }
 int HcclBatchSendRecv(void) { return refuse("%s", __func__); }
 
-/* Send and receive: a letter at a time, each put when the one before it was taken. The root is the peer. */
+/* Sends and receives one message at a time, each after the last one has been taken. `root` names the peer. */
 static int send_letters(communicator *it, request wanted, const char *from, char *to) {
   letter *post = &it->all->letters[it->rank][wanted.root];
   size_t size = bytes_of(wanted.count, wanted.type);

@@ -1,13 +1,15 @@
-/* Process, devices, contexts, and what the emulation says of itself.
+/* Initialization, devices, contexts, and the versions that the emulation reports.
  *
  * RALLYPOINT_EMULATED_NPUS: the number of devices; without it there is none.
  * RALLYPOINT_EMULATED_START: the seconds that a process needs to open a device.
  * ASCEND_RT_VISIBLE_DEVICES: the devices that a process sees, as with CANN.
+ * ASCEND_COREDUMP_SIGNAL: with "none", SIGTERM is not caught, as with CANN.
  */
 #include "cann.h"
 
 #include <ctype.h>
 #include <errno.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -69,7 +71,23 @@ static void wait_for_start(void) {
   while (nanosleep(&left, &left) && errno == EINTR) continue;
 }
 
+static struct sigaction earlier_action;
+
+/* CANN dumps the stack at this point. Then the signal does what it would have done without CANN. */
+static void pass_signal_on(int number) {
+  sigaction(number, &earlier_action, NULL);
+  raise(number);
+}
+
+static void catch_sigterm(void) {
+  static int is_done;
+  const char *choice = getenv("ASCEND_COREDUMP_SIGNAL");
+  if (is_done++ || (choice && !strcmp(choice, "none"))) return;
+  sigaction(SIGTERM, &(struct sigaction){.sa_handler = pass_signal_on}, &earlier_action);
+}
+
 int aclInit(const char *configuration) {
+  catch_sigterm();
   fprintf(stderr, "CANN: emulated (%d devices)\n", device_count());
   return start_runtime();
 }
@@ -150,7 +168,7 @@ int aclrtGetDeviceInfo(uint32_t device, int what, int64_t *value) {
   return OK;
 }
 
-/* Settings that change no result of what is emulated: accepted. */
+/* These settings are accepted, because they change no emulated result. */
 int aclrtSetDeviceSatMode(int mode) { return OK; }
 int aclrtSetOpExecuteTimeOut(uint32_t seconds) { return OK; }
 int aclrtSetOpExecuteTimeOutV2(uint64_t wanted, uint64_t *actual) {

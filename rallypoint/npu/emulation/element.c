@@ -1,4 +1,4 @@
-/* Elements of tensors: their size, and their value as a real or as a whole number. */
+/* Elements of tensors: their size, and their value as a float or an integer. */
 #include "cann.h"
 
 #include <string.h>
@@ -40,8 +40,7 @@ static float of_half(uint16_t half) {
   return sign ? -small : small;
 }
 
-/* To the nearest half, to the even one of two: a float's addition does that rounding when the sum's last place is the
-   half's last place. */
+/* Rounds to the nearest half, with ties to even. A float's addition does that if the sum's last place is the half's. */
 static uint16_t to_half(float value) {
   uint32_t bits = to_bits(value), sign = bits >> 16 & 0x8000, size = bits & 0x7FFFFFFF;
   if (size > 0x7F800000) return sign | 0x7E00;       /* not a number */

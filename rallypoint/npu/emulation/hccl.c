@@ -19,18 +19,18 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-/* Microseconds between two looks: at first, and after so many looks. */
+/* Microseconds between two polls, at first and after so many polls. */
 #define SHORT_PAUSE 100
 #define LONG_PAUSE 2000
 #define SHORT_PAUSES 100
-#define DEATH_LOOK 20 /* looks between two looks for dead ranks */
+#define DEATH_LOOK 20 /* polls between two checks for dead ranks */
 
 typedef struct {
   int32_t maker, file, port; /* a process, and two of its file descriptors */
   char path[4096];
 } __attribute__((packed)) root_info; /* It has the size of HcclRootInfo. */
 
-/* 0 asks for no limit; here everything has one. */
+/* The value 0 asks for no limit, but every wait of the emulation has one. */
 static double seconds_of(const char *variable, double fallback) {
   const char *text = getenv(variable);
   double seconds = text ? atof(text) : 0;
@@ -67,7 +67,7 @@ static int is_there(const uint32_t *word, uint32_t value, int is_equal) {
   return (__atomic_load_n(word, __ATOMIC_SEQ_CST) == value) == is_equal;
 }
 
-/* Until the word has (or no longer has) the value. A communicator that broke once stays broken for all its ranks. */
+/* Waits until the word has, or no longer has, the value. A broken communicator stays broken for all its ranks. */
 int await(communicator *it, const uint32_t *word, uint32_t value, int is_equal, double seconds) {
   double end = now() + seconds;
   for (long pauses = 0; !is_there(word, value, is_equal); pauses++) {

@@ -27,8 +27,8 @@ typedef struct {
   char data[LETTER];
 } letter;
 
-/* What a rank asks for in a collective: all must ask for the same. ``how``: what a rank makes of the shares that it gets.
-   ``is_split``: a rank gives each a share of its own, not all the same one. ``count``: elements in a share. */
+/* A rank's request in a collective, which must be the same on all ranks. `how` says how a rank combines its shares.
+   With `is_split`, a rank sends a different share to each rank. `count` is the number of elements in a share. */
 typedef struct {
   char name[24];
   uint64_t count;

@@ -1,7 +1,7 @@
 /* What happens when something is asked for that is not emulated, or when a collective fails: the devices are lost.
  *
  * torch_npu may learn of an error late, or not at all: its operators run in a queue. So an error code is not enough. The
- * loss is said on standard error, and from then on every copy, launch, synchronisation and collective of this process
+ * loss is logged to standard error, and from then on every copy, launch, synchronisation and collective of this process
  * fails: no value can reach Python that an operator should have computed and did not.
  */
 #include "cann.h"
@@ -46,8 +46,7 @@ int start_runtime(void) {
   return runtime_owner == getpid() ? OK : lost();
 }
 
-/* For the generated stubs: functions that return an error code, and functions that return anything else, where no
-   value would be an honest one. */
+/* The generated stubs call these. A stub refuses if it can return an error code, and otherwise aborts. */
 int rallypoint_cann_refuse(const char *name) { return refuse("%s", name); }
 
 void rallypoint_cann_abort(const char *name) {

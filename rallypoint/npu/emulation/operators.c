@@ -8,10 +8,10 @@
 #include <math.h>
 #include <string.h>
 
-/* torch's CPU computes halves in float32. There it leaves the number of a product; that of a sum is a half first. */
+/* On a CPU, torch computes halves in float32. It rounds a scalar to a half for a sum, but not for a product. */
 static int computes_in(int type) { return type == FLOAT64 ? FLOAT64 : FLOAT32; }
 
-/* A real that no whole number of the type is near to becomes another one on each kind of processor. */
+/* A float outside the integer type's range converts differently on each kind of processor. */
 static void store_number(const executor *it, char *out, double value) {
   int type = it->out->type;
   store_real(out, type, value);
@@ -42,7 +42,7 @@ OPERATOR(InplaceZero, (tensor *out), fill, out)
 OPERATOR(InplaceOne, (tensor *out), fill, out, .constant = 1)
 OPERATOR(InplaceFillScalar, (tensor *out, scalar *number), fill, out, .number = number)
 
-/* Truth values, whole numbers, reals. */
+/* The kinds are booleans, integers and floats, in this order. */
 static int kind(int type) { return type == BOOL ? 0 : is_whole(type) ? 1 : 2; }
 
 /* The second operand: an element of b, or a number. */
@@ -65,7 +65,7 @@ static int common_type(const executor *it) {
   return kind(first) == 2 ? FLOAT32 : INT64;
 }
 
-/* No result is of a lower kind than an operand, in place neither. */
+/* A result is never of a lower kind than an operand, not even in place. */
 static int calculate(const executor *it, element_function *function) {
   int out = kind(it->out->type);
   if (kind(it->a->type) > out || kind(second_type(it)) > out)
@@ -100,7 +100,7 @@ static void multiply_one(const executor *it, char *out, const char *a, const cha
 }
 static int multiply(const executor *it) { return calculate(it, multiply_one); }
 
-/* With a tensor, and with a number (the names with an s); into a new tensor, and in place. */
+/* Each operator takes a tensor or, with an s in its name, a scalar. It writes a new tensor or works in place. */
 OPERATOR(Add, (tensor *a, tensor *b, scalar *by, tensor *out), add, out, a, b, .alpha = by, .constant = 1)
 OPERATOR(Adds, (tensor *a, scalar *b, scalar *by, tensor *out), add, out, a, .number = b, .alpha = by, .constant = 1)
 OPERATOR(InplaceAdd, (tensor *a, tensor *b, scalar *by), add, a, a, b, .alpha = by, .constant = 1)
@@ -116,7 +116,7 @@ OPERATOR(Muls, (tensor *a, scalar *b, tensor *out), multiply, out, a, .number = 
 OPERATOR(InplaceMul, (tensor *a, tensor *b), multiply, a, a, b)
 OPERATOR(InplaceMuls, (tensor *a, scalar *b), multiply, a, a, .number = b)
 
-/* Of whole numbers the lower bits are left, as when torch brings a number to a narrower type. */
+/* An integer keeps its lower bits, as when torch converts it to a narrower type. */
 static int64_t wrapped(int64_t value, int type) {
   char element[16];
   store_whole(element, type, value);

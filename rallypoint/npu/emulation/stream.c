@@ -86,7 +86,7 @@ int aclrtEventGetTimestamp(void *one, uint64_t *microseconds) {
 
 int aclrtSubscribeReport(uint64_t thread, void *one) { return OK; }
 int aclrtUnSubscribeReport(uint64_t thread, void *one) { return OK; }
-/* The thread that serves callbacks finds none to serve: their streams run them. */
+/* The streams run their callbacks themselves, so the thread for callbacks has nothing to do. */
 int aclrtProcessReport(int32_t milliseconds) {
   struct timespec wait = {0, 1000000L * (milliseconds < 0 || milliseconds > 100 ? 100 : milliseconds)};
   nanosleep(&wait, NULL);
