@@ -4,6 +4,7 @@ import argparse
 from pathlib import Path
 
 import torch
+import torch._dynamo  # The optimizer imports it anyway. In this place, preload=true can do that in advance.
 from accelerate import Accelerator
 from complete_checkpoints import find_checkpoint, new_checkpoint, step_of
 

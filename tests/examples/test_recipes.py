@@ -81,7 +81,7 @@ def launch_as_in_the_manual(job, launcher):
 
 def begin_like(recipe):
     """Return the script with the recipe's own imports, which are all that ``preload`` can see of it."""
-    imports = re.findall(r"^(?:import|from) .*", recipe.read_text(), re.M)
+    imports = re.findall(r"^(?:import|from) [^#\n]*", recipe.read_text(), re.M)
     return SCRIPT.replace("# IMPORTS", "; ".join(imports))
 
 

@@ -84,12 +84,21 @@ class Preload:
         names, failure = {"__name__": importer}, ""
         try:
             exec(compile("\n" * (line - 1) + statement, path, "exec"), names)
+            failure = self._find_replaced_name()
         except BaseException as error:
             failure = f"it raises {error!r}"
         if problem := self._find_problem() or failure:
             raise Refusal(f"at `{statement}` ({problem})")
-        for taken in names.keys() - {"__name__", "__builtins__"} if name else ():
-            self._taken_names[module, taken] = _read_names(sys.modules.get(module)).get(taken)
+        for taken, value in names.items() if name else ():
+            if not taken.startswith("__") and _read_names(sys.modules.get(module)).get(taken, self) is value:
+                self._taken_names[module, taken] = value
+
+    def _find_replaced_name(self) -> str:
+        """A cold script has taken the old value before this import, but a warm one would take the new value."""
+        for (module, name), value in self._taken_names.items():
+            if getattr(sys.modules[module], name) is not value:
+                return f"it replaces {module}.{name}, which the script takes earlier"
+        return ""
 
     def _find_problem(self) -> str:
         """Return why the last import might have had another result in its place in the script, or ""."""
@@ -99,9 +108,6 @@ class Preload:
             return f"it changes {variables[0]}, which the script reads"
         if sys.path[:1] != [self._folder]:
             return "it puts a folder before the script's on sys.path"
-        for (module, name), value in self._taken_names.items():
-            if _read_names(sys.modules.get(module)).get(name) is not value:
-                return f"it replaces {module}.{name}, which the script takes earlier"
         return self._gate.refusal or ("it initializes a device" if _is_device_initialized() else "")
 
     def _show_warning(self, warnings: "dict[str, Any]", show: "Callable[[object], None]", message: object) -> None:

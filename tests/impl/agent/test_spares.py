@@ -110,6 +110,17 @@ def test_preloading_ends_at_the_first_library_that_is_left_out_and_the_log_says_
 
 @pytest.mark.ci
 @in_own_process
+def test_a_lazy_module_may_replace_itself_as_transformers_does():
+    lazy = "again = sys.modules['first'] = type(os)('first')\nagain.__getattr__ = {'Model': int}.get"
+    install({"site-packages/first.py": "Model = int", "site-packages/last.py": lazy})
+    write_script("sys; from first import Model; import last")
+    words = [sys.executable, "job/train.py"]
+    with keep_script_spare(words) as spares:
+        assert run_worker(words, spares).preloaded == ["first", "last"]
+
+
+@pytest.mark.ci
+@in_own_process
 def test_a_spare_never_initializes_a_device_and_its_worker_can():
     install({"site-packages/first.py": "", "site-packages/last.py": "torch._C._cuda_init()", **DEVICE})
     write_script("first, last")
