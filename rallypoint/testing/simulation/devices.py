@@ -50,7 +50,9 @@ class Host(Protocol):
 
     is_hung: bool
     is_stopping: bool
-    exit_code: int | None
+
+    @property
+    def has_ended(self) -> bool: ...
 
     def end(self, outcome: Outcome, exit_code: int, error: str = "") -> None: ...
 
@@ -87,7 +89,7 @@ class Device:
     def run_host(self, now: float) -> None:
         needs_result = self._enqueued % self._spec.run_ahead[self._rank % len(self._spec.run_ahead)] == 0
         is_blocked = len(self._enqueued_at) >= (1 if needs_result else QUEUE_LENGTH)
-        if is_blocked or self._host.is_hung or self._host.is_stopping or self._host.exit_code is not None:
+        if is_blocked or self._host.is_hung or self._host.is_stopping or self._host.has_ended:
             return
         operation = self._operation(self._enqueued)
         self._enqueued_at.append(now)
@@ -107,7 +109,7 @@ class Device:
                 peer._enqueued_at.popleft()
 
     def _has_reached(self, number: int) -> bool:
-        return self.completed == number < self._enqueued and not self.is_stalled and self._host.exit_code is None
+        return self.completed == number < self._enqueued and not self.is_stalled and not self._host.has_ended
 
     def run_watchdog(self, now: float, random: Random) -> None:
         is_watched = self._spec.is_hccl or self._recorded > self._recorded_as_complete

@@ -238,6 +238,10 @@ class WorkerProcess(Child):
         self._training.call_after(START_S, agent.spec.start_s, self._join_store)
         self._training.on_change()
 
+    @property
+    def has_ended(self) -> bool:
+        return not self.record.is_running
+
     def status(self) -> WorkerStatus:
         """Return what the worker's hook would say. A group's collectives advance until a member hangs or ends."""
         now, collectives, is_waiting = self.agent.world.now, {}, False
