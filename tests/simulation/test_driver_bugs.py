@@ -1,4 +1,4 @@
-"""Bugs in the drivers break an invariant, because the simulation runs their code."""
+"""Bugs in the drivers break an invariant, because the simulation runs their code, and makes races common."""
 
 from typing import NamedTuple
 
@@ -13,10 +13,12 @@ from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE
 
 pytestmark = pytest.mark.ci
-SEEDS = range(10)
+SEEDS = range(40)
+"""A race needs a few of these."""
 SLOW_NODE = NodeSpec(2, stop_s=5, habits="handler,idle child")
 TRAINING = Start("A"), Start("B", SLOW_NODE), Settle(), Wait(3)
 PAUSE = Fault(FaultKind.PAUSE, "B", 70)
+RACE = Fault(FaultKind.STORE_ERRATIC, seconds=8), *(Fault(FaultKind.FAIL_WORKER, name) for name in "BC")
 
 
 class Bug(NamedTuple):
@@ -44,6 +46,13 @@ BUGS = {
     ),
     "a signal is forwarded twice": Bug(
         "agent/signals.py", "if skips_first else 0", "if False else 0", (*TRAINING, Fault(FaultKind.TERMINATE, "B"))
+    ),
+    "a lost race for the record counts as won": Bug(
+        "job/record.py",
+        "self._record_text, text) == text",
+        "self._record_text, text)",
+        (*map(Start, "ABC"), Settle(), *RACE),
+        C10D,
     ),
     "nobody writes a batch": Bug(
         "dynamic/batch.py", "entry.count == 1", "False", tuple(map(Start, "ABC")), C10D, BATCHING_MAX_NODES
