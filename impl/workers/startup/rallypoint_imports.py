@@ -8,6 +8,8 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from typing import Any
 
+GENERATED_MODULE = "_remote_module_non_scriptable"  # An older torch writes this file anew in each process.
+LOADED_BY_TORCH = (GENERATED_MODULE, "rallypoint")  # The second is a plug-in, also if its installation is editable.
 DEVICE_ENTRIES = {"torch._C": ("_cuda_init",), "torch_npu._C": ("_npu_init", "_npu_setDevice")}
 """The native functions through which torch and torch_npu begin to use a device."""
 
@@ -47,8 +49,8 @@ class ImportGate:
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
                 places = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])
-                if name != "rallypoint" and not all(self._is_library(name, place) for place in places):
-                    self._refuse(f"{name} is no installed library")  # torch imports rallypoint as a plug-in.
+                if name not in LOADED_BY_TORCH and not all(self._is_library(name, place) for place in places):
+                    self._refuse(f"{name} is no installed library")
                 return spec
         return None
 

@@ -17,10 +17,10 @@ import time
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:  # The agent imports this file for its constants.
     from .rallypoint_environment import EnvironmentWatch
-    from .rallypoint_imports import ImportGate, Refusal
+    from .rallypoint_imports import GENERATED_MODULE, ImportGate, Refusal
 else:
     from rallypoint_environment import EnvironmentWatch
-    from rallypoint_imports import ImportGate, Refusal
+    from rallypoint_imports import GENERATED_MODULE, ImportGate, Refusal
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
@@ -29,7 +29,6 @@ SPARE_VARIABLE = "RALLYPOINT_SPARE"
 END_VARIABLE = "RALLYPOINT_SPARE_END"
 MAX_MESSAGE_BYTES = 1 << 20
 OUTPUTS = (1, 2)
-GENERATED_MODULE = "_remote_module_non_scriptable"  # An older torch writes this file anew in each process.
 
 
 class Preload:

@@ -29,6 +29,11 @@ from rallypoint.testing.contracts.drivers.preload import (
     wait_for_imports,
 )
 
+GENERATE_AS_OLD_TORCH = """
+open("_remote_module_non_scriptable.py", "w").close()
+sys.path.append(os.getcwd())
+import _remote_module_non_scriptable
+"""
 DEVICE = {
     "site-packages/torch/__init__.py": "import torch._C, torch.cuda",
     "site-packages/torch/_C.py": "def _cuda_init(): open(f'device-{os.getpid()}', 'w').close()",
@@ -88,6 +93,7 @@ def test_a_spare_that_does_not_fit_is_ended_and_not_used(problem):
     ("path", "source", "reason"),
     [
         ("target/middle.py", "", ""),
+        ("site-packages/middle.py", GENERATE_AS_OLD_TORCH, ""),
         ("site-packages/middle.py", "try: import missing\nexcept ImportError: pass", ""),
         ("site-packages/middle.py", "import importlib.util; importlib.util.find_spec('mine')", ""),
         ("site-packages/middle.py", "assert b'RANK' in os.environ._data", "it raises Assert"),
