@@ -4,7 +4,13 @@ import pytest
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, story_of, with_bug
 
 from rallypoint.testing import Violation
-from rallypoint.testing.handlers.machine import MACHINES, CreateBackendMachine, EtcdMachine, PyTorchEtcdMachine
+from rallypoint.testing.handlers.machine import (
+    MACHINES,
+    CreateBackendMachine,
+    Etcd3Machine,
+    EtcdMachine,
+    PyTorchEtcdMachine,
+)
 from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS, defect_of
 
 pytestmark = pytest.mark.ci
@@ -40,7 +46,15 @@ def test_ranks_that_are_unique_but_not_those_of_the_model_are_found():
     assert invariant_that_failed(find_failure(with_bug(EtcdMachine, "ranks_rotated"))) == "live_code_follows_model"
 
 
+def test_a_node_that_only_pretends_to_leave_is_found():
+    state = with_bug(Etcd3Machine, "never_left")()
+    first, _ = state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round")
+    state.node_leaves(first, then="take turns")
+    with pytest.raises(Violation, match="LeavingLeaves"):
+        state.teardown()
+
+
 @pytest.mark.parametrize("machine", [EtcdMachine, pytest.param(CreateBackendMachine, marks=pytest.mark.slow)])
 def test_a_compare_and_set_without_its_comparison_is_found(machine):
-    """Which invariant objects first depends on who overwrites whom."""
-    assert find_failure(with_bug(machine, "compare_dropped"), examples=20)
+    """The examples of the default run suffice. Which invariant objects first depends on who overwrites whom."""
+    assert find_failure(with_bug(machine, "compare_dropped"))

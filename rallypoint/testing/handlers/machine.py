@@ -38,9 +38,11 @@ from rallypoint.testing.schedule import Call, Method, Recover, Start, Wait
 
 MAX_SLOW_FAULTS = 2
 """How often an example may pause a node, and how often it may restart etcd. Each time takes seconds."""
-NNODES = st.sampled_from([(2, 2), (1, 2), (2, 3), (1, 3), (2, 4), (1, 4), (1, 1)])
+NNODES = st.sampled_from([(1, 3), (2, 2), (2, 3), (2, 4), (3, 4), (1, 4), (1, 2), (1, 1)])
 """The minimum and the maximum of a round, as in torchrun's ``--nnodes``."""
 MAX_NODES = 4
+LATE_NODES = st.sampled_from([2, 1, 0])
+"""hypothesis begins with the first value of each list. So every run has conflicting writes, and a round of three."""
 THEN = st.sampled_from(["complete a round", "take turns"])
 """What the nodes do after a rule. They go on until a round is complete, or take only one turn each, so that the
 next rule strikes in the middle of a rendezvous."""
@@ -79,10 +81,11 @@ class RendezvousMachine(RuleBasedStateMachine):
         self.living: list[str] = []
         self.happened: Counter[str] = Counter()
         self._counted: Counter[str] = Counter()
+        self._callers_error = sys.exc_info()[1]
 
     # --- what happens -------------------------------------------------------------------------------------------
 
-    @initialize(target=nodes, nnodes=NNODES, late_nodes=st.sampled_from([0, 1, 2, 2]), then=THEN)
+    @initialize(target=nodes, nnodes=NNODES, late_nodes=LATE_NODES, then=THEN)
     def run_begins(self, nnodes: tuple[int, int], late_nodes: int, then: str) -> Any:
         """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict."""
         min_nodes, max_nodes = (min(size, self.session.max_nodes) for size in nnodes)
@@ -105,9 +108,8 @@ class RendezvousMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.happened["close"])
     @rule(target=nodes, node=consumes(nodes), then=THEN)
     def node_leaves(self, node: str, then: str) -> Any:
-        """The node gives up its place, and ends. If it is still in ``next_rendezvous``, it can only end."""
-        self.run.perform(Call(node, Method.LEAVE))
-        self.cluster.kill(self.cluster.nodes[node])
+        """The node gives up its place, and its process ends only when its lease is gone."""
+        self.run.leave(node)
         return self._go_on_without(node, then)
 
     @precondition(lambda self: not self.happened["close"])
@@ -185,7 +187,8 @@ class RendezvousMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Whatever has happened, the nodes must be able to complete a round, unless the run is closed."""
         with self._resources:
-            if self.living and sys.exc_info()[1] is None:
+            has_failed = sys.exc_info()[1] is not self._callers_error
+            if self.living and not has_failed:
                 self._go_on("complete a round")
                 self.run.play_to_end()
                 self.session.results.append(self.run.result())
@@ -216,10 +219,16 @@ class RendezvousMachine(RuleBasedStateMachine):
         if then == "take turns":
             self.run.take_turns()
         elif size := self.run.complete_round():
+            self._count_new_round(size)
+
+    def _count_new_round(self, size: int) -> None:
+        """If the round is a new one, count it with each fault that has taken effect since the last."""
+        news = self.cluster.counts - self._counted
+        if news["groups"]:
+            self._counted += news
             self._count(f"a round of size {size}")
-            for fault in (self.cluster.counts - self._counted).keys() & FAULTS:
+            for fault in news.keys() & FAULTS:
                 self._count(f"a round of size {size} after {FAULTS[fault]}")
-            self._counted = self.cluster.counts.copy()
 
     def _count(self, outcome: str) -> None:
         """Add to what ``--hypothesis-show-statistics`` prints. A pasted example runs without hypothesis."""

@@ -122,6 +122,16 @@ class HandlerRun(JobRun):
         self.monitor.expect("Model", not deviation, deviation, None)
         return deviation
 
+    def leave(self, name: str) -> None:
+        """Let a node leave, and then end it. One that is in ``next_rendezvous`` cannot leave, and counts as killed."""
+        cluster, node = self.cluster, self.cluster.nodes[name]
+        can_leave = node.is_ready
+        self.perform(Call(name, Method.LEAVE))
+        if node.is_ours and node.abandoned_lease and cluster.protocol.has_lease(node.abandoned_lease):
+            self.perform(Wait(cluster.protocol.ttl_s + LATE_EXPIRY_S))  # This checks that it no longer renews.
+        self.perform(Fault(FaultKind.KILL, name))
+        cluster.counts["kills"] -= can_leave and not node.is_alive
+
     def take_turns(self) -> bool:
         """Let each node join if its agent would, and go on until its next write. Return whether any has a request left.
 
