@@ -131,11 +131,13 @@ class EtcdStore(Store):
             raise TypeError(f"the amount to add must be a 64-bit integer, not {num!r}")
         return int(self._update("add", key, lambda old: b"%d" % _wrap_int64(int(old or b"0") + amount)) or 0)
 
+    @pytorch_errors()
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
         tail = _bytes(value)
         self._update("append", key, lambda old: (old or b"") + tail)
 
+    @pytorch_errors()
     def compare_set(self, key: Text, expected_value: Text, desired_value: Text) -> bytes:
         """Write ``desired_value`` if the key holds ``expected_value``; absent keys match the empty one.
 
@@ -167,6 +169,7 @@ class EtcdStore(Store):
         with self._translated_errors("read", *wanted):
             return list(self._read_values(wanted, self._deadline))
 
+    @pytorch_errors()
     def delete_key(self, key: Text) -> bool:
         """Delete the key. True if it was there."""
         with self._translated_errors("delete_key", key):

@@ -45,6 +45,7 @@ def _combine(kinds: tuple[type[Exception], ...]) -> type[Exception]:
 
     members = {
         "__module__": own.__module__,
+        **{name: None for name in ("cause", "payload") if not hasattr(own, name)},  # python-etcd's errors have these.
         "__init__": copy_from,
         "__str__": lambda self: str(self._original),
         "__reduce__": lambda self: (also, (self._original, *others)),

@@ -41,15 +41,6 @@ class _HypothesisChoices:
         return bisect(bounds, self._random.choice(range(bounds[-1])))
 
 
-class _NoChoicesYet(RandomChoices):
-    """A machine that is called by hand uses a fixed seed. Under hypothesis, an example that draws too early is void."""
-
-    def choose_index(self, weights: Sequence[int]) -> int:
-        if currently_in_test_context():
-            assume(False)
-        return super().choose_index(weights)
-
-
 @st.composite
 def _openings(draw: st.DrawFn) -> Opening:
     machine: JobMachine = draw(st.runner())
@@ -126,8 +117,8 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         if not set(cls.faults) <= set(FaultKind):
             raise ValueError(f"{cls.__name__}.faults must be a collection of FaultKind, not {cls.faults!r}")
         steps = 1 + MOVES_PER_JOB
-        if callable(cls.start_job) and not {"data", "opening"} & inspect.signature(cls.start_job).parameters.keys():
-            # Such a ``start_job`` brings nothing to draw from, so one more initial rule has to.
+        if callable(cls.start_job) and "opening" not in inspect.signature(cls.start_job).parameters:
+            # Such a ``start_job`` may bring nothing to draw from, so one more initial rule has to.
             cls._connect_choices = _connect_choices
             steps += 1
         given = cls.TestCase.settings
@@ -138,7 +129,8 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         cls.TestCase.runTest = with_short_failures(cls.TestCase.runTest, cls._tally)
 
     def __init__(self) -> None:
-        JobGenerator.__init__(self, _NoChoicesYet(0))
+        """Until hypothesis supplies the choices, and in a machine that is called by hand, they have a fixed seed."""
+        JobGenerator.__init__(self, RandomChoices(0))
         RuleBasedStateMachine.__init__(self)
 
     @initialize(opening=_openings())
@@ -146,6 +138,8 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         """Start the first nodes. Without an ``opening``, one is drawn."""
         if data is not None:
             self._choices = _HypothesisChoices(data.draw)
+        if currently_in_test_context() and opening is None:
+            assume(isinstance(self._choices, _HypothesisChoices))  # ``_connect_choices`` has to come first.
         self._opening = opening
         super().start_job()
 

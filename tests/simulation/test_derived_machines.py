@@ -187,3 +187,27 @@ def test_a_failure_is_a_story_of_rules_that_fails_again_when_it_is_pasted():
     with pytest.raises(AssertionError, match="restarted"):
         exec(story, names)
     names["state"].cluster.close()
+
+
+class WithTheReleasedSignature(Small):
+    @initialize()
+    def start_job(self, data=None):
+        super().start_job(data)
+
+
+class WithDataOfItsOwn(Small):
+    @initialize(data=st.data())
+    def start_job(self, data):
+        self.is_special = data.draw(st.booleans())
+        super().start_job()
+
+
+class WithAChoiceInItsConstructor(Small):
+    def __init__(self):
+        super().__init__()
+        self.size = self.pick([1, 2])
+
+
+@pytest.mark.parametrize("machine", [WithTheReleasedSignature, WithDataOfItsOwn, WithAChoiceInItsConstructor])
+def test_a_class_that_begins_in_its_own_way_runs_different_jobs(machine):
+    assert len({schedule.dumps() for schedule in play(machine)}) > 1
