@@ -69,6 +69,7 @@ class HandlerCluster(Cluster):
         self._fork_server = fork_server
         self._created_at = time.monotonic()
         self._backend_calls: list[BackendCall] = []
+        self._gathering_s = 0.0
         self._log: list[LogLine] = []
         self._reported_numbers: dict[int, int] = {}  # what the members of each unique round call it
         self._gate_events: deque[tuple[HandlerNode, GateEvent]] = deque()
@@ -88,6 +89,11 @@ class HandlerCluster(Cluster):
     @property
     def now(self) -> float:
         return time.monotonic() - self._created_at
+
+    @property
+    def rendezvous_time(self) -> float:
+        """A clock that stands still while workers gather, because no node acts then. On NPUs that takes seconds."""
+        return self.now - self._gathering_s
 
     @property
     def living(self) -> list[HandlerNode]:
@@ -260,7 +266,9 @@ class HandlerCluster(Cluster):
             if self.monitor.violation or not (is_complete and are_ready):
                 continue
             self.gathered_rounds.add(number)
+            began_at = self.now
             self.call(members, "gather_with_dead_peer" if killed else "gather")
+            self._gathering_s += self.now - began_at
             if not killed and not any(node.call for node in members):
                 self.counts["groups"] += self.monitor.check_group(members, self._reported_numbers[number])
                 for node in members:

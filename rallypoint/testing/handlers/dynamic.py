@@ -69,6 +69,8 @@ def create_dynamic_handler(
 ) -> Any:
     """Return PyTorch's dynamic handler on this backend. It polls faster, and reports the number of each round."""
     dynamic_rendezvous._delay = lambda seconds: time.sleep(PYTORCH_POLL_S)  # type: ignore[attr-defined]
+    # It inspects the stack for each of its events, which at this rate would keep a processor busy.
+    dynamic_rendezvous.get_method_name = lambda depth=2: "unknown"
     parameters.config["last_call_timeout"] = max(1, int(parameters.get("last_call_timeout")))  # It refuses 0.
     handler: Any = dynamic_rendezvous.create_handler(store, backend, parameters)
     handler._state_holder._cache_duration = PYTORCH_POLL_S

@@ -319,14 +319,14 @@ class HandlerRun(JobRun):
             node.runs_freely = True
             cluster.recover(node, FaultKind.PAUSE)
             cluster.recover(node, FaultKind.CUT_STORE)
-        deadline = cluster.now + RECOVERY_TIMEOUT_S + float(cluster.protocol.conf["last_call_timeout"])
+        deadline = cluster.rendezvous_time + RECOVERY_TIMEOUT_S + float(cluster.protocol.conf["last_call_timeout"])
         broken_since: dict[tuple[HandlerNode, int], float] = {}
         while not monitor.violation:
             self._replace_lost_nodes()
-            asked_at = cluster.now
+            asked_at, is_last_try = cluster.now, cluster.rendezvous_time > deadline
             if problem := self._act_as_agents():
                 self._check_members_learn_of_deaths(broken_since, asked_at)
-            if not problem or asked_at > deadline:
+            if not problem or is_last_try:
                 state = "; ".join([problem, monitor.snapshot.text, *map(str, cluster.nodes.values())])
                 monitor.expect("EventuallyFinal", not problem, f"after {RECOVERY_TIMEOUT_S:g} s, {state}", None)
                 break
