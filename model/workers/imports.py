@@ -103,7 +103,10 @@ class _Standard:
 
 @dataclass(frozen=True)
 class _Library:
-    """Something of another library. Even to look at it may run its code, as with a module that loads lazily."""
+    """Something of another library. Even to look at it may run its code, as with a module that loads lazily.
+
+    The user's code that is not followed counts as such, too: a class with methods, or a decorated function.
+    """
 
 
 @dataclass(frozen=True)
@@ -268,20 +271,22 @@ class _Reader:
 
     def _define(self, definition: ast.FunctionDef | ast.ClassDef, scope: _Scope) -> None:
         """Decorators, base classes and metaclasses are called by the definition."""
-        value, called = None, list(definition.decorator_list)
+        value: _Value
+        called = list(definition.decorator_list)
         if isinstance(definition, ast.ClassDef):
             called += [*definition.bases, *(keyword.value for keyword in definition.keywords)]
         for node in called:
             self._require_harmless(self._evaluate(node.func if isinstance(node, ast.Call) else node, scope))
             self._evaluate(node, scope)
         if isinstance(definition, ast.ClassDef):
-            self._run_block(definition.body, scope.enter())
+            self._run_block(definition.body, body := scope.enter())
+            value = None if all(isinstance(it, _Constant | None) for it in body.names.maps[0].values()) else _Library()
         else:
             self._evaluate_data([*definition.args.defaults, *definition.args.kw_defaults], scope)
             annotations = [node.annotation for node in ast.walk(definition.args) if isinstance(node, ast.arg)]
             self._evaluate_annotations([*annotations, definition.returns], scope)
             is_generator = any(isinstance(node, ast.Yield | ast.YieldFrom) for node in ast.walk(definition))
-            value = None if called or is_generator else _Function(definition, scope)
+            value = _Library() if called or is_generator else _Function(definition, scope)
         self._bind(definition.name, value, scope)
 
     def _assign(self, target: ast.expr, source: ast.expr, scope: _Scope) -> None:

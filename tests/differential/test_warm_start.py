@@ -16,9 +16,10 @@ from hypothesis import strategies as st
 from isolated_tests import in_own_process
 
 from rallypoint.impl.core.options import parse_options
+from rallypoint.impl.workers.hooks import WorkerHooks, startup_path
 from rallypoint.impl.workers.spares import Command, Spares
-from rallypoint.testing.contracts.drivers.isolation import read_file, write_file
-from rallypoint.testing.contracts.drivers.preload import run_worker
+from rallypoint.testing.contracts.drivers.isolation import await_that, read_file, write_file
+from rallypoint.testing.contracts.drivers.preload import keep_spare, run_worker, wait_for_imports
 
 pytestmark = pytest.mark.ci
 
@@ -38,6 +39,7 @@ LIBRARY_STATEMENTS = {
     "warns its importer": "warnings.warn(__name__, DeprecationWarning, stacklevel=2)",
     "shows warnings by rank": "warnings.showwarning = lambda text, *_: print(os.getenv('RANK'), text, file=sys.stderr)",
     "prints": "print(__name__)",
+    "looks for the script": "seen.append(getattr(sys.modules['__main__'], '__file__', None))",
     "imports the user's module": "try: import patching\nexcept ImportError: pass",
     "extends the path": "sys.path.insert(0, 'vendored')",
 }
@@ -135,6 +137,7 @@ def compare_starts(program):
 @example(Program([["sets a variable"], [], []], plainly("keeps a variable", *NAMES)))
 @example(Program([["sets the world size"], [], []], plainly(*NAMES)))
 @example(Program([["extends the path"], [], []], plainly(*NAMES)))
+@example(Program([["looks for the script"], [], []], plainly(*NAMES)))
 @in_own_process
 def test_a_warm_start_equals_a_cold_one(program):
     compare_starts(program)
@@ -155,3 +158,22 @@ def test_a_warm_start_equals_a_cold_one(program):
 def test_preloading_goes_on_until_the_first_doubt(first, second, interlude, expected):
     program = Program([first, second, []], plainly("first", interlude, "second", "third"))
     assert compare_starts(program) == list(NAMES[:expected])
+
+
+@in_own_process
+def test_a_warm_worker_is_watched_during_the_exit_handlers_of_its_libraries():
+    """In such a handler, ``multiprocessing`` waits for a child that may be saving."""
+    install(Program([[], [], []], plainly("first")))
+    handler = "lambda: (open('exits', 'w').close(), time.sleep(300))"
+    write_file("site-packages/first.py", f"import atexit, time\nseen = []\natexit.register({handler})")
+    words = (sys.executable, "-u", "job/train.py")
+    with closing(WorkerHooks()) as hooks, keep_spare(words, "first") as spares, open("out", "wb") as out:
+        wait_for_imports()
+        environment = {**os.environ, **hooks.environment(0), "RANK": "0", "PYTHONPATH": startup_path()}
+        worker = spares.take(0, words, environment, [out.fileno()] * 2)
+        try:
+            await_that(lambda: os.path.exists("exits"))
+            assert read_file("out").startswith("(['first']")
+            assert not hooks.read_status()[0].is_exiting
+        finally:
+            worker.kill()

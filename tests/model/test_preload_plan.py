@@ -15,6 +15,7 @@ OWN = {
     "package": "from . import part",
     "package.part": "import inner",
 }
+PARSE_WITH_CHOOSE = "parser = argparse.ArgumentParser(); parser.add_argument('-g', action=Choose); parser.parse_args()"
 
 
 def find_own(module):
@@ -85,6 +86,10 @@ def test_preloading_passes_over_what_no_import_can_notice(statement, imported):
         "with open('settings.json', 'w') as file: file.write('{}')",
         "from first import *",
         "def forever(): forever()\nforever()",
+        "class Options:\n    @staticmethod\n    def parse_args(): os.putenv('A', '1')\nOptions.parse_args()",
+        "import argparse\nclass Choose(argparse.Action):\n    def __call__(*_): os.putenv('A', '1')\n"
+        + PARSE_WITH_CHOOSE,
+        "import argparse, functools\n@functools.cache\ndef Choose(**_): os.putenv('A', '1')\n" + PARSE_WITH_CHOOSE,
     ],
 )
 def test_preloading_ends_at_whatever_a_later_import_might_notice(statement):

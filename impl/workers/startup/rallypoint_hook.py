@@ -91,7 +91,6 @@ class Hook:
         os.register_at_fork(after_in_child=self._socket.close)
         os.register_at_fork(after_in_child=_shield_inherited_handlers)
         _follow_exec(setting)
-        atexit.register(self._finish)  # It is registered first, so it runs last.
         start_new_thread(self._serve, ())
 
     def tell_of_phases(self) -> None:
@@ -119,7 +118,7 @@ class Hook:
             finally:
                 self._lock.release()
 
-    def _finish(self) -> None:
+    def finish(self) -> None:
         """Keep the lock for good: a thread that is inside torch while Python shuts down aborts the process."""
         if os.getpid() == self._pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
             self._send(self._try_status(True))
@@ -235,12 +234,16 @@ class Hook:
         return has_graphs
 
 
-def start() -> None:
-    """Start the hook, if the agent asks for it. The worker's children get none."""
+def start(preload: "Callable[[], None]" = lambda: None) -> None:
+    """Start the hook once ``preload`` has returned, if the agent asks for it. The worker's children get none."""
+    started: list[Hook] = []
+    atexit.register(lambda: started[0].finish() if started else None)  # It is registered first, so it runs last.
+    preload()
     if setting := os.environ.pop(HOOK_VARIABLE, ""):
         sys.modules["rallypoint_hook"] = sys.modules[__name__]
         try:
-            hooks.append(Hook(setting))
+            started.append(Hook(setting))
+            hooks.extend(started)
         except Exception as error:
             line = f"rallypoint: the agent cannot see this worker's errors and hangs: {error!r}\n"
             try:

@@ -58,6 +58,9 @@ class Preload:
         for target, output in zip(OUTPUTS, self._outputs, strict=True):
             os.dup2(output, target)
         sys.path.insert(0, self._folder)  # Python adds it only after this file has run.
+        main = vars(sys.modules["__main__"])
+        if sys.argv[0] != "-m":  # Without this name, libraries such as dotenv take the process for an interactive one.
+            main["__file__"] = os.path.join(os.getcwd(), sys.argv[0])
         warnings = vars(__import__("warnings"))
         show_warning = warnings["_showwarnmsg"]
         warnings["_showwarnmsg"] = lambda message: self._show_warning(warnings, show_warning, message)
@@ -73,6 +76,7 @@ class Preload:
             warnings["_showwarnmsg"] = show_warning
             _redirect_outputs(originals)
         del sys.path[0]
+        main.pop("__file__", None)
         self._hiding_names = local_names & sys.modules.keys()
         self._identify_files(began)
         gc.freeze()  # The collector need not walk through the modules again, which also shortens the worker's exit.

@@ -4,9 +4,9 @@ import os
 import sys
 
 if __name__ == "sitecustomize":
-    _modules = []
+    _spare = _hook = None
     if sys.hexversion >= 0x030A0000:
-        _modules = [__import__("rallypoint_spare"), __import__("rallypoint_hook")]
+        _spare, _hook = __import__("rallypoint_spare"), __import__("rallypoint_hook")
 
     _folder = os.path.dirname(__file__)
     _paths = os.environ.pop("PYTHONPATH", "").split(os.pathsep)
@@ -24,5 +24,5 @@ if __name__ == "sitecustomize":
             raise
     finally:
         sys.modules.setdefault(__name__, _this)
-        for _module in _modules:
-            _module.start()
+        if _spare and _hook:
+            _hook.start(_spare.start)
