@@ -5,7 +5,6 @@ It also finds what other packages have replaced in PyTorch's agent.
 
 from __future__ import annotations
 
-import inspect
 import json
 import os
 import sys
@@ -14,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
@@ -62,7 +62,7 @@ def _is_foreign(name: str, value: object) -> bool:
         return _is_foreign(name, value.__func__)
     if isinstance(value, property | cached_property):
         return _is_foreign(name, value.fget if isinstance(value, property) else value.func)
-    if not inspect.isfunction(value):
+    if type(value) is not FunctionType:  # ``isinstance`` would believe a proxy, such as those of wrapt.
         is_method = not isinstance(value, type) and (callable(value) or hasattr(value, "__get__"))
         return is_method and not name.startswith("__")
     module, wrapped = value.__globals__.get("__name__", ""), getattr(value, "__wrapped__", None)

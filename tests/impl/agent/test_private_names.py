@@ -70,3 +70,18 @@ def test_the_list_of_private_names_is_complete():
 
 def test_no_method_of_pytorchs_own_agent_is_taken_for_a_patch():
     assert find_foreign_methods(LocalElasticAgent) == []
+
+
+def test_a_proxy_that_passes_for_pytorchs_function_is_a_patch(monkeypatch):
+    """The wrappers of the package wrapt are of this kind."""
+    original = api.SimpleElasticAgent._invoke_run
+
+    class Proxy:
+        def __getattribute__(self, name):
+            return getattr(original, name)
+
+        def __call__(self, *arguments):
+            return original(*arguments)
+
+    monkeypatch.setattr(api.SimpleElasticAgent, "_invoke_run", Proxy())
+    assert find_foreign_methods(LocalElasticAgent) == ["SimpleElasticAgent._invoke_run"]
