@@ -112,7 +112,11 @@ class LocalWorkers:
         return is_saving
 
     def forward_signal(self, number: int, handled_signals: Collection[int]) -> None:
-        statuses = self.processes.read_status()
+        """A hook may take a while to answer, so the hooks are asked only if their last answers leave a doubt."""
+        statuses = {rank: track.sample.status for rank, track in self._watch.tracks.items()}
+        known = {rank for rank, status in statuses.items() if number in (status.handlers or ())}
+        if not all(rank in known and self.processes.catches(rank, number) for rank in self.processes.running):
+            statuses = self.processes.read_status()
         local_ranks = outcome.choose_forewarned(
             self.processes.running,
             self._signalled,

@@ -214,3 +214,18 @@ def test_pytorch_starts_a_worker_cold_only_without_a_spare(has_spare, is_redirec
     with replaced(SubprocessHandler, "_popen", lambda *_: "cold"), patches.starting_from(spares):
         assert handler._popen(["python"], {}) == ("warm" if has_spare else "cold")
     spares.take.assert_called_once_with(3, ["python"], {}, [7 if is_redirected else 1, 2])
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@in_own_process
+def test_the_signal_of_a_peer_waits_for_no_hook_if_the_handlers_are_known(is_new):
+    """A hook answers late while its worker keeps the GIL, but the workers of all nodes must be signalled at once."""
+    with ExitStack() as patched:
+        node, handles = _Node(patched), WAITING._replace(handlers=(SIGTERM,))
+        node.statuses = {0: handles, 1: handles._replace(handlers=()) if is_new else handles}
+        node.workers.wait(2)
+        node.statuses[1] = handles
+        with mock.patch.object(node, "read_status", wraps=node.read_status) as ask:
+            node.workers.forward_signal(SIGTERM, [SIGTERM])
+        assert sorted(node.sent) == [(0, SIGTERM, False), (1, SIGTERM, False)]
+        assert ask.called == is_new
