@@ -6,6 +6,7 @@ nodes: each has a counter in the workers' store, which a node reads when its own
 
 Work in the *background*, that of other threads and of descendants, counts only while it is sustained. A data loader
 or an asynchronous save works most of the time, whereas a tracker takes a sample now and then, also during a hang.
+A save that writes in short bursts differs from a tracker by its amount.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import NamedTuple
 from rallypoint.model.job.evidence import UNCLEAR, WAITING
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Log
-from rallypoint.model.workers.status import Track
+from rallypoint.model.workers.status import BULK_BYTES_PER_S, Track
 
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
@@ -61,6 +62,8 @@ class HangWatch(NamedTuple):
     """When each span of work in the background began and ended, since the last collective and within the timeout."""
     unobstructed_at: float = 0.0
     """When it was last not known that only the longer limit applies."""
+    bulk_bytes: int = 0
+    """What the workers have written in bulk since their last progress."""
 
 
 def select_tracks_before_failure(tracks: Mapping[int, Track]) -> dict[int, Track]:
@@ -85,14 +88,17 @@ def observe(
         watch = watch._replace(unobstructed_at=now)
     is_sustained = sum(end - start for start, end in watch.background) >= SUSTAINED_SHARE * watch.timeout_s
     working = [it for it in tracks.values() if it.active_at == now or (is_sustained and it.background_at == now)]
-    has_progress = any(track.wrote_at == now for track in working) or any(
-        track.advanced_at == now or track.sample.status.in_long_phase for track in tracks.values()
+    watch = watch._replace(bulk_bytes=watch.bulk_bytes + sum(track.bulk_bytes for track in tracks.values()))
+    has_progress = (
+        watch.bulk_bytes > BULK_BYTES_PER_S * SUSTAINED_SHARE * watch.timeout_s
+        or any(track.bulk_bytes for track in working)
+        or any(track.advanced_at == now or track.sample.status.in_long_phase for track in tracks.values())
     )
     is_active = bool(working) or any(
         track.posture == UNCLEAR and track.sample.status.is_asynchronous for track in tracks.values()
     )
     if has_progress or is_ending or not is_complete or not is_training(tracks):
-        watch = watch._replace(progress_at=now, activity_at=now, counters=None)
+        watch = watch._replace(progress_at=now, activity_at=now, counters=None, bulk_bytes=0)
     elif is_active:
         watch = watch._replace(activity_at=now)
     if tracks and all(track.posture == UNCLEAR for track in tracks.values()):

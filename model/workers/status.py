@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -134,7 +135,8 @@ def may_wait_unseen(status: WorkerStatus) -> bool:
     """Was its last operation one that the recorder does not show? gloo only counts an ``isend`` or ``irecv``."""
     if status.is_asynchronous or status.recorder is None:
         return False
-    return sum(status.collectives.values()) > sum(enqueued for enqueued, _ in status.recorder)
+    recorded = Counter(enqueued for enqueued, _ in status.recorder)  # The recorder keeps destroyed groups, too.
+    return not Counter(filter(None, status.collectives.values())) <= recorded
 
 
 def has_advanced(before: WorkerStatus, after: WorkerStatus) -> bool:
@@ -184,8 +186,8 @@ class Track(NamedTuple):
     """When its main thread last worked."""
     moved_at: float
     """When its main thread was last found at another instruction."""
-    wrote_at: float = -math.inf
-    """When it last wrote as much as a checkpoint does."""
+    bulk_bytes: int = 0
+    """What it has written since the sample before, if it wrote as fast as a checkpoint does."""
     background_at: float = -math.inf
     """When its threads and descendants together last worked. That may have been only the sample of a tracker."""
 
@@ -214,14 +216,14 @@ def follow(track: Track | None, sample: Sample, now: float) -> Track:
         or (sample.status.is_saving and not sample.status.is_in_collective)
         or _has_main_thread_worked(last, sample, seconds)
     )
-    has_written = sample.total.written_bytes - last.total.written_bytes > BULK_BYTES_PER_S * seconds
+    written_bytes = sample.total.written_bytes - last.total.written_bytes
     return Track(
         sample,
         sampled_at=now,
         advanced_at=now if has_progressed else track.advanced_at,
         active_at=now if is_active else track.active_at,
         moved_at=now if has_moved else track.moved_at,
-        wrote_at=now if has_written else track.wrote_at,
+        bulk_bytes=written_bytes if written_bytes > BULK_BYTES_PER_S * seconds else 0,
         background_at=now if _has_background_worked(last, sample, seconds) else track.background_at,
     )
 

@@ -407,7 +407,7 @@ def test_a_second_of_work_counts_unless_it_is_only_a_wait_that_spins(sample, is_
     assert (11 in (track.active_at, track.background_at)) == is_work
 
 
-@pytest.mark.parametrize("burst", [Usage(cpu_s=1), Usage(read_bytes=10**6), Usage(written_bytes=10**7)])
+@pytest.mark.parametrize("burst", [Usage(cpu_s=1), Usage(read_bytes=10**6), Usage(written_bytes=10**6)])
 @pytest.mark.parametrize(("period_s", "length_s"), [(5, 1), (10, 3), (15, 1), (2, 1), (10, 5), (1, 1)])
 @pytest.mark.parametrize("is_main_thread", [False, True])
 def test_brief_work_in_the_background_does_not_postpone_a_hang(burst, period_s, length_s, is_main_thread):
@@ -419,6 +419,18 @@ def test_brief_work_in_the_background_does_not_postpone_a_hang(burst, period_s, 
         watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
         is_tracker = not is_main_thread and length_s < period_s / 3
         assert (hangs.find_hang(watch, {0: track}, now) is not None) == (is_tracker and now > 30)
+
+
+@pytest.mark.parametrize(("mebibytes", "period_s", "is_save"), [(500, 25, True), (4, 5, True), (2, 15, False)])
+def test_a_thread_that_writes_much_in_short_bursts_is_no_hang(mebibytes, period_s, is_save):
+    """A shard goes into the page cache at once, and then its thread waits for the file system."""
+    watch, track, hung_at = hangs.HangWatch(30), None, []
+    for now in range(400):
+        used = Usage(written_bytes=(now // period_s * mebibytes) << 20)
+        track = status.follow(track, Sample(POSTURES[WAITING], own=used, total=used), now)
+        watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
+        hung_at += [now] * (hangs.find_hang(watch, {0: track}, now) is not None)
+    assert min(hung_at, default=None) == (None if is_save else 31)
 
 
 @pytest.mark.parametrize("backend", ["nccl", "nccl2", "hccl"])
@@ -442,9 +454,10 @@ def test_only_a_recorder_that_has_moved_shows_that_a_device_is_idle(backend, rec
 
 
 @pytest.mark.parametrize(("count", "is_asleep", "posture"), [(50, False, IDLE), (51, False, UNCLEAR), (51, True, IDLE)])
-def test_a_rank_whose_last_operation_is_not_recorded_is_idle_only_if_it_sleeps(count, is_asleep, posture):
-    last = TRAINING._replace(collectives={"0": count}, recorder=((50, 50),))
-    [progress] = failures.describe_progress(0, last, _stand(last, 60, is_asleep=is_asleep), is_victim=False)
+@pytest.mark.parametrize("destroyed", [(), ((20, 20),)])
+def test_a_rank_whose_last_operation_is_not_recorded_is_idle_only_if_it_sleeps(count, is_asleep, posture, destroyed):
+    last = TRAINING._replace(collectives={"0": count, "unused": 0}, recorder=((50, 50), *destroyed))
+    progress, _ = failures.describe_progress(0, last, _stand(last, 60, is_asleep=is_asleep), is_victim=False)
     assert progress.posture == posture
 
 
