@@ -9,6 +9,8 @@ Read the rules and the invariants in rallypoint/testing/handlers/machine.py. The
 run longer. ``--pytorch`` tests PyTorch's own handler instead, and so shows what a failure looks like.
 """
 
+import sys
+
 import pytest
 
 from rallypoint.cli.check.devices import find_devices
@@ -25,12 +27,20 @@ def pytest_generate_tests(metafunc):
     metafunc.parametrize("machine", machines.values(), ids=list(machines))
 
 
-def test_rendezvous(machine, pytestconfig, record_property):
+def test_rendezvous(machine, pytestconfig, record_property, capfd):
     option = pytestconfig.option
     examples = option.examples or (100 if option.pytorch else 4)
+
+    def show_progress(number):
+        with capfd.disabled():
+            print(f"{machine.__name__}: example {number}", file=sys.stderr)
+
     try:
         devices = find_devices(option.device, None)
         record_property("devices", devices.text)
-        run_machine(machine, examples, option.hypothesis_seed or 0, devices.kind, devices.environment, option.endpoint)
+        seed = option.hypothesis_seed or 0
+        run_machine(
+            machine, examples, seed, devices.kind, devices.environment, option.endpoint, on_example=show_progress
+        )
     except UnusableError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None

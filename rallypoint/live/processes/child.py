@@ -114,7 +114,7 @@ class Child:
         """Return whether ``receive`` would not wait, because there is a message or the child has ended."""
         if self._process.poll() is not None and not self.pipe.poll():
             self.hang_up()  # A descendant still holds the child's end of the pipe.
-        return self.pipe.poll()
+        return self.pipe.poll(0)
 
     def receive(self, timeout_s: float) -> Any:
         """Return the child's next message. Raises ChildError, or the UnusableError that its function has raised."""

@@ -36,6 +36,7 @@ from rallypoint.testing.handlers.run import LATE_EXPIRY_S, HandlerRun
 from rallypoint.testing.handlers.target import HandlerTarget, Session
 from rallypoint.testing.schedule import Call, Method, Recover, Start, Wait
 
+STEPS_BEFORE_CLOSING = 6
 MAX_SLOW_FAULTS = 2
 """How often an example may pause a node, and how often it may restart etcd. Each time takes seconds."""
 NNODES = st.sampled_from([(1, 3), (2, 2), (2, 3), (2, 4), (3, 4), (1, 4), (1, 2), (1, 1)])
@@ -131,7 +132,7 @@ class RendezvousMachine(RuleBasedStateMachine):
 
     @rule(node=nodes, write=st.integers(1, 3), then=THEN)
     def reply_is_lost(self, node: str, write: int, then: str) -> None:
-        """etcd performs this one of the node's next writes, but the reply never arrives. A member joins again."""
+        """The reply to the node's first, second or third write from now is lost. A member joins again, to write."""
         self.run.perform(Fault(FaultKind.LOSE_REPLY, node, at_request=write))
         self.run.perform(Call(node, Method.JOIN))
         self._go_on(then)
@@ -144,7 +145,7 @@ class RendezvousMachine(RuleBasedStateMachine):
         self.run.perform(Fault(FaultKind.STORE_RESTART))
         self._go_on(then)
 
-    @precondition(lambda self: not self.happened["close"] and self.happened["progress"] > 5)
+    @precondition(lambda self: not self.happened["close"] and self.happened["progress"] >= STEPS_BEFORE_CLOSING)
     @rule(node=nodes)
     def run_is_closed(self, node: str) -> None:
         """Little can happen afterwards, so this comes late. If the node is in a call, a new process closes the run."""
@@ -191,6 +192,8 @@ class RendezvousMachine(RuleBasedStateMachine):
             if self.living and not has_failed:
                 self._go_on("complete a round")
                 self.run.play_to_end()
+                was_compared = self.cluster.counts["requests replayed"] or self.kind is NodeKind.PYTORCH_HANDLER
+                assert was_compared, "the nodes have recorded nothing to compare with the model"
                 self.session.results.append(self.run.result())
 
     # --- helpers ------------------------------------------------------------------------------------------------
@@ -259,7 +262,7 @@ class CreateBackendMachine(RendezvousMachine):
     """PyTorch's dynamic handler, on the backend and the store that our ``create_backend`` returns.
 
     That handler does not tell the members of a round that one of them is lost (defect D-K), so no node is lost here and
-    no lease ends. It may also restart without end while standbys wait (C-M). The model is that of the backend.
+    no lease ends. It also restarts again and again while standbys wait (C-M). The model is that of the backend.
     """
 
     backend = "rallypoint-etcd-v2"

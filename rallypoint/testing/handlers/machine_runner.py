@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, settings
@@ -26,11 +27,13 @@ def run_machine(
     endpoint: str = "",
     *,
     shrinks: bool = True,
+    on_example: Callable[[int], object] = int,
 ) -> list[Result]:
     """Return what has happened in each example, or raise the error of the smallest one that fails.
 
     For NPU workers, ``environment`` is that of ``find_cann``. Without an ``endpoint``, the examples get an etcd of
-    their own. Raises UnusableError if etcd or the devices cannot be used.
+    their own. ``on_example`` gets the number of each as it begins.
+    Raises UnusableError if etcd or the devices cannot be used.
     """
     chosen = settings(
         max_examples=examples,
@@ -44,7 +47,13 @@ def run_machine(
     )
     max_nodes = min(MAX_NODES, pool_size(environment)) if device == "npu" else MAX_NODES
     with HandlerTarget(machine.backend, endpoint, device, environment, max_nodes=max_nodes).open_session() as session:
-        create_machine = hypothesis.seed(f"{machine.__name__} {seed}")(lambda: machine(session))
+        numbers = itertools.count(1)
+
+        @hypothesis.seed(f"{machine.__name__} {seed}")
+        def create_machine() -> RendezvousMachine:
+            on_example(next(numbers))
+            return machine(session)
+
         run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
         return session.results
 

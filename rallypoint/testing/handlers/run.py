@@ -96,6 +96,7 @@ class HandlerRun(JobRun):
 
     def play_to_end(self) -> None:
         self._perform(Settle())
+        self.cluster.read_backend_calls()  # They are not in files, as the traces are.
         self.cluster.close()
         self.compare_with_model()
         self.check_all()
@@ -377,7 +378,7 @@ class HandlerRun(JobRun):
             return "a call has not ended" if any(node.call for node in nodes) else ""
         members = cluster.members_of(snapshot.round)
         if snapshot.status != FINAL or not members:
-            return "no round is final"
+            return "no round is final and has members"
         if snapshot.round not in cluster.gathered_rounds:
             return "the members have not formed a group"
         if not len(members) == snapshot.live_members == len(self.monitor.joiners_of(snapshot.round)):
