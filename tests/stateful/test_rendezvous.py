@@ -9,13 +9,16 @@ Read the rules and the invariants in rallypoint/testing/handlers/machine.py. The
 run longer. ``--pytorch`` tests PyTorch's own handler instead, and so shows what a failure looks like.
 """
 
+import os
 import sys
 
 import pytest
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.model.errors import UnusableError
-from rallypoint.testing.handlers.machine import MACHINES, PyTorchEtcdMachine
+from rallypoint.npu.cann import DRIVER
+from rallypoint.npu.pool import VISIBLE
+from rallypoint.testing.handlers.machine import MACHINES, MAX_NODES, PyTorchEtcdMachine
 from rallypoint.testing.handlers.machine_runner import run_machine
 
 # The user chooses how long it runs, and each wait within an example has a deadline of its own.
@@ -36,7 +39,8 @@ def test_rendezvous(machine, pytestconfig, record_property, capfd):
             print(f"{machine.__name__}: example {number}", file=sys.stderr)
 
     try:
-        devices = find_devices(option.device, None)
+        is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
+        devices = find_devices(option.device, MAX_NODES * len(MACHINES) if is_emulated else None)  # No backend waits.
         record_property("devices", devices.text)
         seed = option.hypothesis_seed or 0
         run_machine(
