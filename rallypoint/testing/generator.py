@@ -205,7 +205,13 @@ class JobGenerator:
             return opening
         rest_s = self.pick({0: 2, REGISTRATION_S: 1})
         opening = replace(opening, rest_s=rest_s, has_late_node=self.one_in(3), mix=self.pick(range(1000)))
-        return replace(opening, fault=draw_erratic_store(self, self.pick([2, 8]))) if self.one_in(8) else opening
+        if self._may_disturb_start() and self.one_in(8):
+            return replace(opening, fault=draw_erratic_store(self, self.pick([2, 8])))
+        return opening
+
+    def _may_disturb_start(self) -> bool:
+        """A class with moves of its own gets no fault that they do not make."""
+        return self.moves is MOVES
 
     def start_job(self) -> None:
         opening = self._opening or self.draw_opening()

@@ -223,6 +223,10 @@ class JobMachine(JobGenerator, RuleBasedStateMachine):
         self._save(violation, violation.schedule, violation.invariant)
         raise violation
 
+    def _may_disturb_start(self) -> bool:
+        rules = ("disturb_store", "strike_during_a_change", "race_on_an_erratic_store")
+        return not (_has_own_moves(self) or any(_overrides(self, name) for name in rules))
+
     def _check_where(self, is_chosen: Callable[[str], bool]) -> None:
         self._check(partial(self.run.check, {name: it for name, it in self.run.invariants.items() if is_chosen(name)}))
 
