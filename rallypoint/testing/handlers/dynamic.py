@@ -115,7 +115,8 @@ class Dynamic(Protocol):
             return Snapshot(ABSENT)
         status = CLOSED if state.closed else FINAL if state.complete else "joinable"
         waiting = len(state.waiting) if len(state.participants) < self.monitor.job.max_nodes else 0
-        return Snapshot(status, self._round_offset + state.round, len(state.participants), waiting, str(state))
+        number = self._round_offset + state.round
+        return Snapshot(status, number, len(state.participants), waiting, str(state), state.size)
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
         """Writes are, except heartbeats and those of a group. A node reads all the time."""

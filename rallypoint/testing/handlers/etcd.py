@@ -187,8 +187,8 @@ class Etcd(Protocol):
             return Snapshot(state["status"], number, text=entry.value)
         directory = self.server.get(f"{self._root}/rdzv/v_{number}")
         lost = set(state["keep_alives"]) - {child.key for child in (directory.children if directory else ())}
-        live_members = len(state["participants"]) - len(lost)
-        return Snapshot(FINAL, number, live_members, int(state["num_workers_waiting"]), entry.value)
+        size = len(state["participants"])
+        return Snapshot(FINAL, number, size - len(lost), int(state["num_workers_waiting"]), entry.value, size)
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
         """All requests are, except renewals, those to a round's store, and those of PyTorch's constructor."""

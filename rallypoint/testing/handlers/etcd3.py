@@ -48,7 +48,7 @@ class Etcd3(Protocol):
             return Snapshot(ABSENT)
         entry, state = found
         live = {model.worker_key(self._rules, name) for name in state.members} & {each.key for each in view}
-        return Snapshot(state.status, entry.created, len(live), state.waiting, entry.value)
+        return Snapshot(state.status, entry.created, len(live), state.waiting, entry.value, len(state.members))
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
         """Writes are, except those to a round's store. A node reads through a watch."""

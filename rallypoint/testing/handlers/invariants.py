@@ -39,8 +39,6 @@ DEFINITIONS = {
     "VersionNeverReused": "No round's number is published twice.",
     "Model": "The model accepts every request and reply.",
 }
-ABOUT_RANKS = ("WorldBounds", "RanksDense", "RankUnique", "WorldAgree")
-"""The state machine states these itself, as ``ranks_are_unique`` and ``world_size_agrees``."""
 
 
 @dataclass(frozen=True, eq=False)

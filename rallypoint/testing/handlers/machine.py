@@ -31,7 +31,6 @@ from hypothesis.stateful import (
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind, NodeSpec
 from rallypoint.testing.handlers.etcd import TTLS_S
-from rallypoint.testing.handlers.invariants import ABOUT_RANKS
 from rallypoint.testing.handlers.run import LATE_EXPIRY_S, HandlerRun
 from rallypoint.testing.handlers.target import HandlerTarget, Session
 from rallypoint.testing.schedule import Call, Method, Recover, Start, Wait
@@ -167,12 +166,13 @@ class RendezvousMachine(RuleBasedStateMachine):
 
     @invariant()
     def world_size_agrees(self) -> None:
-        """A round has one world size, which lies within ``nnodes`` and above every rank."""
-        job = self.cluster.job
-        for view in self.cluster.monitor.views_of_rounds():
-            assert len(set(view.world_sizes)) == 1, f"the world sizes differ: {view}"
-            assert job.min_nodes <= view.world_sizes[0] <= job.max_nodes, f"the world size is out of bounds: {view}"
-            assert set(view.ranks) <= set(range(view.world_sizes[0])), f"a rank lies outside of the world: {view}"
+        """A round has one world size: the number of its nodes in etcd, within ``nnodes`` and above every rank."""
+        job, monitor = self.cluster.job, self.cluster.monitor
+        for view in monitor.views_of_rounds():
+            size = monitor.stored_sizes.get(view.round, view.world_sizes[0])
+            assert set(view.world_sizes) == {size}, f"not every world size is {size}: {view}"
+            assert job.min_nodes <= size <= job.max_nodes, f"the world size is out of bounds: {view}"
+            assert set(view.ranks) <= set(range(size)), f"a rank lies outside of the world: {view}"
 
     @invariant()
     def live_code_follows_model(self) -> None:
@@ -181,9 +181,12 @@ class RendezvousMachine(RuleBasedStateMachine):
         assert not deviation, deviation
 
     @invariant()
-    def handlers_keep_their_promises(self) -> None:
-        """Rounds form in time, calls raise only what is documented, and so on. ``invariants.py`` has the list."""
-        self.run.check({name: check for name, check in self.run.invariants.items() if name not in ABOUT_RANKS})
+    def zero_promises_are_broken(self) -> None:
+        """Rounds form in time, calls raise only what is documented, and so on. ``invariants.py`` has the list.
+
+        hypothesis checks in alphabetical order, so this speaks only if the invariants above have found nothing.
+        """
+        self.run.check_all()
 
     def teardown(self) -> None:
         """Whatever has happened, the nodes must be able to complete a round, unless the run is closed."""

@@ -25,6 +25,8 @@ class Snapshot(NamedTuple):
     live_members: int = 0
     waiting: int = 0
     text: str = ""
+    size: int = 0
+    """The number of nodes with which the round has become final, or 0 if the store does not tell."""
 
 
 class RoundView(NamedTuple):
@@ -73,6 +75,7 @@ class Monitor:
         self.violation: Observation | None = None
         self.snapshot = Snapshot(ABSENT)
         self.joins: list[tuple[HandlerNode, Met]] = []
+        self.stored_sizes: dict[int | None, int] = {}
         self._gathered: list[RoundView] = []
         self.last_writer: HandlerNode | None = None
         self.corrupted_rounds: set[int] = set()
@@ -123,6 +126,8 @@ class Monitor:
         was_closed, self.snapshot = self.snapshot.status == CLOSED, snapshot
         if snapshot.status == CLOSED:
             self.closed_rounds.add(snapshot.round or 0)
+        elif snapshot.status == FINAL and snapshot.size:
+            self.stored_sizes[snapshot.round] = snapshot.size
         since = self.closing_since
         if was_closed and since is not None and now - since < self._closed_ttl_s - EARLY_EXPIRY_S:
             problem = f"the run was closed, and is {snapshot.status} again"
