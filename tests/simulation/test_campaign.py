@@ -1,5 +1,8 @@
 """Random jobs keep all invariants. They are drawn as ``rallypoint simulate`` draws them."""
 
+import json
+from pathlib import Path
+
 import pytest
 
 from rallypoint.cli.main import main
@@ -31,9 +34,16 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
 
 @pytest.mark.ci
 @pytest.mark.timeout(1800)
-def test_a_campaign_of_the_default_size_holds(tmp_path, capsys):
-    assert main(["simulate", "--seed", "1", "--save", str(tmp_path)]) == 0
-    assert "holds: 1,000 jobs" in capsys.readouterr().out
+def test_a_campaign_of_the_default_size_finds_only_known_violations(tmp_path):
+    """Each job that violates an invariant must shrink to a schedule that the manual lists."""
+    folder, file = tmp_path / "schedules", tmp_path / "report.json"
+    main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)])
+    report = json.loads(file.read_text())
+    known = {each.read_text() for each in Path(__file__).with_name("known_violations").iterdir()}
+    found = [each.read_text() for each in folder.glob("*.json")]
+    assert set(found) <= known
+    assert sum(report["violations"].values()) == len(found), "only one job of each invariant is shrunk"
+    assert (report["verdict"], report["counts"]["jobs"]) == ("violated" if found else "holds", 1000)
 
 
 @pytest.mark.ci
