@@ -32,6 +32,8 @@ def seconds_until_all_stop(backend, fault):
             cluster.advance(1)
             times = {line.node: line.time for line in cluster.logs() if line.text.startswith("sent SIGTERM")}
             assert times.keys() == {"A", "C"}, cluster.timeline()
+            if fault.kind is FaultKind.FAIL_WORKER:  # No agent can know of it before the process has ended.
+                began = min(worker.gone_at for worker in cluster.worker_processes())
             seconds.append(max(times.values()) - began)
     return median(seconds)
 
