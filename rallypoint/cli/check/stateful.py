@@ -24,9 +24,10 @@ def check_machine(name: str, examples: int, seed: int, devices: Devices) -> Chec
         try:
             results = run_machine(machine, examples, seed, devices.kind, devices.environment)
         except Exception as error:
-            if (violation := find_violation(error)) is None:
+            violation, example = find_violation(error), getattr(error, "__notes__", ())
+            if violation is None or not example:
                 raise
-            row.detail = "\n".join([str(violation), *getattr(error, "__notes__", ())])
+            row.detail = "\n".join([str(violation), *example])
         else:
             counts = sum(results, Result()).counts
             sizes = [describe_count(counts[count], count) for count in COUNTS]
