@@ -40,7 +40,7 @@ def test_warm_workers_train_on_hccl_and_a_hung_rank_is_named(cann):
 
 
 @pytest.mark.ci
-@isolated(800)
+@isolated(400)
 def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(cann, tmp_path):
     os.chdir(tmp_path)
     (libraries := tmp_path / "site-packages").mkdir()
@@ -56,7 +56,7 @@ def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(cann, tm
     ):
         os.environ.update(leased, PYTHONPATH=f"{libraries}{os.pathsep}{leased['PYTHONPATH']}")
         spares.refill()
-        assert wait_until(lambda: imports.read_text() == "..", 700)
+        assert wait_until(lambda: imports.read_text() == "..", 300)
         worker = spares.take(0, words, {**os.environ, "RANK": "0", "PYTHONPATH": startup_path()}, [output.fileno()] * 2)
         assert worker.wait() == 0
     printed = (tmp_path / "output").read_text()

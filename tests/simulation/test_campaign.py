@@ -34,16 +34,14 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
 
 @pytest.mark.ci
 @pytest.mark.timeout(1800)
-def test_a_campaign_of_the_default_size_finds_only_known_violations(tmp_path):
-    """Each job that violates an invariant must shrink to a schedule that the manual lists."""
+def test_a_campaign_of_the_default_size_finds_only_one_known_violation(tmp_path):
+    """The manual lists it. When it is fixed, this campaign must hold."""
     folder, file = tmp_path / "schedules", tmp_path / "report.json"
-    main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)])
-    report = json.loads(file.read_text())
-    known = {each.read_text() for each in Path(__file__).with_name("known_violations").iterdir()}
-    found = [each.read_text() for each in folder.glob("*.json")]
-    assert set(found) <= known
-    assert sum(report["violations"].values()) == len(found), "only one job of each invariant is shrunk"
-    assert (report["verdict"], report["counts"]["jobs"]) == ("violated" if found else "holds", 1000)
+    assert main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)]) == 1
+    report, name = json.loads(file.read_text()), "rallypoint-c10d-HealthyNodesGoOn"
+    assert (report["counts"]["jobs"], report["violations"]) == (1000, {name: 1})
+    known = Path(__file__).with_name("known_violations") / f"{name}-newcomer-cut-off-at-the-end.json"
+    assert (folder / f"{name}.json").read_text() == known.read_text()
 
 
 @pytest.mark.ci

@@ -167,8 +167,7 @@ def ended_round_with_tool(command):
     write_file("nvidia-smi", f"#!/bin/sh\necho >> calls\n{command.format(pid=worker.pid)}")
     os.chmod("nvidia-smi", 0o700)
     os.environ["PATH"] = f"{os.getcwd()}:{os.environ['PATH']}"
-    if not os.access("nvidia-smi", os.X_OK):
-        pytest.skip("not checked: the temporary folder allows no programs")
+    assert os.access("nvidia-smi", os.X_OK), "the temporary folder allows no programs: set TMPDIR to one that does"
     return processes, worker.pid
 
 
