@@ -14,7 +14,8 @@ from typing import Any
 
 from rallypoint.impl.workers.guard import RLIMIT_LOCKS
 from rallypoint.testing.simulation.kernel import PROCESSOR, Process, WaitQueue, current_process, current_task
-from rallypoint.testing.simulation.network import Descriptor, NetworkProcess, Readable, os_error, wait_for_input
+from rallypoint.testing.simulation.network import NetworkProcess, os_error
+from rallypoint.testing.simulation.polling import Descriptor, Readable, wait_for_input
 
 INIT_PID = 1
 NO_LIMIT = -1

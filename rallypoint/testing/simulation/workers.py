@@ -17,7 +17,7 @@ from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.model.job.events import KINDS, Event, Sent, Written
 from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
-from rallypoint.testing.simulation import linux, network
+from rallypoint.testing.simulation import linux, network, polling
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, current_task, wall_time
 from rallypoint.testing.simulation.training import FORK_S, Leftover, WorkerProcess, current_agent
 
@@ -158,7 +158,7 @@ class KillOnAgentDeath:
         self._agent.on_death.remove(self._kill)
 
 
-class Poll(network.Poll):
+class Poll(polling.Poll):
     """An agent that polls its workers and sockets oversleeps, if only the clock can tell it anything."""
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
@@ -171,7 +171,7 @@ class Poll(network.Poll):
         is_idle, agent.traffic_at_last_poll = traffic == agent.traffic_at_last_poll, traffic
         if is_idle:
             seconds = agent.training.oversleep_s
-            network.wait_for_input(self.files, seconds, agent.input_waiters, lambda: agent.inputs > inputs)
+            polling.wait_for_input(self.files, seconds, agent.input_waiters, lambda: agent.inputs > inputs)
         return super().poll(0)
 
 

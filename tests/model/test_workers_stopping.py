@@ -1,0 +1,194 @@
+"""The rules for stopping workers and starting the next ones, as docs/guides/workers.md states them."""
+
+from __future__ import annotations
+
+import pytest
+from worker_samples import HANDLES_ERROR
+
+from rallypoint.model.job.machine.values import Sequel, StopOrder
+from rallypoint.model.workers import descendants, devices, outcome, stopping
+from rallypoint.model.workers.descendants import Delivery, Handlers, Process, SignalHistory
+from rallypoint.model.workers.status import Usage, WorkerStatus
+from rallypoint.model.workers.stopping import (
+    SIGINT,
+    SIGKILL,
+    SIGTERM,
+    Leftover,
+    LivingWorker,
+    Stop,
+    StopState,
+    Survey,
+    TerminateLeftovers,
+)
+
+RELAY, END_RELAY = 55, 56
+
+
+@pytest.mark.parametrize("first", [SIGINT, SIGTERM])
+@pytest.mark.parametrize("at_s", [1, 5])
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_a_second_ctrl_c_kills_once_the_log_has_offered_it(first, at_s, is_forwarded):
+    machine, workers = StopState(Stop(first, 30, is_forwarded), 0), (LivingWorker(0),)
+    for now in range(at_s):
+        machine = stopping.step_stop(machine, Survey(workers), now).state
+    machine, actions, _ = stopping.step_stop(machine, Survey(workers, signals=(SIGINT,)), at_s)
+    kills = first == SIGINT and is_forwarded and at_s == 5
+    numbers = [it.number for it in actions if isinstance(it, stopping.SignalWorkers)]
+    assert numbers == ([SIGINT] if first == SIGTERM else [SIGKILL] if kills else [])
+    assert (stopping.step_stop(machine, Survey((), (Leftover(7),)), 6).wake_at is None) == kills
+
+
+@pytest.mark.parametrize(
+    ("traits", "works_until", "has_worker", "due_s"),
+    [
+        ({"only_loads_data": True}, 99, False, 0),
+        ({}, 0, False, 3),
+        ({}, 4, False, 7),
+        ({}, 99, False, 9),
+        ({"was_signalled": True}, 0, False, None),
+        ({"may_run_inherited_handler": True}, 0, False, None),
+        ({}, 0, True, None),
+        ({"was_shielded": True}, 0, True, 3),
+        ({"was_shielded": True}, 99, True, None),
+    ],
+)
+def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_worker, due_s):
+    machine, times = StopState(Stop(SIGTERM, 10), 0), []
+    for now in range(10):
+        leftover = Leftover(7, is_fork=True, work=min(now, works_until), **traits)
+        machine, actions, _ = stopping.step_stop(machine, Survey((LivingWorker(0),) * has_worker, (leftover,)), now)
+        times += [now for it in actions if isinstance(it, stopping.TerminateLeftovers)]
+    assert min(times, default=None) == due_s
+
+
+@pytest.mark.parametrize("device", ["", "cuda", "npu"])
+@pytest.mark.parametrize("seconds", [0, 9, 10, 49, 50])
+@pytest.mark.parametrize("is_clean", [False, True])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_new_workers_wait_for_held_devices_and_for_npus_after_a_failure(device, seconds, is_clean, is_held):
+    last = devices.LastWorkers(100, frozenset([device] if device else ()), is_clean)
+    limit = 0 if not device else 50 if is_held else 10 if device == "npu" and not is_clean else 0
+    assert bool(devices.why_devices_are_busy(last, [7] * is_held, 100 + seconds)) == (seconds < limit)
+
+
+def _catching(*numbers: int) -> Handlers:
+    return Handlers(lambda _, number: number in numbers, {SIGTERM: RELAY}, END_RELAY)
+
+
+@pytest.mark.parametrize("number", [SIGTERM, SIGKILL])
+@pytest.mark.parametrize("caught", [SIGTERM, RELAY])
+@pytest.mark.parametrize("is_fork", [False, True])
+def test_only_a_fork_that_catches_the_relay_is_shielded(number, caught, is_fork):
+    """The worker 1 has the children 2 and 3 in its group, and the child 4 outside it."""
+    everyone = Process(1, 0, 1, is_fork), Process(2, 1, 1, is_fork), Process(3, 1, 1), Process(4, 1, 4, is_fork)
+    history, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, _catching(caught))
+    if is_fork and (number, caught) == (SIGTERM, RELAY):
+        assert deliveries == (Delivery(1, number), Delivery(2, RELAY), Delivery(3, number))
+        assert (set(history.signalled), set(history.shielded)) == ({3}, {2})
+    else:
+        assert deliveries == (Delivery(1, number, includes_group=True),)
+        assert (set(history.signalled), set(history.shielded)) == ({2, 3}, set())
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_only_a_child_that_is_started_after_the_signal_counts_as_signalled(is_new, is_repeated):
+    parent, child, grandchild = Process(2, 1, 1), Process(3, 2, 3), Process(4, 3, 3)
+    before = [parent] if is_new else [parent, child]
+    history, _ = descendants.signal_group(SignalHistory(), 1, SIGTERM, before, _catching())
+    if is_repeated:
+        history, _ = descendants.signal_group(history, 1, SIGTERM, [parent, child], _catching())
+    assert descendants.note_leftovers(history, [parent, child, grandchild]).signalled == ({2, 3, 4} if is_new else {2})
+
+
+@pytest.mark.parametrize("kind", ["fork", "loader", "program"])
+@pytest.mark.parametrize("has_relay", [False, True])
+@pytest.mark.parametrize("lacks_hook", [False, True])
+def test_a_leftover_is_ended_by_the_relay_unless_it_loads_data(kind, has_relay, lacks_hook):
+    process = Process(2, 1, 1, is_fork=kind != "program", only_loads_data=kind == "loader")
+    handlers = _catching(SIGTERM, END_RELAY) if has_relay else _catching(SIGTERM)
+    history, delivery = descendants.terminate_leftover(SignalHistory(), 2, process, handlers)
+    assert delivery == Delivery(2, END_RELAY if kind == "fork" and has_relay else SIGTERM)
+    leftover = descendants.describe_leftover(history, process, Usage(), handlers, lacks_hook=lacks_hook)
+    assert leftover.was_signalled
+    for usage in Usage(written_bytes=1), Usage(cpu_s=60):
+        assert descendants.describe_leftover(history, process, usage, handlers, lacks_hook=lacks_hook).work > 0
+    assert leftover.may_run_inherited_handler == (lacks_hook and process.is_fork and not has_relay)
+
+
+@pytest.mark.parametrize("are_forks", [[True], [False], [False, True, True]])
+def test_idle_forks_end_after_three_seconds_and_other_programs_after_them(are_forks):
+    state = StopState(Stop(stopping.SIGTERM, 30), 0)
+    signalled_at: dict[int, int] = {}
+    for now in range(8):
+        leftovers = (Leftover(pid, is_fork, was_signalled=pid in signalled_at) for pid, is_fork in enumerate(are_forks))
+        state, actions, _ = stopping.step_stop(state, Survey((), tuple(leftovers)), now)
+        signalled_at |= {pid: now for it in actions if isinstance(it, TerminateLeftovers) for pid in it.pids}
+    assert signalled_at == {pid: 3 if is_fork or not any(are_forks) else 6 for pid, is_fork in enumerate(are_forks)}
+
+
+@pytest.mark.parametrize("sequel", list(Sequel))
+def test_only_a_final_success_leaves_processes_alone(sequel):
+    assert stopping.plan_stop(StopOrder(sequel), (), 30, False, False) is not None
+    after_success = stopping.plan_stop(StopOrder(sequel), (), 30, True, False)
+    assert (after_success is not None) == (sequel is Sequel.NEXT_ROUND)
+
+
+@pytest.mark.parametrize(
+    ("received", "of_peer", "expected"), [(0, 0, SIGTERM), (1, 0, 1), (1, 10, 1), (0, 10, 10), (0, 12, SIGTERM)]
+)
+def test_workers_get_the_signal_of_their_agent_or_else_a_handled_one_of_a_peer(received, of_peer, expected):
+    handled = {1, 10}
+    assert (
+        stopping.plan_stop(StopOrder(Sequel.NEXT_ROUND, received, of_peer), handled, 30, False, False).number
+        == expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("worker", "has_anything_failed", "due_s"),
+    [
+        (LivingWorker(0, HANDLES_ERROR._replace(is_uncaught=True), False, True), False, 27),
+        pytest.param(LivingWorker(0, HANDLES_ERROR, True, True), False, 27, id="error of a collective"),
+        pytest.param(LivingWorker(0, HANDLES_ERROR, False, True, True), True, 27, id="lost connection"),
+        (LivingWorker(0, HANDLES_ERROR._replace(has_left_groups=True), False, True), True, 27),
+        (LivingWorker(0, HANDLES_ERROR, has_handler=False), True, 27),
+        (LivingWorker(0, HANDLES_ERROR, has_handler=False), False, 0),
+        (LivingWorker(0, HANDLES_ERROR, has_handler=True), True, 0),
+        (LivingWorker(0), True, 0),
+    ],
+)
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_a_worker_that_cleans_up_gets_sigterm_after_nine_tenths(worker, has_anything_failed, due_s, is_forwarded):
+    """A signal that the agent has received is passed on at once."""
+    machine, times = StopState(Stop(SIGTERM, 30, is_forwarded, False, has_anything_failed), 0), []
+    for now in range(30):
+        machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), now)
+        times += [now for it in actions if isinstance(it, stopping.SignalWorkers)]
+    assert times == [0 if is_forwarded else due_s]
+
+
+@pytest.mark.parametrize(
+    ("stop", "has_handler", "writes_s", "due_s"),
+    [
+        (Stop(SIGTERM, 30, has_anything_failed=True), False, 6, 6),
+        (Stop(SIGTERM, 30, has_anything_failed=True), True, 99, 27),
+        (Stop(SIGTERM, 30, has_anything_failed=True, has_failed_here=True), False, 99, 27),
+        (Stop(SIGTERM, 30, has_anything_failed=True, has_failed_here=True), True, 99, 15),
+        (Stop(SIGTERM, 30, is_forwarded=True, has_anything_failed=True), False, 99, 0),
+        (Stop(SIGTERM, 30), False, 99, 0),
+    ],
+)
+def test_a_worker_that_writes_when_another_fails_may_finish(stop, has_handler, writes_s, due_s):
+    machine, times = StopState(stop, 0), []
+    for now in range(30):
+        worker = LivingWorker(0, has_handler=has_handler, is_writing=now < writes_s)
+        machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), now)
+        times += [now for it in actions if isinstance(it, stopping.SignalWorkers)]
+    assert times == [due_s]
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_the_kernel_is_asked_for_handlers_only_without_a_hook(is_caught):
+    statuses = WorkerStatus(handlers=(SIGINT,)), WorkerStatus(handlers=(SIGTERM,)), WorkerStatus()
+    assert [outcome.has_script_handler(it, SIGTERM, lambda: is_caught) for it in statuses] == [False, True, is_caught]
