@@ -76,6 +76,7 @@ class _Connection:
             self._unanswered_since = min(self._unanswered_since, time.monotonic())
 
     def note_silence(self) -> None:
+        self.status = self.status._replace(owes_answer=self.owes_answer)
         if self.is_open and time.monotonic() > self._unanswered_since + Limits.stall_s:
             self.status = self.status._replace(is_silent=True)
 

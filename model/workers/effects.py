@@ -21,6 +21,11 @@ HARMLESS_NAMES = """
     time.monotonic time.perf_counter time.sleep time.time
 """
 """Callables of the standard library, and modules that have only such callables."""
+DATA_NAMES = """
+    builtins.bytes builtins.object os.name os.pathsep os.sep sys.argv sys.executable sys.platform sys.stderr sys.stdout
+    sys.version_info
+"""
+"""Values of the standard library that do nothing if they are called. So do its constants, which are in capitals."""
 METHOD_NAMES = """
     endswith format get join lower partition split startswith strip upper
     absolute exists is_dir is_file mkdir resolve with_name close flush write add_argument parse_args parse_known_args
@@ -34,6 +39,11 @@ PLAIN_LIBRARIES = ("numpy", "rallypoint", "torch")
 
 def is_harmless(name: str) -> bool:
     return any(f"{name}.".startswith(f"{harmless}.") for harmless in HARMLESS_NAMES.split())
+
+
+def is_harmless_argument(name: str) -> bool:
+    """Whoever gets an argument may call it, as a parser does with the ``type`` of an option."""
+    return is_harmless(name) or name in DATA_NAMES.split() or name.rpartition(".")[2].isupper()
 
 
 def may_prepare_imports(script: ast.Module, loaded: Collection[str]) -> bool:

@@ -22,6 +22,7 @@ from rallypoint.model.workers.effects import (
     HARMLESS_METHODS,
     VARIABLE_READERS,
     is_harmless,
+    is_harmless_argument,
     may_prepare_imports,
 )
 
@@ -275,12 +276,17 @@ class _Reader:
         called = list(definition.decorator_list)
         if isinstance(definition, ast.ClassDef):
             called += [*definition.bases, *(keyword.value for keyword in definition.keywords)]
+        callees = []
         for node in called:
-            self._require_harmless(self._evaluate(node.func if isinstance(node, ast.Call) else node, scope))
+            callees.append(self._evaluate(node.func if isinstance(node, ast.Call) else node, scope))
+            self._require_harmless(callees[-1])
             self._evaluate(node, scope)
         if isinstance(definition, ast.ClassDef):
             self._run_block(definition.body, body := scope.enter())
             value = None if all(isinstance(it, _Constant | None) for it in body.names.maps[0].values()) else _Library()
+            has_methods = any(isinstance(it, _Function | _Library) for it in body.names.maps[0].values())
+            if has_methods and any(isinstance(it, _Standard) and it.name.startswith("enum.") for it in callees):
+                raise _UnknownEffectError("an enumeration may call its methods as it is defined")
         else:
             self._evaluate_data([*definition.args.defaults, *definition.args.kw_defaults], scope)
             annotations = [node.annotation for node in ast.walk(definition.args) if isinstance(node, ast.arg)]
@@ -351,10 +357,13 @@ class _Reader:
         return None
 
     def _evaluate_data(self, nodes: Iterable[ast.AST | None], scope: _Scope) -> list[_Value]:
-        """These values go where they are not followed, so they must not be the user's code or the environment."""
+        """These values go where they are not followed, so they must not be code that may have an effect."""
         values = [self._evaluate(node, scope) for node in nodes if isinstance(node, ast.expr)]
-        if any(isinstance(value, _Function | _Scope) or value == _Standard(ENVIRONMENT) for value in values):
-            raise _UnknownEffectError(_MAY_AFFECT)
+        for value in values:
+            if isinstance(value, _Function | _Scope) or (
+                isinstance(value, _Standard) and not is_harmless_argument(value.name)
+            ):
+                raise _UnknownEffectError(_MAY_AFFECT)
         return values
 
     def _evaluate_annotations(self, annotations: Iterable[ast.expr | None], scope: _Scope) -> None:

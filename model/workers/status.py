@@ -46,14 +46,18 @@ class WorkerStatus(NamedTuple):
     is_in_collective: bool = False
     """Whether its main thread is in a function of ``torch.distributed``."""
     is_in_backward: bool = False
+    may_call_wait: bool = False
+    """Whether the function that its main thread is in uses a method ``wait``, as that of an ``isend`` or ``irecv``."""
     position: str = ""
     """The instruction that its main thread is at."""
     in_long_phase: bool = False
     is_saving: bool = False
     device: str = ""
     """It is "cuda" or "npu" once the worker has initialized such a device."""
+    owes_answer: bool = False
+    """Whether its hook has not yet answered the last question. A busy machine is enough for that."""
     is_silent: bool = False
-    """Whether it has left a question unanswered, so that all the rest may be out of date."""
+    """Whether it has owed an answer for so long that it probably holds the GIL or is stopped."""
     is_unreadable: bool = False
     """Whether its hook has failed at the last question. Then nothing is known about its progress."""
     handlers: tuple[int, ...] | None = None
@@ -132,11 +136,11 @@ def find_posture(status: WorkerStatus) -> str:
 
 
 def may_wait_unseen(status: WorkerStatus) -> bool:
-    """Was its last operation one that the recorder does not show? gloo only counts an ``isend`` or ``irecv``."""
+    """Might it wait for an operation that the recorder does not show? gloo only counts an ``isend`` or ``irecv``."""
     if status.is_asynchronous or status.recorder is None:
         return False
     recorded = Counter(enqueued for enqueued, _ in status.recorder)  # The recorder keeps destroyed groups, too.
-    return not Counter(filter(None, status.collectives.values())) <= recorded
+    return status.may_call_wait or not Counter(filter(None, status.collectives.values())) <= recorded
 
 
 def has_advanced(before: WorkerStatus, after: WorkerStatus) -> bool:

@@ -156,7 +156,8 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     actions: list[StopAction] = []
     cleaning_up = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
     writing = {worker.local_rank for worker in survey.workers if now < state.began_at + _time_to_write_s(worker, stop)}
-    if due := running - cleaning_up - writing - state.signalled:
+    unknown = {worker.local_rank for worker in survey.workers if _is_answer_awaited(worker, state, now)}
+    if due := running - cleaning_up - writing - unknown - state.signalled:
         exiting = {worker.local_rank for worker in survey.workers if worker.is_victim and worker.status.is_exiting}
         if hurried := frozenset() if stop.is_forwarded else due & exiting:
             actions.append(SignalWorkers(hurried, stop.number, spares_children=True))
@@ -195,6 +196,12 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
     if status.is_uncaught or worker.is_victim:
         return True
     return stop.has_anything_failed and (status.has_left_groups or worker.has_lost_connection or not worker.has_handler)
+
+
+def _is_answer_awaited(worker: LivingWorker, state: StopState, now: float) -> bool:
+    """The hook's earlier answer does not show an exception or a save that has begun since."""
+    is_pending = worker.status.owes_answer and not worker.status.is_silent
+    return is_pending and not state.stop.is_forwarded and now < state.began_at + Limits.stall_s
 
 
 def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:

@@ -50,6 +50,7 @@ def list_libraries(planned):
         ("def main():\n    import inner\nif __name__ == '__main__':\n    main()", ["inner"]),
         ("from helpers import RANK, helper\nhelper()", ["inner"]),
         ("import package", ["inner"]),
+        ("import enum, sys\nclass Mode(enum.Enum): READ = os.O_RDONLY\nprint(sys.argv, file=sys.stderr)", []),
     ],
 )
 def test_preloading_passes_over_what_no_import_can_notice(statement, imported):
@@ -85,6 +86,8 @@ def test_preloading_passes_over_what_no_import_can_notice(statement, imported):
         "import ctypes; ctypes.CDLL(None).setenv(b'A', b'1', 1)",
         "with open('settings.json', 'w') as file: file.write('{}')",
         "from first import *",
+        "import argparse\np = argparse.ArgumentParser()\np.add_argument('-C', type=os.chdir)\np.parse_args()",
+        "import enum\nclass Device(enum.Enum):\n    NPU = 1\n    def __init__(self, _): os.putenv('A', '1')",
         "def forever(): forever()\nforever()",
         "class Options:\n    @staticmethod\n    def parse_args(): os.putenv('A', '1')\nOptions.parse_args()",
         "import argparse\nclass Choose(argparse.Action):\n    def __call__(*_): os.putenv('A', '1')\n"

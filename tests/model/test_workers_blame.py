@@ -117,3 +117,10 @@ def test_a_rank_whose_last_operation_is_not_recorded_is_idle_only_if_it_sleeps(c
     last = TRAINING._replace(collectives={"0": count, "unused": 0}, recorder=((50, 50), *destroyed))
     progress, _ = failures.describe_progress(0, last, stand(last, 60, is_asleep=is_asleep), is_victim=False)
     assert progress.posture == posture
+
+
+@pytest.mark.parametrize(("is_asleep", "posture"), [(False, UNCLEAR), (True, IDLE)])
+def test_a_rank_that_may_wait_for_an_earlier_receive_is_idle_only_if_it_sleeps(is_asleep, posture):
+    last = TRAINING._replace(collectives={"0": 50}, recorder=((50, 50),), may_call_wait=True)
+    (progress,) = failures.describe_progress(0, last, stand(last, 60, is_asleep=is_asleep), is_victim=False)
+    assert progress.posture == posture

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
 
-    Stack = list[tuple[str, str, int, int]]
-    """The file, function, first line and current instruction of each frame, innermost first."""
+    Stack = list[tuple[str, str, int, int, tuple[str, ...]]]
+    """The file, function, first line, current instruction and used names of each frame, innermost first."""
 
 HOOK_VARIABLE = "RALLYPOINT_HOOK"
 
@@ -153,7 +153,7 @@ class Hook:
         errors = self._list_errors(uncaught)
         stacks = _read_stacks()
         stack = stacks.pop(self._thread_id, [])
-        file, function, line, instruction = stack[0] if stack else ("", "", 0, 0)
+        file, function, line, instruction, names = stack[0] if stack else ("", "", 0, 0, ())
         is_destroying = function == "destroy_process_group"
         phases = _marked_phases()
         return {
@@ -170,6 +170,7 @@ class Hook:
             "has_graphs": has_graphs,
             "is_in_collective": file.endswith(C10D_FILE),
             "is_in_backward": any(part in file for part in BACKWARD_FILES),
+            "may_call_wait": "wait" in names,
             "position": f"{file}:{line}:{instruction}" if stack else "",
             "in_long_phase": phases["in_long_phase"],
             "is_saving": phases["is_saving"] or _is_saving(stack, list(stacks.values())),
@@ -319,7 +320,7 @@ def _follow_links(first: "Iterator[Any]", link: str, kind: type) -> "Iterator[An
 
 
 def _read_stacks() -> "dict[int, Stack]":
-    describe = attrgetter("f_code.co_filename", "f_code.co_name", "f_code.co_firstlineno", "f_lasti")
+    describe = attrgetter("f_code.co_filename", "f_code.co_name", "f_code.co_firstlineno", "f_lasti", "f_code.co_names")
     stacks = {}
     for thread_id in _list_at_once(chain.from_iterable(starmap(sys._current_frames, [()]))):
         if thread_id != get_ident():
@@ -372,7 +373,7 @@ def _marked_phases() -> "dict[str, bool]":
 def _is_saving(main_stack: "Stack", other_stacks: "list[Stack]") -> bool:
     """Of other threads only torch's functions count, because a script's thread may wait in its ``save`` for good."""
     frames = [*main_stack, *(frame for stack in other_stacks for frame in stack if "/torch/" in frame[0])]
-    return any(function in SAVING_FUNCTIONS for _, function, _, _ in frames)
+    return any(function in SAVING_FUNCTIONS for _, function, *_ in frames)
 
 
 def _count_collectives() -> "tuple[dict[str, int], set[str]]":

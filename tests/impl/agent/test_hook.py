@@ -28,6 +28,10 @@ SCRIPTS = {
     ),
     "printed error": (f"ctypes.pythonapi.PyRun_SimpleString(b'1 / 0'); {READY}", {"errors": ()}),
     "broken str": (f"class E(Exception): __str__ = None\ntry: raise E\nexcept E: {READY}", {"errors": ("E",)}),
+    "wait": (
+        "class Work: wait = ctypes.CDLL(None).sleep\nos.write(1, b'!'); Work.wait(60)",
+        {"may_call_wait": True},
+    ),
     "fake group": (GROUPS + READY, {"collectives": {"0": 1}}),
     "long phase": (
         f"from rallypoint.worker import long_phase\nwith long_phase(): {READY.replace('CDLL', 'PyDLL')}",

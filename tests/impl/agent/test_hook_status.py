@@ -161,7 +161,8 @@ def test_the_status_tells_what_the_worker_does(scenes, device, has_graphs):
         blind = tuple(sorted(backends & unrecorded - {"gloo"}))
         assert sorted(status.recorder or ()) == ([] if blind else sorted(recorded))
         assert status.recorder != ()
-        assert status._replace(position="", recorder=None, is_silent=False, handlers=None) == WorkerStatus(
+        status = status._replace(owes_answer=False, is_silent=False)
+        assert status._replace(position="", recorder=None, handlers=None) == WorkerStatus(
             unrecorded=blind,
             errors=tuple(f"{kind}: {number}" for kind in scene.errors),
             has_runtime_error=any(issubclass(getattr(builtins, kind), RuntimeError) for kind in scene.errors),
@@ -401,6 +402,7 @@ def test_the_program_that_communicates_counts_or_else_the_latest(programs):
 def test_a_worker_that_does_not_answer_is_asked_once_and_counts_as_silent(late_answer):
     hooks = WorkerHooks()
     connection = _connect(hooks)
+    assert hooks.read_status()[0].owes_answer
     await_that(lambda: hooks.read_status()[0].is_silent)
     assert len(connection.recv(100)) == 1
     connection.sendall(f"{late_answer}\n".encode())
