@@ -21,6 +21,8 @@ spec:
     rules:  # An eviction or a pre-emption does not count, as a lost node uses none of --max-restarts.
       - action: Ignore
         onPodConditions: [{type: DisruptionTarget}]
+      - action: FailIndex  # The training has failed for good. FailJob would also stop pods that are still saving.
+        onExitCodes: {containerName: agent, operator: In, values: [64]}
   template:
     spec:
       restartPolicy: Never
@@ -38,7 +40,7 @@ spec:
             - --rdzv-backend=rallypoint-etcd3
             - --rdzv-endpoint=etcd:2379
             - --rdzv-id=$(RUN_ID)
-            - --rdzv-conf=last_call_timeout=15
+            - --rdzv-conf=last_call_timeout=15,no_retry_exit_code=64
             - --max-restarts=3
             - examples/train.py
             - --checkpoints=/checkpoints/$(RUN_ID)

@@ -7,9 +7,10 @@ workers and collects their results. The ``Driver`` says when, and with which ran
 from __future__ import annotations
 
 import logging
+import operator
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -31,7 +32,7 @@ from torch.distributed.launcher import api as launcher
 
 from rallypoint.impl.agent.environment import recorder_variables, round_variables, spare_commands
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
-from rallypoint.impl.agent.output import log_like_torchrun, without_traceback
+from rallypoint.impl.agent.output import exit_with, log_like_torchrun, without_traceback
 from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, replaced, starting_from
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.core.errors import UnhealthyNodeError
@@ -138,6 +139,7 @@ class RallypointAgent(_AgentSelector):
             self._driver = Driver(self._handler, self._describe_node(spec), self)
         was_signalled = False
         with (
+            self._choosing_exit_code(),
             closing(Guard(self._driver.connections.liveness.listener, self._driver.name)) as self._guard,
             without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
             Signals() as self._signals,
@@ -155,6 +157,23 @@ class RallypointAgent(_AgentSelector):
                 self._release_workers()
                 self._spares.close()
                 self._leave(was_signalled=was_signalled)
+
+    @contextmanager
+    def _choosing_exit_code(self) -> Iterator[None]:
+        """A failure is an error of this agent, or a result that PyTorch's launcher raises as a ChildFailedError."""
+        try:
+            yield
+        except Exception as error:
+            self._mark_if_final(partial(operator.is_, error))
+            raise
+        if self._result.is_failed():
+            failures = self._result.failures
+            self._mark_if_final(lambda error: isinstance(error, ChildFailedError) and error.failures is failures)
+
+    def _mark_if_final(self, is_failure: Callable[[BaseException], bool]) -> None:
+        if self._driver.is_end_final and (code := self._handler.options.no_retry_exit_code):
+            tell(f"a retry is pointless, so this agent exits with {code} (no_retry_exit_code)")
+            exit_with(code, is_failure)
 
     def _describe_node(self, spec: WorkerSpec) -> NodeSpec:
         return NodeSpec(
@@ -460,6 +479,6 @@ def _warn_of_other_agent(reason: str) -> None:
     logger.warning(
         "%s, so a lost node may cost a restart or fail the job. Only rallypoint's rendezvous is used: ranks may "
         "change, workers are neither watched nor fenced, and the options preload, hang_timeout, health_command, "
-        "fatal_exit_codes, node_unit and outage_timeout have no effect",
+        "fatal_exit_codes, no_retry_exit_code, node_unit and outage_timeout have no effect",
         reason,
     )

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
 
@@ -46,6 +46,23 @@ def without_traceback(*kinds: type[Exception]) -> Iterator[None]:
         if is_under_torchrun() and os.environ.get("LOGLEVEL") != "DEBUG":
             sys.excepthook = show
         raise
+
+
+def exit_with(code: int, is_meant: Callable[[BaseException], bool]) -> None:
+    """If this error ends the program, let it be printed as usual, and then exit with ``code`` in place of 1.
+
+    The error itself stays as it is, because torchrun writes it to its error file, and other launchers may catch it.
+    """
+    previous = sys.excepthook
+
+    def show_and_exit(kind: type[BaseException], value: BaseException, stack: TracebackType | None) -> None:
+        try:
+            previous(kind, value, stack)
+        finally:
+            if is_meant(value):
+                sys.exit(code)
+
+    sys.excepthook = show_and_exit
 
 
 def explain_unparsable_conf() -> None:

@@ -67,6 +67,7 @@ class Options:
     fatal_exit_codes: tuple[int, ...] = ()
     hook: bool = True
     is_outage_timeout_set: bool = False
+    no_retry_exit_code: int | None = None
 
 
 DEFAULTS = Options()
@@ -182,6 +183,13 @@ def _parse_exit_codes(name: str, value: object) -> tuple[int, ...]:
     return tuple(map(int, texts))
 
 
+def _parse_own_exit_code(name: str, value: object) -> int:
+    """Shells use the codes above 125 for their own errors and signals."""
+    if not re.fullmatch("[0-9]{1,3}", str(value)) or not 1 <= int(str(value)) <= 125:
+        raise ValueError(f"{name}={redacted(value)}: it must be one exit code from 1 to 125")
+    return int(str(value))
+
+
 def _parse_ports(name: str, value: object) -> tuple[int, ...]:
     if isinstance(value, tuple) and value and all(type(port) is int and 0 <= port <= 65535 for port in value):
         return value
@@ -224,6 +232,7 @@ OPTION_TABLE = {
         ("hook", _parse_flag, "true, false", "whether a thread in each worker tells the agent of errors and hangs"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
         ("fatal_exit_codes", _parse_exit_codes, "A+B", "exit codes of a worker that fail the job without a restart"),
+        ("no_retry_exit_code", _parse_own_exit_code, "1 to 125", "the agent's exit code if a retry is pointless"),
     ),
     **_rows(
         ("c10d",),

@@ -129,6 +129,10 @@ class Driver:
                 return result
             event = result
 
+    @property
+    def is_end_final(self) -> bool:
+        return self._ready.node.is_end_final
+
     def close(self) -> None:
         try:
             self._rendezvous.close()

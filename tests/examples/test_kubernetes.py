@@ -212,3 +212,16 @@ def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(p
     Path("finish").touch()
     assert wait_for(lambda: run_kubelet() or cluster.outcome()) == "Complete"
     assert cluster.request("GET", JOB)["status"]["failed"] == 1, "only the killed pod counts"
+
+
+@isolated(800)
+def test_real_agents_whose_training_fails_for_good_are_not_replaced(programs, tls_files):
+    cluster = Cluster(programs, tls_files)
+    Path("examples").mkdir()
+    Path("examples/train.py").write_text("raise SystemExit(3)")
+    pods = []
+    wait_for(lambda: pods.extend(cluster.start_pods()) or len(pods) == 4)
+    for pod, process in [(pod, run_pod(pod, cluster.etcd.get_endpoint())) for pod in pods]:
+        assert process.wait(400) == 64, Path(f"{name_of(pod)}.log").read_text()
+        cluster.report_exit(pod, process.returncode)
+    assert wait_for(lambda: cluster.start_pods() or cluster.outcome()) == "Failed"

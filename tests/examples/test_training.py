@@ -155,12 +155,18 @@ def check_the_states_of_jobs():
     job, output = submit("--fails")
     assert final_state(job) == "FAILED", output.read_text()
     assert " of 3 has" in output.read_text()
+    assert {"Restarts=0", "ExitCode=64:0"} <= set(shell(f"scontrol show job {job}").split())
 
     job, output = submit("--saves")
     wait_for_three_workers(output)
     shell(f"scancel {job}")
     assert final_state(job) == "CANCELLED"
     assert output.read_text().count("saved a checkpoint") == 3, output.read_text()
+
+    job, output = submit()
+    wait_for_three_workers(output)
+    os.kill(int(re.search(r"node 0 of 3 has agent (\d+)", output.read_text())[1]), signal.SIGTERM)
+    assert wait_until(lambda: time.sleep(0.5) or "Restarts=1" in shell(f"scontrol show job {job}"), 240), output
 
 
 def test_slurm_records_the_result_of_the_training_and_lets_it_save_when_cancelled():

@@ -37,3 +37,14 @@ def test_another_program_keeps_its_tracebacks():
     with pytest.raises(ValueError, match="wrong"), without_traceback(ValueError):
         raise ValueError("wrong")
     assert sys.excepthook is hook
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("options", "code"), [([], 1), (["--rdzv-conf=no_retry_exit_code=64"], 64)])
+@isolated(150)
+def test_a_final_failure_has_its_own_exit_code_only_on_request(options, code):
+    launch = ["--rdzv-backend=rallypoint-c10d", *options, "--no-python", "false"]
+    command = [sys.executable, "-m", "torch.distributed.run", *launch]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == code
+    assert "ChildFailedError" in done.stderr

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rallypoint.model.job import FAILED, SUCCEEDED, messages
+from rallypoint.model.job import FAILED, SUCCEEDED, messages, retries
 from rallypoint.model.job.limits import poll_interval_s
 from rallypoint.model.job.machine.actions import (
     Action,
@@ -36,6 +36,7 @@ from rallypoint.model.job.machine.updates import NoteFatalExit
 from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
 from rallypoint.model.job.record import ENDED, RUNNING
 from rallypoint.model.job.roster import Roster
+from rallypoint.model.job.state import NO_RECORD
 
 
 def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float) -> Ready | None:
@@ -66,6 +67,7 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
 def _announce_end(phase: Concluding, node: NodeState, summary: str) -> Ready:
     outcome = phase.round.record.phase
     line = Log(summary, "INFO" if outcome == SUCCEEDED else "ERROR")
+    node = node._replace(is_end_final=retries.is_final(phase.round.record))
     return perform(replace(phase, summary=summary), node, line, close_run(node, outcome))
 
 
@@ -77,9 +79,9 @@ def step_failing(phase: Failing, event: Event, node: NodeState, now: float) -> R
             update = UpdateRecord(NoteFatalExit(phase.round_id, node.setup.name, phase.failure))
             return perform(phase, node, Log(why, "ERROR"), Retried(update, node.limits.store_grace_s))
         case Entered():
-            return perform(phase, node, Log(why, "ERROR"), close_run(node, FAILED))
+            return perform(phase, node._replace(is_end_final=True), Log(why, "ERROR"), close_run(node, FAILED))
         case RecordUpdated(record) if record.round_id == phase.round_id:
-            return perform(phase, node, close_run(node, record.phase))
+            return perform(phase, node._replace(is_end_final=retries.is_final(record)), close_run(node, record.phase))
         case RecordUpdated() | Done() | Failed():
             result = ReturnResult() if node.had_workers_failed else RaiseError(Problem(Trouble.CLOSED, why))
             return enter(Reporting(result), node, "its workers must not start again")
@@ -139,6 +141,10 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     record = found.record
     is_stale = record.job_id == node.predecessor.job_id and not node.came_late and node.final_record is None
     outcome = record.phase if record.phase in ENDED and not is_stale else ""
+    is_final = retries.is_closed_for_good(
+        NO_RECORD if is_stale else record, came_late=node.came_late, store_outlives_job=node.setup.store_outlives_job
+    )
+    node = node._replace(is_end_final=is_final)
     if outcome == FAILED:
         advice = ". A new job needs its own --rdzv-id" if node.came_late else ""
         return reject(f": {messages.describe_end(record, found.roster, found.fates)}{advice}", "the job has failed")

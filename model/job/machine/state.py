@@ -112,6 +112,8 @@ class NodeState(NamedTuple):
     """The last job that this node has seen running."""
     final_record: Record | None = None
     """The end of that job, if the node has read it. The store may not be there much longer."""
+    is_end_final: bool = False
+    """Whether it knows that a retry is pointless, as ``model/job/retries.py`` defines that."""
 
     place: Place = Place()
     last_call: LastCallWatch = LastCallWatch()
