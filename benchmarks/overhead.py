@@ -1,12 +1,14 @@
 """Measure what being watched costs a worker: its steps per second and its peak memory, relative to plain torchrun.
 
 The workers of all launchers take turns on one core, so that a drift of the machine's speed hits them alike. The agents
-run on the other cores. Plain torchrun runs twice, and its second row shows the noise. It takes under four minutes.
+run on the other cores. They also question a worker between its turns, so the figures overstate the cost. Plain torchrun
+runs twice, and its second row shows the noise. It takes about five minutes.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import signal
 import statistics
@@ -15,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -29,7 +31,14 @@ LAUNCHERS = (
     OUR_C10D,
     replace(OUR_C10D, name="rallypoint-c10d, hang_timeout", conf="hang_timeout=300"),
 )
-TURN_S = 2.0
+TURN_S = 0.25
+ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "PYTHONHASHSEED": "0",
+    "MALLOC_MMAP_THRESHOLD_": str(1 << 20),  # Otherwise, holes in the heap change the peak memory by several per cent.
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 26),
+}
 START_TIMEOUT_S = 180
 STOP_TIMEOUT_S = 60
 
@@ -70,9 +79,8 @@ class Worker:
 def launch(launcher: Launcher, core: int) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
     options = [f"--rdzv-backend={launcher.backend}", "--rdzv-endpoint=localhost:0", *launcher.settings]
     command = [sys.executable, "-m", "torch.distributed.run", *options, str(WORKER), str(core)]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONHASHSEED": "0"}
     with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w") as log:
-        agent = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+        agent = subprocess.Popen(command, cwd=folder, env=os.environ | ENVIRONMENT, stdout=log, stderr=log)
         try:
             yield Path(folder), agent
         finally:
@@ -80,13 +88,16 @@ def launch(launcher: Launcher, core: int) -> Iterator[tuple[Path, subprocess.Pop
             agent.wait(STOP_TIMEOUT_S)
 
 
-def measure(turns: int, core: int) -> list[Figures]:
+def measure(turns: int, core: int, other_cores: list[int]) -> list[Figures]:
     """Start each launcher once, and return their figures in the order of ``LAUNCHERS``."""
     with ExitStack() as stack:
         workers = []
         for folder, agent in [stack.enter_context(launch(launcher, core)) for launcher in LAUNCHERS]:
             workers.append(Worker(folder, agent))
             stack.callback(workers[-1].kill)
+            for thread in Path(f"/proc/{agent.pid}/task").iterdir():
+                with suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread.name), other_cores)
         for turn in range(turns):
             for worker in reversed(workers) if turn % 2 else workers:
                 worker.take_turn()
@@ -94,22 +105,22 @@ def measure(turns: int, core: int) -> list[Figures]:
 
 
 def describe(ratios: list[float]) -> str:
-    return f"{statistics.mean(ratios):.3f} ({min(ratios):.3f}–{max(ratios):.3f})"
+    error = statistics.stdev(ratios) / len(ratios) ** 0.5 if ratios[1:] else math.nan
+    return f"{statistics.mean(ratios):.3f} ± {error:.3f}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--starts", type=int, choices=range(1, 100), default=4, metavar="N", help="of each launcher")
-    parser.add_argument("--turns", type=int, choices=range(1, 100), default=4, metavar="N", help="after each start")
+    parser.add_argument("--starts", type=int, choices=range(1, 100), default=8, metavar="N", help="of each launcher")
+    parser.add_argument("--turns", type=int, choices=range(1, 100), default=20, metavar="N", help="after each start")
     args = parser.parse_args()
     core, *others = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, others or [core])
-    runs = [measure(args.turns, core) for _ in range(args.starts)]
+    runs = [measure(args.turns, core, others or [core]) for _ in range(args.starts)]
     plain = Figures(*map(statistics.mean, zip(*(run[0] for run in runs), strict=True)))
     print(
         f"Under c10d, the worker makes {plain.steps_per_s:.1f} steps per second and needs {plain.peak_mib:.0f} MiB.\n"
     )
-    print("| relative to c10d: mean (range) | steps per second | peak memory |\n| --- | ---: | ---: |")
+    print("| relative to c10d: mean ± standard error | steps per second | peak memory |\n| --- | ---: | ---: |")
     for index, launcher in enumerate(LAUNCHERS[1:], 1):
         speeds = [run[index].steps_per_s / run[0].steps_per_s for run in runs]
         peaks = [run[index].peak_mib / run[0].peak_mib for run in runs]
