@@ -6,7 +6,8 @@ from pathlib import Path
 import torch
 import torch._dynamo  # The optimizer imports it anyway. In this place, preload=true can do that in advance.
 from accelerate import Accelerator
-from complete_checkpoints import find_checkpoint, new_checkpoint, step_of
+
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, step_of
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--checkpoints", type=Path, default="checkpoints", help="a folder that all nodes share")

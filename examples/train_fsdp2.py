@@ -7,10 +7,11 @@ import torch
 import torch._dynamo  # The optimizer imports it anyway. In this place, preload=true can do that in advance.
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from complete_checkpoints import find_checkpoint, new_checkpoint, step_of
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, step_of
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--checkpoints", type=Path, default="checkpoints", help="a folder that all nodes share")

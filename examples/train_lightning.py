@@ -6,7 +6,8 @@ from pathlib import Path
 
 import lightning
 import torch
-from complete_checkpoints import find_checkpoint, new_checkpoint, step_of
+
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, step_of
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--checkpoints", type=Path, default="checkpoints", help="a folder that all nodes share")

@@ -4,24 +4,14 @@ import argparse
 from pathlib import Path
 
 import torch
-from complete_checkpoints import find_checkpoint, new_checkpoint
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments, set_seed
+
+from rallypoint.checkpoints import prepare_trainer
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--checkpoints", type=Path, default="checkpoints", help="a folder that all nodes share")
 parser.add_argument("--steps", type=int, default=2000)
 args = parser.parse_args()
-
-
-class MarkingTrainer(Trainer):
-    def _save_checkpoint(self, model, trial):
-        """The callback on_save would miss the checkpoints of enable_jit_checkpoint."""
-        with new_checkpoint(args.checkpoints, self.state.global_step) as checkpoint:
-            output_dir = self.args.output_dir
-            self.args.output_dir = str(checkpoint.parent)  # Trainer appends checkpoint-STEP itself.
-            super()._save_checkpoint(model, trial)
-            self.args.output_dir = output_dir
-
 
 set_seed(0)
 config = GPT2Config(vocab_size=64, n_positions=8, n_embd=16, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
@@ -30,6 +20,7 @@ arguments = TrainingArguments(
     args.checkpoints,
     max_steps=args.steps,
     save_steps=10,
+    save_total_limit=2,
     per_device_train_batch_size=2,
     learning_rate=1e-3,
     use_cpu=True,
@@ -38,7 +29,7 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     report_to=[],
 )
-trainer = MarkingTrainer(GPT2LMHeadModel(config), arguments, train_dataset=data)
-trainer.train(resume_from_checkpoint=find_checkpoint(args.checkpoints))
+trainer = Trainer(GPT2LMHeadModel(config), arguments, train_dataset=data)
+trainer.train(resume_from_checkpoint=prepare_trainer(trainer))
 torch.distributed.barrier()
 torch.distributed.destroy_process_group()

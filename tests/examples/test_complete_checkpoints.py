@@ -1,4 +1,7 @@
-"""A worker that outlives its round can neither spoil nor delete the checkpoint from which a later start resumes."""
+"""Neither a kill nor a worker that outlives its round can spoil or delete the checkpoint that a later start needs.
+
+complete_checkpoints.py beside this file is what users have copied from earlier releases. It must stay as it is.
+"""
 
 import os
 import runpy
@@ -10,19 +13,22 @@ from unittest import mock
 
 import pytest
 import torch.distributed as dist
+from frameworks import needs_frameworks, use_frameworks
 
+from rallypoint import checkpoints
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, prepare_trainer, step_of
 from rallypoint.live.processes.network import isolated
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+PACKAGED, COPIED = checkpoints.__file__, Path(__file__).with_name("complete_checkpoints.py")
 
 
 class Worker:
     """One rank with its own copy of the module. Nothing in its environment tells it from a worker of another start."""
 
-    def __init__(self, folder, name, rank, size):
-        self.folder, self.name, self.rank = folder, name, rank
+    def __init__(self, folder, name, rank, size, source):
+        self.folder, self.name, self.rank, self.size = folder, name, rank, size
         with mock.patch.dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size)):
-            self.module = runpy.run_path(str(EXAMPLES / "complete_checkpoints.py"))
+            self.module = runpy.run_path(str(source))
 
     def resume(self, broadcasts):
         def broadcast(values):
@@ -31,19 +37,20 @@ class Worker:
             else:
                 values[:] = broadcasts.pop(0)
 
-        with mock.patch.object(dist, "broadcast_object_list", broadcast):
+        group = {"is_initialized": lambda: True, "get_rank": lambda: self.rank, "get_world_size": lambda: self.size}
+        with mock.patch.multiple(dist, broadcast_object_list=broadcast, **group):
             self.resumed = self.module["find_checkpoint"](self.folder)
 
-    def saving(self, step):
-        return self.module["new_checkpoint"](self.folder, step)
+    def saving(self, step, **options):
+        return self.module["new_checkpoint"](self.folder, step, **options)
 
-    def save(self, step, text=None):
-        with self.saving(step) as checkpoint:
+    def save(self, step, text=None, **options):
+        with self.saving(step, **options) as checkpoint:
             (checkpoint / f"part-{self.rank}").write_text(text or f"{self.name} {step}")
 
 
-def start(folder, name, size=2, after_rank_0=lambda: None):
-    workers, broadcasts = [Worker(folder, name, rank, size) for rank in range(size)], []
+def start(folder, name, size=2, after_rank_0=lambda: None, source=PACKAGED):
+    workers, broadcasts = [Worker(folder, name, rank, size, source) for rank in range(size)], []
     workers[0].resume(broadcasts)
     after_rank_0()
     for worker in workers[1:]:
@@ -146,7 +153,7 @@ def test_a_folder_without_numbered_starts_resumes(tmp_path):
             (tmp_path / f"checkpoint-{step}/saved-by-{rank}-of-2").touch()
     new = start(tmp_path, "new", size=3)
     assert [worker.resumed for worker in new] == [tmp_path / "checkpoint-20"] * 3
-    assert new[0].module["step_of"](new[0].resumed) == 20
+    assert step_of(new[0].resumed) == 20
     save(new, 30, 40)
     assert latest_parts(tmp_path) == ["new 40"] * 3
     assert not (tmp_path / "checkpoint-20").exists()
@@ -162,15 +169,13 @@ def test_a_script_that_saves_elsewhere_fails_before_anything_is_deleted(tmp_path
 
 
 SCRIPT = """
-from pathlib import Path
-
 import torch.distributed as dist
-from complete_checkpoints import RANK, find_checkpoint, new_checkpoint, step_of
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, step_of
 
 dist.init_process_group("gloo")
-latest = find_checkpoint(Path("checkpoints"))
-with new_checkpoint(Path("checkpoints"), step_of(latest) + 10 if latest else 10) as checkpoint:
-    (checkpoint / f"part-{RANK}").write_text(str(latest))
+latest = find_checkpoint("checkpoints")
+with new_checkpoint("checkpoints", step_of(latest) + 10 if latest else 10) as checkpoint:
+    (checkpoint / f"part-{dist.get_rank()}").write_text(str(latest))
 dist.barrier()
 dist.destroy_process_group()
 """
@@ -179,7 +184,6 @@ dist.destroy_process_group()
 @pytest.mark.ci
 @isolated(400)
 def test_a_second_launch_of_plain_torchrun_resumes_with_another_size(tmp_path):
-    shutil.copy(EXAMPLES / "complete_checkpoints.py", tmp_path)
     (tmp_path / "script.py").write_text(SCRIPT)
     for size in (1, 2):
         options = [f"--nproc-per-node={size}", "--master-addr=127.0.0.1", "--master-port=29500"]
@@ -187,14 +191,212 @@ def test_a_second_launch_of_plain_torchrun_resumes_with_another_size(tmp_path):
     assert latest_parts(tmp_path / "checkpoints") == ["checkpoints/start-000001/checkpoint-10"] * 2
 
 
-def test_an_evaluation_finds_the_newest_checkpoint_without_torchrun_and_takes_no_number(tmp_path):
-    for step, marks in ((10, ["0-of-2", "1-of-2"]), (20, ["0-of-2"])):
-        (checkpoint := tmp_path / "start-000001" / f"checkpoint-{step}").mkdir(parents=True)
-        for mark in marks:
-            (checkpoint / f"saved-by-{mark}").touch()
-    with mock.patch.dict(os.environ, clear=True):
-        module = runpy.run_path(str(EXAMPLES / "complete_checkpoints.py"))
-    assert module["newest_checkpoint"](tmp_path) == tmp_path / "start-000001" / "checkpoint-10"
-    with pytest.raises(RuntimeError, match="torchrun"):
-        module["find_checkpoint"](tmp_path)
+def test_an_evaluation_finds_the_newest_checkpoint_and_takes_no_number(tmp_path):
+    workers = start(tmp_path, "training")
+    save(workers, 10)
+    workers[0].save(20)
+    assert newest_checkpoint(str(tmp_path)) == tmp_path / "start-000001" / "checkpoint-10"
     assert [start.name for start in tmp_path.iterdir()] == ["start-000001"]
+    assert newest_checkpoint(tmp_path / "absent") is None
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(COPIED, PACKAGED), (PACKAGED, COPIED)], ids=["upgrade", "downgrade"])
+def test_the_package_and_a_copied_file_resume_each_others_folders(writer, reader, tmp_path):
+    old = start(tmp_path, "old", source=writer)
+    save(old, 10, 20)
+    for worker in old:
+        worker.save(20, "again")
+    old[0].save(30)
+    new = start(tmp_path, "new", size=3, source=reader)
+    assert [parts(worker.resumed) for worker in new] == [["again"] * 2] * 3
+    save(old, 40, 50)  # These workers are stale now.
+    assert parts(new[0].resumed) == ["again"] * 2
+    save(new, 60, 70)
+    assert stored(tmp_path) == ["start-000002/checkpoint-60", "start-000002/checkpoint-70"]
+
+
+def states_during(folder, action):
+    """Return what a kill would leave in the folder after each call that the action makes to the system."""
+    states = []
+
+    def look(_frame, event, function):
+        if event == "c_return" and function.__module__ in ("posix", "io", "_io"):
+            state = {path.relative_to(folder): path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+            if state not in states:
+                states.append(state)
+
+    sys.setprofile(look)
+    try:
+        action()
+    finally:
+        sys.setprofile(None)
+    return states
+
+
+def restore(state, folder):
+    for path, content in sorted(state.items()):
+        if content is False:
+            (folder / path).mkdir(parents=True)
+        else:
+            (folder / path).write_bytes(content)
+    return folder
+
+
+@pytest.mark.parametrize("keep", [1, 2])
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_a_kill_at_any_point_of_a_save_loses_no_checkpoint(order, keep, tmp_path):
+    folder, newest = tmp_path / "job", 20
+    save(start(folder, "job"), 10, 20)
+    workers = start(folder, "job")
+
+    def train():
+        for step in (30, 30, 40):
+            for rank in order:
+                workers[rank].save(step, keep=keep)
+
+    states = states_during(folder, train)
+    assert len(states) > 25
+    for number, state in enumerate(states):
+        left = restore(state, tmp_path / str(number))
+        (successor,) = start(left, "successor", size=1)
+        assert step_of(successor.resumed) >= newest
+        newest = step_of(successor.resumed)
+        while checkpoint := newest_checkpoint(left):  # A user may fall back to any older one.
+            assert parts(checkpoint) == [f"job {step_of(checkpoint)}"] * 2
+            shutil.rmtree(checkpoint)
+        successor.save(newest + 10)
+        assert parts(newest_checkpoint(left)) == [f"successor {newest + 10}"]
+    assert newest == 40
+
+
+def test_a_save_that_raises_is_not_resumed(tmp_path):
+    (worker,) = start(tmp_path, "first", size=1)
+    worker.save(10)
+    with pytest.raises(OSError, match="full"), worker.saving(20) as checkpoint:  # noqa: PT012
+        (checkpoint / "part-0").touch()
+        raise OSError("the disk is full")
+    assert latest_parts(tmp_path) == ["first 10"]
+
+
+def test_a_folder_that_cannot_be_read_does_not_start_the_training_anew(tmp_path):
+    save(start(tmp_path, "first"), 10)
+    with mock.patch("os.listdir", side_effect=PermissionError), pytest.raises(PermissionError):
+        find_checkpoint(tmp_path)
+
+
+def test_files_of_other_programs_are_neither_resumed_nor_deleted(tmp_path, caplog):
+    others = ["checkpoint-500/model", "checkpoint-final/model", "start-000001/checkpoint-10.tar", "start-here.txt"]
+    for name in others:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    workers = start(tmp_path, "first")
+    assert workers[0].resumed is None
+    assert "checkpoint-500, because nothing says that it is complete" in caplog.text
+    save(workers, 600, 700, 800)
+    assert all((tmp_path / name).exists() for name in others)
+
+
+def test_a_checkpoint_that_was_marked_by_hand_resumes(tmp_path):
+    (tmp_path / "checkpoint-500").mkdir()
+    (tmp_path / "checkpoint-500/saved-by-0-of-1").touch()
+    assert find_checkpoint(tmp_path) == tmp_path / "checkpoint-500"
+
+
+def test_without_a_limit_nothing_is_deleted(tmp_path):
+    (worker,) = start(tmp_path, "first", size=1)
+    for step in range(4):
+        worker.save(step, keep=None)
+    assert len(stored(tmp_path)) == 4
+
+
+def test_a_script_that_saves_only_on_rank_0_is_warned(tmp_path, caplog):
+    save(start(tmp_path, "all"), 10, 20, 30)
+    assert not caplog.text
+    save(start(tmp_path, "first")[:1], 40, 50, 60)
+    assert "every rank must enter new_checkpoint" in caplog.text
+
+
+def test_a_wrong_call_says_what_to_do(tmp_path):
+    with pytest.raises(RuntimeError, match="call find_checkpoint"), new_checkpoint(tmp_path, 1):
+        pass
+    with mock.patch.dict(os.environ, WORLD_SIZE="2"), pytest.raises(RuntimeError, match="init_process_group"):
+        find_checkpoint(tmp_path)
+    find_checkpoint(tmp_path)
+    for step, keep in [(-1, 2), (1.5, 2), (None, 2), (1, 0), (1, "2")]:
+        with pytest.raises(ValueError, match="whole number"), new_checkpoint(tmp_path, step, keep=keep):
+            pass
+    with pytest.raises(TypeError, match=r"pass a transformers\.Trainer"):
+        prepare_trainer(object())
+
+
+def test_the_import_loads_no_framework():
+    program = "import sys, rallypoint.checkpoints; print({'torch', 'numpy', 'transformers'} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
+
+
+TRAINER_SCRIPT = """
+import json, os, pathlib, sys
+
+import torch
+from rallypoint.checkpoints import newest_checkpoint, prepare_trainer, step_of
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer_jit_checkpoint import JITCheckpointCallback
+
+FILES = {"model.safetensors", "optimizer.pt", "scheduler.pt", "rng_state.pth", "trainer_state.json"}
+steps, is_looking = [0], False
+
+
+def look(event, _):
+    # A kill at this moment must leave a whole checkpoint that is no older than before, and the best one.
+    global is_looking
+    if event.startswith(("open", "os.", "shutil.")) and not is_looking:
+        is_looking = True
+        newest = newest_checkpoint("out")
+        steps.append(step_of(newest) if newest else 0)
+        if newest:
+            best = json.loads((newest / "trainer_state.json").read_text())["best_model_checkpoint"]
+            steps[-1] *= all(FILES <= set(os.listdir(path)) for path in (newest, best))
+        is_looking = False
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": super().forward(x).square().mean()}
+
+
+class Preemption(TrainerCallback):
+    def on_save(self, args, state, control, **_):
+        if state.global_step == 6:
+            (jit,) = (it for it in trainer.callback_handler.callbacks if isinstance(it, JITCheckpointCallback))
+            jit.jit_manager.is_checkpoint_requested = True
+
+
+data = [{"x": torch.ones(2), "labels": 0}] * 64
+resumed = []
+for _ in range(2):
+    arguments = TrainingArguments(
+        "out", max_steps=12, save_steps=2, eval_strategy="steps", eval_steps=2, per_device_train_batch_size=1,
+        save_total_limit=1, load_best_model_at_end=True, metric_for_best_model="score", enable_jit_checkpoint=True,
+        use_cpu=True, disable_tqdm=True, report_to=[],
+    )
+    trainer = Trainer(Model(2, 2), arguments, train_dataset=data, eval_dataset=data[:1], callbacks=[Preemption()])
+    trainer.evaluate = lambda **_: {"eval_score": -abs(trainer.state.global_step - 4)}
+    resumed.append(prepare_trainer(trainer))
+    if not resumed[-1]:
+        sys.addaudithook(look)
+    trainer.train(resume_from_checkpoint=resumed[-1])
+    assert (arguments.output_dir, arguments.save_total_limit) == ("out", 1)
+is_looking = True
+assert steps == sorted(steps), steps
+assert resumed[0] is None and resumed[1].startswith("out/start-000001-again/checkpoint-6"), resumed
+assert trainer.state.best_model_checkpoint == "out/start-000001/checkpoint-4"
+"""
+
+
+@pytest.mark.ci
+@needs_frameworks
+@isolated(400)
+def test_a_trainer_keeps_its_newest_and_its_best_checkpoint_at_every_moment(tmp_path):
+    use_frameworks()
+    subprocess.check_call([sys.executable, "-c", TRAINER_SCRIPT], cwd=tmp_path)
+    assert stored(tmp_path / "out") == ["start-000001/checkpoint-4", "start-000002/checkpoint-12"]

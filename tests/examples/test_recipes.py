@@ -46,7 +46,6 @@ SCRIPT = """
     register_optimizer_step_post_hook(report)
     if ROUND == 1 and "STALL" in os.environ:
         sys.addaudithook(stall)
-    sys.path.insert(0, os.path.dirname(os.environ["RECIPE"]))
     sys.argv[1:] = ["--steps=30"]
     runpy.run_path(os.environ["RECIPE"], run_name="__main__")
 """
@@ -106,7 +105,6 @@ def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recip
     job = ScriptJob(C10D, "2", "--max-restarts=1")
     job.write("sitecustomize.py", SITE)
     os.environ.update(STALL="1", PYTHONPATH=f"{job.path}{os.pathsep}{os.environ['PYTHONPATH']}")
-    job.write("complete_checkpoints.py", (ROOT / "examples/complete_checkpoints.py").read_text())
     job.runs(begin_like(Path(os.environ["RECIPE"])), "A", conf="preload=true").start("B")
     job.hears("saving")
     job.start("C", conf="preload=true")
