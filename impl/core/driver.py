@@ -7,10 +7,11 @@ about the rendezvous; those are in ``worker.py`` of ``model/``'s protocols.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
 from rallypoint.impl.core.outage import OutageMemory
@@ -84,6 +85,12 @@ class Client(LeaseRenewer, Protocol):
     def perform(self, request: Any, deadline: float, /) -> Any: ...
 
 
+class _LastCallTimer(NamedTuple):
+    number: int | None
+    pc: str
+    ends_at: float
+
+
 class ProtocolDriver(Generic[R, W]):
     """Drives one node of one run. It is not thread-safe. The process's ``LeaseKeeper`` renews its leases.
 
@@ -105,7 +112,8 @@ class ProtocolDriver(Generic[R, W]):
         """Why nothing answers at the moment."""
         self.outages = OutageMemory(rules.keep_alive_ttl)
         self._entered_state_at = time.monotonic()
-        self._must_withdraw = False
+        self._last_call: _LastCallTimer | None = None
+        self._last_call_s = 0.0
         self._pid = os.getpid()
 
     @property
@@ -120,16 +128,12 @@ class ProtocolDriver(Generic[R, W]):
         Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
         """
         machine = self.machine
-        self._must_withdraw = False
         self._entered_state_at = time.monotonic()
-        last_call_ends: tuple[int | None, str, float] | None = None
+        self._last_call, self._last_call_s = None, last_call
         others_known: tuple[int | None, float] | None = None
         while worker.pc not in machine.ENDED:
             self._log_wait(worker)
             now = time.monotonic()
-            if self._must_withdraw:
-                self._must_withdraw = False
-                deadline = now
             if now >= deadline:
                 worker = self._enter_state(machine.deadline(self.rules, worker), on_step)
                 deadline += WITHDRAWAL_GRACE_S + self.slack
@@ -139,14 +143,12 @@ class ProtocolDriver(Generic[R, W]):
                 continue
             until = deadline
             if machine.owns_last_call(self.rules, worker):
-                if last_call_ends is None or last_call_ends[0] != worker.version:
-                    last_call_ends = (worker.version, worker.pc, now + last_call)
-                if (next_look := self._next_look_in_last_call(worker, last_call_ends[2])) is None:
+                if (next_look := self._next_look_in_last_call(worker)) is None:
                     worker = self._enter_state(machine.last_call_over(worker), on_step)
                     continue
                 until = min(until, next_look)
-            elif last_call_ends is not None and worker.pc in (last_call_ends[1], "leave"):
-                last_call_ends = None  # Too few nodes remain, or the round broke. The next last call is a whole one.
+            elif self._last_call is not None and worker.pc in (self._last_call.pc, "leave"):
+                self._last_call = None  # Too few nodes remain, or the round broke. The next last call is a whole one.
             if machine.awaits_others(worker):
                 if others_known is None or others_known[0] != worker.version:
                     others_known = (worker.version, now + self._max_lease_ttl() + EXPIRY_LAG_S)
@@ -159,10 +161,6 @@ class ProtocolDriver(Generic[R, W]):
                 worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)
         self._log_wait(worker)
         return worker
-
-    def withdraw_early(self) -> None:
-        """Make ``run`` go on as if its deadline had come. Call this from ``on_step``."""
-        self._must_withdraw = True
 
     def request(self, request: Any, deadline: float) -> Any:
         """Perform one request outside the machine, and repeat it until it is answered. Raises Unavailable."""
@@ -210,20 +208,35 @@ class ProtocolDriver(Generic[R, W]):
     def _send_renewal(self, lease: Any, deadline: float) -> bool:
         return self.client.renew(lease, deadline)
 
-    def _next_look_in_last_call(self, worker: W, ends_at: float) -> float | None:
+    def _next_look_in_last_call(self, worker: W) -> float | None:
         """Return until when the owner of the last call waits for the next node, or None if the last call is over."""
-        if self.policy is None or not (joined := self._count_joined(worker)):
-            return ends_at if time.monotonic() < ends_at else None
-        verdict = self.policy.judge_last_call(joined)
+        ends_at, verdict = self._time_last_call(worker), self._judge_last_call(worker)
         now = time.monotonic()
-        if verdict is LastCall.END or (verdict is LastCall.AS_CONFIGURED and now >= ends_at):
+        if verdict is LastCall.END or (verdict is not LastCall.EXTEND and now >= ends_at):
             return None
-        next_poll = now + LAST_CALL_POLL_S + self.slack
+        next_poll = math.inf if verdict is None else now + LAST_CALL_POLL_S + self.slack
         return next_poll if verdict is LastCall.EXTEND else min(next_poll, ends_at)
 
-    def _count_joined(self, worker: W) -> int:
-        """Return how many nodes are in during the last call, or 0 if the protocol knows by itself whom to expect."""
-        return 0
+    def _time_last_call(self, worker: W) -> float:
+        """Return when ``last_call_timeout`` is over. It begins with the first question about a last call."""
+        number, pc = self._identify_last_call(worker)
+        if self._last_call is None or self._last_call.number != number:
+            self._last_call = _LastCallTimer(number, pc, time.monotonic() + self._last_call_s)
+        return self._last_call.ends_at
+
+    def _identify_last_call(self, worker: W) -> tuple[int | None, str]:
+        """Return a number that changes with each new last call, and the state in which its owner waits."""
+        return worker.version, worker.pc
+
+    def _judge_last_call(self, worker: W) -> LastCall | None:
+        """Return None if only the timer counts."""
+        if self.policy is None or not (joined := self._joined_nodes(worker)):
+            return None
+        return self.policy.judge_last_call(joined)
+
+    def _joined_nodes(self, worker: W) -> frozenset[str]:
+        """Return the ids of the nodes in the last call that this node owns, if it has seen them yet."""
+        raise NotImplementedError
 
     def _heartbeat_scale(self) -> float:
         """Return by what factor the heartbeat timeout is longer at the moment. A store's own TTL never changes."""

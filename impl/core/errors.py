@@ -16,6 +16,10 @@ class JobSucceededError(RendezvousClosedError):
     """A job has succeeded under this run id. Only an agent can tell whether this node belonged to it."""
 
 
+class NoPlaceError(RendezvousError):
+    """An agent has left a round in the making, because others need all places. It joins again when its turn comes."""
+
+
 class UnhealthyNodeError(RendezvousError):
     """This node is not fit to run workers. The job goes on without it."""
 

@@ -19,7 +19,7 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
 )
 
-from rallypoint.impl.core.errors import AbortCheck, SupersededError, outcome_proved_by
+from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, outcome_proved_by
 from rallypoint.impl.core.options import DEFAULTS, Options
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import JoinPolicy
@@ -200,6 +200,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     def _failures_recorded(self, call: str) -> Iterator[None]:
         try:
             yield
+        except NoPlaceError:
+            raise
         except Exception as error:
             self._record_event(call, f"{type(error).__name__}: {error}", NodeState.FAILED)
             raise

@@ -54,14 +54,8 @@ class JoinPolicy(Protocol):
 
     watchdog: Watchdog
 
-    def judge_last_call(self, joined: int) -> LastCall:
-        """Decide about the last call that this node owns, now that so many nodes have joined."""
-
-    def awaits_members(self, joined: int) -> bool:
-        """Must a round of so many nodes stay open for members that are coming back after an outage?"""
-
-    def awaits_waiting_nodes(self, joined: int) -> bool:
-        """Must a round of so many nodes stay open for nodes that the store names as waiting?"""
+    def judge_last_call(self, joined: frozenset[str]) -> LastCall:
+        """Decide about the last call that this node owns, now that these nodes have joined."""
 
     def wait_for_turn(self) -> None:
         """Block while this node would take a place that is reserved for another."""

@@ -73,6 +73,8 @@ class Rendezvous(ABC, Generic[W]):
     """
 
     where = "etcd"
+    lists_every_node = False
+    """See the field of this name in the job's ``Link``."""
     trace: Trace | None
     _endpoint: tuple[str, int]
     _driver: ProtocolDriver[Any, W]
@@ -89,7 +91,6 @@ class Rendezvous(ABC, Generic[W]):
         self._waits_as_standby = False
         self._was_standby_at = 0.0
         self._has_own_timeout = False
-        self._gives_way = False
         self.policy: JoinPolicy | None = None
 
     @property
@@ -125,6 +126,11 @@ class Rendezvous(ABC, Generic[W]):
     def is_stranger(self) -> bool:
         """Whether this node has registered in an earlier store at this address, and never in the present one."""
         return False
+
+    @property
+    def former_members(self) -> frozenset[str]:
+        """The nodes of this node's last round, if the store has lost that."""
+        return frozenset()
 
     @property
     def standby_until(self) -> float:
@@ -180,7 +186,7 @@ class Rendezvous(ABC, Generic[W]):
         """Block until this node is a member of a round, and return the round's number as text, rank and world size.
 
         A member that calls again leaves its round first. ``timeout`` replaces the usual one, and binds a standby, too.
-        Raises RendezvousTimeoutError and RendezvousClosedError.
+        Raises RendezvousTimeoutError and RendezvousClosedError, and NoPlaceError if the ``policy`` says so.
         """
         self._deadline = time.monotonic() + (timeout or self._timeout)
         self._has_own_timeout = timeout is not None
@@ -231,10 +237,6 @@ class Rendezvous(ABC, Generic[W]):
     def is_round_over(self) -> bool:
         """Return whether this member's round is broken or superseded, by a state that is not older than this call."""
         return self.membership_status().stale
-
-    def joined_nodes(self) -> frozenset[str] | None:
-        """Return the ids of the nodes in the last call that this node owns, if the protocol names them."""
-        return None
 
     def job_bell(self) -> ChangeBell | None:
         """Return a bell for changes of the job record, if the store can offer one."""
@@ -324,22 +326,13 @@ class Rendezvous(ABC, Generic[W]):
 
     def _join_or_wait_as_standby(self) -> W:
         """Try to join. The time as a standby does not count towards the timeout, as long as the store answers."""
-        while (ended := self._join_in_turn()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
+        while (ended := self._attempt_join()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
             if self._waits_as_standby:
                 self._waits_as_standby, self._was_standby_at = False, self._last_contact
             if (deadline := extend_join_timeout(self._was_standby_at, self._timeout, time.monotonic())) is None:
                 break
             self._deadline = deadline
         return ended
-
-    def _join_in_turn(self) -> W:
-        """Try to join, and try again after this node has given way to others."""
-        while True:
-            self._gives_way = False
-            ended = self._attempt_join()
-            if self.policy is None or not self._gives_way or ended.pc != "timed_out":
-                return ended
-            self.policy.wait_for_turn()
 
     @property
     def _standby_waits(self) -> bool:
@@ -365,8 +358,7 @@ class Rendezvous(ABC, Generic[W]):
                 if self.policy is not None:
                     self.policy.wait_for_turn()
             if self.policy is not None and not self._waits_as_standby and self.policy.must_give_way():
-                self._gives_way = True
-                self._driver.withdraw_early()
+                raise errors.NoPlaceError(f"run {self._run_id!r}: other nodes need all places of the next round")
 
     def _join_error(self, ended: W) -> RendezvousError:
         if ended.pc == "closed":

@@ -23,7 +23,7 @@ from torch.distributed.elastic.rendezvous import (
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 
 from rallypoint.impl.core import trace
-from rallypoint.impl.core.driver import LAST_CALL_POLL_S, ProtocolDriver
+from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.core.trace import Trace
@@ -37,12 +37,12 @@ from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.document import Document, is_pytorch_node
+from rallypoint.model.dynamic.document import is_pytorch_node, participant_names
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import MembershipStatus
-from rallypoint.model.job.admission import Extension, awaits_former_members, extend_round
+from rallypoint.model.job.admission import LastCall, awaits_former_members
 from rallypoint.model.job.fencing import may_close_store
 from rallypoint.model.job.limits import Limits
 
@@ -75,11 +75,13 @@ class Driver(ProtocolDriver[Rules, Worker]):
 
     def __init__(self, register: StateClient, rules: Rules) -> None:
         super().__init__(register, rules, machine, machine.fresh(register.node))
-        self._former_size = 0
-        self._former_incarnation = 0
-        self._last_call_incarnation: int | None = None
-        self._last_call_ends = math.inf
-        self._extension = Extension()
+        self._last_roster: tuple[str, ...] = ()
+        self._last_incarnation = 0
+
+    @property
+    def former_members(self) -> frozenset[str]:
+        """The nodes of this node's last round, if the store has lost that."""
+        return frozenset(() if self.client.incarnation == self._last_incarnation else self._last_roster)
 
     def _send_renewal(self, lease: machine.Lease, deadline: float) -> bool:
         """Evict expired nodes and send a heartbeat, for the ``LeaseKeeper``."""
@@ -117,38 +119,27 @@ class Driver(ProtocolDriver[Rules, Worker]):
         if self.batcher is not None:
             with contextlib.nullcontext() if self.trace is None else self.trace.outside_machine():
                 self.batcher.submit(worker, until)
-        if worker.seen is not None and self.client.incarnation != self._former_incarnation:
-            self._wait_for_former_members(worker, worker.seen.document, until)
-        if worker.seen is not None and worker.pc == "complete":
-            self._wait_for_expected_nodes(worker.seen.document, until)
+        if worker.pc == "complete" and (next_look := self._next_look_in_last_call(worker)) is not None:
+            assert worker.seen is not None
+            self.client.wait_for_other_document(worker.seen.document, min(until, next_look))
+            if self.client.recent_view().document == worker.seen.document:
+                return None
         return super()._send_next_request(worker, until)
 
-    def _wait_for_expected_nodes(self, document: Document, until: float) -> None:
-        """The state does not name the members that were evicted in an outage, but the agent knows of them."""
-        joined = len(document.participants)
-        while self.policy is not None and (
-            self.policy.awaits_members(joined)
-            or (self._has_slow_waiting_node(document, until) and self.policy.awaits_waiting_nodes(joined))
-        ):
-            self.client.wait_for_other_document(document, min(until, time.monotonic() + LAST_CALL_POLL_S))
-            if time.monotonic() >= until or self.client.recent_view().document != document:
-                return
+    def _identify_last_call(self, worker: Worker) -> tuple[int, str]:
+        return self.client.incarnation, "wait"
 
-    def _has_slow_waiting_node(self, document: Document, until: float) -> bool:
-        """Does a living node still wait to enter, and has it time left?"""
-        if not document.waiting:
-            return False
-        this_round, now = (self.client.incarnation, document.round), time.monotonic()
-        self._extension = extend_round(self._extension, this_round, self.rules.keep_alive_ttl, until, now)
-        return now < self._extension.ends_at and not set(document.waiting) <= set(self.client.recent_view().lost)
+    def _judge_last_call(self, worker: Worker) -> LastCall | None:
+        """Every participant owns the last call, so each asks only when it is about to complete the round."""
+        if worker.pc != "complete":
+            return None
+        if self.policy is not None:
+            return super()._judge_last_call(worker)
+        return None if awaits_former_members(self._joined_nodes(worker), self.former_members) else LastCall.END
 
-    def _wait_for_former_members(self, worker: Worker, document: Document, until: float) -> None:
-        if document.last_call and self._last_call_incarnation != self.client.incarnation:
-            self._last_call_incarnation = self.client.incarnation
-            self._last_call_ends = time.monotonic() + self.client.last_call
-        waits = awaits_former_members(len(document.participants), self._former_size, has_last_call=document.last_call)
-        if worker.pc == "complete" and waits:
-            self.client.wait_for_other_document(document, min(until, self._last_call_ends))
+    def _joined_nodes(self, worker: Worker) -> frozenset[str]:
+        assert worker.seen is not None
+        return frozenset(participant_names(worker.seen.document))
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if worker.pc == "publish" and not worker.address:
@@ -160,8 +151,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _enter_state(self, worker: Worker, on_step: Callable[[Worker], None]) -> Worker:
         self.worker, self.stepped_incarnation = worker, self.client.incarnation
         if worker.pc == machine.MEMBER:
-            self._former_size = worker.world or 0
-            self._former_incarnation = self.client.incarnation
+            self._last_roster, self._last_incarnation = worker.roster, self.client.incarnation
             self._let_keeper_beat(worker)
         else:
             self._hold_leases(())
@@ -176,6 +166,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
 class DynamicRendezvous(Rendezvous[Worker]):
     """The dynamic rendezvous of a run at ``place``. ``register`` creates the client for a node's name."""
 
+    lists_every_node = True
     _driver: Driver
     _side_driver: Driver
 
@@ -277,6 +268,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
     @property
     def is_stranger(self) -> bool:
         return self._driver.client.registered_in not in (0, self._driver.client.incarnation)
+
+    @property
+    def former_members(self) -> frozenset[str]:
+        return self._driver.former_members
 
     @property
     def slack(self) -> float:

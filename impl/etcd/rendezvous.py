@@ -79,13 +79,18 @@ class Driver(ProtocolDriver[Rules, Worker]):
                 self.client.perform(requests.Delete(key), time.monotonic() + WITHDRAWAL_GRACE_S)
         self.client.http.close()
 
-    def _count_joined(self, worker: Worker) -> int:
-        return 0 if worker.seen is None else docs.size(docs.parse(worker.seen))
+    def _joined_nodes(self, worker: Worker) -> frozenset[str]:
+        """PyTorch's nodes have no id, so their ranks name them."""
+        if worker.seen is None:
+            return frozenset()
+        document = docs.parse(worker.seen)
+        owners = dict(document.owners or ())
+        return frozenset(owners.get(rank, f"rank {rank}") for rank in document.participants or ())
 
-    def _next_look_in_last_call(self, worker: Worker, ends_at: float) -> float | None:
-        has_arrived = not worker.seen or is_mixed(docs.parse(worker.seen))
+    def _next_look_in_last_call(self, worker: Worker) -> float | None:
+        ends_at, has_arrived = self._time_last_call(worker), not worker.seen or is_mixed(docs.parse(worker.seen))
         self.arrival, waits = await_pytorch_node(self.arrival, ends_at, time.monotonic(), has_arrived=has_arrived)
-        return self.arrival.awaited_until if waits else super()._next_look_in_last_call(worker, ends_at)
+        return self.arrival.awaited_until if waits else super()._next_look_in_last_call(worker)
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.agent_store is not None and machine.lacks_address(worker):

@@ -78,8 +78,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _max_lease_ttl(self) -> float:
         return max(super()._max_lease_ttl(), self.client.granted)
 
-    def _count_joined(self, worker: Worker) -> int:
-        return len(machine.candidates(self.rules, worker.seen or (), worker.id))
+    def _joined_nodes(self, worker: Worker) -> frozenset[str]:
+        return frozenset(machine.candidates(self.rules, worker.seen or (), worker.id))
 
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.lease_lost() and (after := machine.lease_lost(self.rules, worker)) != worker:
@@ -190,9 +190,6 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         if rank == 0:
             self._record_members()
         return super().bootstrap(version, rank, store)
-
-    def joined_nodes(self) -> frozenset[str]:
-        return frozenset(machine.candidates(self.rules, self._worker.seen or (), self._worker.id))
 
     def _joined_hosts(self, worker: Worker) -> list[str]:
         is_leader = worker.pc == "gather"  # The others do not watch who joins.

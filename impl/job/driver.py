@@ -217,6 +217,8 @@ class Driver:
             rendezvous.standby_until,
             self.connections.standby.witness,
             rendezvous.is_stranger,
+            rendezvous.lists_every_node,
+            rendezvous.former_members,
         )
 
     def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:
@@ -258,14 +260,8 @@ class Driver:
         decision = decide_on_heartbeat(overdue_s, is_member=is_member, has_guard_struck=has_guard_struck)
         return decision is Heartbeat.STOPS or self._rendezvous.membership_status().stale
 
-    def judge_last_call(self, joined: int) -> LastCall:
-        return LastCall(self._ask(Asked(Topic.LAST_CALL, joined, self._rendezvous.joined_nodes())))
-
-    def awaits_members(self, joined: int) -> bool:
-        return bool(self._ask(Asked(Topic.MEMBERS, joined, self._rendezvous.joined_nodes())))
-
-    def awaits_waiting_nodes(self, joined: int) -> bool:
-        return bool(self._ask(Asked(Topic.WAITING_NODES, joined)))
+    def judge_last_call(self, joined: frozenset[str]) -> LastCall:
+        return LastCall(self._ask(Asked(Topic.LAST_CALL, len(joined), joined)))
 
     def wait_for_turn(self) -> None:
         self._ask(Asked(Topic.TURN))

@@ -11,7 +11,7 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from rallypoint.impl.core.errors import JobSucceededError, UnhealthyNodeError
+from rallypoint.impl.core.errors import JobSucceededError, NoPlaceError, UnhealthyNodeError
 from rallypoint.model.job.machine.values import Problem, Trouble
 
 EXPECTED_ERRORS = (RendezvousError, DistError)
@@ -19,6 +19,7 @@ EXPECTED_ERRORS = (RendezvousError, DistError)
 _ERRORS: dict[Trouble, type[Exception]] = {
     Trouble.UNREACHABLE: RendezvousConnectionError,
     Trouble.INTERRUPTED: DistError,
+    Trouble.NO_PLACE: NoPlaceError,
     Trouble.TIMED_OUT: RendezvousTimeoutError,
     Trouble.CLOSED_AS_SUCCESS: JobSucceededError,
     Trouble.CLOSED: RendezvousClosedError,

@@ -31,24 +31,30 @@ class LastCall(Enum):
 
 
 class Arrivals(NamedTuple):
-    """What the owner of a last call knows about the nodes that are on their way."""
+    """Who is on the way into the next round. Nodes are named by their processes."""
 
-    joined: int
-    """How many nodes are in the new round."""
-    living: int
-    """How many nodes have a lease. A node has none for a moment when it moves from one round to the next."""
-    stopping: int
-    """How many members of the last round still have an old lease, and have time left to stop their workers."""
-    is_settled: bool
-    """Whether the living nodes have been the same for longer than that moment."""
+    joined: Set[str]
+    living: Set[str]
+    """The nodes that have a lease or a heartbeat."""
+    returning: Set[str]
+    """The members of the last round that are to come back."""
+    shortfall: int
+    """By how many nodes the round is smaller than the record expects. The record counts newcomers, and names none."""
+    waited_s: float
+    """For how long the last call has been judged."""
+    quiet_s: float
+    """For how long the living nodes have been the same."""
+
+
+class Patience(NamedTuple):
+    """For how long a last call waits for each kind of node that has not joined."""
+
+    living_member_s: float
+    silent_member_s: float
+    living_newcomer_s: float
+    silent_newcomer_s: float
     can_tell_losses: bool
-    """Whether a node without a lease is surely lost. After an outage of the store, it may be about to come back."""
-    is_owner_expected: bool = True
-    """Whether the record has counted the owner. If not, the owner must not stand in for a member that is on its way."""
-    absent: int = 0
-    """How many members that are to return have neither their old lease nor a new one."""
-    is_out_of_time: bool = False
-    """Whether all members have regrouped, and would have to stop their workers if they waited any longer."""
+    """Whether a node that stays silent for so long is lost. Otherwise, it gets the rest of ``last_call_timeout``."""
 
 
 class PyTorchArrival(NamedTuple):
@@ -67,36 +73,9 @@ def await_pytorch_node(
     return arrival, now < arrival.awaited_until and not has_arrived
 
 
-class Extension(NamedTuple):
-    """Until when a round of the dynamic protocol stays open for the nodes that its state names as waiting."""
-
-    round_key: tuple[int, int] | None = None
-    """The incarnation of the state, and the number of the round."""
-    ends_at: float = 0.0
-
-
-def extend_round(last: Extension, round_key: tuple[int, int], ttl_s: float, deadline: float, now: float) -> Extension:
-    """Each round is extended once: by one heartbeat timeout, or by half the time that is left for joining."""
-    return last if last.round_key == round_key else Extension(round_key, now + min(ttl_s, (deadline - now) / 2))
-
-
-def awaits_former_members(joined: int, former_size: int, *, has_last_call: bool) -> bool:
-    """After a loss of the state, no smaller round than the last one is completed before the last call is over.
-
-    A node completes a round at once if the state names nobody who waits, but the new state cannot name them yet.
-    """
-    return has_last_call and joined < former_size
-
-
 def is_between_rounds(record: Record) -> bool:
     """Are the members of the recorded round on their way into the next one?"""
     return record.phase in (INTERRUPTED, REGROUPING)
-
-
-def is_expected(record: Record, member_count: int, own_round_id: str, rendezvous_id: str) -> bool:
-    """Has the record counted this node: as a member, as an admitted standby, or as one by which the round grows?"""
-    is_admitted = rendezvous_id in (record.admitted or ())
-    return record.round_id == own_round_id or is_admitted or record.expected > member_count
 
 
 def find_returning(record: Record, members: Sequence[Member]) -> list[Member]:
@@ -111,25 +90,34 @@ def find_place_owners(record: Record, members: Sequence[Member]) -> frozenset[st
     return frozenset(map(process_of, (*returning, *(record.admitted or ()))))
 
 
-def judge_last_call(record: Record, arrivals: Arrivals) -> LastCall:
-    """Wait for every member that lives, and for no node that was lost after the record had counted it."""
-    if not is_between_rounds(record):
-        return LastCall.AS_CONFIGURED
-    if record.phase == REGROUPING and arrivals.is_out_of_time:
-        return LastCall.END
-    if arrivals.stopping or (arrivals.absent and not arrivals.is_settled):
+def count_expected(record: Record) -> int:
+    """A suspect that is to be replaced is not counted by the record, but it joins again if there is room for it."""
+    return record.expected + 1 if record.replace_suspect and record.admitted is None else record.expected
+
+
+def judge_last_call(arrivals: Arrivals, patience: Patience) -> LastCall:
+    """Wait for each absent node for as long as its kind deserves. No node can stand in for a member."""
+    members = arrivals.returning - arrivals.joined
+    living = arrivals.living - arrivals.joined
+    absences = (
+        (members & living, arrivals.waited_s < patience.living_member_s),
+        (members - living, arrivals.quiet_s < patience.silent_member_s),
+        (living - members, arrivals.waited_s < patience.living_newcomer_s),
+        (arrivals.shortfall > 0, arrivals.quiet_s < patience.silent_newcomer_s),
+    )
+    if any(is_absent and has_time for is_absent, has_time in absences):
         return LastCall.EXTEND
-    unexpected = 0 if arrivals.is_owner_expected else 1
-    if record.replace_suspect and record.admitted is None:  # The suspect is not counted, but there is room for it.
-        unexpected = 1
-    if planning.is_everyone_here(record, arrivals.joined - unexpected, arrivals.living - unexpected):
-        return LastCall.END
-    if not arrivals.is_settled:
-        return LastCall.EXTEND
-    # Members that regroup have lost their leases, so a missing lease says nothing about them.
-    if record.phase == INTERRUPTED and arrivals.can_tell_losses and arrivals.joined >= arrivals.living:
-        return LastCall.END
-    return LastCall.AS_CONFIGURED
+    has_silent_nodes = bool(members) or arrivals.shortfall > 0
+    return LastCall.AS_CONFIGURED if living or (has_silent_nodes and not patience.can_tell_losses) else LastCall.END
+
+
+def awaits_former_members(joined: Set[str], former: Set[str], store_host: str = "") -> bool:
+    """Must the last call run its full time, because a new store cannot name the ``former`` members that still come?
+
+    A new node stands in only for the ``store_host``, which was lost with the store. If that is unknown, it may be any.
+    """
+    awaited = former - {store_host} if store_host in former else frozenset()
+    return len(joined) < len(former) or not awaited <= joined
 
 
 def extend_join_timeout(standby_until: float, join_s: float, now: float) -> float | None:
@@ -138,16 +126,6 @@ def extend_join_timeout(standby_until: float, join_s: float, now: float) -> floa
     The time as a standby does not count. ``standby_until`` is 0 if the node has never been one.
     """
     return standby_until + join_s if standby_until and now < standby_until + join_s else None
-
-
-def awaits_members(record: Record, joined: int) -> bool:
-    """Would a round of so many nodes stop healthy workers, only because some members are back sooner than others?"""
-    return record.phase == REGROUPING and joined < record.expected
-
-
-def awaits_waiting_nodes(record: Record, joined: int, node_unit: int) -> bool:
-    """Do the counted nodes that still wait complete a unit? A round without them would be stopped for them at once."""
-    return record.phase == INTERRUPTED and joined // node_unit < record.expected // node_unit
 
 
 def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:

@@ -72,6 +72,8 @@ class Assignment(NamedTuple):
     """The ticket of the offer that this answers. It is empty if the coordinator is of an earlier release."""
     runs_other_command: bool = False
     """Whether that is the reason for the refusal."""
+    store_host: str = ""
+    """The rendezvous id of the node that hosts the store. A roster that named it would be lost with the store."""
 
 
 class LastRound(NamedTuple):
@@ -212,6 +214,7 @@ def assign(
     lifetimes = [offer.member.lifetime for offer in plan.nodes]
     attempt = plan.record.round - plan.record.first_round if all(lifetimes) else None
     lifetime = max(lifetimes, default=0.0)
+    store_host = next((offer.member.rendezvous_id for offer in offers if offer.hosts_store), "")
     assignments = {}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
         rank = (ranks.group_rank + 1) % ranks.group_world_size
@@ -227,6 +230,7 @@ def assign(
             attempt=attempt,
             lifetime=lifetime,
             stopped_round=last.record.round_id if has_stopped else "",
+            store_host=store_host,
         )
     for offer in offers:
         assignments.setdefault(offer.member.node, outsider._replace(action=plan.action_of(offer)))

@@ -141,11 +141,6 @@ def find_unit_conflict(offers: Sequence[Offer]) -> tuple[Offer, Offer] | None:
     return next(((first, offer) for offer in offers if offer.node_unit != first.node_unit), None)
 
 
-def is_everyone_here(record: Record, joined: int, living: int) -> bool:
-    """Can the last call be cut short, because all nodes that are expected or known to live have joined?"""
-    return record.phase in (INTERRUPTED, REGROUPING) and joined >= max(record.expected, living)
-
-
 def may_regroup_again(record: Record, round_id: str) -> bool:
     """May a member of this round keep its workers and join once more, if its regrouping has broken off?"""
     return record.phase in (REGROUPING, RUNNING) and record.round_id == round_id

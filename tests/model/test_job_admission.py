@@ -6,47 +6,58 @@ from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.admission import (
     Arrivals,
     LastCall,
-    awaits_waiting_nodes,
+    Patience,
+    awaits_former_members,
+    count_expected,
     displaces_member,
     has_job_ended,
-    is_expected,
     judge_last_call,
     must_give_way,
 )
-from rallypoint.model.job.record import INTERRUPTED, NOT_STARTED, REGROUPING, RUNNING, Record
+from rallypoint.model.job.record import INTERRUPTED, REGROUPING, RUNNING, Record
 
-ONE_IS_GONE = Arrivals(joined=2, living=2, stopping=0, is_settled=True, can_tell_losses=True)
+PATIENCE = Patience(
+    living_member_s=40, silent_member_s=15, living_newcomer_s=9, silent_newcomer_s=2, can_tell_losses=True
+)
 
 
 @pytest.mark.parametrize(
-    ("phase", "change", "verdict"),
+    ("joined", "living", "expected", "waits_s", "is_loss"),
     [
-        (INTERRUPTED, {}, LastCall.END),
-        (INTERRUPTED, {"joined": 3, "living": 3, "is_settled": False}, LastCall.END),
-        (INTERRUPTED, {"living": 3, "stopping": 1}, LastCall.EXTEND),
-        (INTERRUPTED, {"is_settled": False}, LastCall.EXTEND),
-        (INTERRUPTED, {"living": 3}, LastCall.AS_CONFIGURED),
-        (INTERRUPTED, {"can_tell_losses": False}, LastCall.AS_CONFIGURED),
-        (INTERRUPTED, {"joined": 3, "living": 3, "is_settled": False, "is_owner_expected": False}, LastCall.EXTEND),
-        (INTERRUPTED, {"joined": 4, "living": 4, "is_settled": False, "is_owner_expected": False}, LastCall.END),
-        (REGROUPING, {}, LastCall.AS_CONFIGURED),
-        (REGROUPING, {"joined": 3, "living": 3}, LastCall.END),
-        (REGROUPING, {"living": 3, "stopping": 1, "is_out_of_time": True}, LastCall.END),
-        (INTERRUPTED, {"living": 3, "stopping": 1, "is_out_of_time": True}, LastCall.EXTEND),
-        (NOT_STARTED, {"joined": 3, "living": 3}, LastCall.AS_CONFIGURED),
-        (RUNNING, {"living": 3, "stopping": 1}, LastCall.AS_CONFIGURED),
+        ("AB", "AB", 2, 0, False),
+        ("AB", "AB", 3, PATIENCE.silent_newcomer_s, True),
+        ("AB", "ABN", 3, PATIENCE.living_newcomer_s, False),
+        ("A", "A", 2, PATIENCE.silent_member_s, True),
+        ("AN", "AN", 2, PATIENCE.silent_member_s, True),
+        ("A", "AB", 2, PATIENCE.living_member_s, False),
+        ("AN", "ABN", 2, PATIENCE.living_member_s, False),
     ],
 )
-def test_a_last_call_waits_for_the_three_nodes_that_it_expects(phase, change, verdict):
-    assert judge_last_call(Record(phase=phase, expected=3), ONE_IS_GONE._replace(**change)) is verdict
+@pytest.mark.parametrize("can_tell_losses", [False, True])
+def test_a_last_call_waits_for_each_node_by_its_kind(joined, living, expected, waits_s, is_loss, can_tell_losses):
+    """A and B are members, and the newcomer N stands in for neither."""
+
+    def judge(after_s):
+        arrivals = Arrivals(set(joined), set(living), set("AB"), expected - len(joined), after_s, after_s)
+        return judge_last_call(arrivals, PATIENCE._replace(can_tell_losses=can_tell_losses))
+
+    assert not waits_s or judge(waits_s - 0.1) is LastCall.EXTEND
+    may_still_come = joined != living or (is_loss and not can_tell_losses)
+    assert judge(waits_s) is (LastCall.AS_CONFIGURED if may_still_come else LastCall.END)
 
 
 def test_a_suspect_that_joins_again_does_not_stand_in_for_the_standby_that_replaces_it():
     record = Record(phase=INTERRUPTED, expected=2, replace_suspect=True)
-    just_now = ONE_IS_GONE._replace(is_settled=False)
-    assert judge_last_call(record, just_now) is LastCall.EXTEND
-    assert judge_last_call(record, just_now._replace(joined=3, living=3)) is LastCall.END
-    assert judge_last_call(record._replace(admitted=("standby",)), just_now) is LastCall.END
+    assert count_expected(record) == 3
+    assert count_expected(record._replace(admitted=("standby",))) == 2
+
+
+@pytest.mark.parametrize(
+    ("joined", "host", "waits"),
+    [("RAB", "H", False), ("AB", "H", True), ("RAN", "H", True), ("RAN", "", False), ("RA", "", True)],
+)
+def test_on_a_new_store_a_new_node_stands_in_only_for_the_host_of_the_old_one(joined, host, waits):
+    assert awaits_former_members(set(joined), set("HAB"), host) is waits
 
 
 def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
@@ -56,14 +67,6 @@ def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
     assert not must_give_way(regrouping, "second", "member")
     assert must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
     assert not must_give_way(regrouping._replace(phase=INTERRUPTED, admitted=None), "first", "standby")
-
-
-def test_a_round_stays_open_only_for_waiting_nodes_by_which_it_would_grow():
-    interrupted = Record(phase=INTERRUPTED, expected=3)
-    assert awaits_waiting_nodes(interrupted, joined=2, node_unit=1)
-    assert not awaits_waiting_nodes(interrupted, joined=3, node_unit=1)
-    assert not awaits_waiting_nodes(interrupted, joined=2, node_unit=2)
-    assert not awaits_waiting_nodes(interrupted._replace(phase=REGROUPING), joined=2, node_unit=1)
 
 
 def test_a_newcomer_displaces_a_member_only_if_all_members_of_a_full_round_live():
@@ -81,11 +84,3 @@ def test_only_the_end_of_its_own_job_ends_the_wait_of_a_node():
     assert not has_job_ended(ended, "", predecessor="")
     assert not has_job_ended(ended, "job", predecessor="job")
     assert not has_job_ended(ended._replace(phase=INTERRUPTED), "job", predecessor="")
-
-
-def test_a_node_that_arrives_as_a_member_is_lost_is_not_among_the_expected_ones():
-    record = Record(round_id="second", phase=INTERRUPTED, expected=2)
-    assert not is_expected(record, 3, "", "newcomer")
-    assert is_expected(record, 3, "second", "member")
-    assert is_expected(record._replace(admitted=("standby",)), 2, "", "standby")
-    assert is_expected(record, 1, "", "newcomer")

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from scripted_node import LIMITS, MEMBER_IDS, MEMBERS, RECORD, ROSTER
 
-from rallypoint.model.job import FAILED, SUCCEEDED, admission, fencing, losses, node, planning, ranks
-from rallypoint.model.job.admission import Arrivals, LastCall
+from rallypoint.model.job import FAILED, SUCCEEDED, fencing, losses, node, planning, ranks
 from rallypoint.model.job.assignments import (
     Application,
     Assignment,
@@ -401,15 +400,6 @@ def test_down_time_is_counted_once_and_only_by_members(planned_ago_s):
     assert (roster.history[-1].down_s, roster.total_down_s) == (20, 100 + min(20, planned_ago_s))
 
 
-@pytest.mark.parametrize("left_s", [8.0, 100.0])
-@pytest.mark.parametrize("later_round", [(1, 4), (1, 5), (2, 4)])
-def test_a_round_is_extended_once_for_waiting_nodes(left_s, later_round):
-    first = admission.extend_round(admission.Extension(), (1, 4), 10.0, NOW + left_s, NOW)
-    assert NOW < first.ends_at <= NOW + min(10, 0.9 * left_s)
-    later = admission.extend_round(first, later_round, 10.0, NOW + left_s, NOW + 1)
-    assert (later.ends_at > first.ends_at) == (later_round != (1, 4))
-
-
 @pytest.mark.parametrize("phase", [FINISHING, INTERRUPTED])
 @pytest.mark.parametrize("finished", [2, 3])
 def test_a_coordinator_records_a_success_that_the_members_have_not(phase, finished):
@@ -457,21 +447,3 @@ def test_liveness_sockets_leave_half_of_the_ports_to_the_workers(count):
 def test_a_port_is_free_when_all_its_users_are_back(back, fields, agent_store, is_free):
     port, offers = fencing.GivenPort(2, "round", "a", 1, 10.0, 2), [returning(rank, **fields) for rank in back]
     assert fencing.are_users_back(port, offers, agent_store=agent_store) == is_free
-
-
-@pytest.mark.parametrize(
-    ("changes", "joined", "living", "is_owner_counted", "verdict"),
-    [
-        ({}, 3, 3, True, LastCall.END),
-        ({}, 2, 2, True, LastCall.EXTEND),
-        ({}, 3, 4, True, LastCall.EXTEND),
-        ({}, 3, 3, False, LastCall.EXTEND),
-        ({"replace_suspect": True}, 3, 3, True, LastCall.EXTEND),
-        ({"replace_suspect": True}, 4, 4, True, LastCall.END),
-        ({"phase": RUNNING}, 3, 3, True, LastCall.AS_CONFIGURED),
-    ],
-)
-def test_a_last_call_ends_early_only_when_all_counted_nodes_are_in(changes, joined, living, is_owner_counted, verdict):
-    """A node that the record has not counted stands in for nobody."""
-    arrivals = Arrivals(joined, living, 0, False, True, is_owner_counted, 0, False)
-    assert admission.judge_last_call(OVER._replace(expected=3, **changes), arrivals) is verdict

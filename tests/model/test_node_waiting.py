@@ -52,13 +52,13 @@ def lease(rank: int, attempt: int) -> str:
 LEASED = Roster(tuple(member._replace(rendezvous_id=lease(rank, 0)) for rank, member in enumerate(MEMBERS)))
 
 
-def ask(play: Play, topic: Topic, joined: int = 0, joined_ids: frozenset[str] | None = None) -> object:
-    return play.run(event=Asked(topic, joined, joined_ids)).all(do.Reply)[-1].answer
+def ask(play: Play, topic: Topic, joined: frozenset[str] = NOBODY) -> object:
+    return play.run(event=Asked(topic, len(joined), joined)).all(do.Reply)[-1].answer
 
 
-def await_end_of_last_call(play: Play, joined: int, joined_ids: frozenset[str] | None = None) -> object:
+def await_end_of_last_call(play: Play, joined: frozenset[str]) -> object:
     """Ask as the rendezvous does, for as long as the node extends the last call."""
-    while (answer := ask(play, Topic.LAST_CALL, joined, joined_ids)) is LastCall.EXTEND:
+    while (answer := ask(play, Topic.LAST_CALL, joined)) is LastCall.EXTEND:
         assert play.elapsed_s < LIMITS.join_s
         play.wait(0.25)
     return answer
@@ -271,9 +271,8 @@ def test_a_timeout_counts_unless_a_takeover_has_kept_the_others_away(phase, is_d
 @pytest.mark.parametrize("third", ["is here", "still stops", "has a new lease", "has no lease", "was lost"])
 @pytest.mark.parametrize("owner", ["member", "member after an outage", "stranger"])
 @pytest.mark.parametrize("slack_s", [0.0, 2.0])
-@pytest.mark.parametrize("has_ids", [False, True])
-def test_a_last_call_waits_forevery_member_that_lives(third, owner, slack_s, has_ids):
-    """Only a node that knows the round and has had no outage takes a member without a lease for lost."""
+def test_a_last_call_waits_for_every_member_that_lives(third, owner, slack_s):
+    """Only a node that has had no outage takes a member without a lease for lost."""
     link = {"node_id": lease(0, 1), "slack_s": slack_s, "had_outage": owner == "member after an outage"}
     node = make_node(link=link) if owner == "stranger" else make_member(link=link)
     joined = frozenset(lease(rank, 1) for rank in range(3 if third == "is here" else 2))
@@ -283,58 +282,60 @@ def test_a_last_call_waits_forevery_member_that_lives(third, owner, slack_s, has
     )
     record = record._replace(admitted=(lease(0, 1),))
     play = Play(phases.Joining(), node, record=record, roster=LEASED, living=joined | leases.get(third, set()))
-    answer = await_end_of_last_call(play, len(joined), joined if has_ids else None)
+    answer = await_end_of_last_call(play, joined)
     if third in ("is here", "was lost"):
         assert (answer, play.elapsed_s) == (LastCall.END, 0)
     else:
-        is_stopping = third == "still stops" or (third == "has a new lease" and has_ids)
+        is_stopping = third != "has no lease"
         assert play.has_waited((LIMITS.rejoin_s(MEMBERS, 0) if is_stopping else LIMITS.settle_s) + slack_s)
-        assert answer is (LastCall.END if (third, owner) == ("has no lease", "member") else LastCall.AS_CONFIGURED)
+        is_lost = not is_stopping and owner != "member after an outage"
+        assert answer is (LastCall.END if is_lost else LastCall.AS_CONFIGURED)
 
 
-@pytest.mark.parametrize("joined", [2, 3])
-@pytest.mark.parametrize("expected", [3, 4])
-@pytest.mark.parametrize("lifetime_left_s", [10.0, 17.0])
+def test_a_last_call_is_not_cut_short_for_the_record_of_a_job_that_has_died_out():
+    joined = frozenset({"id-x", "id-y"})
+    play = Play(phases.Joining(), make_node(), record=FULL._replace(admitted=None), living=joined)
+    assert await_end_of_last_call(play, joined) is LastCall.AS_CONFIGURED
+
+
+@pytest.mark.parametrize("absent", ["member", "newcomer", "nobody"])
 @pytest.mark.parametrize("slack_s", [0.0, 1.0])
-@pytest.mark.parametrize("has_ids", [False, True])
-def test_a_regrouping_waits_for_members_and_gives_up_on_newcomers_in_time(
-    joined, expected, lifetime_left_s, slack_s, has_ids
-):
-    node = make_member(link={"slack_s": slack_s})._replace(renewed_at=START_TIME + lifetime_left_s - LIMITS.outage_s)
-    ids = frozenset(lease(rank, 1) for rank in range(joined))
-    record = RECORD._replace(phase=REGROUPING, expected=expected)
-    play = start_regrouping(node, record=record, roster=LEASED, living=ids)
-    seconds = play.one(do.Rejoin).seconds
-    assert seconds == lifetime_left_s
-    assert ask(play, Topic.MEMBERS, joined, ids if has_ids else None) is (joined < expected)
-    answer = await_end_of_last_call(play, joined, ids if has_ids else None)
-    settle_s = LIMITS.settle_s + slack_s
-    if joined < 3:
-        assert (answer, play.has_waited(LIMITS.return_s + slack_s + settle_s)) == (LastCall.AS_CONFIGURED, True)
-    else:
-        assert (answer, play.has_waited(0 if expected == 3 else seconds - settle_s)) == (LastCall.END, True)
-    assert ask(play, Topic.MEMBERS, joined, ids if has_ids else None) is False
+@pytest.mark.parametrize("lists_every_node", [False, True])
+def test_a_regrouping_waits_for_members_and_gives_up_on_newcomers_in_time(absent, slack_s, lists_every_node):
+    """The workers' lifetime ends before either is due. Without a member, the workers would stop in any case."""
+    node = make_member(link={"slack_s": slack_s, "lists_every_node": lists_every_node})
+    node = node._replace(renewed_at=START_TIME + 10 - LIMITS.outage_s)
+    joined = frozenset(lease(rank, 1) for rank in range(2 if absent == "member" else 3))
+    record = RECORD._replace(phase=REGROUPING, expected=4 if absent == "newcomer" else 3)
+    living = joined | {"id-x"} if absent == "newcomer" else joined
+    play = start_regrouping(node, record=record, roster=LEASED, living=living)
+    assert play.one(do.Rejoin).seconds == 10
+    answer = await_end_of_last_call(play, joined)
+    waits_s = {"member": LIMITS.return_s + slack_s, "newcomer": 10 - LIMITS.settle_s - slack_s, "nobody": 0}
+    assert play.has_waited(waits_s[absent])
+    assert answer is (LastCall.AS_CONFIGURED if absent == "member" and not lists_every_node else LastCall.END)
 
 
-@pytest.mark.parametrize("topic", [Topic.LAST_CALL, Topic.MEMBERS, Topic.WAITING_NODES, Topic.GIVING_WAY])
-@pytest.mark.parametrize("before", ["nothing", "extended", "ended", "extended, then a round runs", "regroups"])
-def test_an_outage_does_not_end_the_last_call(topic, before):
-    node = make_member().with_place(may_have_to_give_way=True)
-    play = start_regrouping(node) if before == "regroups" else Play(phases.Joining(), node, record=FULL)
-    if before.startswith("e"):
-        play.script.roster = Roster() if before == "ended" else ROSTER
-        assert ask(play, Topic.LAST_CALL, 3) is (LastCall.END if before == "ended" else LastCall.EXTEND)
-    if before.endswith("runs"):
-        play.script.record = RECORD
-        assert ask(play, Topic.LAST_CALL, 3) is LastCall.AS_CONFIGURED
-    play.script.is_reachable = False
-    answers = {
-        Topic.LAST_CALL: LastCall.EXTEND if before in ("extended", "regroups") else LastCall.AS_CONFIGURED,
-        Topic.MEMBERS: before == "regroups",
-        Topic.WAITING_NODES: True,
-        Topic.GIVING_WAY: False,
-    }
-    assert ask(play, topic, 1) is answers[topic]
+@pytest.mark.parametrize(("topic", "answer"), [(Topic.LAST_CALL, LastCall.EXTEND), (Topic.GIVING_WAY, False)])
+def test_an_outage_neither_ends_the_last_call_nor_costs_a_place(topic, answer):
+    play = Play(phases.Joining(), make_node().with_place(may_have_to_give_way=True), record=FULL, is_reachable=False)
+    assert ask(play, topic, MEMBER_IDS) is answer
+
+
+@pytest.mark.parametrize("phase", ["", RUNNING, INTERRUPTED])
+def test_no_node_reads_the_roster_for_a_restart_where_all_of_them_own_the_last_call(phase):
+    record = RECORD._replace(phase=phase, expected=3) if phase else Record()
+    play = Play(phases.Joining(), make_member(link={"lists_every_node": True}), record=record)
+    play.script.living -= {"id-c"}
+    assert ask(play, Topic.LAST_CALL, play.script.living) is LastCall.END
+    assert not play.did(do.ReadRound)
+
+
+@pytest.mark.parametrize(("third", "answer"), [("id-c", LastCall.END), ("id-x", LastCall.AS_CONFIGURED)])
+def test_a_last_call_on_a_new_store_waits_for_the_members_that_did_not_host_the_old_one(third, answer):
+    node = make_member(1, link={"lists_every_node": True, "former_members": MEMBER_IDS})._replace(store_host="id-a")
+    play = Play(phases.Joining(), node, record=Record())
+    assert ask(play, Topic.LAST_CALL, frozenset({"id-new host", "id-b", third})) is answer
 
 
 @pytest.mark.parametrize("job_id", ["job", "other"])
@@ -390,22 +391,25 @@ def test_a_job_with_a_restart_left_waits_for_its_whole_join_timeout():
     assert not Play(phases.Joining(), make_member()._replace(known=known)).run().did(do.JoinBriefly)
 
 
-@pytest.mark.parametrize("has_ids", [False, True])
 @pytest.mark.parametrize("is_member_missing", [False, True])
-def test_a_left_over_node_holds_a_regrouping_open_for_a_member_but_not_forever(is_member_missing, has_ids):
-    node = make_node(rules=Rules(2, 6, 2)).with_place(may_have_to_give_way=True)
-    play = Play(phases.Joining(), node, record=RECORD._replace(phase=REGROUPING, expected=4), roster=LEASED)
-    ids = frozenset(lease(rank, 1) for rank in (9, *range(3 - is_member_missing)))
-    assert ask(play, Topic.MEMBERS, len(ids), ids if has_ids else None) is is_member_missing
-    play.wait(2 * LIMITS.return_s)
-    assert ask(play, Topic.MEMBERS, len(ids), ids if has_ids else None) is False
+def test_a_left_over_node_holds_a_regrouping_open_for_a_member_but_not_forever(is_member_missing):
+    joined = frozenset(lease(rank, 1) for rank in (9, *range(3 - is_member_missing)))
+    record = RECORD._replace(phase=REGROUPING, expected=4)
+    play = Play(phases.Joining(), make_node(rules=Rules(2, 6, 2)), record=record, roster=LEASED, living=joined)
+    await_end_of_last_call(play, joined)
+    assert play.has_waited(LIMITS.return_s if is_member_missing else 0)
 
 
 @pytest.mark.parametrize(
     ("joined", "expected", "unit", "waits"),
     [(2, 3, 1, True), (3, 3, 1, False), (2, 3, 2, False), (3, 4, 2, True)],
 )
-def test_a_round_waits_for_counted_nodes_that_complete_a_unit(joined, expected, unit, waits):
+@pytest.mark.parametrize("join_s", [LIMITS.join_s, LIMITS.last_call_s + 4])
+def test_a_round_waits_for_counted_nodes_that_complete_a_unit(joined, expected, unit, waits, join_s):
+    """They get one heartbeat timeout, unless this node would time out by then."""
+    node = with_limits(make_member(rules=Rules(2, 6, unit), link={"lists_every_node": True}), join_s=join_s)
+    names = [f"id-{name}" for name in "abcd"]
     record = RECORD._replace(phase=INTERRUPTED, expected=expected)
-    play = Play(phases.Joining(), make_member(rules=Rules(2, 6, unit)), record=record)
-    assert ask(play, Topic.WAITING_NODES, joined) is waits
+    play = Play(phases.Joining(), node, record=record, living=frozenset(names))
+    await_end_of_last_call(play, frozenset(names[:joined]))
+    assert play.has_waited((LIMITS.heartbeat_s if join_s == LIMITS.join_s else 2) if waits else 0)

@@ -156,8 +156,8 @@ class JoinAbandoned(Event):
 class Asked(Event):
     topic: Topic
     joined: int = 0
-    joined_ids: frozenset[str] | None = None
-    """The nodes in the last call, if the protocol names them."""
+    joined_ids: frozenset[str] = frozenset()
+    """The nodes in the last call."""
 
 
 @dataclass(frozen=True)

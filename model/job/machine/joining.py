@@ -98,6 +98,8 @@ def step_joining(phase: Joining, event: Event, node: NodeState, now: float) -> R
             return perform(phase, node, Join())
         case Failed(Problem(Trouble.TIMED_OUT) as timeout) if phase.timeout is None:
             return perform(replace(phase, timeout=timeout), node, ReadRecord())
+        case Failed(Problem(Trouble.NO_PLACE)):
+            return enter(Queuing(phase, is_standby=True), node, "it has given way")
         case Joined(meeting):
             return enter(Entering(phase, meeting), node, "a rendezvous is complete")
     return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 from rallypoint.model.job import admission, planning
@@ -53,9 +52,7 @@ def step_queuing(phase: Queuing, event: Event, node: NodeState, now: float) -> R
             return perform(phase, node, CheckHealth())
         case Entered() | MembersCounted() | Done(CheckHealth()):
             node = node.with_place(may_have_to_give_way=True).with_last_call(record=None)
-            if phase.is_standby:
-                return _read(replace(phase, retry_until=now + node.settle_s), node, now, ReadRecord())
-            return _read(phase, node.with_last_call(limit=math.inf), now, ReadRecord())
+            return _read(replace(phase, retry_until=now + node.settle_s), node, now, ReadRecord())
         case RecordRead(record):
             return _consider_first_record(replace(phase, record=record), follow_job(node, record), now)
         case WaitEnded(Record() as record) if phase.is_standby or record.round_id == phase.record.round_id:

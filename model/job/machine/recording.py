@@ -16,7 +16,7 @@ from rallypoint.model.job.machine.actions import AwaitNews, ReadMembership, Trac
 from rallypoint.model.job.machine.events import Event
 from rallypoint.model.job.machine.state import Ready
 
-VERSION = 6
+VERSION = 7
 """Raise it when the machine decides otherwise than in the last release, so that a replay of its steps may differ."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})

@@ -31,12 +31,7 @@ def step_regrouping(phase: Regrouping, event: Event, node: NodeState, now: float
         case Entered():
             limits = node.limits
             seconds = max(RETRY_PAUSE_S, min(limits.grace_s, limits.join_s, node.stop_time - now))
-            node = node.with_last_call(
-                record=None,
-                limit=now + max(seconds / 2, seconds - node.settle_s),
-                awaits_members_until=now + limits.return_s + node.link.slack_s,
-            )
-            return perform(replace(phase, deadline=now + seconds), node, Rejoin(seconds))
+            return perform(replace(phase, deadline=now + seconds), node.with_last_call(record=None), Rejoin(seconds))
         case Asked():
             return take_question(phase, event, node, now)
         case Joined(meeting):

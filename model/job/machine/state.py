@@ -65,16 +65,9 @@ class LastCallWatch(NamedTuple):
     record: Record | None = None
     members: tuple[Member, ...] = ()
     since: float = 0.0
-    living: frozenset[str] = frozenset()
     changed_at: float = 0.0
-    was_extended: bool = False
-    awaits_members_until: float = 0.0
-    """After an outage, it holds the round open for the other members until then."""
-    limit: float = math.inf
-    """While it regroups, it gives up on newcomers at this time."""
-    joined: int = 0
-    joined_at: float = 0.0
-    """Since when a standby has found so many nodes in a regrouping that lacks a member."""
+    """When the ``living`` nodes have last changed."""
+    living: frozenset[str] = frozenset()
 
 
 class Ports(NamedTuple):
@@ -129,6 +122,8 @@ class NodeState(NamedTuple):
     known: Record = NO_RECORD
     """The record of its last round."""
     known_launches: tuple[Launch, ...] = ()
+    store_host: str = ""
+    """The rendezvous id of the node that hosted the store in that round, if it is known."""
     last_rank: int | None = None
     restarts: int = 0
     has_had_workers: bool = False

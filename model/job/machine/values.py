@@ -17,6 +17,7 @@ class Trouble(Enum):
 
     UNREACHABLE = "the store cannot be reached"
     INTERRUPTED = "the round has broken before its workers have started"
+    NO_PLACE = "the node has left a round in the making, because others need all places"
     TIMED_OUT = "no round has formed in time"
     CLOSED = "the run is closed"
     CLOSED_AS_SUCCESS = "the run is closed, and says that its job has succeeded"
@@ -87,8 +88,6 @@ class Topic(Enum):
     """What the rendezvous asks while a node joins. These are the methods of ``JoinPolicy``."""
 
     LAST_CALL = "judge_last_call"
-    MEMBERS = "awaits_members"
-    WAITING_NODES = "awaits_waiting_nodes"
     TURN = "wait_for_turn"
     GIVING_WAY = "must_give_way"
 
@@ -120,6 +119,13 @@ class Link(NamedTuple):
     witness: Witness = Witness()
     is_stranger: bool = False
     """Whether the store in which this node has last registered was replaced, as of its last look at the nodes."""
+    lists_every_node: bool = False
+    """Whether the protocol names each living node at all times, and opens a round only when the last one is empty.
+
+    Such a protocol asks about a last call only when it would end it.
+    """
+    former_members: frozenset[str] = frozenset()
+    """The nodes of this node's last rendezvous, if the store has lost that."""
 
 
 class SaveStatus(Enum):

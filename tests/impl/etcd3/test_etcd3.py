@@ -223,7 +223,7 @@ def test_a_last_call_is_a_whole_one_also_after_one_that_came_to_nothing(make: Ma
 
     def count(worker: Any) -> None:
         on_step(worker)
-        if worker.pc == "gather" and (joined := run._driver._count_joined(worker)) != counts[-1]:
+        if worker.pc == "gather" and (joined := len(run._driver._joined_nodes(worker))) != counts[-1]:
             counts.append(joined)
             if counts == [0, 1, 2, 1]:
                 clock.skip(200)
