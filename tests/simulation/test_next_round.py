@@ -51,7 +51,8 @@ def test_of_several_newcomers_only_as_many_enter_as_there_is_room_for(backend, s
         start(cluster, "AB")
         for name in "STU":
             cluster.start_node(name)
-        assert cluster.wait_until(lambda: len(cluster.training_nodes()) == 3, 3), cluster.timeline()
+        assert cluster.wait_until(lambda: not cluster.training_nodes(), 3), cluster.timeline()
+        assert cluster.wait_until(lambda: len(cluster.training_nodes()) == 3, 1.5), cluster.timeline()
         assert cluster.training_nodes()[:2] == ["A", "B"]
 
 
