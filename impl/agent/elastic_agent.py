@@ -142,10 +142,12 @@ class RallypointAgent(_AgentSelector):
             self._choosing_exit_code(),
             closing(Guard(self._driver.connections.liveness.listener, self._driver.name)) as self._guard,
             without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
+            self._driver.history,
             Signals() as self._signals,
         ):
             try:
                 result: RunResult = super().run(role)
+                self._driver.history.have_workers_failed = result is not None and result.is_failed()
                 return result
             except (SignalException, KeyboardInterrupt):
                 was_signalled = True
@@ -183,6 +185,7 @@ class RallypointAgent(_AgentSelector):
             barrier_timeout=self._exit_barrier_timeout,
             stop_timeout=self._stop_timeout,
             monitor_interval=spec.monitor_interval,
+            log_dir=str(self._logs_specs.root_log_dir or ""),
         )
 
     def _leave(self, *, was_signalled: bool) -> None:
@@ -356,6 +359,7 @@ class RallypointAgent(_AgentSelector):
         if self._result.state == WorkerState.HEALTHY:
             self._spares.refill_when_due()
         self._workers.wait(seconds, alarms, is_job_ending=is_job_ending)
+        self._driver.history.follow_workers(self._workers.advances)
         if not self._workers.has_failed:
             self._collect_exits(self._workers)
         has_failed = self._workers.has_failed or self._result.is_failed()

@@ -65,6 +65,7 @@ PRIVATE_NAMES = (
     PrivateName(AGENT, "_record_worker_events", 1),
     PrivateName(AGENT, "_remaining_restarts", is_field=True),
     PrivateName(AGENT, "_exit_barrier_timeout", is_field=True),
+    PrivateName(AGENT, "_logs_specs", is_field=True),
     PrivateName(AGENT, "_pcontext", is_field=True),
     PrivateName("torch.distributed.elastic.multiprocessing.api", "_terminate_process_handler"),
     PrivateName(DYNAMIC, "_NodeDesc"),

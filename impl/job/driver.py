@@ -19,6 +19,7 @@ from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.job.announcer import Announcer
 from rallypoint.impl.job.connections import Connections
+from rallypoint.impl.job.history import History
 from rallypoint.impl.job.problems import EXPECTED_ERRORS, Problems
 from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.requests import perform_on_keys, perform_on_run
@@ -76,6 +77,7 @@ class NodeSpec(NamedTuple):
     barrier_timeout: float
     stop_timeout: float
     monitor_interval: float
+    log_dir: str
 
 
 class Agent(Protocol):
@@ -111,6 +113,7 @@ class Driver:
         self._trace = JobTrace(setup)
         self._job = JobStore(rendezvous.job_store(), bell, self._trace)
         self._announcer = Announcer(self._job)
+        self.history = History(setup, spec.log_dir)
         self._ready = life.begin(setup)
         self._key_wait = KeyWait()
         self.watchdog = Watchdog(setup.limits.blocked_s, self._must_stop_heartbeat)
@@ -123,6 +126,7 @@ class Driver:
             last, link, now = self._ready, self._read_link(), time.monotonic()
             self._ready = ready = life.advance(last, event, link, now)
             self._trace.record_step(last, event, now, ready)
+            self.history.follow_step(last, event, ready, now)
             if feeds_watchdog(ready.phase, is_inside_join=is_inside_join):
                 self.watchdog.feed()
             if isinstance(result := self._carry_out(ready, now), Handover):
@@ -219,6 +223,7 @@ class Driver:
             rendezvous.is_stranger,
             rendezvous.lists_every_node,
             rendezvous.former_members,
+            self.history.tally,
         )
 
     def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:

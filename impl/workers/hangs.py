@@ -13,6 +13,7 @@ from torch.distributed import DistError
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.interface import Processes
+from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import hangs
 from rallypoint.model.workers.hangs import Counters, HangWatch
 from rallypoint.model.workers.status import Track, follow
@@ -38,6 +39,7 @@ class WorkerWatch:
         self._watch = HangWatch(timeout or math.inf)
         self._current: dict[int, Track] = {}
         self._sampled_at = time.monotonic()
+        self.advances = Advances(self._sampled_at)
         self._clock = self._complete_at = 0.0
 
     def sample_when_due(self, *, is_ending: bool) -> tuple[int, float] | None:
@@ -49,6 +51,7 @@ class WorkerWatch:
         self._sampled_at, samples = now, self._processes.read_samples()
         self._current = {rank: follow(self._current.get(rank), sample, self._clock) for rank, sample in samples.items()}
         self.tracks |= hangs.select_tracks_before_failure(self._current)
+        self.advances = hangs.follow_training(self.advances, self._current, now)
         if self._timeout is None:
             return None
         is_complete = hangs.are_all_sampled(self._processes.running, self._current)

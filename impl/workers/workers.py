@@ -14,6 +14,7 @@ from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, WAITED, Evidence, Failure
+from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import outcome, saves
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
 from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing
@@ -59,6 +60,10 @@ class LocalWorkers:
     @property
     def was_killed(self) -> bool:
         return outcome.was_killed(self._failed_exits(), has_guard_struck=self.processes.has_expired)
+
+    @property
+    def advances(self) -> Advances:
+        return self._watch.advances
 
     def wait(self, seconds: float, alarms: Sequence[int] = (), *, is_job_ending: bool = False) -> None:
         """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""

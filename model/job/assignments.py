@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.job import messages
-from rallypoint.model.job.fates import Fate, Fates, group_by_fate
+from rallypoint.model.job.fates import Fate, Fates, add_up_failures, find_failures, group_by_fate
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
@@ -15,8 +15,9 @@ from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, WORKER_FAILURE, Member, Record, RollCall
-from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Roster, RoundSummary
+from rallypoint.model.job.roster import MAX_FAILED_HOSTS, MAX_HISTORY_ROUNDS, Roster, RoundSummary
 from rallypoint.model.job.rules import Rules
+from rallypoint.model.job.time_lost import TimeLost, choose_total
 
 
 class Application(NamedTuple):
@@ -24,6 +25,7 @@ class Application(NamedTuple):
 
     ``down_s`` is how long it has had no workers, and ``joining_s`` how long it has known that its last round is over.
     ``ports`` are those that were in use in that round, and it has learned them ``ports_age_s`` ago.
+    ``total_lost`` is the time that the job has lost so far, as this node has measured it.
     """
 
     offer: Offer
@@ -34,6 +36,7 @@ class Application(NamedTuple):
     joining_s: float = 0.0
     ports: tuple[GivenPort, ...] = ()
     ports_age_s: float = 0.0
+    total_lost: TimeLost | None = None
 
 
 class Address(NamedTuple):
@@ -161,6 +164,9 @@ def complete_plan(
     if survivors and Fate.SILENT in by_fate:  # A silent node had stopped the training before anybody noticed it.
         unnoticed_s = 0.0 if last.record.cause == WORKER_FAILURE else heartbeat_s
         down_s = max(down_s, unnoticed_s + max(survivor.joining_s for survivor in survivors))
+    # If the last round broke before its workers started, the total already holds the time before it.
+    uncounted_s = min([down_s, *(wall_time - it.started for it in before.history[-1:] if it.started < wall_time)])
+    total_lost = choose_total((it.total_lost for it in survivors), before.time_lost.seconds + uncounted_s)
     summary = RoundSummary(
         round=plan.record.round,
         started=wall_time,
@@ -169,9 +175,9 @@ def complete_plan(
         restarts=plan.record.restarts,
         changes=changes,
         down_s=down_s,
+        failures=find_failures(last.record, by_fate) if before.members else (),
+        total_lost=TimeLost() if plan.record.round == plan.record.first_round else total_lost,
     )
-    # If the last round broke before its workers started, the total already holds the time before it.
-    uncounted_s = min([down_s, *(wall_time - it.started for it in before.history[-1:] if it.started < wall_time)])
     late = {process_of(member.rendezvous_id) for member in by_fate.get(Fate.LATE, ())}
     return plan, Roster(
         members,
@@ -184,6 +190,7 @@ def complete_plan(
         max_nodes=rules.max_nodes,
         node_unit=rules.node_unit,
         latecomers=tuple(sorted(it for it in last.living if process_of(it) in late)),
+        failures=add_up_failures((*summary.failures, *before.failures))[:MAX_FAILED_HOSTS],
     )
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple
 
-from rallypoint.model.job.evidence import Evidence
+from rallypoint.model.job import FAILED
+from rallypoint.model.job.evidence import HUNG, Evidence
 from rallypoint.model.job.marks import suggests_death
 from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.record import FINISHED, LEFT, Member, Record, RollCall, roll_call
-from rallypoint.model.job.roster import Roster
+from rallypoint.model.job.record import FINISHED, LEFT, WORKER_FAILURE, Label, Member, Record, RollCall, roll_call
+from rallypoint.model.job.roster import MAX_FAILED_HOSTS, HostFailure, Roster
 
 
 class Fate(Enum):
@@ -83,3 +85,29 @@ def group_by_fate(
 
 def find_missing(record: Record, roster: Roster) -> list[Member]:
     return [member for rank, member in enumerate(roster.members) if rank in record.missing]
+
+
+def find_failures(record: Record, absent: Mapping[Fate, Iterable[Member]]) -> tuple[HostFailure, ...]:
+    """Return the failures that have ended a round. A node that has left, or may only be a victim, has not failed."""
+    lost = (member for fate in (Fate.DEAD, Fate.LATE, Fate.SILENT) for member in absent.get(fate, ()))
+    failures = [HostFailure(member.hostname, "lost", node=member.label) for member in lost]
+    cause = record.root_cause
+    if record.cause == WORKER_FAILURE and cause is not None and cause.host and not cause.is_only_noticed:
+        kind = "hung" if cause.kind == HUNG else "failed"
+        failures.insert(0, HostFailure(Label.decode(cause.host).hostname, kind, node=cause.host))
+    return tuple(failures[:MAX_FAILED_HOSTS])
+
+
+def find_final_failures(record: Record, roster: Roster, fates: Fates) -> tuple[HostFailure, ...]:
+    """Return the failures that have ended the job, if it has failed."""
+    if record.phase != FAILED:
+        return ()
+    return find_failures(record, group_by_fate(record, find_missing(record, roster), fates))
+
+
+def add_up_failures(failures: Iterable[HostFailure]) -> tuple[HostFailure, ...]:
+    """Return one entry for each host and kind, the most frequent first. Equally frequent ones keep their order."""
+    counts: Counter[tuple[str, str]] = Counter()
+    for host, kind, times, _ in failures:
+        counts[host, kind] += times
+    return tuple(HostFailure(host, kind, times) for (host, kind), times in counts.most_common())

@@ -18,6 +18,7 @@ from rallypoint.model.job.record import (
     Record,
 )
 from rallypoint.model.job.roster import Roster
+from rallypoint.model.job.time_lost import TimeLost
 from rallypoint.model.text import list_names
 
 TOO_FEW_NODES = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
@@ -52,9 +53,12 @@ def describe_changes(
     return tuple(changes)
 
 
-def describe_end(record: Record, roster: Roster, fates: Fates) -> str:
-    """Say how a job has ended, and what to do if it has failed."""
-    figures = f"in round {record.round} (restarts: {record.restarts}; down {roster.total_down_s:.1f} s in total)"
+def describe_end(record: Record, roster: Roster, fates: Fates, lost: TimeLost | None = None) -> str:
+    """Say how a job has ended, and what to do if it has failed. Only a member knows all the time that was ``lost``."""
+    lost = lost or roster.time_lost
+    if record.round == record.first_round:  # No restart has taken place, of which a part could be missing.
+        lost = TimeLost(lost.seconds)
+    figures = f"in round {record.round} (restarts: {record.restarts}; down {lost} in total)"
     if record.phase == SUCCEEDED:
         return f"the job has succeeded {figures}"
     if record.cause == STORE_HOST_LEFT:

@@ -7,9 +7,21 @@ from typing import NamedTuple
 
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import Member
+from rallypoint.model.job.time_lost import TimeLost
 from rallypoint.model.text import count_nodes
 
 MAX_HISTORY_ROUNDS = 20
+MAX_FAILED_HOSTS = 20  # Every assignment carries the failures of a round, and every roster those of the job.
+
+
+class HostFailure(NamedTuple):
+    """How often a host has failed in one way. ``kind`` is "failed" or "hung" for a worker, and "lost" for a node."""
+
+    host: str
+    kind: str
+    times: int = 1
+    node: str = ""
+    """For a single failure: the node's name in the log."""
 
 
 class RoundSummary(NamedTuple):
@@ -22,6 +34,10 @@ class RoundSummary(NamedTuple):
     restarts: int = 0
     changes: tuple[str, ...] = ()
     down_s: float = 0.0
+    failures: tuple[HostFailure, ...] = ()
+    """The failures that have ended the round before."""
+    total_lost: TimeLost | None = None
+    """What the job had lost when this round was planned. It is None if the coordinator is of an earlier release."""
 
     def __str__(self) -> str:
         size = count_nodes(self.nodes)
@@ -54,6 +70,15 @@ class Roster(NamedTuple):
     """It is None if the coordinator is of an earlier release, which records none of these three options."""
     latecomers: tuple[str, ...] = ()
     """The rendezvous ids of former members that have missed this round, although they seemed to live."""
+    failures: tuple[HostFailure, ...] = ()
+    """The most frequent failures of the job's earlier rounds."""
+
+    @property
+    def time_lost(self) -> TimeLost:
+        """What the job had lost when this round was planned. Only the members know how long its start has taken."""
+        total = self.history[-1].total_lost if self.history else None
+        seconds = self.total_down_s if total is None else total.seconds
+        return TimeLost(seconds, is_complete=not seconds and (total is None or total.is_complete))
 
     def has_member_among(self, rendezvous_ids: Collection[str]) -> bool:
         """Return whether one of these leases or heartbeats is that of a member."""

@@ -18,9 +18,9 @@ from typing import NamedTuple
 from rallypoint.model.job.evidence import UNCLEAR, WAITING
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Log
+from rallypoint.model.job.progress import STARTUP_COLLECTIVES, Advances, follow_advances
 from rallypoint.model.workers.status import BULK_BYTES_PER_S, Track
 
-STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
 SUSTAINED_SHARE = 1 / 3  # Work in the background counts once it has filled this much of the last timeout.
 EXCHANGES_PER_TIMEOUT = 8
@@ -146,6 +146,18 @@ def is_training(tracks: Mapping[int, Track]) -> bool:
     statuses = [track.sample.status for track in tracks.values()]
     totals = [sum(status.collectives.values()) for status in statuses]
     return bool(totals) and min(totals) > 0 and max(totals) > STARTUP_COLLECTIVES
+
+
+def follow_training(advances: Advances, tracks: Mapping[int, Track], now: float) -> Advances:
+    """Take in new samples for the measurement of the time lost. ``now`` is on the agent's monotonic clock."""
+    statuses = [track.sample.status for track in tracks.values()]
+    return follow_advances(
+        advances,
+        max((sum(status.collectives.values()) for status in statuses), default=0),
+        now,
+        in_long_phase=any(status.in_long_phase for status in statuses),
+        has_graphs=any(status.has_graphs for status in statuses),
+    )
 
 
 def why_devices_are_unseen(tracks: Mapping[int, Track]) -> str:

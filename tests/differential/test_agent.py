@@ -70,7 +70,7 @@ def run_case(backend, case):
             job.touch(f"fail-{attempt}" if step == "fail" else step)
     job.until(job.exit_codes)
     observed = [json.loads(line) for line in (job.path / "observed").read_text().splitlines()]
-    (folder,) = (job.path / "logs").iterdir()
+    (folder,) = (job.path / "logs").glob("job_*")
     ignored = VARYING | OUR_VARIABLES if backend == C10D else VARYING
     return {
         "exit codes": job.exit_codes(),

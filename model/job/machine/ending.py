@@ -45,7 +45,8 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
         case Entered():
             return perform(phase, node, ReadRound(record, fates=True))
         case RoundRead(roster=roster, fates=fates):
-            return _announce_end(phase, node, messages.describe_end(record, roster, fates))
+            lost = node.read_time_lost(record, now)
+            return _announce_end(phase, node, messages.describe_end(record, roster, fates, lost))
         case Failed(Problem(Trouble.UNREACHABLE)):
             return _announce_end(phase, node, f"the job has {record.phase}")
         case Done() if record.phase == SUCCEEDED and round.was_broken and node.link.hosts_store:

@@ -143,6 +143,7 @@ def _application(node: NodeState, now: float, host: str, keeps_workers: bool) ->
 def _with_current_times(own: Application, node: NodeState, now: float) -> Application:
     down_s = 0.0 if node.down_since is None else now - node.down_since
     ports_age_s = now - node.ports.learned_at if own.ports else 0.0
+    own = own._replace(total_lost=node.link.time_lost.read(now))
     return own._replace(down_s=down_s, joining_s=now - node.joining_since, ports_age_s=ports_age_s)
 
 

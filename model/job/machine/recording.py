@@ -9,7 +9,7 @@ from dataclasses import is_dataclass
 from enum import Enum
 from typing import Any
 
-from rallypoint.model.job import assignments, evidence, fencing, node, roster
+from rallypoint.model.job import assignments, evidence, fencing, node, roster, time_lost
 from rallypoint.model.job.events import Began, Stepped
 from rallypoint.model.job.machine import actions, events, life, state, updates, values
 from rallypoint.model.job.machine.actions import AwaitNews, ReadMembership, Trace, unwrap
@@ -22,7 +22,7 @@ VERSION = 7
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _CLASSES: dict[str, Any] = {
     name: value
-    for module in (actions, events, updates, state, values, assignments, fencing, node, roster, evidence)
+    for module in (actions, events, updates, state, values, assignments, fencing, node, roster, evidence, time_lost)
     for name, value in vars(module).items()
     if isinstance(value, type) and "rallypoint.model." in value.__module__
 }

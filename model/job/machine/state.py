@@ -15,6 +15,7 @@ from rallypoint.model.job.machine.values import Link, Problem, SaveStatus, Troub
 from rallypoint.model.job.record import Member, Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import NO_RECORD
+from rallypoint.model.job.time_lost import TimeLost
 
 
 class Setup(NamedTuple):
@@ -162,6 +163,11 @@ class NodeState(NamedTuple):
     @property
     def witnessed_round(self) -> str:
         return "" if self.link.witness == self.dismissed_witness else self.link.witness.round_id
+
+    def read_time_lost(self, record: Record, now: float) -> TimeLost | None:
+        """Return what the job has lost, or None if this node was no member of the recorded round."""
+        is_member = record.round_id in (self.place.round_id, self.known.round_id)
+        return self.link.time_lost.read(now) if is_member else None
 
     def with_place(self, **changes: Any) -> NodeState:
         return self._replace(place=self.place._replace(**changes))

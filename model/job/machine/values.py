@@ -10,6 +10,7 @@ from rallypoint.model.job.assignments import Address
 from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import Member
+from rallypoint.model.job.time_lost import Tally
 
 
 class Trouble(Enum):
@@ -126,6 +127,8 @@ class Link(NamedTuple):
     """
     former_members: frozenset[str] = frozenset()
     """The nodes of this node's last rendezvous, if the store has lost that."""
+    time_lost: Tally = Tally()
+    """It goes into offers and messages, and no decision reads it."""
 
 
 class SaveStatus(Enum):

@@ -21,8 +21,9 @@ from rich.table import Table
 from rich.text import Text
 
 from rallypoint.cli.shared.console import table, wide_console
-from rallypoint.cli.shared.options import json_option, write_json
+from rallypoint.cli.shared.options import NEW_FOLDER, file_option, json_option, write_json
 from rallypoint.cli.shared.sight import RunInspector, find_local_endpoint, inspector_options
+from rallypoint.cli.status.folders import show_folders
 from rallypoint.cli.status.report import Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
@@ -38,6 +39,7 @@ MAX_DOCUMENT_LENGTH = 400
 
 
 @click.command("status")
+@click.argument("folders", nargs=-1, type=NEW_FOLDER, metavar="[LOG_DIR]...")
 @partial(inspector_options, is_endpoint_required=False)
 @click.option("--run-id", help="The id of the run: torchrun's --rdzv-id. It is not needed if there is only one run.")
 @click.option("--watch", is_flag=True, help="Follow the run until Ctrl-C. Nothing is written to it.")
@@ -50,8 +52,18 @@ MAX_DOCUMENT_LENGTH = 400
     "On c10d and etcd-v2, it counts only if it is above PyTorch's 15 s.",
 )
 @json_option
-def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | None, **options: Any) -> int:
+@file_option("--html", "html_file", "With LOG_DIR: also draw the job's history as one page.")
+def command(
+    folders: tuple[Path, ...],
+    run_id: str | None,
+    json_file: Path | None,
+    html_file: Path | None,
+    **options: Any,
+) -> int:
     """Show a run: its state, its missing nodes, its first failure, and what happens next.
+
+    With LOG_DIR, show the history that the agents have written under torchrun's --log-dir, during the job or after it.
+    Give several folders if each node has its own.
 
     The job's round is the "round N" of the log and the workers' RALLYPOINT_ROUND. The protocol below it has its own
     numbers and node ids.
@@ -60,9 +72,20 @@ def command(run_id: str | None, watch: bool, metrics: bool, json_file: Path | No
     run's document is invalid or in a state that the protocol cannot reach. It is 2 with one line on stderr if the
     server cannot be used, or has no such run. With --watch, it is 0 after Ctrl-C.
     """
+    watch, metrics, endpoint = options.pop("watch"), options.pop("metrics"), options.pop("endpoint")
+    if folders:
+        if watch or endpoint:
+            raise UnusableError(
+                "unusable options", "--watch and --endpoint are for a store", "leave them or LOG_DIR out"
+            )
+        show_folders(folders, run_id, json_file, html_file, metrics=metrics)
+        return 0
+    if html_file is not None:
+        raise UnusableError(
+            "nothing to draw", "--html", "give the job's --log-dir: rallypoint status LOG_DIR --html FILE"
+        )
     if watch and metrics:
         raise UnusableError("nothing to follow", "--watch", "leave out --metrics")
-    endpoint = options.pop("endpoint")
     if endpoint is None:
         endpoint = find_local_endpoint(run_id, **options)
     with closing(RunInspector(endpoint, **options)) as inspector:

@@ -2,15 +2,68 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
+from rallypoint.cli.status.history import Job
 from rallypoint.cli.status.report import Report
 from rallypoint.model.etcd import document as docs
+from rallypoint.model.job.record import ENDED
+from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.text import printable
 
 STATUSES = (*docs.STATUSES, "absent", "broken")
+
+
+class _Metrics:
+    """A registry with the metrics of a job that both a store and a history give."""
+
+    def __init__(self) -> None:
+        self._registry = CollectorRegistry()
+        self._round = self.gauge("job_round", "Number of the job's latest round")
+        self._nodes = self.gauge("job_nodes", "Nodes in the job's latest round")
+        self._largest = self.gauge("job_largest_nodes", "Nodes in the job's largest round")
+        self._restarts = self.gauge("job_restarts", "Restarts that worker failures have cost")
+        self._outcome = self.gauge("job_outcome", "1 for the outcome of a job that has ended", "outcome")
+        self._lost = self.gauge("job_time_lost_seconds", "Time without progress around the job's restarts")
+        self._failures = self.gauge("host_failures", "Failures of a host in this job", "host", "kind")
+
+    def gauge(self, name: str, about: str, *labels: str) -> Gauge:
+        return Gauge(f"rallypoint_{name}", about, ["run_id", *labels], registry=self._registry)
+
+    def set_round(self, run_id: str, number: int, nodes: int, largest: int, restarts: int) -> None:
+        self._round.labels(run_id).set(number)
+        self._nodes.labels(run_id).set(nodes)
+        self._largest.labels(run_id).set(largest)
+        self._restarts.labels(run_id).set(restarts)
+
+    def set_outcome(self, run_id: str, outcome: str) -> None:
+        for name in dict.fromkeys((*ENDED, *filter(None, [outcome]))):
+            self._outcome.labels(run_id, printable(name)).set(name == outcome)
+
+    def set_losses(self, run_id: str, lost_s: float, failures: Iterable[HostFailure]) -> None:
+        self._lost.labels(run_id).set(lost_s)
+        for failure in failures:
+            self._failures.labels(run_id, printable(failure.host, "\n"), printable(failure.kind)).set(failure.times)
+
+    def __str__(self) -> str:
+        return generate_latest(self._registry).decode()
+
+
+def history_exposition(jobs: Sequence[Job]) -> str:
+    """Return the metrics of the last of these jobs under each run id."""
+    metrics = _Metrics()
+    share = metrics.gauge("job_training_ratio", "Share of the job's time in which it has trained")
+    last_sign = metrics.gauge("job_last_event_timestamp_seconds", "Unix time of the outcome or the last sign of life")
+    for run_id, job in {printable(job.run_id, "\n"): job for job in jobs}.items():
+        for last in job.rounds[-1:]:
+            metrics.set_round(run_id, last.number, last.size, max(it.size for it in job.rounds), last.restarts)
+        metrics.set_outcome(run_id, job.outcome)
+        metrics.set_losses(run_id, job.time_lost.seconds, job.failures)
+        share.labels(run_id).set(job.training_share)
+        last_sign.labels(run_id).set(job.ended)
+    return str(metrics)
 
 
 def exposition(reports: Mapping[str, Report]) -> str:
@@ -18,11 +71,8 @@ def exposition(reports: Mapping[str, Report]) -> str:
 
     Control characters in labels are escaped, except for line ends, which the format can represent.
     """
-    registry = CollectorRegistry()
-
-    def gauge(name: str, about: str, *labels: str) -> Gauge:
-        return Gauge(f"rallypoint_{name}", about, ["run_id", *labels], registry=registry)
-
+    metrics = _Metrics()
+    gauge = metrics.gauge
     status = gauge("status", "1 for the status of the document", "status")
     members = gauge("members", "Nodes that have joined and are alive")
     missing = gauge("missing", "Nodes that had joined and are missing")
@@ -31,10 +81,6 @@ def exposition(reports: Mapping[str, Report]) -> str:
     reachable = gauge("reachable", "1 if the model can be in this state, else 0")
     since = gauge("since_timestamp_seconds", "Unix time of the last state change, by the nodes' clocks")
     ages = gauge("lease_age_seconds", "Time since a node's lease was renewed", "worker", "role")
-    job_round = gauge("job_round", "Number of the job's latest round")
-    job_nodes = gauge("job_nodes", "Nodes in the job's latest round")
-    largest = gauge("job_largest_nodes", "Nodes in the job's largest round")
-    restarts = gauge("job_restarts", "Restarts that worker failures have cost")
     round_nodes = gauge("round_nodes", "Nodes in each of the latest rounds", "round")
     round_down = gauge("round_down_seconds", "Time without workers before each of the latest rounds", "round")
     for raw_id, report in reports.items():
@@ -45,11 +91,11 @@ def exposition(reports: Mapping[str, Report]) -> str:
         waiting.labels(run_id).set(sum(member.role == "waiting" for member in living))
         members.labels(run_id).set(sum(member.role != "waiting" for member in living))
         missing.labels(run_id).set(len(report.missing))
-        if report.record is not None:
-            job_round.labels(run_id).set(report.record.round)
-            job_nodes.labels(run_id).set(len(report.roster.members))
-            largest.labels(run_id).set(report.roster.largest_size)
-            restarts.labels(run_id).set(report.record.restarts)
+        metrics.set_outcome(run_id, report.ended)
+        if (record := report.record) is not None:
+            roster = report.roster
+            metrics.set_round(run_id, record.round, len(roster.members), roster.largest_size, record.restarts)
+            metrics.set_losses(run_id, roster.time_lost.seconds, report.failures)
         for summary in report.roster.history:
             round_nodes.labels(run_id, summary.round).set(summary.nodes)
             round_down.labels(run_id, summary.round).set(summary.down_s)
@@ -62,4 +108,4 @@ def exposition(reports: Mapping[str, Report]) -> str:
         for member in living:
             if member.renewed_ago is not None:
                 ages.labels(run_id, printable(member.who, "\n"), member.role).set(member.renewed_ago)
-    return generate_latest(registry).decode()
+    return str(metrics)

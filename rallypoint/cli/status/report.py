@@ -15,9 +15,10 @@ from rallypoint.impl.core.identity import RoundMembers, host_of, join_time_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
 from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.fates import NO_FATES, add_up_failures, find_final_failures
 from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import Record
-from rallypoint.model.job.roster import Roster
+from rallypoint.model.job.roster import HostFailure, Roster
 from rallypoint.model.text import count_nodes, describe_joined
 
 TIMEOUT = 900  # torchrun's default timeout of a rendezvous, in seconds.
@@ -157,6 +158,12 @@ class Report:
         """The outcome of the job, or an empty text if none is recorded."""
         outcome = self.outcome or (self.record.phase if self.record and self.status == CLOSED else "")
         return outcome if outcome in (SUCCEEDED, FAILED) else ""
+
+    @property
+    def failures(self) -> tuple[HostFailure, ...]:
+        """The job's failures by host, with the one that has ended it."""
+        final = () if self.record is None else find_final_failures(self.record, self.roster, NO_FATES)
+        return add_up_failures((*self.roster.failures, *final))
 
     @property
     def state(self) -> str:

@@ -1,0 +1,93 @@
+"""Appends an agent's events to its file under ``--log-dir``. docs/reference/history.md describes the format.
+
+Only a thread of its own touches the disk, so a full or hanging one costs the job nothing but its history.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import queue
+import re
+import tempfile
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+from rallypoint.impl.core.log import tell
+from rallypoint.model.job.history import FOLDER, find_alive_interval_s
+
+CLOSE_TIMEOUT_S = 1.0
+MAX_UNWRITTEN_LINES = 1000
+
+
+def is_users_log_dir(log_dir: str) -> bool:
+    """Without ``--log-dir``, PyTorch makes a temporary folder, in which nobody would look for a history."""
+    path = Path(log_dir)
+    if log_dir in ("", os.devnull):
+        return False
+    return not (path.name.startswith("torchelastic_") and path.parent == Path(tempfile.gettempdir()))
+
+
+class HistoryFile:
+    """Every agent has a file of its own, because appends from several hosts are not atomic on NFS."""
+
+    def __init__(self, log_dir: str, run_id: str, host: str, agent: str) -> None:
+        self.path = Path(log_dir, FOLDER, f"{re.sub(r'[^A-Za-z0-9.-]', '_', host)[:100]}-{agent}.jsonl").absolute()
+        self._source = {"run_id": run_id, "host": host, "agent": agent}
+        self._began = time.monotonic()
+        self._lines: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._is_failing = False
+        self._thread = threading.Thread(target=self._write_until_closed, name="rallypoint-history", daemon=True)
+        self._thread.start()
+
+    def append(self, event: str, moment: float, fields: Mapping[str, object]) -> None:
+        """``moment`` is on the monotonic clock. This never waits."""
+        if self._lines.qsize() < MAX_UNWRITTEN_LINES:
+            self._lines.put(self._encode(event, moment, fields))
+
+    def close(self) -> None:
+        self._lines.put(None)
+        self._thread.join(CLOSE_TIMEOUT_S)
+        if self._thread.is_alive():
+            tell(f"the disk does not answer, so {self.path} may lack the end of the job's history", logging.WARNING)
+
+    def _encode(self, event: str, moment: float, fields: Mapping[str, object]) -> bytes:
+        time_of_day = datetime.fromtimestamp(time.time() - (time.monotonic() - moment)).astimezone()
+        line = {"time": time_of_day.isoformat(timespec="milliseconds"), "event": event, **fields, **self._source}
+        return json.dumps({**line, "uptime_s": round(moment - self._began, 3)}).encode() + b"\n"
+
+    def _write_until_closed(self) -> None:
+        unwritten: deque[bytes] = deque(maxlen=MAX_UNWRITTEN_LINES)
+        while True:
+            try:
+                line = self._lines.get(timeout=find_alive_interval_s(time.monotonic() - self._began))
+            except queue.Empty:
+                line = b"" if unwritten else self._encode("alive", time.monotonic(), {})
+            if line:
+                unwritten.append(line)
+            self._try_to_write(unwritten)
+            if line is None:
+                return
+
+    def _try_to_write(self, unwritten: deque[bytes]) -> None:
+        """After an error, the file may end in half a line. The next attempt ends that line, and repeats it."""
+        try:
+            while unwritten:
+                with suppress(FileExistsError):
+                    self.path.parent.mkdir()
+                with self.path.open("ab") as file:  # On NFS, other hosts see a line once the file is closed.
+                    file.write(b"\n" * self._is_failing + unwritten[0])
+                unwritten.popleft()
+                self._is_failing = False
+        except OSError as error:
+            if not self._is_failing:
+                tell(
+                    f"cannot write the job's history to {self.path}: {error.strerror}. The job goes on", logging.WARNING
+                )
+            self._is_failing = True

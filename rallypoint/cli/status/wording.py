@@ -1,0 +1,67 @@
+"""The phrases that the text and the page of a job's history share."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from rallypoint.cli.status.history import EXITED, RUNNING, SILENT, Job, Round
+from rallypoint.cli.status.report import clock, span
+from rallypoint.model.job.roster import HostFailure
+from rallypoint.model.job.time_lost import TimeLost
+
+UNSEEN = (
+    "No hook saw collectives advance in some rounds, so the time before a fault was noticed and the workers' start-up "
+    "count as training there."
+)
+
+
+def describe_duration(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds < 60 else span(seconds)
+
+
+def describe_time_lost(lost: TimeLost) -> str:
+    return f"{'' if lost.is_complete else 'at least '}{describe_duration(lost.seconds)}"
+
+
+def describe_share(job: Job) -> str:
+    """It is rounded down, so that a job which has lost time never shows 100 %."""
+    return f"{'at most ' if job.seconds_in('unseen') else ''}{int(1000 * job.training_share) / 10:.1f} %"
+
+
+def describe_state(job: Job) -> str:
+    last_sign = clock(int(job.ended))
+    if job.state == RUNNING:
+        doing = {"launch": "starting", "starting": "starting", "stalled": "between two rounds"}
+        return f"the job is {doing.get(job.periods[-1].kind, 'running')}, as of {last_sign}"
+    if job.state == SILENT:
+        return f"the history ends at {last_sign} without an outcome: the agents were killed, or can no longer write"
+    if job.state == EXITED:
+        errors = [
+            (node.last_sign or 0, job.names[agent], node.error) for agent, node in job.nodes.items() if node.error
+        ]
+        reason = ". The last error was on {1}: {2}".format(*max(errors)) if errors else ""
+        return f"the agents have exited without recording an outcome{reason}"
+    return job.summary
+
+
+def describe_causes(job: Job, round: Round) -> str:
+    return "; ".join(round.causes) or ("the job began" if round is job.rounds[0] else "no cause is recorded")
+
+
+def list_members(job: Job, round: Round) -> list[str]:
+    """Return the names of the members that are known, in the order of their ranks."""
+    return [job.names[agent] for agent in sorted(round.ranks, key=round.ranks.__getitem__)]
+
+
+def rank_hosts(failures: Iterable[HostFailure]) -> list[tuple[str, int, str]]:
+    """Return each host with the number of its failures and their kinds, beginning with the host that has the most."""
+    by_host: dict[str, list[HostFailure]] = defaultdict(list)
+    for failure in failures:
+        by_host[failure.host].append(failure)
+    words = {"failed": "a worker failed", "hung": "a worker hung", "lost": "the node was lost"}
+    rows = []
+    for host, own in by_host.items():
+        kinds = (f"{words.get(it.kind, it.kind)} {'once' if it.times == 1 else f'{it.times} times'}" for it in own)
+        rows.append((host, sum(it.times for it in own), ", ".join(kinds)))
+    return sorted(rows, key=lambda row: -row[1])
