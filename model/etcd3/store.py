@@ -9,6 +9,7 @@ allow by default: at most 128 comparisons and 128 writes in a transaction, and n
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeAlias
 
@@ -156,7 +157,8 @@ class Store:
 
     def get(self, key: str) -> Node | None:
         """Return the entry of a key, or None if it does not exist."""
-        return next((node for node in self.nodes if node.key == key), None)
+        index = bisect_left(self.nodes, (key,))
+        return next((node for node in self.nodes[index : index + 1] if node.key == key), None)
 
     def below(self, prefix: str) -> View:
         """Return the entries whose keys begin with ``prefix``."""
@@ -200,16 +202,16 @@ def _holds(store: Store, compare: Compare) -> bool:
 
 def _write(store: Store, writes: tuple[Write, ...]) -> Store:
     """Apply the writes of one transaction. They share one new revision, which is used only if a key changes."""
-    nodes = {node.key: node for node in store.nodes}
+    nodes = list(store.nodes)
     revision = store.revision + 1
     for write in writes:
-        old = nodes.pop(write.key, None)
+        index = bisect_left(nodes, (write.key,))
+        old = nodes.pop(index) if index < len(nodes) and nodes[index].key == write.key else None
         if isinstance(write, Put):
             created = revision if old is None else old.created
-            nodes[write.key] = Node(write.key, write.value, created=created, modified=revision, lease=write.lease)
-    if not writes or tuple(nodes.values()) == store.nodes:
-        return store
-    return replace(store, nodes=tuple(nodes[key] for key in sorted(nodes)), revision=revision)
+            nodes.insert(index, Node(write.key, write.value, created=created, modified=revision, lease=write.lease))
+    after = tuple(nodes)
+    return store if after == store.nodes else Store(after, store.leases, revision)
 
 
 def expire(store: Store, lease: str) -> Store:

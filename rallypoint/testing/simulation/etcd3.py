@@ -17,8 +17,10 @@ from rallypoint.testing.simulation.network import Socket
 Fields = Mapping[str, Any]
 MIN_TTL_S = 2
 ELECTION_TIMEOUT_S = 1
+MAX_TXN_OPS = 128
 _NO_LEASE = 404, 5, "etcdserver: requested lease not found"
 _LEASE_EXISTS = 400, 9, "etcdserver: lease already exists"
+_TOO_MANY_OPERATIONS = 400, 3, "etcdserver: too many operations in txn request"
 _NO_SPACE = 429, 8, "etcdserver: mvcc: database space exceeded"
 
 
@@ -120,13 +122,16 @@ class V3Api:
     def _transact(self, fields: Fields) -> Fields:
         """Reads see all writes of their transaction. The product puts them last."""
         success, failure = fields.get("success", ()), fields.get("failure", ())
+        if max(len(success), len(failure)) > MAX_TXN_OPS:
+            raise _RefusedError(*_TOO_MANY_OPERATIONS)
         if self.alarms and any("request_put" in part for part in (*success, *failure)):
             raise _RefusedError(*_NO_SPACE)
         compares = tuple(map(_compare, fields.get("compare", ())))
-        store, reply = model.apply(self.store, model.Txn(compares, self._writes(success), self._writes(failure)))
+        txn = model.Txn(compares, self._writes(success), self._writes(failure))
+        store, reply = model.apply(self.store, txn)
         if not isinstance(reply, model.Done):
             raise _RefusedError(*_NO_LEASE)
-        self._commit(store)
+        self._commit(store, sorted({write.key for write in (txn.then if reply.held else txn.otherwise)}))
         responses = [
             {"response_range": self._with_header(self._read(part["request_range"]))} if "request_range" in part else {}
             for part in (success if reply.held else failure)
@@ -152,20 +157,21 @@ class V3Api:
 
     def _revoke(self, name: str) -> None:
         del self._leases[name]
-        self._commit(model.expire(self.store, name))
+        self._commit(model.expire(self.store, name), [node.key for node in self.store.nodes if node.lease == name])
 
-    def _commit(self, store: model.Store) -> None:
+    def _commit(self, store: model.Store, keys: Sequence[str]) -> None:
+        """Take over the store, in which only these sorted keys may have changed, and tell those who watch them."""
         before, self.store, revision = self.store, store, store.revision
         if revision == before.revision:
             return
         self._reads.clear()
-        written = [node for node in store.nodes if node.modified == revision]
+        written = filter(None, map(store.get, keys))
         events: list[tuple[int, str, Fields]] = [(revision, node.key, {"kv": _describe(node)}) for node in written]
-        kept = {node.key for node in store.nodes}
-        for key in [node.key for node in before.nodes if node.key not in kept]:
+        for key in [key for key in keys if before.get(key) and not store.get(key)]:
             events.append((revision, key, {"type": "DELETE", "kv": {"key": _encode(key), "mod_revision": revision}}))
         self._history += events
-        for connection in self.watches:
+        first, last = keys[0], keys[-1]
+        for connection in [it for it, (low, high) in self.watches.items() if first < high and low <= last]:
             self._notify(connection, events)
 
     def _watch(self, connection: Socket, fields: Fields) -> None:
