@@ -14,7 +14,6 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 
 import torch.distributed as dist
@@ -175,6 +174,13 @@ class EtcdStore(Store):
         with self._translated_errors("delete_key", key):
             return self._kv.remove(self._names(key), self._deadline())
 
+    def delete_many(self, keys: Iterable[Text]) -> None:
+        """Delete those of the keys that are there."""
+        wanted = _as_key_list(keys)
+        if not self._write_in_batches("delete", dict.fromkeys(map(_bytes, wanted))):
+            for key in wanted:
+                self.delete_key(key)
+
     def num_keys(self) -> int:
         """How many keys there are, queues not counted. Reads the whole store."""
         with self._translated_errors("num_keys"):
@@ -192,12 +198,14 @@ class EtcdStore(Store):
 
     @pytorch_errors()
     def multi_set(self, keys: Iterable[Text], values: Iterable[Text]) -> None:
-        """Write several keys, one after the other."""
+        """Write several keys in their order. On the v3 API, many of them share a transaction."""
         names, texts = _as_key_list(keys), _as_key_list(values)
         if len(names) != len(texts):
             raise dist.DistStoreError(f"multi_set of {len(names)} keys and {len(texts)} values")
-        for name, text in zip(names, texts, strict=True):
-            self.set(name, text)
+        pairs = list(zip(names, texts, strict=True))
+        if not self._write_in_batches("multi_set", {_bytes(name): _bytes(text) for name, text in pairs}):
+            for name, text in pairs:
+                self.set(name, text)
 
     def queue_push(self, key: Text, value: Text) -> None:
         """Append an item to a queue; queues and keys of the same name are different things."""
@@ -258,11 +266,22 @@ class EtcdStore(Store):
         with self._translated_errors(what, key):
             return self._kv.update(self._names(key), change, self._deadline())
 
+    def _write_in_batches(self, what: str, values: dict[bytes, bytes | None]) -> bool:
+        with self._translated_errors(what, *values):
+            return self._kv.write_in_batches(values, self._deadline)
+
     def _wait_for_values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
+        """While this waits for one key, most of the others come as well. So those are read together again."""
         wanted, wait = _as_key_list(keys), _Wait(seconds, self._kv.http)
+        values: dict[int, bytes] = {}
         with self._translated_errors(what, *wanted):
-            known = self._kv.read_at_once([_bytes(key) for key in wanted], wait.deadline()) or ()
-            return [self._await(key, wait) if value is None else value for key, value in zip_longest(wanted, known)]
+            missing = list(range(len(wanted)))
+            while found := self._kv.read_at_once([_bytes(wanted[index]) for index in missing], wait.deadline()):
+                values |= {index: value for index, value in zip(missing, found, strict=True) if value is not None}
+                if missing := [index for index in missing if index not in values]:
+                    last = missing.pop()
+                    values[last] = self._await(wanted[last], wait)
+            return [values[index] if index in values else self._await(key, wait) for index, key in enumerate(wanted)]
 
     def _read_values(self, keys: list[Text], deadline: Callable[[], float]) -> Iterable[bytes | None]:
         values = self._kv.read_at_once([_bytes(key) for key in keys], deadline())

@@ -169,7 +169,7 @@ class StateClient:
                 if there:
                     values = [read_if_present(self._store, key) for key in told]
                     text = b":".join(value or b"" for value in values).decode()
-                    return Found(None if None in values else text, self.read_view())
+                    return Found(None if None in values else text, self._confirmed_view())
                 if (view := self._view_while_waiting()) != request.seen:
                     return Found(None, view)
         return None
@@ -272,7 +272,7 @@ class StateClient:
         return {*self._expired, *silent, *(self._state.names & {self.former_name})}
 
     def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
-        view, pauses = self.read_view() if seen is None else self.recent_view(), 0
+        view, pauses = self._confirmed_view() if seen is None else self.recent_view(), 0
         while view == seen or (seen is None and self._may_name_dead_nodes()):
             if time.monotonic() >= deadline:
                 return None
@@ -286,6 +286,10 @@ class StateClient:
             self._wait_for_keys([self._wake_up_key(document)], deadline)
         else:
             time.sleep(self._time_to_next_poll(deadline))
+        return self.read_view()
+
+    def _confirmed_view(self) -> View:
+        """Return a view for which the store has been asked during this call."""
         return self.read_view()
 
     def _view_while_waiting(self) -> View:

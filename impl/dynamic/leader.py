@@ -55,6 +55,9 @@ class LeaderClient(StateClient):
         self._may_follow = self._is_behind = False
         self._paused_until = self._earliest_tick = 0.0
         self._digest = 0
+        self._replaced_at: dict[int, float] = {}
+        """By digest, when this node has learned that a document is no longer the current one."""
+        self._compared_lease = LeaderLease()
         self._lease, self._lease_since = LeaderLease(), 0.0
         self._ticked_at = self._in_contact_since = self._copied_at = self._tick_due = self._last_return = -math.inf
         self._heard: dict[str, Heard] = {}
@@ -105,6 +108,17 @@ class LeaderClient(StateClient):
     def _has_news(self, timeout: float = 0.0) -> bool:
         return self._is_behind or self._bell.has_rung(timeout)
 
+    def _confirmed_view(self) -> View:
+        is_large = heartbeats.is_large(len(self._state.names))
+        return self._updated_view(self._read_unless_quiet if is_large else self._read_state)
+
+    def _read_unless_quiet(self) -> None:
+        is_in_step = self._follows and not (self._must_read or self._is_behind)
+        if is_in_step and heartbeats.may_ask_bell(time.monotonic() - self.looked, self._ttl) and self._bell.is_quiet():
+            self._tick_if_due()
+        else:
+            self._read_state()
+
     def _read_state(self) -> None:
         self._must_read = True
         try:
@@ -133,6 +147,8 @@ class LeaderClient(StateClient):
         before, earlier = self._document, self._state
         super()._take_over(state)
         if state.document != before:
+            if heartbeats.is_large(len(state.names)):
+                self._replaced_at[self._digest] = time.monotonic()
             self._digest = zlib.crc32(repr(state.document).encode())
             self._may_follow = heartbeats.follows_leader(self.node, state.document, state.legacy_nodes)
             self._departed = (self._departed | self._heard.keys()) - state.names
@@ -169,7 +185,7 @@ class LeaderClient(StateClient):
             self._in_contact_since = self._lease_since = now = time.monotonic()
             self._heard, self._silent = {}, frozenset()
         lease = _lease_of(text)
-        self._is_behind |= heartbeats.has_missed_change(self._digest, self._lease, lease)
+        self._compare_digests(lease, now)
         if lease != self._lease:
             self._lease, self._lease_since = lease, now
         unchanged_ticks = (now - self._lease_since) / (self._tick * self._slowdown)
@@ -189,11 +205,18 @@ class LeaderClient(StateClient):
         expiries = (beat.at + ttl for name, beat in self._heard.items() if name not in self._silent)
         self._tick_due = min(now + self._tick, max(now + self._tick / 4, min(expiries, default=math.inf)))
 
+    def _compare_digests(self, lease: LeaderLease, now: float) -> None:
+        """Note whether the leader knows of a change that this node has missed."""
+        self._replaced_at = {it: at for it, at in self._replaced_at.items() if heartbeats.may_lag(now - at, self._ttl)}
+        if lease.digest not in self._replaced_at:
+            self._is_behind |= heartbeats.has_missed_change(self._digest, self._compared_lease, lease)
+            self._compared_lease = lease
+
     def _take_lease(self, text: bytes) -> bool:
         silent = tuple(sorted(self._silent & self._heard.keys()))
         lease = LeaderLease(self.node, self._lease.renewals + 1, self._digest, silent)
         self._lease = _lease_of(self._keys.compare_set(self._lease_key, text, encode(lease)))
-        self._lease_since = time.monotonic()
+        self._compared_lease, self._lease_since = self._lease, time.monotonic()
         return self._lease == lease
 
     def _lead(self, tick_began: float) -> None:

@@ -9,6 +9,8 @@ new watch and a new read, so no history is ever needed. So does any request that
 just tells nothing, and it is the renewals of the lease that find out. A watch can also go silent alone, for ever and
 without an end, behind a proxy that has forgotten it: one that has told nothing for ``WATCH_CHECK_INTERVAL_S`` seconds
 is checked by a request that costs the same however many keys there are.
+
+A transaction that reads gets the names and revisions of all keys, but only the values that the mirror does not have.
 """
 
 from __future__ import annotations
@@ -125,16 +127,18 @@ class EtcdV3:
             # The watch that comes next is there before the read, so it need not begin in the past: etcd looks after
             # those that do ten times a second only.
             mirror = None if request.read is None else self._ensure_watch(request.read, deadline)
-            answer = self.http.call("/kv/txn", _transaction(request), deadline)
+            reads = [] if mirror is None else mirror.reads()
+            answer = self.http.call("/kv/txn", _transaction(request, reads), deadline)
             if isinstance(answer, Refusal):
                 if answer.code != NOT_FOUND:
                     raise refusal_error(answer, self.http.endpoint)
                 return self._note_revision(model.NoLease(), 0)
             if mirror is None:
                 return self._note_revision(model.Done(answer.held), answer.revision)
-            found = answer.parts[-1].found
-            mirror.load(found, answer.revision)
-            return self._note_revision(model.Done(answer.held, view_of(found)), answer.revision)
+            if not mirror.update(answer):
+                self.drop_watch()
+                raise EtcdUnavailable(f"etcd at {self.http.endpoint} was set back", maybe_applied=True)
+            return self._note_revision(model.Done(answer.held, mirror.view(mirror.prefix)), answer.revision)
 
     def _await(self, request: model.Await, deadline: float) -> model.Reply | None:
         with self._lock:
@@ -250,9 +254,30 @@ class WatchCache:
     def close(self) -> None:
         self._stream.close()
 
+    def reads(self) -> list[Fields]:
+        """Return the reads with which a transaction must end, so that its answer can ``update`` this cache."""
+        keys = prefix_range(self.prefix)
+        if not self.loaded:
+            return [keys]
+        return [{**keys, "keys_only": True}, {**keys, "min_mod_revision": self.revision + 1}]
+
+    def update(self, answer: Answer) -> bool:
+        """Take over what ``reads`` have found. Return False if etcd has an old key that this cache has not seen so."""
+        nodes = {node.key: node for node in map(node_of, answer.parts[-1].found)}
+        for listed in map(node_of, answer.parts[-2].found if self.loaded else ()):
+            node = nodes.get(listed.key) or self._nodes.get(listed.key)
+            if node is None or node._replace(value="") != listed:
+                return False
+            nodes[node.key] = node
+        self._replace_nodes(nodes, answer.revision)
+        return True
+
     def load(self, found: Iterable[Found], revision: int) -> None:
         """What a read has found at that revision; the watch must have been there before."""
-        self._nodes = {node.key: node for node in map(node_of, found)}
+        self._replace_nodes({node.key: node for node in map(node_of, found)}, revision)
+
+    def _replace_nodes(self, nodes: dict[str, model.Node], revision: int) -> None:
+        self._nodes = nodes
         self._views.clear()
         self._read_at = self.revision = revision
         self.loaded = True
@@ -322,8 +347,8 @@ def view_of(found: Iterable[Found]) -> model.View:
     return tuple(sorted(map(node_of, found)))
 
 
-def _transaction(request: model.Txn) -> Fields:
-    read = [] if request.read is None else [{"request_range": prefix_range(request.read)}]
+def _transaction(request: model.Txn, reads: Iterable[Fields]) -> Fields:
+    read = [{"request_range": fields} for fields in reads]
     return {
         "compare": [_compare(compare) for compare in request.compare],
         "success": [*map(_write, request.then), *read],

@@ -6,7 +6,7 @@ Must not live here: torch. Keys and values are bytes in v3, so there is no encod
 Updates take effect once. Each writes a mark in the same transaction, a key of this writer alone at ``PREFIX/w/...``,
 and holds only if the mark is as the writer left it. So a repeated request does nothing if the first one was carried
 out, and the mark tells; no history is needed, whatever etcd has compacted. Writers at the same time have marks of their
-own.
+own. A batch of writes is one such update.
 """
 
 from __future__ import annotations
@@ -15,14 +15,29 @@ import os
 import secrets
 import time
 from base64 import b64encode
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Protocol, TypeAlias
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
 from rallypoint.impl.etcd3.client import prefix_range
-from rallypoint.impl.transport.etcd3_http import NOT_FOUND, Answer, Etcd3Http, Fields, Refusal, as_base64, refusal_error
+from rallypoint.impl.transport.etcd3_http import (
+    NOT_FOUND,
+    Answer,
+    Etcd3Http,
+    Fields,
+    Refusal,
+    TooLargeError,
+    as_base64,
+    refusal_error,
+)
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot, retry_with_backoff
+
+MAX_BATCH_KEYS = 127  # By default etcd allows 128 operations in a transaction, and the mark is one of them.
+MAX_BATCH_BYTES = 1 << 20  # By default it allows 1.5 MiB in a request.
+
+_Write: TypeAlias = tuple[str, bytes | None]
+"""The name of a key and its new value, or None to delete it."""
 
 
 class Lifetime(Protocol):
@@ -68,11 +83,32 @@ class KeyValue3(KeySpace[Etcd3Http]):
 
     def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
         """Write whatever is there, once: after a lost reply not over what others wrote on top of it."""
-        while not self._write(names[0], value, [], deadline):
+        self._overwrite([(names[0], value)], deadline)
+
+    def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
+        """Each batch is one transaction."""
+        if len(values) < MIN_KEYS_AT_ONCE:
+            return False
+        for batch in _batches([(self.names(key)[0], value) for key, value in values.items()]):
+            self._write_batch(batch, deadline)
+        return True
+
+    def _write_batch(self, batch: Sequence[_Write], deadline: Callable[[], float]) -> None:
+        """An etcd whose limits are lower than the default gets the batch in halves."""
+        try:
+            self._overwrite(batch, deadline())
+        except TooLargeError:
+            if len(batch) == 1:
+                raise
+            self._write_batch(batch[: len(batch) // 2], deadline)
+            self._write_batch(batch[len(batch) // 2 :], deadline)
+
+    def _overwrite(self, writes: Sequence[_Write], deadline: float) -> None:
+        while not self._write(writes, [], deadline):
             pass  # its mark has gone with the lease
 
     def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
-        return self._write(slot.name, value, [_unchanged(slot.name, slot.modified)], deadline)
+        return self._write([(slot.name, value)], [_unchanged(slot.name, slot.modified)], deadline)
 
     def await_change(self, slot: Slot, deadline: float) -> None:
         """Return when the key may differ from ``slot``, at the latest at the deadline. No event is missed.
@@ -107,7 +143,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
         lease = 0 if self.lifetime is None else self.lifetime.number
         return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
 
-    def _write(self, name: str, value: bytes | None, conditions: list[Fields], deadline: float) -> bool:
+    def _write(self, writes: Sequence[_Write], conditions: list[Fields], deadline: float) -> bool:
         """Write exactly once, and return whether the conditions held. After an error the mark is not used again."""
         idle = self._marks.setdefault(os.getpid(), [])
         try:
@@ -116,7 +152,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
             mark, before = f"{self.root}/w/{secrets.token_hex(8)}", 0
         fields = {
             "compare": [_unchanged(mark, before), *conditions],
-            "success": [self._write_operation(name, value), self._write_operation(mark, b"")],
+            "success": [self._write_operation(name, value) for name, value in (*writes, (mark, b""))],
             "failure": [{"request_range": {"key": as_base64(mark)}}],
         }
         answer, unsure = self._retry_until_answered("/kv/txn", fields, deadline)
@@ -138,6 +174,18 @@ class KeyValue3(KeySpace[Etcd3Http]):
             return answer, unsure
 
         return retry_with_backoff(attempt, deadline, writes=path == "/kv/txn")
+
+
+def _batches(writes: Sequence[_Write]) -> Iterator[Sequence[_Write]]:
+    """Cut the writes into batches that etcd takes by default. A very large value is a batch of its own."""
+    start = size = 0
+    for index, (name, value) in enumerate(writes):
+        added = len(name) + len(value or b"")
+        if index - start == MAX_BATCH_KEYS or (size and size + added > MAX_BATCH_BYTES):
+            yield writes[start:index]
+            start, size = index, 0
+        size += added
+    yield writes[start:]
 
 
 def _text(key: bytes) -> str:

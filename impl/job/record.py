@@ -203,15 +203,19 @@ class JobStore:
 
     def read_fates(self, members: Sequence[Member]) -> Fates:
         tickets = [member.ticket for member in members]
-        values = self._read_many([f"{kind}/{ticket}" for ticket in tickets for kind in ("report", "dead")])
-        reports = (report.decode(errors="replace") for report in values[::2])
-        return find_fates(dict(zip(tickets, reports, strict=True)), dict(zip(tickets, values[1::2], strict=True)))
+        reports = [text.decode(errors="replace") for text in self._read_many([f"report/{it}" for it in tickets])]
+        deaths = self._read_many([f"dead/{ticket}" for ticket in tickets])
+        return find_fates(dict(zip(tickets, reports, strict=True)), dict(zip(tickets, deaths, strict=True)))
 
     def delete_reports(self, tickets: Sequence[str]) -> None:
         """Delete what is stored about these members of earlier rounds."""
+        keys = [f"{kind}/{ticket}" for ticket, kind in product(tickets, ("report", "evidence", "saving", "dead"))]
         with _connection_errors():
-            for ticket, kind in product(tickets, ("report", "evidence", "saving", "dead")):
-                self._store.delete_key(f"{kind}/{ticket}")
+            if hasattr(self._store, "delete_many"):
+                self._store.delete_many(keys)
+            else:
+                for key in keys:
+                    self._store.delete_key(key)
 
     def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:
         """Read the reports of all members. Return None for an empty roster."""

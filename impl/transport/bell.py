@@ -11,7 +11,7 @@ from rallypoint.impl.transport.tcpstore import TcpStore
 class Bell:
     """Call ``listen``, then read the value: until ``has_rung``, no writer that rings has changed it.
 
-    It listens on a connection of its own. ``listen`` and ``ring`` raise DistNetworkError.
+    It listens on a connection of its own. ``listen``, ``is_quiet`` and ``ring`` raise DistNetworkError.
     """
 
     def __init__(self, store: TcpStore, key: str) -> None:
@@ -26,6 +26,10 @@ class Bell:
     def has_rung(self, timeout: float = 0.0) -> bool:
         """Wait so many seconds at most. A connection that has ended, or was never made, counts as a ring."""
         return self._listener.has_wait_ended(timeout)
+
+    def is_quiet(self) -> bool:
+        """Ask the store, and return whether nobody has rung between ``listen`` and this call."""
+        return self._listener.is_still_waiting()
 
     def descriptor(self) -> int | None:
         return self._listener.waiting_descriptor()

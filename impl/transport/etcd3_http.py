@@ -47,6 +47,10 @@ FULL = "compact and defragment it, then disarm the alarm"
 NO_V3 = "name an etcd from 3.4 on that serves the v3 API as JSON (--enable-grpc-gateway, which is the default)"
 
 
+class TooLargeError(UnusableError):
+    """A request has more bytes or more operations than this etcd allows."""
+
+
 @dataclass(frozen=True, slots=True)
 class Refusal:
     """Etcd refused the request: gRPC's code (or TOO_LARGE), and the reason in etcd's words."""
@@ -181,10 +185,12 @@ def as_base64(text: str) -> str:
 
 def refusal_error(refusal: Refusal, where: str) -> UnusableError:
     """Return the error for a refusal that the caller does not expect."""
-    todo = "see the documentation of that etcd"
+    what = f"etcd refuses: {refusal.reason}"
     if refusal.code == TOO_LARGE:
-        todo = "keep values below etcd's --max-request-bytes, 1572864 unless it is set"
-    return UnusableError(f"etcd refuses: {refusal.reason}", where, todo)
+        return TooLargeError(what, where, "keep values below etcd's --max-request-bytes, 1572864 unless it is set")
+    if "too many operations" in refusal.reason:
+        return TooLargeError(what, where, "raise etcd's --max-txn-ops")
+    return UnusableError(what, where, "see the documentation of that etcd")
 
 
 def parse_reply(status: int, content: bytes, where: str) -> Answer | Refusal:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -13,7 +13,7 @@ from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_w
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key
 
-MIN_KEYS_AT_ONCE = 5  # Such a read also returns other keys, which is not worth it for a few.
+MIN_KEYS_AT_ONCE = 5  # Fewer keys are read and written one by one. A read of many also returns other keys.
 
 _T = TypeVar("_T")
 _Http = TypeVar("_Http")
@@ -62,6 +62,13 @@ class KeySpace(ABC, Generic[_Http]):
     def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
         """Read all these keys with one request. Return None if they have to be read one by one."""
         return None
+
+    def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
+        """Write these keys in their order with few requests, each by its own ``deadline()``. None deletes a key.
+
+        Return False if they have to be written one by one.
+        """
+        return False
 
     @abstractmethod
     def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:

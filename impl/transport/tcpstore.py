@@ -116,7 +116,10 @@ class _Connection:
         """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds.
 
         A SET must fail on a closed connection instead: its caller may not want it in a store that has come back empty.
+        So must a PING during a wait, which asks about this very connection.
         """
+        if query == Query.PING and self.is_waiting:
+            return True
         if self.late_since is not None:
             return time.monotonic() - self.late_since < patience
         if self.is_waiting and self.is_readable(0):  # That is the end of the wait, or of the connection.
@@ -176,6 +179,14 @@ class _Connection:
         """Wait until the store has carried out what was sent before a PING."""
         if self.receive("=I") != ECHO:
             raise self._not_a_store_error()
+
+    def pong_behind_wait(self) -> None:
+        """Do the same after a WAIT, and note whether the store still waits. Its end would come before the answer."""
+        self.is_waiting = False
+        if self._receive(len(PING) - 1) == PING[1:]:
+            self.is_waiting = True
+        else:
+            self._receive(1)
 
     def _receive(self, length: int) -> bytes:
         parts = []
@@ -327,11 +338,16 @@ class TcpStore(Store):
         Until then this object must be asked nothing else.
         """
         with self._request(Query.WAIT, _encode_keys([key]) + PING) as line:
-            answer = bytes(line.receive("=B") for _ in PING[1:])
-            if is_there := answer != PING[1:]:  # The end of the wait has come before the answer to the ping.
-                line.receive("=B")
-            line.is_waiting = not is_there
-            return is_there
+            line.pong_behind_wait()
+            return not line.is_waiting
+
+    def is_still_waiting(self) -> bool:
+        """Ask the store whether the wait goes on. Unlike ``has_wait_ended``, this misses no end that is on its way."""
+        if self.has_wait_ended(0):
+            return False
+        with self._request(Query.PING, PING[1:]) as line:
+            line.pong_behind_wait()
+            return line.is_waiting
 
     def has_wait_ended(self, timeout: float) -> bool:
         """Block for so many seconds at most, without a request. It is true as well if the connection has ended."""

@@ -23,6 +23,7 @@ LEASE_TICKS = 1.75  # A follower takes over after two reads without a renewal, w
 READ_PAUSE_S_PER_NODE = 0.001
 READ_PAUSE_FACTOR = 4
 OPERATIONS_PER_TTL = 4
+LARGE_STATE_NODES = 17  # A smaller shared state fits into a packet or two.
 
 
 class LeaderLease(NamedTuple):
@@ -76,6 +77,28 @@ def is_copy_due(ticks_since_copy: float, *, follows: bool) -> bool:
 def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> bool:
     """Return whether a follower whose shared state has this digest must read it, because the leader's has changed."""
     return lease.digest not in (digest, before.digest)
+
+
+def is_large(nodes: int) -> bool:
+    """Return whether it is worth an effort not to read the same shared state twice."""
+    return nodes >= LARGE_STATE_NODES
+
+
+def may_lag(since_change: float, ttl: float) -> bool:
+    """Return whether the lease may still have the digest from before a change. It then tells a follower nothing.
+
+    The leader reads the change after its ``read_pause``, and renews the lease in its next tick.
+    """
+    return since_change < ttl / 3 + ttl / TICKS_PER_TTL
+
+
+def may_ask_bell(since_contact: float, ttl: float) -> bool:
+    """Return whether a follower may ask the store if anyone has rung, instead of reading the shared state again.
+
+    A legacy node that has just come does not ring, and the leader rings for it within a few ticks. It can remove only
+    a node that has been out of contact, so such a node reads.
+    """
+    return not was_out_of_contact(since_contact, ttl)
 
 
 def reported_losses(node: str, digest: int, lease: LeaderLease) -> frozenset[str]:

@@ -49,6 +49,11 @@ def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
     assert heartbeats.has_missed_change(7, LeaderLease(digest=before), LeaderLease(digest=now)) == missed
 
 
+@pytest.mark.parametrize(("since_contact", "may_ask"), [(1.5, True), (9, False)])
+def test_a_node_that_may_have_been_removed_without_a_ring_reads_the_state(since_contact, may_ask):
+    assert heartbeats.may_ask_bell(since_contact, ttl=9) == may_ask
+
+
 @pytest.mark.parametrize(("node", "digest", "lost"), [("d", 7, {"b", "c"}), ("d", 8, set()), ("c", 7, set())])
 def test_a_follower_believes_the_losses_that_the_leader_has_found_in_the_same_state(node, digest, lost):
     assert heartbeats.reported_losses(node, digest, LeaderLease("a", 1, 7, ("b", "c"))) == lost

@@ -1,11 +1,11 @@
-"""The updates of ``EtcdStore`` on the v3 API take effect exactly once, while writers race and replies are lost."""
+"""What the clients of the stores promise while writers race, and replies are lost or late."""
 
 from datetime import timedelta
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from scripted_jobs import ETCD
+from scripted_jobs import C10D, ETCD
 
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.simulation import Program, SimulatedCluster
@@ -15,19 +15,30 @@ WRITERS, UPDATES = 3, 3
 EVERY_THIRD_REPLY = frozenset(range(0, 60, 3))
 
 
+def open_store(cluster):
+    module = cluster.program.module
+    access = module("rallypoint.impl.transport.etcd_access").access_to(cluster.endpoint, "http", {})
+    client = module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
+    return module("rallypoint.impl.etcd_store").EtcdStore(client, "/store", timedelta(seconds=300))
+
+
+def lose_replies(cluster, numbers):
+    before_send = cluster.network.before_send
+
+    def lose_reply(connection):
+        connection.peer.loses_next_message = cluster.requests in numbers
+        before_send(connection)
+
+    cluster.network.before_send = lose_reply
+
+
 def count_together(seed, lost_replies, program=None):
     """Return what all calls of ``add`` have returned. ``lost_replies`` holds numbers of requests."""
     with SimulatedCluster(JobSpec(ETCD, 1, 1, seed=seed), program) as cluster:
-        module, before_send, counts = cluster.program.module, cluster.network.before_send, []
-
-        def lose_reply(connection):
-            connection.peer.loses_next_message = cluster.requests in lost_replies
-            before_send(connection)
+        module, counts = cluster.program.module, []
 
         def count():
-            access = module("rallypoint.impl.transport.etcd_access").access_to(cluster.endpoint, "http", {})
-            client = module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
-            store = module("rallypoint.impl.etcd_store").EtcdStore(client, "/store", timedelta(seconds=300))
+            store = open_store(cluster)
             counts.extend([store.add("counter", 1) for _ in range(UPDATES)])
 
         def race():
@@ -37,7 +48,7 @@ def count_together(seed, lost_replies, program=None):
             for thread in threads:
                 thread.join()
 
-        cluster.network.before_send = lose_reply
+        lose_replies(cluster, lost_replies)
         cluster.call(race)
         assert cluster.world.crashes == []
         return sorted(counts)
@@ -54,3 +65,44 @@ def test_a_lost_reply_that_is_taken_for_a_success_is_noticed():
     source = (PACKAGE / "impl/etcd3/kv.py").read_text()
     program = Program(sources={"impl/etcd3/kv.py": source.replace("(unsure and written > before)", "unsure")})
     assert any(len(set(count_together(seed, EVERY_THIRD_REPLY, program))) < WRITERS * UPDATES for seed in range(10))
+
+
+@pytest.mark.parametrize("lost_replies", [(), (0,), (1, 2), (0, 2, 4)])
+def test_each_batch_of_writes_takes_effect_once(lost_replies):
+    keys = [f"key/{number}" for number in range(300)]
+    with SimulatedCluster(JobSpec(ETCD, 1, 1)) as cluster:
+        before = cluster.etcd.v3.store.revision
+        lose_replies(cluster, lost_replies)
+        cluster.call(lambda: open_store(cluster).multi_set(keys, keys))
+        assert (cluster.requests, cluster.etcd.v3.store.revision - before) == (3 + len(lost_replies), 3)
+        assert cluster.call(lambda: open_store(cluster).multi_get(keys)) == [key.encode() for key in keys]
+
+
+def test_keys_that_come_during_a_wait_are_read_together():
+    keys = [f"key/{number}" for number in range(300)]
+    with SimulatedCluster(JobSpec(ETCD, 1, 1)) as cluster:
+
+        def wait_for_keys():
+            cluster.program.module("threading").Timer(0.5, open_store(cluster).multi_set, (keys, keys)).start()
+            return open_store(cluster).multi_get(keys)
+
+        assert cluster.call(wait_for_keys) == [key.encode() for key in keys]
+        assert cluster.requests < 20
+
+
+def test_a_bell_is_not_quiet_while_its_ring_is_on_the_way():
+    with SimulatedCluster(JobSpec(C10D, 1, 1)) as cluster:
+        cluster.start_node("host")
+        cluster.advance(1)
+
+        def ring_and_ask():
+            host, port = cluster.endpoint.split(":")
+            store = cluster.program.module("rallypoint.impl.transport.tcpstore").TcpStore(host, int(port))
+            bell = cluster.program.module("rallypoint.impl.transport.bell").Bell(store, "bell")
+            bell.listen()
+            was_quiet = bell.is_quiet()
+            cluster.network.listeners[host, int(port)].connections[-1].next_delay = 1
+            bell.ring()
+            return was_quiet, bell.has_rung(), bell.is_quiet(), bell.has_rung()
+
+        assert cluster.call(ring_and_ask) == (True, False, False, True)

@@ -13,6 +13,7 @@ from urllib.request import urlopen
 import pytest
 from forks import in_fork
 from timing import Clock
+from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import (
     RendezvousInfo,
     RendezvousParameters,
@@ -25,6 +26,7 @@ from rallypoint.impl.etcd3 import client as etcd3_client
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import Etcd3RendezvousHandler, create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
@@ -395,3 +397,64 @@ def test_a_store_that_has_lost_its_lease_loses_no_later_write(make: Make, v3: Et
     v3.perform(model.Revoke(handler._rdzv_impl._store_lease.name), soon())
     store.set("after", "v")
     assert (store.check(["before"]), store.check(["after"])) == (False, True)
+
+
+def store_at(port: int, prefix: str) -> EtcdStore:
+    return EtcdStore(Etcd3Http(Access((("127.0.0.1", port),))), prefix)
+
+
+@pytest.mark.parametrize(("count", "size", "requests"), [(127, 10, 1), (300, 10, 3), (6, 500_000, 3)])
+def test_many_keys_are_written_and_deleted_with_few_requests(
+    proxy: FaultProxy, prefix: str, count: int, size: int, requests: int
+) -> None:
+    store = store_at(int(proxy.endpoint.rpartition(":")[2]), prefix)
+    values = {f"key/{number}": b"%*d" % (size, number) for number in range(count)}
+    store.multi_set(values, values.values())
+    assert len(proxy.seen()) == requests
+    assert store.multi_get(values) == list(values.values())
+    before = len(proxy.seen())
+    store.delete_many(values)
+    assert len(proxy.seen()) - before <= requests
+    assert store.num_keys() == 0
+
+
+def test_of_two_values_for_one_key_the_later_one_stays(server: EtcdServer, prefix: str) -> None:
+    store = store_at(server.get_port(), prefix)
+    store.multi_set([*"abcde", b"a"], list("123456"))
+    assert store.multi_get(["a", "e"]) == [b"6", b"5"]
+
+
+def test_an_etcd_with_lower_limits_gets_smaller_batches() -> None:
+    server = EtcdServer(extra_args=["--max-txn-ops=8", "--max-request-bytes=10000"])
+    server.start()
+    try:
+        store, keys = store_at(server.get_port(), "/store"), [f"key/{number}" for number in range(20)]
+        for value in (b"small", b"x" * 6000):
+            store.multi_set(keys, [value] * len(keys))
+            assert store.multi_get(keys) == [value] * len(keys)
+        with pytest.raises(DistNetworkError, match="--max-request-bytes"):
+            store.multi_set(keys, [b"x" * 20_000] * len(keys))
+    finally:
+        server.stop()
+
+
+def test_a_transaction_that_reads_shows_what_the_watch_has_not_told_yet(v3: EtcdV3, prefix: str) -> None:
+    def put(name: str, value: str) -> model.Put:
+        return model.Put(f"{prefix}/{name}", value, None)
+
+    v3.perform(model.Txn((), (put("kept", "1"), put("changed", "1"), put("gone", "1")), read=f"{prefix}/"), soon())
+    v3.perform(model.Txn((), (put("changed", "2"), put("new", "2"), model.Delete(f"{prefix}/gone"))), soon())
+    reply = v3.perform(model.Txn((), (put("own", "3"),), read=f"{prefix}/"), soon())
+    assert [node.value for node in reply.view] == ["2", "1", "2", "3"]
+    assert reply == EtcdV3(v3.http).perform(model.Await(f"{prefix}/"), soon())
+
+
+def test_a_transaction_takes_no_value_from_a_cache_that_is_ahead_of_etcd(v3: EtcdV3, prefix: str) -> None:
+    """That is so after etcd was restored from a backup."""
+    read, key = model.Txn((), (), read=f"{prefix}/"), f"{prefix}/key"
+    v3.perform(model.Txn((), (model.Put(key, "old", None),), read=read.read), soon())
+    v3.perform(model.Txn((), (model.Put(key, "new", None),)), soon())
+    v3._mirror.revision += 10**6
+    with pytest.raises(EtcdUnavailable, match="set back"):
+        v3.perform(read, soon())
+    assert [node.value for node in v3.perform(read, soon()).view] == ["new"]

@@ -184,9 +184,11 @@ def test_a_bell_rings_once_for_each_listen(libuv: bool) -> None:
     assert bell.has_rung()
     for ring in (bell.ring, lambda: store.compare_set("k", "", "v", pulse="bell"), lambda: store.set("bell", "")):
         bell.listen()
+        assert bell.is_quiet()
         assert not bell.has_rung(0.05)
         ring()
         assert bell.has_rung(30)
+        assert not bell.is_quiet()
         assert bell.has_rung()
     bell.listen()  # It finds the key that was left behind, and deletes it.
     bell.listen()
