@@ -100,6 +100,14 @@ def _load_job() -> Parts[Any, Any]:
     return Parts[system.Config, state.State](system, job, twin_job)
 
 
+def _load_lifetime() -> Parts[Any, Any]:
+    from rallypoint.model.lifetime import system
+    from rallypoint.spec import lifetime
+    from rallypoint.tla.tools import twin_lifetime
+
+    return Parts[system.Config, system.State](system, lifetime, twin_lifetime)
+
+
 @dataclass(frozen=True)
 class Protocol:
     """``module`` is its TLA+ module, whose name the modules that build on it begin with. ``title`` is for people."""
@@ -131,7 +139,9 @@ REGISTER = Protocol("register", "Register", "register", _load_register)
 """The compare-and-set register in which the dynamic protocol keeps its state on etcd."""
 JOB = Protocol("job", "Job", "job", _load_job)
 """The job that runs above any of the protocols."""
-MODELLED = (*PROTOCOLS, REGISTER, JOB)
+LIFETIME = Protocol("lifetime", "Lifetime", "workers' lifetime", _load_lifetime)
+"""The lease on a member's workers, with the clocks that the job's model leaves out."""
+MODELLED = (*PROTOCOLS, REGISTER, JOB, LIFETIME)
 
 
 def of_module(module: str) -> Protocol:

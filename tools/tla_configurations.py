@@ -28,6 +28,7 @@ INTRODUCTION = """\
 | `dynamic-x` | the dynamic rendezvous of `rallypoint-c10d` and `rallypoint-etcd-v2` |
 | `v3-x` | the protocol for etcd v3 |
 | `job-x` | the job above the rendezvous |
+| `lifetime-x` | the workers' lifetime, with clocks |
 | `register-x` | the compare-and-set register of the backend `etcd-v2` |
 | no such prefix | the protocol for etcd v2 |
 | `x-upstream` | `x` with PyTorch's own handler |

@@ -63,7 +63,7 @@ class Model:
 
     def whose(self, *slots: int) -> str:
         """Say whose rules the nodes in these slots follow. Without a slot, this covers all nodes."""
-        slots = slots or tuple(range(self.config.constants["N"]))
+        slots = slots or tuple(range(self.space.workers))
         owners = {"PyTorch's" if model_text(self.protocol).is_theirs(self.space, slot) else "ours" for slot in slots}
         return " and ".join(sorted(owners))
 

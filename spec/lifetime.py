@@ -1,0 +1,38 @@
+"""What must hold of the workers' lifetime, under the names that ``tla/Lifetime.tla`` uses.
+
+The statement of each invariant is its docstring. The claims in ``NEVER`` must be violated.
+"""
+
+from __future__ import annotations
+
+from rallypoint.model.explorer import Check
+from rallypoint.model.lifetime.system import Config, State
+from rallypoint.spec.liveness import Liveness
+
+
+def type_ok(config: Config, state: State) -> bool:
+    """The record has the latest doubt or none, and every duration is within its bounds."""
+    world = state.store
+    durations = world.waited, world.member_read.age, world.successor_read.age
+    return (
+        world.doubt in (0, world.written)
+        and -config.kill_takes_s <= (world.deadline or 0) <= config.longest_s
+        and all(0 <= seconds <= config.longest_s for seconds in durations)
+    )
+
+
+def guard_kills_first(config: Config, state: State) -> bool:
+    """Once a successor has taken over, the member's workers do not run."""
+    member, successor = state.workers
+    return successor.pc != "started" or member.pc != "running"
+
+
+def never_taken_over(config: Config, state: State) -> bool:
+    """No successor ever takes over."""
+    _, successor = state.workers
+    return successor.pc != "started"
+
+
+INVARIANTS: dict[str, Check] = {"TypeOK": type_ok, "GuardKillsFirst": guard_kills_first}
+NEVER: dict[str, Check] = {"NeverTakenOver": never_taken_over}
+LIVENESS: dict[str, Liveness] = {}

@@ -1,0 +1,38 @@
+"""Translates between ``Lifetime.tla`` and its model, ``model/lifetime/system.py``."""
+
+from __future__ import annotations
+
+from rallypoint.model.lifetime.system import Budget, Config, State
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.twin import budget
+
+
+def model_config(config: manifest.Config) -> Config:
+    """Return the model's configuration for an entry of the manifest."""
+    constants = config.constants
+    return Config(
+        budget(Budget, constants),
+        outage_s=constants["Outage"],
+        stop_s=constants["Stop"],
+        drift_percent=constants["Drift"],
+        kill_takes_s=constants["KillTakes"],
+        excess_s=constants["Excess"],
+        renews_from_reply=constants["FromReply"],
+    )
+
+
+def tla_state(config: Config, state: State) -> tla.State:
+    """Return a state of the model as TLC prints it."""
+    world = state.store
+    return tla.State(
+        {
+            "pc": tla.canonical({node.id: node.pc for node in state.workers}),
+            "doubt": world.doubt,
+            "written": world.written,
+            "read": tla.canonical({node.id: world.read_of(node.id)._asdict() for node in state.workers}),
+            "deadline": world.deadline or 0,
+            "watched": world.watched,
+            "waited": world.waited,
+        }
+    )
