@@ -27,7 +27,7 @@ NoVersion == [number |-> 0, participants |-> None, confirmed |-> {}, final |-> F
 Noted == Init /\ proposed = NoVersion /\ met = 0 /\ [][Next /\ Noting]_<<vars, proposed, met>>
 
 -----------------------------------------------------------------------------
-Ids == Slots \X (0 .. Restarts)
+Ids == {<<i, k>> : i \in Slots, k \in 0 .. Restarts}  \* On a product, TLC would keep `held` lazy.
 
 M == INSTANCE Meeting WITH
     Workers <- Ids,

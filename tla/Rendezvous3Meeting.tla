@@ -19,7 +19,7 @@ Noting ==
 Noted == Init /\ said = {} /\ [][Next /\ Noting]_<<vars, said>>
 
 -----------------------------------------------------------------------------
-Ids == Slots \X (0 .. (Restarts + Rejoins))
+Ids == {<<i, k>> : i \in Slots, k \in 0 .. (Restarts + Rejoins)}  \* On a product, TLC would keep `held` lazy.
 
 M == INSTANCE Meeting WITH
     Workers <- Ids,

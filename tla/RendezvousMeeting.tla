@@ -28,7 +28,7 @@ NextNoted ==
 Noted == Init /\ took = <<>> /\ said = {} /\ top = 0 /\ [][NextNoted]_<<vars, took, said, top>>
 
 -----------------------------------------------------------------------------
-Ids == Slots \X (0 .. (Restarts + Rejoins))
+Ids == {<<i, k>> : i \in Slots, k \in 0 .. (Restarts + Rejoins)}  \* On a product, TLC would keep `held` lazy.
 Inside(id) == {i \in Slots : w[i].id = id /\ w[i].pc \in {"member", "publish_address", "await_address"}}
 
 M == INSTANCE Meeting WITH

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, json_option, numbe
 from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
+from rallypoint.tla.tools import lazy_functions
 from rallypoint.tla.tools.editor import files, module_name, select_in, specifications
 from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
 from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
@@ -121,6 +123,7 @@ def command(
 
     To try a change, copy the files with --write, edit them, and check them with --spec-dir. That uses a configuration's
     MC files if the folder has them, and compares only the verdict. --write replaces MC files, but no other module.
+    You are warned if your modules may trigger a known bug of the TLC in use.
 
     The exit code is 0 if every configuration has the expected verdict and the expected number of states, else 1. A
     simulation has no such number, and may miss an expected violation. With --set no verdict is expected: then 1 means
@@ -164,6 +167,9 @@ def command(
         for line in _describe_checked(group, subject):
             console.print(line)
     console.print(_explain_verdict(outcomes, simulation))
+    warnings = _find_warnings(outcomes) if spec_dir else []
+    for warning in warnings:
+        console.print(Text(f"warning: {warning}", "yellow"), soft_wrap=True)
     version = max((outcome.result.version for outcome in outcomes), default="")
     console.print(f"TLC {version or 'has not said its version'}; Java {java.version}")
     if surprising := [outcome.config.name for outcome in outcomes if outcome.surprises]:
@@ -172,7 +178,7 @@ def command(
         console.print("nothing violated" if changes else "every run as expected")
     tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
     tools["TLC"] = version
-    report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode)}
+    report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode), "warnings": warnings}
     records = [{"name": it.name, "about": it.about, **_outcome_json(found.get(it.name))} for it in listed]
     write_json(json_file, {**report, "configurations": records})
     return 1 if surprising else 0
@@ -233,6 +239,25 @@ def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
     # There are no counts to compare. A random walk may miss a violation, or find another one than a search does.
     is_unexpected = result.verdict == "violated" and (mode.changes or config.expected.verdict == "holds")
     return Outcome(config, result, [f"{config.violated(result)} violated"] if is_unexpected else [])
+
+
+def _find_warnings(outcomes: Sequence[Outcome]) -> list[str]:
+    """Say where a user's modules may trigger the bug of lazy functions, if the TLC in use has it."""
+    cfgs: dict[Path, str] = defaultdict(str)
+    for config in (outcome.config for outcome in outcomes):
+        cfgs[config.spec_dir / f"{config.module}.tla"] += config.cfg()
+    try:
+        hazards = sorted({one for module, cfg in cfgs.items() for one in lazy_functions.find_hazards(module, cfg)})
+        if not hazards or not lazy_functions.has_bug():
+            return []
+    except UnusableError as error:
+        is_reported = any(outcome.verdict == "harness failed" for outcome in outcomes)
+        return [] if is_reported else [f"the modules were not searched for the bug {lazy_functions.BUG}: {error}"]
+    advice = (
+        f"this TLC can then give a wrong verdict ({lazy_functions.BUG}). "
+        f"Put the function into TLCEval(...), or {lazy_functions.NEWER_TLC}"
+    )
+    return [*map(str, hazards), advice]
 
 
 def _list_row(config: Config) -> tuple[str, ...]:

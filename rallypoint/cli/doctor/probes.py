@@ -159,6 +159,19 @@ def jar() -> Finding:
     return _locate(find_jar, "TLA2TOOLS_JAR", describe)
 
 
+def tlc_bug() -> Finding:
+    """The bug does not concern our own modules, so a TLC that has it is good enough for ``rallypoint check``."""
+    from rallypoint.tla.tools.lazy_functions import BUG, NEWER_TLC, has_bug
+
+    try:
+        if not has_bug():
+            return Finding(Verdict.OK, f"this TLC does not have the bug {BUG}")
+    except UnusableError as error:
+        return Finding(Verdict.BROKEN, f"{error.what} ({error.where})", error.todo)
+    found = f"this TLC has the bug {BUG}, and can call a false invariant true; rallypoint's modules avoid it"
+    return Finding(Verdict.OK, found, f"for modules of your own, heed the warnings of `rallypoint tlc`, or {NEWER_TLC}")
+
+
 def torch() -> Finding:
     module = _import("torch", "pip install 'torch>=2.7'")
     if isinstance(module, Finding):
@@ -303,6 +316,7 @@ ENVIRONMENT: Sequence[Probe] = (
     ),
     Probe("java", java, seconds=40),
     Probe("tla2tools.jar", jar),
+    Probe("TLC", tlc_bug, needs=("temp directory", "java", "tla2tools.jar"), seconds=100),
     Probe("packages", packages),
     Probe("torch", torch, seconds=120),
     Probe("device autoload", device_autoload),
@@ -314,7 +328,7 @@ ENVIRONMENT: Sequence[Probe] = (
     Probe("crosshair", crosshair, only_for="symbolic property runs", seconds=60),
 )
 
-_ONLY_FOR_CHECK = ("etcd binary", "etcd v2 API", "java", "tla2tools.jar", "packages")
+_ONLY_FOR_CHECK = ("etcd binary", "etcd v2 API", "java", "tla2tools.jar", "TLC", "packages")
 ENVIRONMENT_OF_JOBS = [
     replace(it, only_for="rallypoint check") if it.name in _ONLY_FOR_CHECK else it for it in ENVIRONMENT
 ]

@@ -94,7 +94,7 @@ class Module:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        tree = _parse(path)
+        tree = parse(path)
         self._nodes = {entry[0].text or "": entry[1] for entry in tree.iterfind("context/entry")}
         local = {uid.text for uid in tree.iterfind(".//LetInNode/opDefs/*/UID")}
         self._keys: dict[str, list[str]] = {}
@@ -187,7 +187,8 @@ def _is_other(node: Element) -> bool:
     return node.tag == "StringNode" and "".join(node.itertext()).strip() == "$Other" and node.find("location") is None
 
 
-def _parse(path: Path) -> Element:
+def parse(path: Path) -> Element:
+    """Return the XML that SANY makes of a module and of all that it uses. Raises UnusableError."""
     java, jar = find_java(), find_jar()
     options = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *archive_options(java, jar)]
     jvm = [str(java.path), *options, "-cp", str(jar.path)]
