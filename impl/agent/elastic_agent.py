@@ -201,9 +201,12 @@ class RallypointAgent(_AgentSelector):
             with suppress(_NoRoundError):
                 self._run_rounds()
         except BaseException as error:
-            with self._signals.held():
-                self._driver.run(Aborted(int(error.sigval) if isinstance(error, SignalException) else 0))
-            raise
+            if not (isinstance(error, SignalException) and self._driver.ordered_exit):
+                with self._signals.held():
+                    self._driver.run(Aborted(int(error.sigval) if isinstance(error, SignalException) else 0))
+                raise
+            self._signals.acknowledge()
+            self._handover = self._driver.run(Aborted(problem=self._driver.ordered_exit))
         if isinstance(self._handover, RaiseError):
             raise self._explain(self._handover)
         if self._handover == ReturnResult(was_needed=False):
@@ -272,6 +275,12 @@ class RallypointAgent(_AgentSelector):
 
     def has_guard_struck(self) -> bool:
         return (workers := self._workers) is not None and workers.processes.has_expired
+
+    def is_interruptible(self) -> bool:
+        return self._signals.handles_sigterm()
+
+    def interrupt(self) -> None:
+        self._signals.interrupt()
 
     def find_fatal_exit(self) -> Failure | None:
         return None if self._workers is None else self._workers.find_exit(self._handler.options.fatal_exit_codes)

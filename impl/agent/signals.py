@@ -85,6 +85,13 @@ class Signals:
         if not (self._is_deferring or self._is_holding):
             self.check()
 
+    def handles_sigterm(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self.handle
+
+    def interrupt(self) -> None:
+        """Send SIGTERM to the main thread."""
+        _signal_main_thread(signal.SIGTERM)
+
     def check(self) -> None:
         """Raise SignalException if a signal has not been acknowledged."""
         if len(self.received) > self._acknowledged:
@@ -130,13 +137,17 @@ class Signals:
             signal.signal(number, signal.SIG_IGN if number in self._ignored else self.handle)
 
     def _repeat(self) -> None:
-        main_thread = threading.main_thread().ident
-        assert main_thread is not None
         self._repeater_is_needed.wait()
         while not self._closed.wait(REPEAT_INTERVAL_S):
             if len(self.received) > self._acknowledged and not self._is_deferring and not self._is_repeating:
                 self._is_repeating = True
-                signal.pthread_kill(main_thread, self.received[-1])
+                _signal_main_thread(self.received[-1])
+
+
+def _signal_main_thread(number: signal.Signals) -> None:
+    main_thread = threading.main_thread().ident
+    assert main_thread is not None
+    signal.pthread_kill(main_thread, number)
 
 
 def _exception_for(number: signal.Signals) -> SignalException:

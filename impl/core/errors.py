@@ -24,6 +24,10 @@ class UnhealthyNodeError(RendezvousError):
     """This node is not fit to run workers. The job goes on without it."""
 
 
+class NodeDrainedError(RendezvousError):
+    """An operator has taken this node out of its job."""
+
+
 class SupersededError(Exception):
     """The round ended before its members had the address of rank 0."""
 

@@ -59,9 +59,11 @@ from rallypoint.model.job.machine.background import (
     step_key_wait,
 )
 from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
+from rallypoint.model.job.machine.obeying import respond_while_waiting
 from rallypoint.model.job.machine.phases import Phase
 from rallypoint.model.job.machine.state import Ready, Setup
 from rallypoint.model.job.machine.values import Link, Problem, Topic
+from rallypoint.model.job.record import Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
 
@@ -91,6 +93,11 @@ class Agent(Protocol):
 
     def has_guard_struck(self) -> bool: ...
 
+    def is_interruptible(self) -> bool: ...
+
+    def interrupt(self) -> None:
+        """Raise SignalException in the agent's own thread."""
+
     def find_fatal_exit(self) -> Failure | None:
         """Return the failure of a worker that has exited with one of ``fatal_exit_codes``."""
 
@@ -116,6 +123,10 @@ class Driver:
         self.history = History(setup, spec.log_dir)
         self._ready = life.begin(setup)
         self._key_wait = KeyWait()
+        self._record_while_waiting = Record()
+        self.ordered_exit: Problem | None = None
+        """Why this driver has interrupted its agent, if it has."""
+        self.connections.standby.on_record = self._obey_while_waiting
         self.watchdog = Watchdog(setup.limits.blocked_s, self._must_stop_heartbeat)
         handler.attach_agent(self)
 
@@ -207,6 +218,20 @@ class Driver:
         has_guard_struck = workers == FAILED and self._agent.has_guard_struck()
         fatal_exit = self._agent.find_fatal_exit() if workers == FAILED else None
         return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit)
+
+    def _obey_while_waiting(self, record: Record, job: JobStore) -> None:
+        """This runs in the standby's thread, because the machine is blocked in its rendezvous."""
+        if self.ordered_exit is not None:
+            return
+        last, self._record_while_waiting = self._record_while_waiting, record
+        node = self._ready.node._replace(link=self._read_link())
+        answer, problem = respond_while_waiting(node, last, record, is_interruptible=self._agent.is_interruptible())
+        if answer is not None:
+            with suppress(*EXPECTED_ERRORS):
+                outage.retry_once(partial(perform_on_keys, answer, job, self._rendezvous))
+        if problem is not None:
+            self.ordered_exit = problem
+            self._agent.interrupt()
 
     def _read_link(self) -> Link:
         rendezvous = self._rendezvous

@@ -11,7 +11,7 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from rallypoint.impl.core.errors import JobSucceededError, NoPlaceError, UnhealthyNodeError
+from rallypoint.impl.core.errors import JobSucceededError, NodeDrainedError, NoPlaceError, UnhealthyNodeError
 from rallypoint.model.job.machine.values import Problem, Trouble
 
 EXPECTED_ERRORS = (RendezvousError, DistError)
@@ -25,6 +25,7 @@ _ERRORS: dict[Trouble, type[Exception]] = {
     Trouble.CLOSED: RendezvousClosedError,
     Trouble.JOB_ENDED: RendezvousClosedError,
     Trouble.UNHEALTHY: UnhealthyNodeError,
+    Trouble.DRAINED: NodeDrainedError,
 }
 
 

@@ -6,6 +6,7 @@ report/TICKET       what one member has reported in its round
 evidence/TICKET     how that member's workers had failed when it answered the roll call
 saving/TICKET       while newcomers wait: whether that member's workers write a checkpoint
 dead/TICKET         what is known about that member's end (``model/job/marks.py``)
+answer/PROCESS      what that node has last said to a command (``model/job/commands.py``)
 ports               the ports of the workers' stores that a worker may still connect to
 """
 
@@ -25,11 +26,13 @@ from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvo
 from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.job import marks
 from rallypoint.model.job.codec import decode, encode
+from rallypoint.model.job.commands import Answer
 from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.fates import Fates, call_roll, find_fates, infer_evidence, must_store_evidence
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.machine.values import SaveStatus
+from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
@@ -190,6 +193,10 @@ class JobStore:
         known = {status.value.encode(): status for status in SaveStatus}
         texts = self._read_many([f"saving/{member.ticket}" for member in members])
         return tuple(known.get(text, SaveStatus.UNKNOWN) for text in texts)
+
+    def write_answer(self, answer: Answer) -> None:
+        with _connection_errors():
+            self._store.set(f"answer/{process_of(answer.rendezvous_id)}", encode(answer))
 
     def read_ports(self) -> tuple[GivenPort, ...]:
         self._ports_text = self._read("ports")

@@ -41,6 +41,7 @@ from rallypoint.model.job.machine.actions import (
     ReplaceRecord,
     RunAction,
     UpdateRecord,
+    WriteAnswer,
     WriteEvidence,
     WriteReport,
     WriteRoster,
@@ -96,6 +97,8 @@ def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous)
             job.write_evidence(ticket, evidence)
         case WriteReport(ticket, report):
             job.write_report(ticket, report)
+        case WriteAnswer(answer):
+            job.write_answer(answer)
         case WriteSaveStatus(ticket, status):
             job.write_save_status(ticket, status)
         case ReadSaveStatuses(call):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from torch.distributed.elastic.rendezvous import RendezvousError
@@ -15,8 +16,9 @@ from rallypoint.impl.job.requests import perform_on_keys
 from rallypoint.model.job.assignments import Neighbour
 from rallypoint.model.job.machine.actions import DismissSign, KeyAction, WatchNeighbour
 from rallypoint.model.job.machine.background import StandbyState, step_standby
-from rallypoint.model.job.machine.events import Event, News
+from rallypoint.model.job.machine.events import Event, News, RecordRead
 from rallypoint.model.job.machine.values import Witness
+from rallypoint.model.job.record import Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
 
@@ -32,6 +34,8 @@ class StandbyWatch:
         self._name = name
         self._done = threading.Event()
         self.witness = Witness()
+        self.on_record: Callable[[Record, JobStore], None] = lambda record, job: None
+        """It is called in the thread, with each record that is read while the node still waits."""
 
     def start(self) -> None:
         self._done = threading.Event()
@@ -49,6 +53,8 @@ class StandbyWatch:
                 job = job or JobStore(self._rendezvous.job_store())
                 event: Event | None = News(STOPPED, sign=watcher.sign if watcher.refused.is_set() else None)
                 while event is not None:
+                    if isinstance(event, RecordRead) and not done.is_set():
+                        self.on_record(event.record, job)
                     state, actions = step_standby(state._replace(witness=self.witness), event, time.monotonic())
                     self.witness, event = state.witness, None
                     for action in actions:

@@ -18,6 +18,7 @@ from rallypoint.model.job.roster import MAX_FAILED_HOSTS, HostFailure, Roster
 class Fate(Enum):
     REPLACED = "{} gave its place to a standby"
     BENCHED = "{} became a standby"
+    DRAINED = "an operator drained {}"
     LEFT = "{} left"
     DEAD = "lost {} (connection reset)"
     LATE = "lost {} (not back in time)"
@@ -72,7 +73,7 @@ def group_by_fate(
         elif member.node in present:
             fate = Fate.BENCHED
         elif member.ticket in fates.left:
-            fate = Fate.LEFT
+            fate = Fate.DRAINED if record.is_drained(member.node) else Fate.LEFT
         elif member.ticket in fates.dead:
             fate = Fate.DEAD
         elif process_of(member.rendezvous_id) in processes:

@@ -11,10 +11,13 @@ from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.losses import LOSSES_BEFORE_FAILURE
 from rallypoint.model.job.record import (
     ADDRESS_UNREACHABLE,
+    DRAIN,
     REPEATED_LOSS,
+    STOPPED_BY_OPERATOR,
     STORE_HOST_LEFT,
     WORKER_FAILURE,
     Member,
+    Order,
     Record,
 )
 from rallypoint.model.job.roster import Roster
@@ -47,10 +50,16 @@ def describe_changes(
         for member in roster.members
         if record.cause == WORKER_FAILURE and member.node == record.suspect
     ]
+    changes += [describe_order(order) for order in record.orders if before.isdisjoint(order.nodes)]
     changes += _describe_absent(absent)
     if joined := [member for member in members if member.node not in before]:
         changes.append(f"{list_nodes(joined)} joined")
     return tuple(changes)
+
+
+def describe_order(order: Order) -> str:
+    request = f"to drain {order.host}" if order.kind == DRAIN else f"for a {order.kind}"
+    return f"an operator asked {request}"
 
 
 def describe_end(record: Record, roster: Roster, fates: Fates, lost: TimeLost | None = None) -> str:
@@ -61,6 +70,8 @@ def describe_end(record: Record, roster: Roster, fates: Fates, lost: TimeLost | 
     figures = f"in round {record.round} (restarts: {record.restarts}; down {lost} in total)"
     if record.phase == SUCCEEDED:
         return f"the job has succeeded {figures}"
+    if record.cause == STOPPED_BY_OPERATOR:
+        return f"an operator has stopped the job {figures}"
     if record.cause == STORE_HOST_LEFT:
         why = "the node that hosts the store has left. To survive that, use an etcd backend"
     elif record.cause == ADDRESS_UNREACHABLE:

@@ -4,9 +4,10 @@
     running, finishing --a node's workers fail--> suspected --roll call--> interrupted, or failed
     running, finishing --a node joins, leaves or is lost--> interrupted --the next round--> running
     running --the rendezvous broke, but the workers are well--> regrouping --> running, or interrupted
-    any of these before the job's end --a worker exits with a fatal code--> failed
+    any of these before the job's end --a worker exits with a fatal code, or an operator stops the job--> failed
 
-This module says what is stored. Who writes it is in ``planning.py`` (between rounds) and ``node.py`` (in a round).
+This module says what is stored. Who writes it is in ``planning.py`` (between rounds), ``node.py`` (in a round)
+and ``commands.py`` (for an operator).
 """
 
 from __future__ import annotations
@@ -32,12 +33,26 @@ MEMBERSHIP_CHANGE = "membership change"
 STORE_HOST_LEFT = "store host left"
 ADDRESS_UNREACHABLE = "address unreachable"
 REPEATED_LOSS = "repeated loss"  # The record's ``suspect`` is then the name of the host.
+STOPPED_BY_OPERATOR = "stopped by an operator"
 
 # What is reported about a member. The first report of a round stays.
 PRESENT = "present"  # It has answered a roll call.
 FINISHED = "finished"  # All its workers have succeeded.
 LEFT = "left"  # It has stopped its workers, and its agent is about to exit.
 WITHDRAWN = "withdrawn"  # It has no workers in this round, and joins the next one.
+
+# The commands of an operator.
+DRAIN = "drain"
+RESTART = "restart"
+STOP = "stop"
+
+
+class Order(NamedTuple):
+    """A command that was accepted. A DRAIN has the names of the agents that are to leave, and their ``host``."""
+
+    kind: str
+    nodes: tuple[str, ...] = ()
+    host: str = ""
 
 
 class Record(NamedTuple):
@@ -84,6 +99,13 @@ class Record(NamedTuple):
     """The Unix time at which all members pass ``stop_signal`` on to their workers, or 0 if none is announced."""
     is_fatal: bool = False
     """Whether the job has failed because the exit code of ``root_cause`` forbids a restart."""
+    inquiry: str = ""
+    """A token, never used twice, by which a command asks every node for an answer."""
+    orders: tuple[Order, ...] = ()
+    """The commands that were accepted in this round."""
+
+    def is_drained(self, node: str) -> bool:
+        return any(node in order.nodes for order in self.orders)
 
 
 class Label(NamedTuple):

@@ -7,9 +7,9 @@ goes on. A needless retry costs a few seconds, but a missing one costs the job.
 from __future__ import annotations
 
 from rallypoint.model.job import FAILED
-from rallypoint.model.job.record import WORKER_FAILURE, Record
+from rallypoint.model.job.record import STOPPED_BY_OPERATOR, WORKER_FAILURE, Record
 
-FINAL_CAUSES = (WORKER_FAILURE,)
+FINAL_CAUSES = (WORKER_FAILURE, STOPPED_BY_OPERATOR)
 """The other causes lie with the nodes or the network, so another attempt may succeed."""
 
 

@@ -37,11 +37,13 @@ class Stop(NamedTuple):
     has_anything_failed: bool = False
     has_failed_here: bool = False
     """Whether a worker of this node has failed."""
+    is_commanded: bool = False
+    """Whether an operator has asked for it, who can wait for a save."""
 
     @property
     def awaits_writers(self) -> bool:
         """PyTorch's agent does not learn of a failure on another node, so a save under way is completed there."""
-        return self.has_anything_failed and not self.is_forwarded
+        return (self.has_anything_failed or self.is_commanded) and not self.is_forwarded
 
     @property
     def can_be_forced(self) -> bool:
@@ -139,7 +141,8 @@ def plan_stop(
         return None
     number = order.received_signal or (order.peer_signal if order.peer_signal in handled_signals else SIGTERM)
     has_anything_failed = has_failed or order.has_lost_peer or order.root_cause is not None
-    return Stop(number, timeout_s, bool(order.received_signal), is_final, has_anything_failed, has_failed)
+    is_forwarded = bool(order.received_signal)
+    return Stop(number, timeout_s, is_forwarded, is_final, has_anything_failed, has_failed, order.is_commanded)
 
 
 def heeds_leftovers(running: Collection[int], awaits_child: Callable[[int], bool]) -> bool:

@@ -50,6 +50,9 @@ class SubCommand(NamedTuple):
 
 SUB_COMMANDS: Mapping[str, SubCommand] = {
     "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next.", FOR_JOBS),
+    "drain": SubCommand(".operate.drain", "Take a host out of a running job.", FOR_JOBS),
+    "restart": SubCommand(".operate.restart", "Start a job's workers anew, with changed code.", FOR_JOBS),
+    "stop": SubCommand(".operate.stop", "End a running job, and let its workers save.", FOR_JOBS),
     "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them.", FOR_JOBS),
     "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing.", FOR_JOBS),
     "check": SubCommand(".check.command", "Check everything: model, TLA+ specification, real jobs."),

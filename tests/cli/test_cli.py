@@ -144,8 +144,9 @@ def test_help_lists_every_command_without_loading_one(shell: Shell) -> None:
         assert ran.returncode == 0
         assert ran.stderr == ""
         for_jobs, for_verifying = ran.stdout.split("Commands for running jobs:")[1].split("Commands for verifying:")
-        assert re.findall(r"\n  (\w+)  ", for_jobs) == ["status", "gc", "doctor"]
-        assert {*re.findall(r"\n  (\w+)  ", for_verifying)} == {*SUB_COMMANDS} - {"status", "gc", "doctor"}
+        of_jobs = ["status", "drain", "restart", "stop", "gc", "doctor"]
+        assert re.findall(r"\n  (\w+)  ", for_jobs) == of_jobs
+        assert {*re.findall(r"\n  (\w+)  ", for_verifying)} == {*SUB_COMMANDS} - {*of_jobs}
     (shell.folder / "torch.py").unlink()
 
 

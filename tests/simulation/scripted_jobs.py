@@ -1,8 +1,10 @@
 """Steps that the scripts of simulated jobs share."""
 
+import signal
+
 import pytest
 
-from rallypoint.testing.cluster import NodeSpec
+from rallypoint.testing.cluster import NodeSpec, Outcome
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
 C10D, ETCD3, ETCD, ETCD_V2 = BACKENDS
@@ -52,3 +54,21 @@ def heartbeat_timeout(backend, seconds):
     if backend in (C10D, ETCD_V2):
         return {"keep_alive_interval": str(seconds / 3)}
     return {"keep_alive_ttl": str(seconds)}
+
+
+def catch_signals(cluster, nodes, save_s=2):
+    """These nodes' workers save on a signal and exit with 0. Return a list that gets the time of each signal."""
+    times = []
+    for node in nodes:
+        worker = cluster.agents[node].workers[0]
+
+        def handle(number, worker=worker, kill=worker.send_signal):
+            if number == signal.SIGKILL:
+                kill(number)
+            elif worker.record.is_running:
+                times.append(cluster.now)
+                worker.is_stopping = True
+                cluster.world.call_later(save_s, worker.end, Outcome.STOPPED, 0)
+
+        worker.has_handler, worker.send_signal = True, handle
+    return times

@@ -1,12 +1,11 @@
 """A newcomer waits for a checkpoint, and the signal of one node reaches the workers of all."""
 
-import signal
-
 import pytest
 from scripted_jobs import (
     C10D,
     ETCD3,
     EVERY_BACKEND,
+    catch_signals,
     log_of,
     punctual_cluster,
     round_sizes,
@@ -32,24 +31,6 @@ def join_during_save(cluster, newcomers="C"):
         cluster.start_node(node)
     cluster.advance(10)
     assert (cluster.training_nodes(), round_sizes(cluster)) == (["A", "B"], [2]), cluster.timeline()
-
-
-def catch_signals(cluster, nodes, save_s=2):
-    """These nodes' workers save on a signal and exit with 0. Return a list that gets the time of each signal."""
-    times = []
-    for node in nodes:
-        worker = worker_of(cluster, node)
-
-        def handle(number, worker=worker, kill=worker.send_signal):
-            if number == signal.SIGKILL:
-                kill(number)
-            elif worker.record.is_running:
-                times.append(cluster.now)
-                worker.is_stopping = True
-                cluster.world.call_later(save_s, worker.end, Outcome.STOPPED, 0)
-
-        worker.has_handler, worker.send_signal = True, handle
-    return times
 
 
 @every_backend

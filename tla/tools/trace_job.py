@@ -189,11 +189,19 @@ def count_versions(events: Sequence[Event]) -> tuple[Counter[Record], Counter[Re
 
     A store also confirms a write whose value it holds already. So a value that was sent in place of several others
     says nothing about which of them it has replaced.
+
+    An operator's commands leave no trace. So their inquiries are left out, and an order counts as sent.
     """
+    events = [type(it)(*map(_without_inquiry, it)) for it in events if isinstance(it, Sent | Written)]
     sent = [event for event in events if isinstance(event, Sent)]
     origins = Counter(event.after for event in set(sent))
     written = {event for event in events if isinstance(event, Written) and origins[event.after] <= 1}
-    return Counter(event.after for event in sent), Counter(event.before for event in written)
+    ordered = Counter({event.before for event in sent if event.before.orders})
+    return Counter(event.after for event in sent) | ordered, Counter(event.before for event in written)
+
+
+def _without_inquiry(record: Record) -> Record:
+    return record._replace(inquiry="")
 
 
 def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, object] | None]]:
@@ -215,8 +223,9 @@ def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, ob
             elif isinstance(event, Planned):
                 yield place, _plan(trace.opened, event)
             elif isinstance(event, Written) and event.before != Record():  # A store that was lost is empty again.
-                others = set(range(successors[event.before]))
-                yield place, {"kind": "write", "successors": others, "times_sent": times_sent[event.before]}
+                before = _without_inquiry(event.before)
+                others = set(range(successors[before]))
+                yield place, {"kind": "write", "successors": others, "times_sent": times_sent[before]}
             elif isinstance(event, Started):
                 yield (
                     place,

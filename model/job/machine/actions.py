@@ -9,6 +9,7 @@ from typing import Literal
 
 from rallypoint.model.job.admission import LastCall
 from rallypoint.model.job.assignments import Address, Application, Assignment, Neighbour
+from rallypoint.model.job.commands import Answer
 from rallypoint.model.job.events import Decided, Planned, Started
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.fencing import GivenPort
@@ -160,6 +161,11 @@ class WriteEvidence(KeyAction):
 class WriteReport(KeyAction):
     ticket: str
     report: str
+
+
+@dataclass(frozen=True)
+class WriteAnswer(KeyAction):
+    answer: Answer
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """The signal of one node reaches the workers of all nodes at one moment, so that they can save the same step.
 
 The node writes the signal and a moment just ahead into the record. Every wait for that moment has a limit, so clocks
-that disagree only make the delivery less exact.
+that disagree only make the delivery less exact. An operator's command announces its signal in the same way.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def step_announcing(phase: Announcing, event: Event, node: NodeState, now: float
 def forward_signal(round: Round, node: NodeState, record: Record) -> tuple[Action, ...]:
     """Return what a member does if this record is the first in which it finds an announcement."""
     is_new = record.round_id == round.me.round_id and record.signal_time and not round.record.signal_time
-    if is_new and record.phase in ACTIVE and round.me.workers == RUNNING:
+    if is_new and (record.phase in ACTIVE or record.orders) and round.me.workers == RUNNING:
         return AwaitWallTime(record.signal_time, _lead_s(round, node)), ForwardSignal(record.stop_signal)
     return ()
 

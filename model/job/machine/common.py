@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rallypoint.model.job import SUCCEEDED, admission
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.fencing import renews_lifetime
@@ -110,7 +112,8 @@ def order_stop(round: Round | None, sequel: Sequel, *, is_cut_off: bool = False)
         return StopOrder(sequel, has_lost_peer=is_cut_off)
     record = round.record
     has_lost_peer = is_cut_off or round.later_record is not None or bool(record.missing)
-    return StopOrder(sequel, peer_signal=record.stop_signal, has_lost_peer=has_lost_peer, root_cause=record.root_cause)
+    order = StopOrder(sequel, peer_signal=record.stop_signal, has_lost_peer=has_lost_peer, root_cause=record.root_cause)
+    return replace(order, is_commanded=bool(record.orders and record.signal_time))
 
 
 def restart(returning: Returning, node: NodeState, now: float, reason: str) -> Ready:

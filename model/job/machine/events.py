@@ -45,9 +45,11 @@ class Failed(Event):
 
 @dataclass(frozen=True)
 class Aborted(Event):
-    """The agent has received this signal. With 0, an unexpected exception has interrupted it."""
+    """The agent has received this signal. With 0, an order or an unexpected exception has interrupted it."""
 
     signal: int = 0
+    problem: Problem | None = None
+    """Why an operator's order ends this node."""
 
 
 @dataclass(frozen=True)

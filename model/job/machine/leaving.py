@@ -43,7 +43,7 @@ from rallypoint.model.job.machine.phases import AwaitingReaders, ClosingStore, E
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import NoteThatHostLeaves
 from rallypoint.model.job.machine.values import Problem, Trouble
-from rallypoint.model.job.record import ENDED, RollCall
+from rallypoint.model.job.record import ENDED, STOPPED_BY_OPERATOR, RollCall
 
 HOST_POLL_INTERVAL_S = 0.5
 READER_POLL_INTERVAL_S = 0.05
@@ -115,6 +115,10 @@ def step_awaiting_readers(phase: AwaitingReaders, event: Event, node: NodeState,
             return read(ReadRecord())
         case RecordRead(record) if record.phase in ENDED:
             return read(ReadRound(record))
+        case RoundRead(record, roster) if record.cause == STOPPED_BY_OPERATOR:
+            # The command can wait for the workers only while it has a store to ask.
+            present = (member for rank, member in enumerate(roster.members) if rank not in record.missing)
+            return read(ReadMarks(tuple(member.ticket for member in present)))
         case RoundRead(roster=roster):
             return read(CallRoll(roster.members, frozenset()))
         case RollCalled(RollCall() as call):

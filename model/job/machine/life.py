@@ -162,8 +162,8 @@ def step(phase: Phase, event: Event, node: NodeState, now: float) -> Ready:
             return finish(phase, node, event)
         case Failed(problem):
             return give_up(phase, problem, node, now)
-        case Aborted(signal):
-            return give_up(phase, Problem(Trouble.ABORTED), node, now, signal)
+        case Aborted(signal, ordered):
+            return give_up(phase, ordered or Problem(Trouble.ABORTED), node, now, signal)
         case OutcomeRejected(outcome):
             close = close_run(node, outcome, names_outcome=False)
             return perform(phase, node, close, reason="the record has the last word, not the rendezvous")

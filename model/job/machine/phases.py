@@ -232,6 +232,7 @@ class Look(Enum):
 
     IDLE = "it has had no notification, and only asks whether nodes wait"
     OBSERVING = "it reads the record and decides"
+    ANSWERING = "it has read an operator's inquiry, and finds out whether its workers save"
     RENEWING = "it has decided to wait, and reads the record once more for the workers' lifetime"
 
 

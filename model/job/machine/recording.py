@@ -9,7 +9,7 @@ from dataclasses import is_dataclass
 from enum import Enum
 from typing import Any
 
-from rallypoint.model.job import assignments, evidence, fencing, node, roster, time_lost
+from rallypoint.model.job import assignments, commands, evidence, fencing, node, roster, time_lost
 from rallypoint.model.job.events import Began, Stepped
 from rallypoint.model.job.machine import actions, events, life, state, updates, values
 from rallypoint.model.job.machine.actions import AwaitNews, ReadMembership, Trace, unwrap
@@ -20,9 +20,10 @@ VERSION = 7
 """Raise it when the machine decides otherwise than in the last release, so that a replay of its steps may differ."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
+_MODULES = actions, events, updates, state, values, assignments, commands, fencing, node, roster, evidence, time_lost
 _CLASSES: dict[str, Any] = {
     name: value
-    for module in (actions, events, updates, state, values, assignments, fencing, node, roster, evidence, time_lost)
+    for module in _MODULES
     for name, value in vars(module).items()
     if isinstance(value, type) and "rallypoint.model." in value.__module__
 }

@@ -13,8 +13,10 @@ from rallypoint.model.job import FAILED, SUCCEEDED, messages
 from rallypoint.model.job.events import Decided
 from rallypoint.model.job.evidence import Evidence, Failure, needs_more_evidence
 from rallypoint.model.job.limits import poll_interval_s, roll_call_delay_s, silence_s
+from rallypoint.model.job.machine import obeying
 from rallypoint.model.job.machine.actions import (
     AwaitNews,
+    BestEffort,
     CallRoll,
     DetectSave,
     EnterExitBarrier,
@@ -28,6 +30,7 @@ from rallypoint.model.job.machine.actions import (
     ReadRound,
     ReadSaveStatuses,
     ReplaceRecord,
+    RetriedOnce,
     Trace,
     UpdateRecord,
     WriteEvidence,
@@ -44,6 +47,7 @@ from rallypoint.model.job.machine.common import (
     ride_out,
 )
 from rallypoint.model.job.machine.events import (
+    Aborted,
     Done,
     Entered,
     Event,
@@ -114,9 +118,12 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
             node, renewal = renew_lifetime(node, event, phase.round.me.round_id)
             if phase.look is Look.RENEWING:
                 return end_outage(_wait(phase, node, now), now).after(*renewal)
-            return _take_record(phase, node, now, record).after(*renewal, *forward_signal(phase.round, node, record))
+            return _obey(phase, node, now, record).after(*renewal, *forward_signal(phase.round, node, record))
         case MembershipRead():
             return _observe(phase, node, now, event)
+        case SaveDetected(is_saving) if phase.look is Look.ANSWERING:
+            answer = obeying.write_answer(node, phase.round.record.inquiry, is_saving=is_saving)
+            return _look(phase, node).after(BestEffort(RetriedOnce(answer)))
         case SaveDetected(is_saving):
             status = SaveStatus.SAVING if is_saving else SaveStatus.NOT_SAVING
             return publish_status(phase, node, now, status) or _decide(phase, node, now)
@@ -248,6 +255,21 @@ def _look_again(phase: Running, node: NodeState) -> Ready:
 def _look(phase: Running, node: NodeState, alarms: int = 0) -> Ready:
     phase = replace(phase, look=Look.OBSERVING, idle_until=0.0, false_alarms=phase.false_alarms + alarms)
     return perform(phase, node, Listen(), ReadRecord())
+
+
+def _obey(phase: Running, node: NodeState, now: float, record: Record) -> Ready:
+    round = phase.round
+    if record.round_id != round.me.round_id or (round.me.leaving and obeying.must_leave(node, record)):
+        return _take_record(phase, node, now, record)
+    told = replace(phase, round=replace(round, record=record), changed_at=now)
+    if obeying.must_leave(node, record):
+        answer = BestEffort(RetriedOnce(obeying.write_answer(node, is_leaving=True)))
+        ready = Ready(told, node, (answer,), event=Aborted(problem=obeying.DRAINED), reason="an order names it")
+    elif obeying.is_asked(round.record, record):
+        ready = perform(replace(told, look=Look.ANSWERING, false_alarms=0), node, DetectSave())
+    else:
+        ready = _take_record(phase, node, now, record)
+    return ready.after(*obeying.log_new_orders(round.record, record))
 
 
 def _take_record(phase: Running, node: NodeState, now: float, record: Record) -> Ready:

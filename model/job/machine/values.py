@@ -26,6 +26,7 @@ class Trouble(Enum):
     INVALID = "the store's contents or the node's options are wrong"
     OTHER_COMMAND = "the node runs another command than the job"
     UNHEALTHY = "the node is not fit to run workers"
+    DRAINED = "an operator has drained the node"
     ABORTED = "a signal or an unexpected exception ends the agent"
 
 
@@ -83,6 +84,8 @@ class StopOrder:
     has_lost_peer: bool = False
     """Whether a member is lost, so that no collective of the round can complete."""
     root_cause: Failure | None = None
+    is_commanded: bool = False
+    """Whether an operator has ended the round, so that there is no hurry."""
 
 
 class Topic(Enum):

@@ -139,9 +139,9 @@ class EtcdRuns(OnEtcd):
     def __init__(self, access: Access, ttl: float) -> None:
         self.http, self._ttl = EtcdHttp(access, attempt_timeout=PATIENCE), ttl
 
-    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+    def job_keys(self, run_id: str, key: str) -> tuple[KeyValue, tuple[str, ...]]:
         space = KeyValue(self.http, STORES)
-        return space.read(space.names(JOB_KEY.format(run_id, key).encode()), self.deadline()).value
+        return space, space.names(JOB_KEY.format(run_id, key).encode())
 
     def check(self, run_id: str | None) -> None:
         self.http.check(self.keys_of(run_id)[0] if run_id else STATES, self.deadline())
@@ -239,6 +239,11 @@ class StoreRuns(Runs):
     def read_job_key(self, run_id: str, key: str) -> bytes | None:
         with self._connection() as store:
             return store.read(JOB_KEY.format(run_id, key))
+
+    def replace_job_record(self, run_id: str, before: bytes, after: bytes) -> bool:
+        record, bell = JOB_KEY.format(run_id, "record"), JOB_KEY.format(run_id, "changed")
+        with self._connection() as store:
+            return store.compare_set(record, before, after, pulse=bell) == after
 
     def report(self, run_id: str) -> Report | None:
         with self._connection() as store:

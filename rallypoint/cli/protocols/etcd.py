@@ -116,9 +116,9 @@ class EtcdRuns(OnEtcd):
         self.first = joined_key(self.place, "run_")
         self._rules = Rules(1, 1, keep_alive_ttl=settings["keep_alive_ttl"])
 
-    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+    def job_keys(self, run_id: str, key: str) -> tuple[KeyValue, tuple[str, ...]]:
         space = KeyValue(self.http, f"{self.keys_of(run_id)[0]}/job")
-        return space.read(space.names(key.encode()), self.deadline()).value
+        return space, space.names(key.encode())
 
     def check(self, run_id: str | None) -> None:
         self.http.check(self.keys_of(run_id)[0] if run_id else self.place, self.deadline())

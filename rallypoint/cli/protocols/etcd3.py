@@ -15,7 +15,7 @@ from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refusal_error
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_keys import joined_key
-from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.model.errors import BrokenDocumentError, Unavailable
 from rallypoint.model.etcd.document import ABSENT, CLOSED
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
@@ -103,6 +103,15 @@ def live(access: Access, settings: Mapping[str, Any]) -> list[Runs]:
     return [Etcd3Runs(access, settings)]
 
 
+class _JobLease(NamedTuple):
+    """The lease of a job's keys. Only the job's nodes grant it."""
+
+    number: int
+
+    def ensure(self, deadline: float) -> None:
+        raise Unavailable("the keys of the job have expired")
+
+
 class Etcd3Runs(OnEtcd):
     """Reads the runs below the option ``etcd_prefix``."""
 
@@ -114,9 +123,10 @@ class Etcd3Runs(OnEtcd):
         self.http, self.place = Etcd3Http(access, attempt_timeout=PATIENCE), settings["etcd_prefix"]
         self.first = joined_key(self.place, "run_")
 
-    def read_job_key(self, run_id: str, key: str) -> bytes | None:
-        space = KeyValue3(self.http, f"{self.keys_of(run_id)[0]}/job3")
-        return space.read(space.names(key.encode()), self.deadline()).value
+    def job_keys(self, run_id: str, key: str) -> tuple[KeyValue3, tuple[str, ...]]:
+        name = f"{self.keys_of(run_id)[0]}/job3"
+        space = KeyValue3(self.http, name, _JobLease(lease_id(name)))
+        return space, space.names(key.encode())
 
     def check(self, run_id: str | None) -> None:
         self.http.check(f"{self.keys_of(run_id)[0]}{ROOT}/" if run_id else self.first, self.deadline())

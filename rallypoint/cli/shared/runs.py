@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from rallypoint.cli.status.report import Report
@@ -15,6 +15,7 @@ from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd.kv import UnreadableError
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
+from rallypoint.impl.transport.etcd_keyspace import KeySpace
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.job.codec import decode
 from rallypoint.model.job.record import Record
@@ -49,7 +50,7 @@ class Found(NamedTuple):
 class Runs(ABC):
     """The runs of one protocol on one server. Every method may raise UnusableError or Unavailable.
 
-    Only ``collect`` ever writes to the server.
+    Only ``collect`` and ``replace_job_record`` ever write to the server.
     """
 
     SERVER: Server
@@ -83,6 +84,10 @@ class Runs(ABC):
     def read_job_key(self, run_id: str, key: str) -> bytes | None:
         """Read one of the keys that ``impl/job/record.py`` lists."""
 
+    @abstractmethod
+    def replace_job_record(self, run_id: str, before: bytes, after: bytes) -> bool:
+        """Write the job's record if it is still ``before``, and notify the nodes. Return whether it is ``after``."""
+
     def with_job(self, run_id: str, report: Report) -> Report:
         """Add the job's record and roster to the report, if the run has valid ones that this user may read."""
         with suppress(ValueError, UnusableError, UnreadableError, OutOfTimeError):
@@ -111,6 +116,18 @@ class OnEtcd(Runs):
 
     def close(self) -> None:
         self.http.close()
+
+    @abstractmethod
+    def job_keys(self, run_id: str, key: str) -> tuple[KeySpace[Any], tuple[str, ...]]:
+        """Return the space of the job's keys, and the names that this key has in it."""
+
+    def read_job_key(self, run_id: str, key: str) -> bytes | None:
+        space, names = self.job_keys(run_id, key)
+        return space.read(names, self.deadline()).value
+
+    def replace_job_record(self, run_id: str, before: bytes, after: bytes) -> bool:
+        space, names = self.job_keys(run_id, "record")
+        return space.update(names, lambda value: after if value == before else None, self.deadline()) == after
 
     def deadline(self) -> float:
         """Return a deadline that leaves a request enough time to try every endpoint."""

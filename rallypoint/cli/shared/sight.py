@@ -126,6 +126,11 @@ class RunInspector:
         found = [report for report in self.each(read, run_id).values() if report]
         return _liveliest(found) if found else None
 
+    def runs_of(self, run_id: str, report: Report) -> Runs:
+        """Return the protocol of the run with this report. Runs of several protocols can have the same id."""
+        found = self.each(lambda runs: runs.report(run_id), run_id)
+        return max(found, key=lambda runs: (it := found[runs]) is not None and it.key == report.key)
+
     def each(self, ask: Callable[[Runs], Answer], run_id: str | None = None) -> dict[Runs, Answer]:
         """Call ``ask`` for each protocol that the server serves. The kinds of servers are tried until one answers."""
         errors = []

@@ -91,7 +91,7 @@ def command(
     with closing(RunInspector(endpoint, **options)) as inspector:
         if not watch:
             return _show_once(inspector, run_id, json_file, metrics=metrics)
-        followed_id = _only_run_id(inspector) if run_id is None else run_id
+        followed_id = only_run_id(inspector, "nothing to follow") if run_id is None else run_id
         with suppress(KeyboardInterrupt), Live(console=wide_console(), auto_refresh=False) as live:
             _follow(inspector, followed_id, json_file, live)
         return 0
@@ -102,7 +102,7 @@ def _show_once(inspector: RunInspector, run_id: str | None, json_file: Path | No
     if run_id is None:
         reports = inspector.reports(leases=metrics or json_file is not None)
     else:
-        reports = {run_id: _read_report(inspector, run_id)}
+        reports = {run_id: read_report(inspector, run_id)}
     if metrics:
         from rallypoint.cli.status.metrics import exposition
 
@@ -127,15 +127,15 @@ def _with_details(inspector: RunInspector, run_id: str, summary: Report) -> Repo
     return summary
 
 
-def _only_run_id(inspector: RunInspector) -> str:
+def only_run_id(inspector: RunInspector, problem: str) -> str:
     """Return the id of the only run. Raises UnusableError if there is none, or more than one."""
     run_ids = list(inspector.reports(leases=False))
     if len(run_ids) != 1:
-        raise UnusableError("nothing to follow", _describe_runs(inspector, run_ids), "give --run-id")
+        raise UnusableError(problem, _describe_runs(inspector, run_ids), "give --run-id")
     return run_ids[0]
 
 
-def _read_report(inspector: RunInspector, run_id: str) -> Report:
+def read_report(inspector: RunInspector, run_id: str) -> Report:
     """Return the report of a run. If there is no such run, raise an UnusableError that names similar ids."""
     report = inspector.report(run_id)
     if report is not None:
