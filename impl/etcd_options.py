@@ -30,14 +30,14 @@ def prefix_of(name: str, value: object) -> str:
 
 
 OPTIONS = {name: option for name, option in OPTION_TABLE.items() if "etcd" in option.backends}
-"""The options of ``rallypoint-etcd`` and ``rallypoint-etcd3``."""
+"""The options of ``rallypoint-etcd``, which include those of ``rallypoint-etcd3``."""
 
 TTLS = tuple(name for name in OPTIONS if name.endswith("_ttl"))
 
 
-def parse_etcd_options(config: Mapping[str, Any]) -> Options:
+def parse_etcd_options(config: Mapping[str, Any], backend: str = "etcd") -> Options:
     """Parse the options as ``parse_options`` does, and check that the prefix can be a key of etcd."""
-    options = parse_options(config, "etcd")
+    options = parse_options(config, backend)
     return replace(options, etcd_prefix=prefix_of("etcd_prefix", options.etcd_prefix))
 
 

@@ -92,7 +92,7 @@ def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool
 def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = False) -> Etcd3RendezvousHandler:
     """Create a handler on etcd's v3 API. PyTorch's nodes cannot join its runs."""
     with record_creation_failure(params, "create_etcd3_handler"):
-        return _v3_handler(params, parse_etcd_options(params.config), agent_store)
+        return _v3_handler(params, parse_etcd_options(params.config, "etcd3"), agent_store)
 
 
 def create_handler(

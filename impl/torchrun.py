@@ -7,16 +7,20 @@ creator that it returns. So nothing heavy is imported before a creator is called
 from __future__ import annotations
 
 import logging
+import operator
 import os
-import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous.api import RendezvousHandler, RendezvousParameters
 
     from rallypoint.impl.core.handler import AnyHandler
+    from rallypoint.impl.core.options import Options
 
     Creator: TypeAlias = Callable[[RendezvousParameters], RendezvousHandler]
 
@@ -35,8 +39,8 @@ def rallypoint() -> Creator:
 
         return _create(create_handler, _for_etcd(params))
 
-    _watch_for_unparsable_conf()  # This serves all our backends, because torch calls every entry point.
-    return _explaining_errors(create)
+    _watch_launch_line()  # This serves all our backends, because torch calls every entry point.
+    return _explaining_errors(create, "etcd")
 
 
 def rallypoint_etcd() -> Creator:
@@ -47,7 +51,7 @@ def rallypoint_etcd() -> Creator:
 
         return _create(create_rdzv_handler, _for_etcd(params))
 
-    return _explaining_errors(create)
+    return _explaining_errors(create, "etcd")
 
 
 def rallypoint_etcd3() -> Creator:
@@ -58,7 +62,7 @@ def rallypoint_etcd3() -> Creator:
 
         return _create(create_etcd3_handler, _for_etcd(params))
 
-    return _explaining_errors(create)
+    return _explaining_errors(create, "etcd3")
 
 
 def rallypoint_c10d() -> Creator:
@@ -69,7 +73,7 @@ def rallypoint_c10d() -> Creator:
 
         return _create(create_c10d_handler, with_own_id(params) if params.max_nodes == 1 else _with_endpoint(params))
 
-    return _explaining_errors(create)
+    return _explaining_errors(create, "c10d")
 
 
 def rallypoint_etcd_v2() -> Creator:
@@ -80,37 +84,62 @@ def rallypoint_etcd_v2() -> Creator:
 
         return _create(create_etcd_v2_handler, _for_etcd(params))
 
-    return _explaining_errors(create)
+    return _explaining_errors(create, "etcd-v2")
 
 
-def _watch_for_unparsable_conf() -> None:
-    """torchrun fails on a list such as ``fatal_exit_codes=42,43`` before it calls any creator."""
+def _watch_launch_line() -> None:
+    """torchrun rejects some lines, and replaces the backend of others, before it calls any creator."""
+    if "TORCHELASTIC_RUN_ID" in os.environ:  # This is a worker, which has inherited torchrun's variables.
+        return
+    from rallypoint.impl.agent.launch_line import read_option
 
-    def read_option(name: str) -> str:
-        given = re.findall(rf"\0--rdzv[-_]{name}[=\0]([^\0]*)", "\0".join(map(str, sys.argv)))
-        return str(given[-1]) if given else os.environ.get(f"PET_RDZV_{name.upper()}", "")
+    backend = "".join(read_option("rdzv-backend", sys.argv)[-1:])
+    if backend.startswith("rallypoint"):
+        from rallypoint.impl.agent.mistakes import explain_rejections
 
-    if read_option("backend").startswith("rallypoint") and re.search(",[^=]*(,|$)", read_option("conf")):
-        from rallypoint.impl.agent.output import explain_unparsable_conf
+        explain_rejections()
+        if "--standalone" in takewhile(lambda word: not word.endswith(".py"), sys.orig_argv):
+            logger.warning("--standalone replaces the backend %s by PyTorch's c10d. Leave it out to use ours", backend)
 
-        explain_unparsable_conf()
 
+def _explaining_errors(create: Creator, backend: str) -> Creator:
+    """``backend`` is the name in the table of options."""
 
-def _explaining_errors(create: Creator) -> Creator:
     def create_or_explain(params: RendezvousParameters) -> RendezvousHandler:
         from torch.distributed.elastic.rendezvous import RendezvousError
 
+        from rallypoint.impl.agent.launch_line import torchrun_arguments
+        from rallypoint.impl.agent.mistakes import find_mistakes
         from rallypoint.impl.agent.output import without_traceback
         from rallypoint.impl.agent.private_names import check_private_names
-        from rallypoint.impl.core.options import normalize_config, parse_options
+        from rallypoint.impl.core.log import tell
         from rallypoint.model.errors import UnusableError
 
-        with without_traceback(ValueError, UnusableError, RendezvousError):
-            config = normalize_config(params.config)
-            check_private_names(parse_options({name: config.get(name) for name in ("hook", "preload")}, "etcd"))
+        options = _read_options(params.config, backend)
+        with without_traceback(ValueError, UnusableError, RendezvousError, KeyboardInterrupt):
+            if args := torchrun_arguments():
+                for mistake in find_mistakes(args, options, (params.min_nodes, params.max_nodes)):
+                    tell(mistake, logging.WARNING)
+            check_private_names(options)
             return create(params)
 
     return create_or_explain
+
+
+def _read_options(config: dict[str, Any], backend: str) -> Options:
+    """An invalid option would be invalid in every retry."""
+    from rallypoint.impl.agent.output import exit_with, without_traceback
+    from rallypoint.impl.core.options import read_options
+
+    try:
+        with without_traceback(ValueError):
+            return read_options(config, backend)
+    except ValueError as error:
+        with suppress(ValueError):
+            own = {name: value for name, value in config.items() if name.replace("-", "_") == "no_retry_exit_code"}
+            if code := read_options(own, backend).no_retry_exit_code:
+                exit_with(code, partial(operator.is_, error))
+        raise
 
 
 def _create(factory: HandlerFactory, params: RendezvousParameters) -> RendezvousHandler:
@@ -138,11 +167,11 @@ def _create(factory: HandlerFactory, params: RendezvousParameters) -> Rendezvous
 def _for_etcd(params: RendezvousParameters) -> RendezvousParameters:
     """Require an id, and give etcd's name the time of a rendezvous to appear."""
     from rallypoint.impl.core.addresses import wait_for_names
-    from rallypoint.impl.core.options import normalize_config, parse_options
+    from rallypoint.impl.core.options import normalize_config, read_options
     from rallypoint.impl.transport.etcd_access import access_to
 
     params, config = with_own_id(params), normalize_config(params.config)
-    timeout = parse_options({name: config.get(name) for name in ("timeout", "join_timeout")}, "etcd").timeout
+    timeout = read_options({name: config.get(name) for name in ("timeout", "join_timeout")}, "etcd").timeout
     wait_for_names([host for host, _ in access_to(params.endpoint, "http", {}).endpoints], timeout)
     return params
 

@@ -327,7 +327,8 @@ class RallypointAgent(_AgentSelector):
         self._signals.check()
         with self._signals.deferred(), ExitStack() as replacements:
             processes = WorkerProcesses(self._guard)
-            watch = WorkerWatch(processes, hang_timeout, self._round.address, self._told_of_hangs)
+            is_warm = self._spares.is_enabled and self._handler.options.hook
+            watch = WorkerWatch(processes, hang_timeout, self._round.address, self._told_of_hangs, is_warm=is_warm)
             self._workers = LocalWorkers(processes, self._round.ranks.first_rank, watch)
             self._last_workers = None
             self._result = RunResult(WorkerState.HEALTHY)
@@ -339,7 +340,12 @@ class RallypointAgent(_AgentSelector):
                 replacements.enter_context(replaced(spec, "entrypoint", HookedFunction(spec.entrypoint)))
             if self._spares.is_enabled:
                 replacements.enter_context(starting_from(self._spares))
-            pids: dict[int, int] = super()._start_workers(worker_group)
+            try:
+                pids: dict[int, int] = super()._start_workers(worker_group)
+            except OSError as error:
+                tell(f"the workers of this node cannot be started, so it leaves the job: {error}", logging.ERROR)
+                with without_traceback(OSError):
+                    raise
             self._signals.take_over()
             error_files = {rank: env.get("TORCHELASTIC_ERROR_FILE", "") for rank, env in self._environments.items()}
             processes.watch(pids, error_files)

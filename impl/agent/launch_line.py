@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 import traceback
+from collections.abc import Iterable, Sequence
+from types import FrameType
 from typing import NamedTuple
 
 DEFAULT_MASTER = ("127.0.0.1", 29500)
@@ -26,7 +29,7 @@ class LaunchLine(NamedTuple):
 
 def read_launch_line() -> LaunchLine:
     """Return the options of the torchrun that calls this. They are all unset under any other launcher."""
-    args = _torchrun_arguments()
+    args = torchrun_arguments()
     if args is None:
         return LaunchLine()
     host, port = args.master_addr, int(args.master_port)
@@ -42,19 +45,29 @@ def read_launch_line() -> LaunchLine:
 
 
 def is_under_torchrun() -> bool:
-    return _torchrun_arguments() is not None
+    return torchrun_arguments() is not None
 
 
-def _torchrun_arguments() -> argparse.Namespace | None:
-    for frame, _ in traceback.walk_stack(None):
+def torchrun_arguments() -> argparse.Namespace | None:
+    """Return the parsed options of the torchrun that calls this, or None under any other launcher."""
+    return find_arguments(frame for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
+def find_arguments(frames: Iterable[FrameType]) -> argparse.Namespace | None:
+    for frame in frames:
         module = getattr(frame.f_globals.get("__spec__"), "name", "")
         if module == "torch.distributed.run" and isinstance(args := frame.f_locals.get("args"), argparse.Namespace):
             return args
     return None
 
 
+def read_option(option: str, words: Sequence[str]) -> list[str]:
+    """Return every value that the option's variable and these words give it. torchrun uses only the last one."""
+    variable = os.environ.get(f"PET_{option.upper().replace('-', '_')}")
+    on_line = re.findall(rf"\0--{option.replace('-', '[-_]')}[=\0]([^\0]*)", "\0".join(map(str, words)))
+    return on_line if variable is None else [variable, *on_line]
+
+
 def _is_given(option: str, args: argparse.Namespace) -> bool:
     """Tell an option that was given with its default value from one that was left out."""
-    words = sys.argv[1 : len(sys.argv) - len(args.training_script_args)]
-    on_line = any(word.partition("=")[0].replace("_", "-") == f"--{option}" for word in words)
-    return on_line or f"PET_{option.upper().replace('-', '_')}" in os.environ
+    return bool(read_option(option, sys.argv[: len(sys.argv) - len(args.training_script_args)]))

@@ -28,7 +28,7 @@ def log_like_torchrun() -> None:
 
 
 @contextmanager
-def without_traceback(*kinds: type[Exception]) -> Iterator[None]:
+def without_traceback(*kinds: type[BaseException]) -> Iterator[None]:
     """If such an error ends torchrun, print only its message and that of its cause. It is raised all the same."""
     try:
         yield
@@ -63,18 +63,3 @@ def exit_with(code: int, is_meant: Callable[[BaseException], bool]) -> None:
                 sys.exit(code)
 
     sys.excepthook = show_and_exit
-
-
-def explain_unparsable_conf() -> None:
-    """If PyTorch's parser of --rdzv-conf ends the program, say how to write a list, in place of the traceback."""
-    previous = sys.excepthook
-
-    def show(kind: type[BaseException], value: BaseException, stack: TracebackType | None) -> None:
-        if any(frame.f_code.co_name == "_parse_rendezvous_config" for frame, _ in traceback.walk_tb(stack)):
-            advice = "In --rdzv-conf a comma starts the next option, so write a list as in fatal_exit_codes=42+43."
-            print(f"{kind.__name__}: {value} {advice}", file=sys.stderr)
-        else:
-            previous(kind, value, stack)
-
-    if os.environ.get("LOGLEVEL") != "DEBUG":
-        sys.excepthook = show

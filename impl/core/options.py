@@ -9,15 +9,18 @@ import difflib
 import logging
 import re
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, SupportsFloat
+
+from rallypoint.model.text import printable
 
 logger = logging.getLogger(__name__)
 
 MAX_DURATION_S = 10**9
 NO_ID = "none"  # torchrun's run id for a job that was given none
+TORCHRUN_TIMEOUT_S = 900  # torchrun adds this ``timeout`` unless one is given.
 ANY_PORT = (0,)
 HEARTBEAT_INTERVAL_S = 3
 MAX_MISSED_HEARTBEATS = 3
@@ -86,7 +89,7 @@ class Option(NamedTuple):
 
 def redacted(value: object) -> str:
     """Shorten a value for a message. After a mistyped separator, it may contain the password."""
-    return re.sub("(?is)(password).+", r"\1...", str(value))[:40]
+    return printable(re.sub("(?is)(password).+", r"\1...", str(value))[:40])[:40]
 
 
 def _parse_seconds(name: str, value: object) -> float:
@@ -130,7 +133,7 @@ def parse_ttl(name: str, value: object) -> int:
 
 def parse_text(name: str, value: object) -> str:
     if not isinstance(value, str) or not value.strip():
-        raise ValueError(f"{name}={value!r}: it must be a non-empty text")
+        raise ValueError(f"{name}={redacted(repr(value))}: it must be a non-empty text")
     return value
 
 
@@ -150,7 +153,7 @@ def _parse_protocol(name: str, value: object) -> str:
 def _parse_flag(name: str, value: object) -> bool:
     text = str(value).lower()
     if text not in (*_TRUE_WORDS, "0", "false", "f", "no", "n", "off"):
-        raise ValueError(f"{name}={redacted(value)}: it must be true or false")
+        raise ValueError(f"{name}={redacted(value)}: it must be on or off (or true or false)")
     return text in _TRUE_WORDS
 
 
@@ -160,7 +163,7 @@ def _parse_modules(name: str, value: object) -> tuple[str, ...]:
         return (SCRIPT_IMPORTS,) if _parse_flag(name, value) else ()
     modules = list(value) if isinstance(value, list | tuple) else re.split(r"[+:\s]+", str(value).strip())
     if not all(isinstance(module, str) and all(map(str.isidentifier, module.split("."))) for module in modules):
-        raise ValueError(f"{name}={redacted(value)}: it must be true, or modules such as torch._dynamo+transformers")
+        raise ValueError(f"{name}={redacted(value)}: it must be on, off, or modules such as torch._dynamo+transformers")
     return tuple(dict.fromkeys(["torch", *modules])) if modules else ()
 
 
@@ -228,15 +231,20 @@ OPTION_TABLE = {
             "how long workers go on while their node cannot reach the store",
         ),
         ("hang_timeout", parse_duration, "s", "restarts the workers if no collective advances for this long"),
-        ("preload", _parse_modules, "true, or A+B", "keeps a warm interpreter for each worker, with modules imported"),
-        ("hook", _parse_flag, "true, false", "whether a thread in each worker tells the agent of errors and hangs"),
+        (
+            "preload",
+            _parse_modules,
+            "on, off, or A+B",
+            "keeps a warm interpreter for each worker, with modules imported",
+        ),
+        ("hook", _parse_flag, "on, off", "whether a thread in each worker tells the agent of errors and hangs"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
         ("fatal_exit_codes", _parse_exit_codes, "A+B", "exit codes of a worker that fail the job without a restart"),
         ("no_retry_exit_code", _parse_own_exit_code, "1 to 125", "the agent's exit code if a retry is pointless"),
     ),
     **_rows(
         ("c10d",),
-        ("is_host", _parse_flag, "true, false", "whether this node hosts the store; detected if it is not given"),
+        ("is_host", _parse_flag, "on, off", "whether this node hosts the store; detected if it is not given"),
         ("store_type", parse_text, "tcp", "the kind of store; a file store is not supported"),
     ),
     **_rows(
@@ -266,15 +274,19 @@ OPTION_TABLE = {
         ("etcd_prefix", parse_text, "etcd directory", "the folder of all runs; slashes at its ends do not matter"),
         ("keep_alive_ttl", parse_ttl, "s", "how long it takes to notice a silent node"),
         ("closed_ttl", parse_ttl, "s", "how long the id of a closed run cannot be reused"),
-        ("setup_ttl", parse_ttl, "s", "how long a node may take to open a round (v2 API)"),
-        ("joinable_ttl", parse_ttl, "s", "how long a last call outlives the node that leads it (v2 API)"),
-        ("frozen_ttl", parse_ttl, "s", "how long the next confirmation may take (v2 API)"),
+    ),
+    **_rows(
+        ("etcd",),
+        ("setup_ttl", parse_ttl, "s", "how long a node may take to open a round"),
+        ("joinable_ttl", parse_ttl, "s", "how long a last call outlives the node that leads it"),
+        ("frozen_ttl", parse_ttl, "s", "how long the next confirmation may take"),
     ),
     **_rows(("etcd-v2",), ("ttl", parse_ttl, "s", "how long the state is kept after its last write")),
 }
 UNUSED_OPTIONS = ("heartbeat", "heartbeat_timeout", "cas_backoff_max_seconds", "use_libuv")
 """Options of PyTorch's backends that none of ours needs."""
 
+_SEPARATOR_ADVICE = "Only a comma separates two options"
 _STRAY_PASSWORD = re.compile(r"(?:^|[;\s])password[=:]")
 _NAMES = {name: own for own, option in OPTION_TABLE.items() for name in (own, *option.aliases)}
 
@@ -285,7 +297,7 @@ def normalize_config(config: Mapping[str, Any]) -> dict[str, Any]:
     Such quotes reach torchrun when no shell is involved. Raises ValueError for an unknown option.
     """
     quote = next((name[0] for name in config if name.startswith(("'", '"'))), "")
-    last = next((name for name in reversed(list(config)) if quote and str(config[name]).endswith(quote)), None)
+    last = next((name for name in reversed(list(config)) if quote and _ends_with(config[name], quote)), None)
     normal = {
         name.removeprefix(quote).replace("-", "_"): value[:-1] if name == last else value
         for name, value in sorted(config.items(), key=lambda item: item[0].startswith(quote))  # The user's value wins.
@@ -301,8 +313,20 @@ def normalize_config(config: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in normal.items() if value is not None}
 
 
+def _ends_with(value: object, quote: str) -> bool:
+    return isinstance(value, str) and value.endswith(quote)
+
+
 def parse_options(config: Mapping[str, Any], backend: str) -> Options:
-    """Parse the options for one of ``BACKENDS``, and warn of those that have no effect there.
+    """Read the options as ``read_options`` does, and warn of each value that has no effect."""
+    options = read_options(config, backend)
+    for warning in _find_dropped_values(normalize_config(config), options, backend):
+        logger.warning("%s", warning)
+    return options
+
+
+def read_options(config: Mapping[str, Any], backend: str) -> Options:
+    """Return the options for one of ``BACKENDS``.
 
     Raises ValueError for an option that is unknown, invalid, or given under two names with two values.
     """
@@ -311,12 +335,56 @@ def parse_options(config: Mapping[str, Any], backend: str) -> Options:
         given.pop("timeout", None)  # torchrun always adds this one.
     values: dict[str, Any] = {}
     for name, text in given.items():
-        own = _NAMES.get(name)
-        if own is None or backend not in OPTION_TABLE[own].backends:
-            logger.warning("the rendezvous option %s has no effect with this backend", name)
-        elif values.setdefault(own, value := OPTION_TABLE[own].read(name, text)) != value:
+        if not _has_effect(name, backend):
+            continue
+        own = _NAMES[name]
+        try:
+            value = OPTION_TABLE[own].read(name, text)
+        except ValueError as error:
+            if _find_swallowed_option(text):
+                raise ValueError(f"{error}. {_SEPARATOR_ADVICE}") from None
+            raise
+        if values.setdefault(own, value) != value:
             raise ValueError(f"{own} and {OPTION_TABLE[own].aliases[0]}: one option, and two values")
+    if values.get("keep_alive_interval", 1) * values.get("keep_alive_max_attempt", 1) < 1 / MAX_DURATION_S:
+        raise ValueError("keep_alive_interval times keep_alive_max_attempt is the heartbeat timeout: it is too short")
     return Options(**values, is_outage_timeout_set="outage_timeout" in values)
+
+
+def _has_effect(name: str, backend: str) -> bool:
+    return name in _NAMES and backend in OPTION_TABLE[_NAMES[name]].backends
+
+
+def _find_swallowed_option(value: object) -> str:
+    """Return the name of an option that has become a part of this value, because no comma stands before it."""
+    names = re.findall(r"[;\s]([\w-]+)=", value) if isinstance(value, str) else []
+    return next((name for name in names if name.replace("-", "_") in _NAMES), "")
+
+
+def _find_dropped_values(given: Mapping[str, Any], options: Options, backend: str) -> Iterator[str]:
+    for name, value in given.items():
+        if not _has_effect(name, backend):
+            advice = _name_replacement(name, given, backend)
+            yield f"the rendezvous option {name} has no effect with this backend{advice}"
+        elif swallowed := _find_swallowed_option(value):
+            yield f"{swallowed} has no effect, because it is part of the value of {name}. {_SEPARATOR_ADVICE}"
+    if "health_timeout" in given and not options.health_command:
+        yield "the rendezvous option health_timeout has no effect without health_command"
+    timeout = str(given.get("timeout", TORCHRUN_TIMEOUT_S))
+    if "join_timeout" in given and timeout not in (str(TORCHRUN_TIMEOUT_S), str(given["join_timeout"])):
+        yield "the rendezvous option timeout has no effect beside join_timeout, which is another name for it"
+
+
+def _name_replacement(name: str, given: Mapping[str, Any], backend: str) -> str:
+    """PyTorch's ``heartbeat_timeout`` limits one request, so a line that has it must not lose its nodes that soon."""
+    if not name.startswith(("heartbeat", "keep_alive_")):
+        return ""
+    if any(other.startswith("keep_alive_") and _has_effect(other, backend) for other in given):
+        return ""
+    advice = ". To set after how many seconds a silent node is lost, "
+    if backend in _WITH_LEASES:
+        return f"{advice}give that time as keep_alive_ttl"
+    return f"{advice}give a third of that time as keep_alive_interval"
 
 
 def check_run_id(run_id: object) -> str:

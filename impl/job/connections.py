@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import socket
 import threading
 from contextlib import suppress
 
@@ -84,7 +85,7 @@ class Connections:
         self._worker_store: WorkerStore | None = None
         self.liveness = LivenessSocket(choose_liveness_ports(handler.options.ports))
         self.neighbour = LivenessWatcher("", 0, "")
-        self.standby = StandbyWatch(self._rendezvous, rules, name)
+        self.standby = StandbyWatch(self._rendezvous, rules, name, handler.local_addr or socket.gethostname())
 
     def close(self) -> None:
         self.standby.stop()

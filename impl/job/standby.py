@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from contextlib import suppress
 
 from torch.distributed.elastic.rendezvous import RendezvousError
 
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.impl.job.liveness import LivenessWatcher
 from rallypoint.impl.job.record import JobStore
@@ -18,6 +20,7 @@ from rallypoint.model.job.machine.actions import DismissSign, KeyAction, WatchNe
 from rallypoint.model.job.machine.background import StandbyState, step_standby
 from rallypoint.model.job.machine.events import Event, News, RecordRead
 from rallypoint.model.job.machine.values import Witness
+from rallypoint.model.job.messages import describe_crowding
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
@@ -28,8 +31,10 @@ WATCH_INTERVAL_S = 1.0
 class StandbyWatch:
     """It works in a thread, because the node is blocked in its rendezvous. ``witness`` is what it has seen."""
 
-    def __init__(self, rendezvous: AnyRendezvous, rules: Rules, name: str) -> None:
+    def __init__(self, rendezvous: AnyRendezvous, rules: Rules, name: str, host: str = "") -> None:
         self._rendezvous = rendezvous
+        self._host = host
+        self._has_told_of_crowding = False
         self._rules = rules
         self._name = name
         self._done = threading.Event()
@@ -66,4 +71,11 @@ class StandbyWatch:
                             case WatchNeighbour(Neighbour(_, member, host, port)):
                                 watcher.close()
                                 watcher = LivenessWatcher(host, port, member.node)
+                self._tell_of_crowding()
         watcher.close()
+
+    def _tell_of_crowding(self) -> None:
+        line = describe_crowding(self.witness.members, self._host, self._rules.max_nodes)
+        if line and not self._has_told_of_crowding:
+            self._has_told_of_crowding = True
+            tell(line, logging.WARNING)

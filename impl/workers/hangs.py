@@ -27,15 +27,25 @@ STORE_TIMEOUT = timedelta(seconds=1)
 class WorkerWatch:
     """``timeout`` is ``hang_timeout``, and the address is that of the workers' store.
 
-    ``tracks`` has each worker's samples up to the last one before its exception or its end.
+    ``tracks`` has each worker's samples up to the last one before its exception or its end. With ``is_warm``, a
+    worker gets its hook only when its warm interpreter has finished its imports.
     """
 
-    def __init__(self, processes: Processes, timeout: float | None, address: tuple[str, int], told: set[str]) -> None:
+    def __init__(
+        self,
+        processes: Processes,
+        timeout: float | None,
+        address: tuple[str, int],
+        told: set[str],
+        *,
+        is_warm: bool = False,
+    ) -> None:
         self.tracks: dict[int, Track] = {}
         self._processes = processes
         self._timeout = timeout
         self._store = TcpStore(*address, STORE_TIMEOUT)
         self._told = told
+        self._is_warm = is_warm
         self._watch = HangWatch(timeout or math.inf)
         self._current: dict[int, Track] = {}
         self._sampled_at = time.monotonic()
@@ -80,7 +90,10 @@ class WorkerWatch:
         """``told`` outlives the round, so that each line appears once."""
         if is_complete:
             self._complete_at = self._clock
-        log = hangs.describe_coverage(self._watch, self._current, self._complete_at, self._clock)
+        is_importing = self._is_warm and not self._processes.running <= {*self.tracks, *self._current}
+        log = hangs.describe_coverage(
+            self._watch, self._current, self._complete_at, self._clock, is_importing=is_importing
+        )
         if log is not None and log.line not in self._told:
             self._told.add(log.line)
             tell(log.line, getattr(logging, log.level))

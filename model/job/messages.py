@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from rallypoint.model.job import SUCCEEDED
@@ -110,6 +111,18 @@ def describe_rejected_host(host: str) -> str:
 
 def describe_missing_survivors(members: Sequence[Member], seconds: float) -> str:
     return f"rendezvous timed out after {seconds:g} s: not all of {list_nodes(members)} have come back; {TOO_FEW_NODES}"
+
+
+def describe_crowding(members: Sequence[Member], host: str, max_nodes: int) -> str:
+    """Tell a standby on an idle ``host`` that the agents of another host have filled its round, or return ""."""
+    agents = Counter(member.hostname for member in members)
+    if len(members) < max_nodes or host in agents or len(agents) == len(members):
+        return ""
+    crowded, count = agents.most_common(1)[0]
+    return (
+        f"this node is a standby and {host} is idle, while {count} nodes of the round are on the same host, {crowded}. "
+        "Each torchrun counts as one of --nnodes, so start only one on each host, as with srun --ntasks-per-node=1"
+    )
 
 
 def _root_cause(record: Record, suspect: Member | None) -> Failure:

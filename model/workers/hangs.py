@@ -168,7 +168,9 @@ def why_devices_are_unseen(tracks: Mapping[int, Track]) -> str:
     return "a worker may replay graphs" if any(status.has_graphs for status in statuses) else ""
 
 
-def describe_coverage(watch: HangWatch, tracks: Mapping[int, Track], complete_at: float, now: float) -> Log | None:
+def describe_coverage(
+    watch: HangWatch, tracks: Mapping[int, Track], complete_at: float, now: float, *, is_importing: bool = False
+) -> Log | None:
     """Say whether hangs are watched, once that is known. All workers last had a working hook at ``complete_at``."""
     if complete_at == now and is_training(tracks):
         if not (reason := why_devices_are_unseen(tracks)):
@@ -177,6 +179,8 @@ def describe_coverage(watch: HangWatch, tracks: Mapping[int, Track], complete_at
         is_settled = now > watch.unobstructed_at + Limits.stall_s  # The first collectives may still be under way.
         return Log(f"hangs are watched only with a limit of {limit}: {reason}", "WARNING") if is_settled else None
     if now > complete_at + Limits.missing_hook_s:
+        if is_importing:
+            return Log("hang_timeout does not apply yet, because a warm interpreter is still importing")
         return Log("hangs are not watched while a worker's hook is off (hook=false), not loaded or failing", "WARNING")
     if tracks and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values()):
         return Log("hangs are not watched while no process group counts the workers' collectives", "WARNING")

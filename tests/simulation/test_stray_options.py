@@ -1,13 +1,13 @@
 """A newcomer with other options than the job's gets the error, and the members go on."""
 
 import pytest
-from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, round_sizes, seconds_until_training, start
+from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
 
 from rallypoint.model.job.planning import REFUSE, plan_round
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import INTERRUPTED, Member, Record
 from rallypoint.model.job.rules import Rules
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
 
 
@@ -56,3 +56,13 @@ def test_a_member_whose_last_round_broke_before_it_got_its_ranks_is_not_refused(
     newcomer = Offer(Member("x", "x", "x", 0, "x"), node_rank=1)
     plan = plan_round(Rules(1, 2), first._replace(round_id="2", round=2), None, [member, newcomer], "3")
     assert (plan.action, plan.nodes) == (REFUSE, (newcomer,))
+
+
+@pytest.mark.parametrize("backend", EVERY_BACKEND)
+@pytest.mark.parametrize(("host_of_b", "host_of_c", "warnings"), [("A", "", 1), ("", "", 0), ("A", "A", 0)])
+def test_a_standby_on_an_idle_host_points_out_two_nodes_on_one_host(backend, host_of_b, host_of_c, warnings):
+    with SimulatedCluster(JobSpec(backend, 2, 2, 0)) as cluster:
+        start(cluster, "AB", B=NodeSpec(host=host_of_b))
+        cluster.start_node("C", NodeSpec(host=host_of_c))
+        cluster.advance(10)
+        assert log_of(cluster, "C").count("2 nodes of the round are on the same host") == warnings

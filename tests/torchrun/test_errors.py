@@ -40,11 +40,19 @@ def test_another_program_keeps_its_tracebacks():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("options", "code"), [([], 1), (["--rdzv-conf=no_retry_exit_code=64"], 64)])
+@pytest.mark.parametrize(
+    ("conf", "program", "code", "says"),
+    [
+        ("no_retry_exit_code=64", "false", 64, "ChildFailedError"),
+        ("no_retry_exit_code=64,hook=maybe", "true", 64, "on or off"),
+        ("no_retry_exit_code=64", "missing-program", 1, "the workers of this node cannot be started"),
+    ],
+)
 @isolated(150)
-def test_a_final_failure_has_its_own_exit_code_only_on_request(options, code):
-    launch = ["--rdzv-backend=rallypoint-c10d", *options, "--no-python", "false"]
+def test_only_a_final_failure_has_the_exit_code_that_was_asked_for(conf, program, code, says):
+    launch = ["--rdzv-backend=rallypoint-c10d", f"--rdzv-conf={conf}", "--no-python", program]
     command = [sys.executable, "-m", "torch.distributed.run", *launch]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == code
-    assert "ChildFailedError" in done.stderr
+    assert says in done.stderr
+    assert ("Traceback" in done.stderr) == (program == "false")

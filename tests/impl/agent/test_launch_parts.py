@@ -152,20 +152,6 @@ def test_only_an_explained_error_of_torchrun_loses_its_traceback(level, cause, i
     assert _show(ValueError("another")) == ["traceback"]
 
 
-@pytest.mark.parametrize("level", ["", "DEBUG"])
-@pytest.mark.parametrize("function", ["_parse_rendezvous_config", "main"])
-@in_own_process
-def test_only_an_error_in_parsing_the_options_gets_the_advice_on_lists(level, function):
-    os.environ["LOGLEVEL"] = level
-    sys.excepthook = lambda *_: print("traceback", file=sys.stderr)
-    output.explain_unparsable_conf()
-    try:
-        exec(f"def {function}(): int('x')\n{function}()", {})
-    except ValueError as error:
-        [line] = _show(error)
-    assert ("42+43" in line) == (line != "traceback") == (function != "main" and not level)
-
-
 def _show(error: Exception) -> list[str]:
     with redirect_stderr(StringIO()) as text:
         sys.excepthook(type(error), error, error.__traceback__)

@@ -229,3 +229,16 @@ def test_the_signal_of_a_peer_waits_for_no_hook_if_the_handlers_are_known(is_new
             node.workers.forward_signal(SIGTERM, [SIGTERM])
         assert sorted(node.sent) == [(0, SIGTERM, False), (1, SIGTERM, False)]
         assert ask.called == is_new
+
+
+@pytest.mark.parametrize(("is_warm", "had_hook"), [(True, False), (True, True), (False, False)])
+def test_a_warm_interpreter_that_still_imports_is_not_taken_for_a_failing_hook(is_warm, had_hook):
+    clock, told = SimpleNamespace(monotonic=lambda: 0), set()
+    samples = [{0: Sample(WAITING)}] if had_hook else []
+    processes = SimpleNamespace(running={0}, read_samples=lambda: samples.pop() if samples else {})
+    with replaced(hangs, "time", clock), replaced(hangs, "TcpStore", lambda *_: SimpleNamespace(add=lambda *_: 0)):
+        watch = hangs.WorkerWatch(processes, 60, ("", 0), told, is_warm=is_warm)
+        for now in range(30):
+            clock.monotonic = lambda now=now: now
+            watch.sample_when_due(is_ending=False)
+    assert ("still importing" in str(told)) == (is_warm and not had_hook) != ("hook is off" in str(told))

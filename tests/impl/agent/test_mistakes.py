@@ -1,0 +1,143 @@
+"""A wrong launch line gets a sentence that names the mistake, and a right one gets none."""
+
+import os
+import shlex
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from torch.distributed import run
+from torch.distributed.elastic.rendezvous.utils import _parse_rendezvous_config
+
+from rallypoint.impl import torchrun
+from rallypoint.impl.agent.mistakes import _find_invalid_values, find_mistakes
+from rallypoint.impl.core.options import read_options
+
+SRUN = "SLURM_JOB_NUM_NODES=2 SLURM_STEP_ID=0 SLURM_STEP_NUM_NODES=2"
+TWO = "--nnodes=2 --rdzv-endpoint=node-1"
+
+
+@pytest.fixture
+def type_line(tmp_path, monkeypatch):
+    """Return a function that sets the variables with which a line begins, and parses the rest as torchrun does."""
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    for name in [name for name in os.environ if name.startswith(("SLURM_", "PET_", "TORCHELASTIC_", "LOGLEVEL"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setattr(sys, "excepthook", lambda *_: print("traceback", file=sys.stderr))
+
+    def parse(line):
+        words = shlex.split(line)
+        while words[0][0].isupper():
+            monkeypatch.setenv(*words.pop(0).split("=", 1))
+        for name in ("argv", "orig_argv"):
+            monkeypatch.setattr(sys, name, ["torchrun", "--rdzv-backend=rallypoint-c10d", *words])
+        return run.parse_args(sys.argv[1:])
+
+    return parse
+
+
+def warnings_for(args):
+    options = read_options(_parse_rendezvous_config(args.rdzv_conf), "c10d")
+    return list(find_mistakes(args, options, run.parse_min_max_nnodes(args.nnodes)))
+
+
+@pytest.mark.parametrize(
+    ("line", "says"),
+    [
+        ("trian.py", "trian.py does not exist"),
+        ("--no-python ./train.py", "no executable file"),
+        ("-m train.py", "Leave out -m"),
+        ("-m no_such_package.train", "there is no module"),
+        ("--rdzv-conf=preload=on --rdzv-conf hang_timeout=5 train.py", "a value of preload has no effect"),
+        ("PET_RDZV_CONF=hook=off --rdzv_conf=preload=on train.py", "a value of hook has no effect"),
+        ("--rdzv-conf=hang-timeout=5,hang_timeout=6 train.py", "a value of hang_timeout has no effect"),
+        ("train.py --rdzv-conf=preload=on", "stands after train.py"),
+        ("--nnodes=2 --rdzv-endpoint=node-1:0 train.py", "port 0"),
+        ("--signals-to-handle=SIGINT,TERM train.py", "no effect for TERM"),
+        ("--local-addr=node-1:29400 train.py", "has a port"),
+        ("--nnodes=2 --node-rank=2 --master-addr=node-1 train.py", "count from 0"),
+        ("--nnodes=1:2 --rdzv-conf=join_timeout=20 train.py", "only with all 2 nodes"),
+        (f"{SRUN} SLURM_STEP_NUM_TASKS=16 {TWO} train.py", "--ntasks-per-node=1"),
+        (f"SLURM_STEP_ID=0 SLURM_NNODES=2 SLURM_NTASKS=4 {TWO} train.py", "--ntasks-per-node=1"),
+        (f"{SRUN} SLURM_STEP_NUM_TASKS=2 --nnodes=4 train.py", "this Slurm job has 2"),
+        (f"SLURM_JOB_NUM_NODES=2 {TWO} train.py", "write srun before torchrun"),
+        (f"{SRUN} --nnodes=2 --rdzv-endpoint=localhost:29400 train.py", "the name of one machine"),
+    ],
+)
+def test_a_mistake_gets_one_warning(line, says, type_line):
+    [warning] = warnings_for(type_line(line))
+    assert says in warning
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "train.py --nnodes=3",
+        "-m train",
+        "-m json.tool",
+        "--no-python true",
+        "train_${local_rank}.py",
+        "PET_RDZV_CONF=hook=off --rdzv-conf=preload=on,hook=off train.py",
+        "--rdzv-endpoint=localhost:0 --local-addr=::1 train.py",
+        "--nnodes=2 --node-rank=1 --master-addr=node-1 --rdzv-conf=join_timeout=20 train.py",
+        f"{SRUN} SLURM_STEP_NUM_TASKS=2 {TWO} train.py",
+        f"{SRUN} SLURM_STEP_NUM_TASKS=4 --nnodes=4 --rdzv-endpoint=node-1 train.py",
+        f"SLURM_JOB_NUM_NODES=2 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=1 SLURM_STEP_NUM_TASKS=1 {TWO} train.py",
+        "SLURM_JOB_NUM_NODES=1 SLURM_NTASKS=many train.py",
+    ],
+)
+def test_a_right_line_gets_no_warning(line, type_line):
+    assert warnings_for(type_line(line)) == []
+
+
+def test_arguments_of_another_launcher_may_have_any_type(type_line):
+    args = type_line("--nnodes=2 train.py")
+    args.node_rank = args.rdzv_endpoint = None
+    assert warnings_for(args) == []
+
+
+@pytest.mark.parametrize(
+    ("option", "says"),
+    [
+        ("--rdzv-conf=preload", "'preload' is not NAME=VALUE. A switch needs a value"),
+        ("--rdzv-conf=fatal_exit_codes=42,43", "42+43"),
+        ("--rdzv-conf=password=one,two", "an option after the password is not"),
+        ("--nnodes=2-4", "MIN:MAX"),
+        ("--nnodes=4:2", "MIN:MAX"),
+        ("--max-restarts=-1", "max_restarts must be"),
+        ("--rdzv-backend=rallypoint_c10d", "choose one of rallypoint, rallypoint-c10d"),
+        ("LOGLEVEL=DEBUG --nnodes=0", "traceback"),
+        ("--rdzv-backend=c10d --nnodes=0", "traceback"),
+    ],
+)
+def test_a_line_that_torchrun_rejects_gets_one_sentence(option, says, type_line, capsys):
+    args = type_line(f"{option} train.py")
+    torchrun.rallypoint()
+    with mock.patch.dict(os.environ), pytest.raises((ValueError, AssertionError)) as caught:
+        run.run(args)
+    capsys.readouterr()
+    sys.excepthook(caught.type, caught.value, caught.tb)
+    [line] = capsys.readouterr().err.splitlines()
+    assert says in line
+
+
+@given(st.lists(st.sampled_from(["a", "=", ",", " ", ";", "\n", "'"]), max_size=7).map("".join))
+def test_every_conf_that_pytorch_cannot_parse_is_explained(conf):
+    args = run.parse_args(["--rdzv-backend=rallypoint-c10d", f"--rdzv-conf={conf}", "train.py"])
+    try:
+        _parse_rendezvous_config(conf)
+    except ValueError:
+        assert "is not NAME=VALUE" in next(_find_invalid_values(args))
+    else:
+        assert list(_find_invalid_values(args)) == []
+
+
+@pytest.mark.parametrize(("line", "is_lost"), [("--standalone train.py", True), ("train.py --standalone", False)])
+def test_a_backend_that_standalone_replaces_is_pointed_out(line, is_lost, type_line, caplog):
+    type_line(line)
+    torchrun.rallypoint()
+    assert ("--standalone replaces" in caplog.text) == is_lost
