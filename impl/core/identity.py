@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import socket
 import time
@@ -17,18 +18,24 @@ from typing import NamedTuple
 from rallypoint.model.job.node_ids import ID_FORM
 
 _MEMBERS = "rallypoint/members"
+_NAME_SEPARATOR = "~"
 
 
-def new_identity() -> str:
-    """Return an id that is unique to one attempt to join, and that an operator can read."""
-    host = "".join(letter if letter.isalnum() or letter == "-" else "-" for letter in socket.gethostname())
+def new_identity(node_name: str = "") -> str:
+    """Return an id that is unique to one attempt to join, and that an operator can read.
+
+    The node's name in the log follows the host's if they differ. That name alone may not be unique.
+    """
+    host, name = re.sub(r"[\W_]", "-", socket.gethostname()), re.sub(r"[^\w.:]|_", "-", node_name)
+    if name not in ("", host):
+        host += _NAME_SEPARATOR + name
     return f"{host}-{os.getpid()}-{int(time.time()):08x}{secrets.token_hex(6)}"
 
 
 def host_of(identity: str) -> str:
-    """Return the host in an id, or the whole id if it has another form."""
+    """Return the host in an id as the log names it, or the whole id if it has another form."""
     form = ID_FORM.fullmatch(identity)
-    return form["host"] if form else identity
+    return form["host"].rpartition(_NAME_SEPARATOR)[2] if form else identity
 
 
 def join_time_of(identity: str) -> int | None:

@@ -73,6 +73,8 @@ class Rendezvous(ABC, Generic[W]):
     """
 
     where = "etcd"
+    node_name = ""
+    """How the job's log names this node, if it has our agent."""
     lists_every_node = False
     """See the field of this name in the job's ``Link``."""
     trace: Trace | None
@@ -161,6 +163,11 @@ class Rendezvous(ABC, Generic[W]):
         """What this node is waiting for while it joins."""
         hosts = printable(list_names(sorted(self._joined_hosts(self._worker), key=natural_key)))
         return self._driver.cut_off or self._waited_for + f": {hosts}" * bool(hosts)
+
+    @property
+    def waits_behind_round(self) -> bool:
+        """Whether this node waits behind a complete round, in a store that answers."""
+        return self._waits_as_standby and not self._driver.cut_off
 
     @property
     def hosts_store(self) -> bool:

@@ -160,7 +160,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
             unfinished.pop_all()
 
     def _attempt_join(self) -> Worker:
-        ended = self._run_machine(new_identity())
+        ended = self._run_machine(new_identity(self.node_name))
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
         return ended
 

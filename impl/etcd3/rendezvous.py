@@ -168,7 +168,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     def _attempt_join(self) -> Worker:
         if self._driver.agent_store is None:
             self.prepare_worker_store(None)
-        ended = self._run_machine(new_identity())
+        ended = self._run_machine(new_identity(self.node_name))
         if self.policy is not None and ended.pc == machine.MEMBER:
             self._job_lease.hold()
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others

@@ -98,7 +98,7 @@ class Connections:
             return self._joined(self._handler.rejoin(action.seconds))
         self.standby.start()
         try:
-            with progress_logged(lambda: self._rendezvous.waiting_for):
+            with progress_logged(self.standby.describe_wait):
                 if isinstance(action, JoinBriefly):
                     return self._join_briefly(action)
                 return self._joined(self._handler.next_rendezvous())

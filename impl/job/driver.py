@@ -117,6 +117,7 @@ class Driver:
         bell = rendezvous.job_bell()
         setup = self._describe_setup(rules, spec, is_notified=bell is not None)
         _runs_of_this_process.add(handler.run_id)
+        rendezvous.node_name = setup.label
         self._trace = JobTrace(setup)
         self._job = JobStore(rendezvous.job_store(), bell, self._trace)
         self._announcer = Announcer(self._job)

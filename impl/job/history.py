@@ -36,7 +36,7 @@ class History:
         self._has_ended = False
         self.have_workers_failed = False
         """Whether the agent exits with the failure of its workers, which is no exception."""
-        self._write("start", setup.started_at, format=FORMAT, pid=setup.pid)
+        self._write("start", time.monotonic(), format=FORMAT, pid=setup.pid)
 
     @property
     def tally(self) -> Tally:

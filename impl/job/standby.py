@@ -24,6 +24,7 @@ from rallypoint.model.job.messages import describe_crowding
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
+from rallypoint.model.text import count_nodes
 
 WATCH_INTERVAL_S = 1.0
 
@@ -49,6 +50,13 @@ class StandbyWatch:
     def stop(self) -> None:
         """The thread ends at once, or after the request that is under way."""
         self._done.set()
+
+    def describe_wait(self) -> str:
+        """Say what the joining node waits for. A node for which the running round has room is no standby."""
+        size, rules = len(self.witness.members), self._rules
+        if self._rendezvous.waits_behind_round and size + rules.node_unit > rules.max_nodes:
+            return f"waiting as a standby, because the running round is full with {count_nodes(size)}"
+        return self._rendezvous.waiting_for
 
     def _watch(self, done: threading.Event) -> None:
         job, watcher = None, LivenessWatcher("", 0, "")

@@ -23,12 +23,14 @@ from rich.text import Text
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import NEW_FOLDER, file_option, json_option, write_json
 from rallypoint.cli.shared.sight import RunInspector, find_local_endpoint, inspector_options
+from rallypoint.cli.status import wording
 from rallypoint.cli.status.folders import show_folders
-from rallypoint.cli.status.report import Member, Report, clock, span
+from rallypoint.cli.status.report import MISSING, Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.roster import RoundSummary
 from rallypoint.model.text import printable
 
 PERIOD = 0.5  # The seconds between two reads of --watch.
@@ -44,6 +46,9 @@ MAX_DOCUMENT_LENGTH = 400
 @click.option("--run-id", help="The id of the run: torchrun's --rdzv-id. It is not needed if there is only one run.")
 @click.option("--watch", is_flag=True, help="Follow the run until Ctrl-C. Nothing is written to it.")
 @click.option("--metrics", is_flag=True, help="Print metrics for Prometheus instead.")
+@click.option(
+    "--internals", is_flag=True, help="Add the protocol's own view: its state, node ids, leases and next steps."
+)
 @click.option(
     "--keep-alive-ttl",
     default=str(OPTIONS["keep_alive_ttl"].default),
@@ -65,18 +70,19 @@ def command(
     With LOG_DIR, show the history that the agents have written under torchrun's --log-dir, during the job or after it.
     Give several folders if each node has its own.
 
-    The job's round is the "round N" of the log and the workers' RALLYPOINT_ROUND. The protocol below it has its own
-    numbers and node ids.
+    The job's round is the "round N" of the log and the workers' RALLYPOINT_ROUND. Nodes have the names and
+    ranks of the log.
 
     Without --run-id, this shows the only run, or lists the runs if there are several. The exit code is 0, or 1 if a
     run's document is invalid or in a state that the protocol cannot reach. It is 2 with one line on stderr if the
     server cannot be used, or has no such run. With --watch, it is 0 after Ctrl-C.
     """
     watch, metrics, endpoint = options.pop("watch"), options.pop("metrics"), options.pop("endpoint")
+    internals = options.pop("internals")
     if folders:
-        if watch or endpoint:
+        if watch or endpoint or internals:
             raise UnusableError(
-                "unusable options", "--watch and --endpoint are for a store", "leave them or LOG_DIR out"
+                "unusable options", "--endpoint, --watch and --internals are for a store", "leave them or LOG_DIR out"
             )
         show_folders(folders, run_id, json_file, html_file, metrics=metrics)
         return 0
@@ -90,14 +96,16 @@ def command(
         endpoint = find_local_endpoint(run_id, **options)
     with closing(RunInspector(endpoint, **options)) as inspector:
         if not watch:
-            return _show_once(inspector, run_id, json_file, metrics=metrics)
+            return _show_once(inspector, run_id, json_file, metrics=metrics, internals=internals)
         followed_id = only_run_id(inspector, "nothing to follow") if run_id is None else run_id
         with suppress(KeyboardInterrupt), Live(console=wide_console(), auto_refresh=False) as live:
-            _follow(inspector, followed_id, json_file, live)
+            _follow(inspector, followed_id, json_file, live, internals=internals)
         return 0
 
 
-def _show_once(inspector: RunInspector, run_id: str | None, json_file: Path | None, *, metrics: bool) -> int:
+def _show_once(
+    inspector: RunInspector, run_id: str | None, json_file: Path | None, *, metrics: bool, internals: bool
+) -> int:
     """Print one run or all of them, and return the exit code."""
     if run_id is None:
         reports = inspector.reports(leases=metrics or json_file is not None)
@@ -108,10 +116,11 @@ def _show_once(inspector: RunInspector, run_id: str | None, json_file: Path | No
 
         click.echo(exposition(reports), nl=False)
     elif run_id is not None:
-        wide_console().print(_render_report(inspector, run_id, reports[run_id]))
+        wide_console().print(_render_report(inspector, run_id, reports[run_id], internals=internals))
     elif len(reports) == 1 and not inspector.refused:
         [(only_id, summary)] = reports.items()
-        wide_console().print(_render_report(inspector, only_id, _with_details(inspector, only_id, summary)))
+        report = _with_details(inspector, only_id, summary)
+        wide_console().print(_render_report(inspector, only_id, report, internals=internals))
     else:
         _show_all(reports, inspector)
     if json_file:
@@ -172,35 +181,30 @@ def _show_all(reports: Mapping[str, Report], inspector: RunInspector) -> None:
 # --- text and JSON ----------------------------------------------------------------------------------------------------
 
 
-def _render_report(inspector: RunInspector, run_id: str, report: Report) -> Group:
-    """Return the full report of one run: its facts, its nodes, its next steps, and whether the model allows it."""
+def _render_report(inspector: RunInspector, run_id: str, report: Report, *, internals: bool) -> Group:
+    """Return the full report of one run: its facts, its nodes, and whether the model forbids its state."""
     parts: list[Table | Text] = [_facts_table(inspector, run_id, report)]
-    if report.members:
-        parts.append(_members_table(report))
-    if prospects := report.prospects():
-        parts.append(_table("what can happen next", ("who", "what", "when"), _forecast_rows(report, prospects)))
+    if report.nodes:
+        parts.append(_nodes_table(report))
+    if internals:
+        parts += _render_internals(report)
     if report.doubts:
         parts += [Text.assemble(("impossible state: ", "bold red"), printable(doubt)) for doubt in report.doubts]
         parts.append(Text(_advice(report), "bold"))
-    elif report.doubts is not None:
-        parts.append(Text("the model can be in this state", "green"))
     return Group(*parts)
 
 
 def _facts_table(inspector: RunInspector, run_id: str, report: Report) -> Table:
     """Return the head of a report: one labelled row for each fact that is known."""
     facts = Table.grid(padding=(0, 2))
-    facts.add_row("run", printable(f"{run_id} ({report.directory} on {inspector.first.endpoint})"))
+    facts.add_row("run", printable(f"{run_id} (on {inspector.first.endpoint})"))
     facts.add_row("state", Text(printable(report.state), "bold"))
     for label, text in _job_rows(report):
         facts.add_row(label, text)
-    if report.missing:
-        lines = [printable(node) for node in report.missing[:MAX_MISSING_ROWS]]
-        if len(report.missing) > MAX_MISSING_ROWS:
-            lines.append(f"and {len(report.missing) - MAX_MISSING_ROWS} more (--json FILE has all)")
-        facts.add_row("missing", Text("\n".join(lines), "bold red"))
+    if missing := report.missing_names:
+        facts.add_row("missing", Text(_list_missing(missing), "bold red"))
     if report.awaited:
-        facts.add_row("waiting for", printable(report.awaited))
+        facts.add_row("waiting for", printable(report.awaited_names))
     if report.since is not None:
         facts.add_row("since", f"{clock(report.since)}, for {span(time.time() - report.since)}")
     if report.then:
@@ -208,13 +212,14 @@ def _facts_table(inspector: RunInspector, run_id: str, report: Report) -> Table:
     if report.directory_left is not None:
         expires = f"all its keys expire in {report.directory_left} s (defect L-A)"
         facts.add_row("directory", f"a node of PyTorch has created it, so {expires}")
-    document = report.document
-    if len(document) >= MAX_DOCUMENT_LENGTH:
-        document = f"{document[:MAX_DOCUMENT_LENGTH]}..."
-    facts.add_row("protocol", printable(document))
-    if report.record is not None:
-        facts.add_row("", Text("The protocol's numbers and ranks are internal: they differ from the job's.", "dim"))
     return facts
+
+
+def _list_missing(missing: Sequence[str]) -> str:
+    lines = [printable(node) for node in missing[:MAX_MISSING_ROWS]]
+    if len(missing) > MAX_MISSING_ROWS:
+        lines.append(f"and {len(missing) - MAX_MISSING_ROWS} more (--json FILE has all)")
+    return "\n".join(lines)
 
 
 def _job_rows(report: Report) -> Iterator[tuple[str, Text]]:
@@ -225,31 +230,66 @@ def _job_rows(report: Report) -> Iterator[tuple[str, Text]]:
         return
     size = f"nodes: {len(roster.members)} (largest {roster.largest_size}); restarts: {record.restarts}"
     yield "job", Text(printable(f"round {record.round} {record.phase}; {size}"))
+    if roster.time_lost.seconds:
+        remark = f", without the start of round {record.round} (the job's --log-dir has that, too)"
+        yield "time lost", Text(wording.describe_time_lost(roster.time_lost) + remark)
     if record.first_failure is not None:
         yield "first failure", Text(printable(_describe_failure(record.first_failure)), "bold red")
-    ranks = [f"{rank}: {member.label}" for rank, member in enumerate(roster.members[:ROWS])]
-    if len(roster.members) > ROWS:
-        ranks.append("...")
-    yield "node ranks", Text(printable(", ".join(ranks)))
-    yield "history", Text("\n".join(printable(str(summary)) for summary in roster.history))
+    if report.failures:
+        yield "failures", Text(wording.list_failed_hosts(report.failures))
+    yield "history", Text("\n".join(printable(f"{_time_of_day(it.started)} {it}") for it in roster.history))
+
+
+def _nodes_table(report: Report) -> Table:
+    """If the table is cut short, it keeps the nodes that are missing, and then those that are no members."""
+    urgent_first = sorted(enumerate(report.nodes), key=lambda pair: (pair[1].role != MISSING, pair[1].role == "member"))
+    rows = (
+        (name, "" if rank is None else str(rank), role, "" if ago is None else f"{ago:g} s ago")
+        for _, (name, rank, role, ago) in sorted(urgent_first[:ROWS])
+    )
+    nodes = _table("nodes", ("node", "rank", "role", "last heartbeat"), rows)
+    if len(report.nodes) > ROWS:
+        nodes.caption = f"and {len(report.nodes) - ROWS} more (--json FILE has all)"
+    return nodes
+
+
+def _render_internals(report: Report) -> Iterator[Table | Text]:
+    """Yield the protocol's own view, whose numbers and ranks differ from those of the job."""
+    facts, document = Table.grid(padding=(0, 2)), report.document
+    if len(document) >= MAX_DOCUMENT_LENGTH:
+        document = f"{document[:MAX_DOCUMENT_LENGTH]}..."
+    facts.add_row("protocol", printable(document))
+    facts.add_row("keys", printable(report.directory))
+    if report.missing:
+        facts.add_row("missing", _list_missing(report.missing))
+    yield facts
+    if report.members:
+        yield _members_table(report)
+    if prospects := report.prospects():
+        yield _table("what can happen next", ("who", "what", "when"), _forecast_rows(report, prospects))
+    if report.doubts == ():
+        yield Text("the model can be in this state", "green")
 
 
 def _describe_failure(failure: Failure) -> str:
     return f"in round {failure.round}, {failure}"
 
 
-def _time_of_day(seconds: int | None) -> str:
-    return "" if seconds is None else clock(seconds)
+def _time_of_day(seconds: float | None) -> str:
+    """A damaged roster may hold a time that no calendar has."""
+    with suppress(OverflowError, OSError, ValueError):
+        return "" if seconds is None else clock(int(seconds))
+    return ""
 
 
 def _members_table(report: Report) -> Table:
-    """Return the table of nodes. Lost ones come first, so that they are shown even if the table is cut short."""
+    """Return the protocol's table of nodes. Lost ones come first, so that they are shown if the table is cut short."""
     shown = sorted(report.members, key=lambda member: member.alive)[:ROWS]
     rows = (
         (report.name_of(member.who), member.who, member.role, _describe_lease(member), _time_of_day(member.since))
         for member in shown
     )
-    nodes = _table("nodes", ("node", "protocol id", "protocol role", "lease", "joined at"), rows)
+    nodes = _table("nodes in the protocol", ("node", "protocol id", "protocol role", "lease", "joined at"), rows)
     if len(report.members) > ROWS:
         nodes.caption = f"and {len(report.members) - ROWS} more (--json FILE has all)"
     return nodes
@@ -319,6 +359,7 @@ def _report_json(inspector: RunInspector, run_id: str, report: Report) -> dict[s
         "directory_ttl_left": report.directory_left,
         "versions": report.versions,
         "members": [member._asdict() for member in report.members],
+        "nodes": [row._asdict() for row in report.nodes],
         "next": [{**step._asdict(), "seconds": report.left.get(step.key or "")} for step in report.prospects()],
         "reachable": None if report.doubts is None else not report.doubts,
         "doubts": list(report.doubts or ()),
@@ -338,14 +379,22 @@ def _job_json(report: Report) -> dict[str, Any] | None:
         "nodes": [member.label for member in report.roster.members],
         "largest_size": report.roster.largest_size,
         "total_down_s": report.roster.total_down_s,
-        "history": [{**summary._asdict(), "text": str(summary)} for summary in report.roster.history],
+        "time_lost_s": report.roster.time_lost.seconds,
+        "failures": [{"host": it.host, "kind": it.kind, "times": it.times} for it in report.failures],
+        "history": [_round_json(summary) for summary in report.roster.history],
     }
+
+
+def _round_json(summary: RoundSummary) -> dict[str, Any]:
+    fields = {name: value for name, value in summary._asdict().items() if name != "total_lost"}
+    failures = [{"host": it.host, "node": it.node, "kind": it.kind} for it in summary.failures]
+    return {**fields, "failures": failures, "text": str(summary)}
 
 
 # --- --watch ----------------------------------------------------------------------------------------------------------
 
 
-def _follow(inspector: RunInspector, run_id: str, json_file: Path | None, live: Live) -> NoReturn:
+def _follow(inspector: RunInspector, run_id: str, json_file: Path | None, live: Live, *, internals: bool) -> NoReturn:
     """Follow a run until Ctrl-C. A terminal is updated in place, and any other output gets one report per change."""
     console = live.console
     previous = object()
@@ -363,7 +412,8 @@ def _follow(inspector: RunInspector, run_id: str, json_file: Path | None, live: 
         if report is not None:
             if has_changed and json_file:
                 write_json(json_file, _report_json(inspector, run_id, report))
-            shown = Group(Text(time.strftime("%H:%M:%S"), "dim"), _render_report(inspector, run_id, report))
+            rendered = _render_report(inspector, run_id, report, internals=internals)
+            shown = Group(Text(time.strftime("%H:%M:%S"), "dim"), rendered)
             if console.is_terminal:
                 live.update(shown, refresh=True)
             elif has_changed:

@@ -23,7 +23,6 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import list_names, printable
 
 MAX_ROUNDS = 20
-MAX_HOSTS = 10
 MAX_PROBLEMS = 5
 
 
@@ -73,8 +72,8 @@ def _render_job(job: Job) -> Group:
     facts.add_row("time lost", wording.describe_time_lost(job.time_lost))
     if job.seconds_in("unseen"):
         facts.add_row("", Text(wording.UNSEEN, "dim"))
-    if hosts := wording.rank_hosts(job.failures)[:MAX_HOSTS]:
-        facts.add_row("failures", "\n".join(printable(f"{host}: {kinds}") for host, _, kinds in hosts))
+    if job.failures:
+        facts.add_row("failures", wording.list_failed_hosts(job.failures))
     if not job.rounds:
         return Group(facts)
     rows = [_round_row(job, round) for round in job.rounds[-MAX_ROUNDS:]]

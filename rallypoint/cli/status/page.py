@@ -19,7 +19,6 @@ from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.text import count_nodes, list_names, printable
 
 MAX_LANES = 48
-MAX_HOSTS = 10
 OPEN_ROUNDS = 25
 MAX_ROUNDS = 1000
 COLUMNS = 1000  # Periods of one kind that are closer than one of so many columns become one bar.
@@ -233,13 +232,13 @@ def _draw_hosts(job: Job) -> _Markup:
             _tag("td.wide", kinds),
             _tag("td.lost", wording.describe_duration(cost[host] / 1000)),
         )
-        for host, times, kinds in hosts[:MAX_HOSTS]
+        for host, times, kinds in hosts[: wording.MAX_HOSTS]
     ]
     content = [
         _draw_table(("Host", "Failures", "What happened", "Time lost"), rows) if rows else _tag("p.soft", "None.")
     ]
-    if len(hosts) > MAX_HOSTS:
-        content.append(_tag("p.soft", f"{len(hosts) - MAX_HOSTS} more hosts have failed. --json FILE has all."))
+    if len(hosts) > wording.MAX_HOSTS:
+        content.append(_tag("p.soft", f"{len(hosts) - wording.MAX_HOSTS} more hosts have failed. --json FILE has all."))
     return _tag("section", _tag("h2", "Hosts that failed most"), *content)
 
 

@@ -5,7 +5,9 @@ A report has the same form for every protocol. ``cli/protocols`` fills it in, an
 
 from __future__ import annotations
 
+import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -16,8 +18,8 @@ from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINAB
 from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.fates import NO_FATES, add_up_failures, find_final_failures
-from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.record import Record
+from rallypoint.model.job.node_ids import ID_FORM, process_of
+from rallypoint.model.job.record import RUNNING, Label, Record
 from rallypoint.model.job.roster import HostFailure, Roster
 from rallypoint.model.text import count_nodes, describe_joined
 
@@ -25,6 +27,8 @@ TIMEOUT = 900  # torchrun's default timeout of a rendezvous, in seconds.
 LAST_CALL = 30  # The default length of a last call, in seconds.
 MOST = 100_000  # The most missing nodes that are listed. A larger count comes from a damaged document.
 WAITING = "waiting"
+MISSING = "missing"
+DYNAMIC_ID_FORM = re.compile(r"(?P<host>.+)_(?P<pid>[0-9]+)_[0-9]+(/plain)?")
 
 
 class Member(NamedTuple):
@@ -42,6 +46,17 @@ class Member(NamedTuple):
     """The seconds that remain of its lease, or None if it has none."""
     renewed_ago: float | None
     """How many seconds ago the lease was renewed, or None if that is unknown."""
+
+
+class NodeRow(NamedTuple):
+    """A node in the terms of the job's log."""
+
+    name: str
+    rank: int | None
+    """Its rank in the job's latest round, if it has one."""
+    role: str
+    """It is "member", "standby", "joining" or MISSING."""
+    renewed_ago: float | None
 
 
 @dataclass(frozen=True)
@@ -115,16 +130,58 @@ class Report:
         return [member for member in self.members if member.role != WAITING]
 
     @cached_property
-    def _labels(self) -> dict[str, str]:
-        """The nodes' names in the log, by node id and also by process, because a node that rejoins has a new id."""
-        labelled = [member for member in self.roster.members if member.label]
-        return {
-            key: member.label for member in labelled for key in (member.rendezvous_id, process_of(member.rendezvous_id))
-        }
+    def _labels(self) -> dict[Label, str]:
+        """The names in the log by process, because a node that joins again has a new id."""
+        return {_locate(member.rendezvous_id): member.label for member in self.roster.members if member.label}
+
+    @cached_property
+    def _processes_by_host(self) -> Counter[str]:
+        return Counter(process.hostname for process in {*self._labels, *(_locate(it.who) for it in self.members)})
 
     def name_of(self, node_id: str) -> str:
-        """Return the name that the job's log has for a node. A node outside the job's latest round has its host's."""
-        return self._labels.get(node_id) or self._labels.get(process_of(node_id)) or host_of(node_id)
+        """Return the name that the job's log has for a node, or would have if the node were a member."""
+        process = _locate(node_id)
+        is_shared = self._processes_by_host[process.hostname] > 1
+        return self._labels.get(process) or (process.encode() if is_shared else process.hostname)
+
+    @cached_property
+    def nodes(self) -> tuple[NodeRow, ...]:
+        """The members of the job's latest round by rank, and then all other nodes that are here."""
+        present = {_locate(it.who): it for it in sorted(self.members, key=lambda member: member.alive)}
+        rows = []
+        by_id = {member.who: member for member in self.members}  # Two containers may agree in host and process id.
+        for rank, member in enumerate(self.roster.members):
+            found = by_id.get(member.rendezvous_id) or present.get(_locate(member.rendezvous_id))
+            rows.append(NodeRow(member.label, rank, self._describe_role(found), found and found.renewed_ago))
+        ranked = {member.rendezvous_id for member in self.roster.members}
+        back = {present[it].who for it in map(_locate, ranked - by_id.keys()) if it in present}
+        for found in (member for member in self.members if member.who not in ranked and member.who not in back):
+            is_ranked = self.record is None and found.role.startswith("member ")  # Then the protocol gives the ranks.
+            own_rank = int(found.role.removeprefix("member ")) if is_ranked else None
+            rows.append(NodeRow(self.name_of(found.who), own_rank, self._describe_role(found), found.renewed_ago))
+        return tuple(rows)
+
+    def _describe_role(self, member: Member | None) -> str:
+        if self.status == CLOSED:
+            return "member" if member is None or member.role != WAITING else "standby"
+        if member is None or not member.alive:
+            return MISSING
+        if self.status != FINAL:
+            return "joining"
+        if member.role == WAITING:
+            return "standby" if len(self._participants) >= self.highest or self._has_no_room else "joining"
+        is_left_over = self.record is not None and self.record.phase == RUNNING and self._has_unit
+        return "standby" if is_left_over and _locate(member.who) not in self._labels else "member"
+
+    @property
+    def _has_unit(self) -> bool:
+        return (self.roster.node_unit or 1) > 1
+
+    @property
+    def _has_no_room(self) -> bool:
+        """Are the nodes that are here too few for another ``node_unit``?"""
+        living = sum(member.alive for member in self.members)
+        return min(living, self.highest) < len(self.roster.members) + (self.roster.node_unit or 1)
 
     @property
     def since(self) -> int | None:
@@ -142,9 +199,9 @@ class Report:
         if self.status == CLOSED or self.broken:
             return ()
         missing = [
-            f"{self._labels.get(member.who, member.who)} ({member.role}; its lease has run out, or it has left)"
-            for member in self.members
-            if not member.alive
+            f"{self._labels.get(_locate(it.who), it.who)} ({it.role}; its lease has run out, or it has left)"
+            for it in self.members
+            if not it.alive
         ]
         if self.met is not None and self.status != FINAL:
             version, last_round = self.met
@@ -152,6 +209,25 @@ class Report:
             missing += _describe_missing_nodes(version, last_round, present, self.name_of)
         missing += ["a former node (it has left, or was lost)"] * min(self.nameless, MOST)
         return tuple(missing)
+
+    @property
+    def missing_names(self) -> list[str]:
+        """Names the ``missing`` nodes without the protocol's ids and numbers."""
+        if not self.missing:
+            return []
+        of_round = "" if self.record is None else f" in round {self.record.round}"
+        names = [
+            row.name if row.rank is None else f"{row.name} (rank {row.rank}{of_round})"
+            for row in self.nodes
+            if row.role == MISSING
+        ]
+        return names or [text.partition(" (")[0] for text in self.missing]
+
+    @property
+    def awaited_names(self) -> str:
+        """The text of ``awaited``, with names in place of the protocol's ids."""
+        ids = {member.who for member in self.members}
+        return re.sub(r"[^\s,]+", lambda word: self.name_of(word[0]) if word[0] in ids else word[0], self.awaited)
 
     @property
     def ended(self) -> str:
@@ -214,6 +290,14 @@ class Report:
         if self.waiting and len(participants) < self.highest:
             return "the nodes restart their workers in a new round with the waiting ones"
         return "the round goes on until a node is lost or joins"
+
+
+def _locate(node_id: str) -> Label:
+    """Return the host and the process in the id of any protocol, or the whole id if it has another form."""
+    if form := ID_FORM.fullmatch(node_id):
+        return Label(host_of(node_id), form["pid"])
+    form = DYNAMIC_ID_FORM.fullmatch(node_id)
+    return Label(form["host"], form["pid"]) if form else Label(node_id)
 
 
 def member(name: str, role: str, *, alive: bool, left: int | None, ttl: float) -> Member:

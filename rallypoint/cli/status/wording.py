@@ -9,7 +9,9 @@ from rallypoint.cli.status.history import EXITED, RUNNING, SILENT, Job, Round
 from rallypoint.cli.status.report import clock, span
 from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.job.time_lost import TimeLost
+from rallypoint.model.text import printable
 
+MAX_HOSTS = 10
 UNSEEN = (
     "No hook saw collectives advance in some rounds, so the time before a fault was noticed and the workers' start-up "
     "count as training there."
@@ -65,3 +67,8 @@ def rank_hosts(failures: Iterable[HostFailure]) -> list[tuple[str, int, str]]:
         kinds = (f"{words.get(it.kind, it.kind)} {'once' if it.times == 1 else f'{it.times} times'}" for it in own)
         rows.append((host, sum(it.times for it in own), ", ".join(kinds)))
     return sorted(rows, key=lambda row: -row[1])
+
+
+def list_failed_hosts(failures: Iterable[HostFailure]) -> str:
+    """Return one line for each of the hosts that have failed most."""
+    return "\n".join(printable(f"{host}: {kinds}") for host, _, kinds in rank_hosts(failures)[:MAX_HOSTS])

@@ -39,6 +39,7 @@ def status(server: EtcdServer, prefix: str, capsys: pytest.CaptureFixture[str], 
         file = tmp_path / "status.json"
         file.write_text("{}")
         command = ["status", "--endpoint", endpoint, "--run-id", "job", "--prefix", prefix, "--json", str(file)]
+        command.append("--internals")
         code = main([*command, *arguments])
         printed = capsys.readouterr()
         assert "Traceback" not in printed.out + printed.err

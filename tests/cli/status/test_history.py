@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 
 import pytest
 from click.testing import CliRunner
@@ -15,21 +16,33 @@ from rallypoint.live.processes.network import isolated
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", BACKENDS)
 @isolated(300)
-def test_text_json_and_metrics_show_a_lost_node(backend, tmp_path):
+def test_text_json_and_metrics_show_a_standby_and_a_lost_node(backend, tmp_path):
     job = Job(backend, "1:2").started("AB")
+    where = ["--endpoint", job.endpoint, "--run-id", "job"]
+    job.start("C")
+    job.says("C", "waiting as a standby")
+    printed = CliRunner().invoke(command, where, catch_exceptions=False).output
+    rows = re.findall(r"^│ (\S+) +│ (\d*) +│ (\w+) ", printed, re.M)
+    assert rows == [("127.0.0.1", "0", "member"), ("127.0.0.2", "1", "member"), ("127.0.0.3", "", "standby")], printed
+    assert "protocol" not in printed
+    job.send_signal("C", signal.SIGTERM)
+    job.ends(C=1)
     job.kill("B")
     job.trains("A")
-    where = ["--endpoint", job.endpoint, "--run-id", "job"]
     printed = CliRunner().invoke(command, [*where, "--json", str(tmp_path / "status")], catch_exceptions=False).output
     told = json.loads((tmp_path / "status").read_text())["job"]
     assert (told["round"], told["nodes"], told["largest_size"]) == (2, ["127.0.0.1"], 2)
     line = told["history"][-1]["text"]
     assert ("lost 127.0.0.2" in line, line in printed, line in job.log("A")) == (True, True, True)
     assert re.search(r"^job +round 2 ", printed, re.M)
+    assert told["failures"] == [{"host": "127.0.0.2", "kind": "lost", "times": 1}]
+    assert told["time_lost_s"] > 0
+    printed = CliRunner().invoke(command, [*where, "--internals"], catch_exceptions=False).output
     assert re.search(r"^│ 127\.0\.0\.1 +│ \S+ +│ member 0 ", printed, re.M), printed
     metrics = CliRunner().invoke(command, [*where[:2], "--metrics"]).output
     for sample in ('job_nodes{run_id="job"} 1', 'job_largest_nodes{run_id="job"} 2', '{round="1",run_id="job"} 2'):
         assert sample in metrics
+    assert 'rallypoint_host_failures{host="127.0.0.2",kind="lost",run_id="job"} 1' in metrics
 
 
 @pytest.mark.ci

@@ -33,5 +33,8 @@ def test_how_a_job_has_ended(
         handler.shutdown()
     code, told, printed = status()
     assert (code, told["status"], told["outcome"]) == (0, "closed", outcome)
+    metrics = status("--metrics")[2]
+    for name in ("succeeded", "failed"):
+        assert f'rallypoint_job_outcome{{outcome="{name}",run_id="job"}} {float(name == outcome)}' in metrics
     ended = f"; its job has {outcome}" if outcome else ""
     assert f"closed: no node can join this run{ended} next the id is free again in " in printed

@@ -215,7 +215,7 @@ def test_it_gets_in_by_client_certificate(
     options = [word for name, file in files.items() for word in (f"--{name}", file)]
     command = ["status", "--endpoint", endpoint, "--run-id", "job", "--prefix", prefix, "--protocol", "https"]
     assert main([*command, *options]) == 0
-    assert "member 0" in capsys.readouterr().out
+    assert "running on 1 node" in capsys.readouterr().out
     assert main(command) == 2
     assert "certificate" in capsys.readouterr().err
     handler.shutdown()

@@ -37,7 +37,7 @@ dist.destroy_process_group()
 
 def status(job):
     result = CliRunner().invoke(command, [str(job.path / "logs"), "--json", str(job.path / "status")])
-    assert result.exit_code == 0, result.output
+    assert (result.exit_code, "skipped" in result.output) == (0, False), result.output
     [told] = json.loads((job.path / "status").read_text())["jobs"]
     return told
 
