@@ -98,6 +98,6 @@ environment:
 	echo 'Setting up $(VENV): pinned dependencies, some minutes; 1.4 GB with a CPU build of torch, 5 GB with CUDA. Progress is in $(LOG).'; \
 	rm -f $(READY); \
 	'$(PYTHON)' -m venv --clear $(VENV) || fail 'no venv made ($(VENV)): see the lines above'; \
-	{ $(PIP) setuptools && $(PIP) $(TORCH) -e '.[check,dev,npu,torch]'; } >$(LOG) 2>&1 || \
+	{ $(PIP) setuptools && $(PIP) $(TORCH) -e '.[check,cvc5,dev,npu,torch]'; } >$(LOG) 2>&1 || \
 	    { tail -n 20 $(LOG) >&2; fail 'set-up failed ($(LOG)): see the lines above, then run the command again'; }; \
 	echo '$(INPUTS)' >$(READY)

@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name, parse_wheel_filename
 
 GLIBC_MINOR = 28
 PLATFORMS = ["manylinux2014_aarch64", *(f"manylinux_2_{minor}_aarch64" for minor in range(17, GLIBC_MINOR + 1))]
-EXTRAS = {"check", "dev", "npu", "torch"}
+EXTRAS = {"check", "cvc5", "dev", "npu", "torch"}
 CONSTRAINTS = Path(__file__).resolve().parents[1] / "constraints.txt"
 
 EXCEPTIONS = {

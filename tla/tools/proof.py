@@ -7,23 +7,28 @@ Each ``NAMEProof.tla`` has an inductive invariant of ``NAME.tla``, and ``prover`
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import groupby
 from pathlib import Path
+from typing import TypeAlias
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.prover.actions import Walk, assigned_variable
 from rallypoint.tla.tools.prover.examples import find_counterexample
-from rallypoint.tla.tools.prover.obligations import ATTEMPTS, INIT, PROMISES, cases
+from rallypoint.tla.tools.prover.obligations import ATTEMPTS, INIT, PROMISES, Case, cases
+from rallypoint.tla.tools.prover.solver import Answer
 from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module
+from rallypoint.tla.tools.prover.terms import Term
 
 PROOFS = {"meeting": "Meeting", "etcd": "Rendezvous", "etcd3": "Rendezvous3", "dynamic": "Dynamic", "job": "Job"}
 """The module that each proof is about."""
 QUICK_ATTEMPTS = 3
 """After so many attempts at a proof, a counterexample is searched for before z3 gets more resources."""
+
+Solver: TypeAlias = Callable[[Iterable[Term]], Answer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +39,8 @@ class Obligation:
     conjunct: str
     verdict: str
     counterexample: str = ""
+    second_verdict: str = ""
+    """What cvc5 says of z3's proof. It is "" if cvc5 was not asked, or if the obligation needs no solver."""
 
     @property
     def summary(self) -> str:
@@ -42,6 +49,8 @@ class Obligation:
         )
         if self.verdict == NOT_CHECKED:
             return f"does {subject} {verb} {self.conjunct}? z3 found neither a proof nor a counterexample"
+        if self.second_verdict == VIOLATED:
+            return f"does {subject} {verb} {self.conjunct}? z3 has found a proof, but cvc5 has found a counterexample"
         return f"{subject} does {'not ' if self.verdict == VIOLATED else ''}{verb} {self.conjunct}"
 
 
@@ -61,18 +70,31 @@ def promises(module: Module) -> list[str]:
     return [part.name for part in module.definition(PROMISES).body.conjuncts()]
 
 
-def prove(module: Module, only: str | None = None) -> Iterator[Obligation]:
-    """Yield each obligation of the proof, or of one action, as soon as it is decided."""
+def prove(module: Module, only: str | None = None, second_solver: Solver | None = None) -> Iterator[Obligation]:
+    """Yield each obligation of the proof, or of one action, as soon as it is decided.
+
+    A ``second_solver`` gets each question with which z3 has proved an obligation.
+    """
     refute = cache(partial(find_counterexample, module, shrinks=True))
     for case in cases(module, Walk(only=only)):
         for conjunct in case.goals:
             if case.proves(conjunct, ATTEMPTS[:QUICK_ATTEMPTS]):
-                yield Obligation(case.action, conjunct, HOLDS)
+                yield _confirm(case, conjunct, second_solver)
             elif example := refute(case.action, conjunct):
                 yield Obligation(case.action, conjunct, VIOLATED, example.text)
+            elif case.proves(conjunct, ATTEMPTS[QUICK_ATTEMPTS:]):
+                yield _confirm(case, conjunct, second_solver)
             else:
-                is_proved = case.proves(conjunct, ATTEMPTS[QUICK_ATTEMPTS:])
-                yield Obligation(case.action, conjunct, HOLDS if is_proved else NOT_CHECKED)
+                yield Obligation(case.action, conjunct, NOT_CHECKED)
+
+
+def _confirm(case: Case, conjunct: str, second_solver: Solver | None) -> Obligation:
+    """Return an obligation that z3 has proved. That proof stands unless the second solver contradicts it."""
+    if second_solver is None or case.is_trivial(conjunct):
+        return Obligation(case.action, conjunct, HOLDS)
+    answer = second_solver(case.refutation(conjunct, selected=True))
+    second_verdict = {False: HOLDS, True: VIOLATED, None: NOT_CHECKED}[answer.satisfiable]
+    return Obligation(case.action, conjunct, VIOLATED if answer.satisfiable else HOLDS, second_verdict=second_verdict)
 
 
 def overall_verdict(obligations: Iterable[Obligation]) -> str:

@@ -54,15 +54,7 @@ def ask(
 
     ``preferred`` are claims about the wanted terms, the most important first. They only choose among the solutions.
     """
-    script = _Script()
-    for formula in _with_facts([*formulas], wanted):
-        script.lines.append(f"(assert {script.name(formula)})")
-    for k, term in enumerate(wanted):
-        script.lines.append(f"(declare-const wanted{k} {term.sort.value}) (assert (= wanted{k} {script.name(term)}))")
-    for k, term in enumerate(preferred):
-        script.lines.append(f"(declare-const preferred{k} Bool) (assert (=> preferred{k} {script.name(term)}))")
-    if len(script.texts) > 1:
-        script.lines.append(f"(assert (distinct {' '.join(script.texts.values())}))")
+    script = _write(formulas, wanted, preferred)
     text = "\n".join(script.lines)
     _keep_freed_memory()
     for seed, attempt in enumerate(attempts):
@@ -75,6 +67,24 @@ def ask(
         if result == z3.sat:
             return Answer(True, dict(_read_model(_choose_model(solver, len(preferred)), wanted, script.texts)))
     return Answer(None)
+
+
+def to_smt_lib(formulas: Iterable[Term]) -> str:
+    """Return the text that ``ask`` gives to z3 for these formulas."""
+    return "\n".join(_write(formulas, (), ()).lines)
+
+
+def _write(formulas: Iterable[Term], wanted: Sequence[Term], preferred: Sequence[Term]) -> _Script:
+    script = _Script()
+    for formula in _with_facts([*formulas], wanted):
+        script.lines.append(f"(assert {script.name(formula)})")
+    for k, term in enumerate(wanted):
+        script.lines.append(f"(declare-const wanted{k} {term.sort.value}) (assert (= wanted{k} {script.name(term)}))")
+    for k, term in enumerate(preferred):
+        script.lines.append(f"(declare-const preferred{k} Bool) (assert (=> preferred{k} {script.name(term)}))")
+    if len(script.texts) > 1:
+        script.lines.append(f"(assert (distinct {' '.join(script.texts.values())}))")
+    return script
 
 
 @cache
