@@ -245,6 +245,10 @@ class Rendezvous(ABC, Generic[W]):
         """Return whether this member's round is broken or superseded, by a state that is not older than this call."""
         return self.membership_status().stale
 
+    def joined_nodes(self) -> frozenset[str] | None:
+        """Return the ids of the nodes in the last call that this node owns, or None. The agent does not need this."""
+        return None
+
     def job_bell(self) -> ChangeBell | None:
         """Return a bell for changes of the job record, if the store can offer one."""
         return None

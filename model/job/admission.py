@@ -31,7 +31,7 @@ class LastCall(Enum):
 
 
 class Arrivals(NamedTuple):
-    """Who is on the way into the next round. Nodes are named by their processes."""
+    """The nodes on the way into the next round. They are named by their processes."""
 
     joined: Set[str]
     living: Set[str]
@@ -41,7 +41,7 @@ class Arrivals(NamedTuple):
     shortfall: int
     """By how many nodes the round is smaller than the record expects. The record counts newcomers, and names none."""
     waited_s: float
-    """For how long the last call has been judged."""
+    """For how long the last call has been watched."""
     quiet_s: float
     """For how long the living nodes have been the same."""
 
