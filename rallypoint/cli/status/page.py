@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import html
 import math
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,7 +22,7 @@ from rallypoint.model.text import count_nodes, list_names, printable
 MAX_LANES = 48
 OPEN_ROUNDS = 25
 MAX_ROUNDS = 1000
-COLUMNS = 1000  # Periods of one kind that are closer than one of so many columns become one bar.
+COLUMNS = 500  # A period that is shorter than one of so many columns gets no bar, which would exaggerate it.
 MAX_TICKS = 6
 TICK_STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400)
 ROUND_LABEL_PERCENT = 7
@@ -58,7 +59,7 @@ def _escape(text: str) -> str:
 def draw_page(job: Job) -> str:
     pages = files("rallypoint.cli") / "pages"
     style = "".join((pages / name).read_text(encoding="utf-8") for name in ("base.css", "history.css"))
-    headline = f"Run {job.run_id} {HEADLINES.get(job.state, f'has {job.state}')}"
+    headline = f"Run “{job.run_id}” {HEADLINES.get(job.state, f'has {job.state}')}"
     mood = {SUCCEEDED: ".good", FAILED: ".bad"}.get(job.state, "")
     dates = f"{_date(job.began)} to {_date(job.ended)} {time.strftime('%Z', time.localtime(job.ended))}"
     state = wording.describe_state(job)
@@ -75,6 +76,11 @@ def draw_page(job: Job) -> str:
         """<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">"""
         f"{_tag('title', headline)}<style>{style}</style></head><body>{body}</body></html>\n"
     )
+
+
+def _keep_units(text: str) -> str:
+    """Allow no line break inside a duration."""
+    return re.sub(r"(?<=\d) (?=(s|min|h|d)\b)|(?<=\bmin) |(?<=\b[hd]) ", "\N{NO-BREAK SPACE}", text)
 
 
 def _date(moment: float) -> str:
@@ -100,7 +106,10 @@ def _draw_figures(job: Job) -> _Markup:
         ("Rounds", f"{len(job.rounds):,}", f"with {size}"),
         ("Failures", f"{sum(it.times for it in job.failures):,}", f"restarts used: {restarts}"),
     )
-    cards = (_tag("div", _tag("dt", name), _tag("dd.figure", it), _tag("dd.soft", note)) for name, it, note in figures)
+    cards = (
+        _tag("div", _tag("dt", name), _tag("dd.figure", it), _tag("dd.soft", _keep_units(note)))
+        for name, it, note in figures
+    )
     notes = [_tag("p.soft", wording.UNSEEN)] if job.seconds_in("unseen") else []
     return _tag("section", _tag("dl.figures", *cards), *notes)
 
@@ -118,7 +127,7 @@ def _draw_timeline(job: Job) -> _Markup:
     shown = set(sorted(names, key=lambda name: -len(marks.get(name, ())))[:MAX_LANES])
     rows = [
         _draw_row("round", _draw_round_labels(job), ".labels"),
-        _draw_row("job", _draw_bars(job, job.periods), ".job"),
+        _draw_row("job", [*_draw_bars(job, job.periods), *_draw_brief_stalls(job)], ".job"),
     ]
     for name in filter(shown.__contains__, names):
         bars = [_draw_bar(job, "waiting", *wait) for wait in waits.get(name, ())]
@@ -180,9 +189,18 @@ def _draw_bars(job: Job, periods: Iterable[Period]) -> list[_Markup]:
     column_s = (job.ended - job.began) / COLUMNS
     by_kind: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for kind, start, end in periods:
-        spans = by_kind[kind]
-        spans.append((spans.pop()[0] if spans and start - spans[-1][1] < column_s else start, end))
-    return [_draw_bar(job, kind, *span) for kind, spans in by_kind.items() for span in spans]
+        spans, tolerance_s = by_kind[kind], column_s if kind in ("training", "unseen") else 0.0
+        spans.append((spans.pop()[0] if spans and start - spans[-1][1] <= tolerance_s else start, end))
+    bars = ((kind, start, end) for kind, spans in by_kind.items() for start, end in spans)
+    return [_draw_bar(job, kind, start, end) for kind, start, end in bars if end - start >= column_s]
+
+
+def _draw_brief_stalls(job: Job) -> Iterator[_Markup]:
+    """Those that are too short for a bar get a notch at the edge of the job's row."""
+    column_s = (job.ended - job.began) / COLUMNS
+    brief = (it.start for it in job.periods if it.kind == "stalled" and it.end - it.start < column_s)
+    for left in sorted({round(_percent(job, moment), 1) for moment in brief}):
+        yield _tag("i.stalled.brief", style=f"left:{left}%")
 
 
 def _draw_bar(job: Job, kind: str, start: float, end: float) -> _Markup:
@@ -238,7 +256,7 @@ def _draw_hosts(job: Job) -> _Markup:
         _draw_table(("Host", "Failures", "What happened", "Time lost"), rows) if rows else _tag("p.soft", "None.")
     ]
     if len(hosts) > wording.MAX_HOSTS:
-        content.append(_tag("p.soft", f"{len(hosts) - wording.MAX_HOSTS} more hosts have failed. --json FILE has all."))
+        content.append(_tag("p.soft", f"--json FILE has all {len(hosts)} hosts that have failed."))
     return _tag("section", _tag("h2", "Hosts that failed most"), *content)
 
 
@@ -255,7 +273,11 @@ def _draw_rounds(job: Job) -> _Markup:
 
 def _draw_round(job: Job, round: Round) -> _Markup:
     lost = round.lost
-    parts = () if lost is None else (wording.describe_time_lost(lost.total), _tag("small", lost.describe_parts()))
+    parts = (
+        ()
+        if lost is None
+        else (wording.describe_time_lost(lost.total), _tag("small", _keep_units(lost.describe_parts())))
+    )
     day, hour = _date(round.started).split()
     return _tag(
         "tr",

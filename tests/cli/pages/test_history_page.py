@@ -37,4 +37,7 @@ def test_a_long_history_fits_every_screen_and_can_be_read(browser, tmp_path):
     for width, dark in ((360, False), (1280, True)):
         browser.look(width, dark=dark)
         assert browser.js("return document.documentElement.scrollWidth") <= width
+        assert browser.js(
+            "return [...document.querySelectorAll('th, td')].every(it => it.scrollWidth <= it.clientWidth)"
+        )
         assert browser.js(FAINT) == []
