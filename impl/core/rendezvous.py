@@ -126,7 +126,7 @@ class Rendezvous(ABC, Generic[W]):
 
     @property
     def is_stranger(self) -> bool:
-        """Whether this node has registered in an earlier store at this address, and never in the present one."""
+        """Whether this node has seen an earlier store at this address, and has never registered in the present one."""
         return False
 
     @property

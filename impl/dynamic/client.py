@@ -105,7 +105,7 @@ class StateClient:
         self.former_name = ""
         """The name under which this node has left. It counts as lost, because withdrawing it may have timed out."""
         self.registered_in = 0
-        """The last incarnation whose state has named this node, or 0."""
+        """The last incarnation whose state has named this node, or else the first that it has seen, or 0."""
         self._ttl = ttl
         self._plain_ttl = plain_ttl
         self._period = min(MAX_POLL_INTERVAL_S, ttl / 6)
@@ -405,7 +405,7 @@ class StateClient:
     def _take_over(self, state: SharedState) -> None:
         self._expired = {name: beat for name, beat in self._expired.items() if state.heartbeats.get(name) == beat}
         self._state = state
-        if self.node in state.names:
+        if self.node in state.names or not self.registered_in:
             self.registered_in = state.index // INDEXES_PER_STATE
 
 

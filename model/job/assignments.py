@@ -119,11 +119,11 @@ def with_distinct_labels(applications: Sequence[Application]) -> tuple[Applicati
 def _is_of_lost_store(known: Record, record: Record) -> bool:
     """A node that has missed some rounds brings the job's id into the new store, which then repeats their numbers."""
     is_other_branch = known.round >= record.round and known.round_id != record.round_id
-    return bool(record.job_id) and (known.job_id != record.job_id or is_other_branch)
+    return known.job_id != record.job_id or is_other_branch
 
 
 def find_lost_ports(record: Record, applications: Sequence[Application]) -> tuple[GivenPort, ...]:
-    """Return the ports of a lost store, if nodes that knew nothing of them have begun the recorded round.
+    """Return the ports that these nodes know from a lost store.
 
     Their lifetimes have been running out at least since the recorded round began.
     """

@@ -109,13 +109,13 @@ def test_an_outcome_that_a_node_has_read_outlasts_the_store(has_read, store_outl
 
 
 @pytest.mark.parametrize("phase", [RUNNING, SUCCEEDED])
-@pytest.mark.parametrize("has_roster", [False, True])
-def test_a_store_that_answers_again_must_still_know_the_ended_job(phase, has_roster):
+@pytest.mark.parametrize("is_stranger", [False, True])
+def test_another_store_that_answers_after_an_outage_must_know_the_ended_job(phase, is_stranger):
     shut_out = phases.ShutOut(Problem(Trouble.CLOSED_AS_SUCCESS))
-    roster = ROSTER if has_roster else ROSTER._replace(members=())
-    play = Play(shut_out, make_node(store_outlives_job=False), record=RECORD._replace(phase=phase), roster=roster)
+    node = make_node(link={"is_stranger": is_stranger}, store_outlives_job=False)._replace(job_id=RECORD.job_id)
+    play = Play(shut_out, node, record=RECORD._replace(phase=phase))
     play.run(event=events.Failed(OUTAGE, do.ReadRecord()))
-    assert play.trouble is (None if phase == SUCCEEDED and has_roster else Trouble.UNREACHABLE)
+    assert play.trouble is (Trouble.CLOSED if is_stranger and phase != SUCCEEDED else None)
 
 
 @pytest.mark.parametrize("outcome", ["", FAILED])

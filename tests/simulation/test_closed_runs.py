@@ -1,5 +1,6 @@
 """Nobody has a heartbeat in a run that was closed from outside. A late node never closes the run of the next job."""
 
+from functools import partial
 from itertools import product
 
 import pytest
@@ -211,3 +212,37 @@ def test_a_former_member_succeeds_as_a_standby_of_the_job_that_has_begun_anew(ph
         cluster.finish_training()
         cluster.advance(12)
         assert [cluster.exit_codes().get(name) for name in "CDS"] == [0, 0, 0], cluster.timeline()
+
+
+def test_a_node_that_was_held_up_before_it_could_join_a_failed_job_does_not_exit_with_0_for_the_next_one():
+    with punctual_cluster(JobSpec(C10D, 1, 1)) as cluster:
+        start(cluster, "A")
+        cluster.start_node("S")
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 20, at_request=1, within="Joining"))
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(15)
+        for name, host in ("B", "A"), ("T", ""):
+            cluster.start_node(name, NodeSpec(host=host))
+            cluster.advance(1.5)
+        cluster.inject(Fault(FaultKind.PAUSE, "T", 4))  # The second job's store stays until T has left.
+        cluster.finish_training()
+        cluster.advance(12)
+        assert [cluster.exit_codes().get(name) for name in "ASBT"] == [1, 1, 0, 0], cluster.timeline()
+
+
+@pytest.mark.parametrize("kind", [FaultKind.REJECT, FaultKind.PAUSE])
+def test_a_standby_with_another_command_does_not_exit_with_0_because_the_next_store_is_empty(kind, monkeypatch):
+    with punctual_cluster(JobSpec(C10D, 2, 2)) as cluster:
+        start(cluster, "AB")
+        monkeypatch.setattr(cluster, "_run_agent", partial(cluster._run_agent, script="evaluate.py"))
+        cluster.start_node("S", NodeSpec(role="evaluator"))
+        cluster.advance(3)
+        cluster.inject(Fault(kind, "S", 4.5, at_request=1, within="ShutOut"))
+        cluster.finish_training()
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        cluster.inject(Fault(FaultKind.KILL, "A"))
+        cluster.advance(0.5)
+        cluster.start_node("C", NodeSpec(host="A"))
+        cluster.advance(12)
+        assert cluster.exit_codes().get("S") == 1, cluster.timeline()

@@ -34,7 +34,7 @@ from rallypoint.model.job.machine.phases import Concluding, Failing, Reporting, 
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import NoteFatalExit
 from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
-from rallypoint.model.job.record import ENDED, RUNNING
+from rallypoint.model.job.record import ENDED, RUNNING, Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.state import NO_RECORD
 
@@ -103,28 +103,21 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         case RecordRead(record):
             # The look at the living nodes shows whether this record comes from another TCPStore.
             return read(ReadRound(record, living=not node.setup.store_outlives_job, fates=True))
-        case RoundRead(record, roster) if phase.outage is not None and not (record.phase in ENDED and roster.members):
-            return Ready(phase, node, event=Failed(phase.outage))
-        case RoundRead(record) if record.phase == SUCCEEDED and _may_be_next_job(phase, node, record.job_id):
-            text = f"run {node.setup.run_id!r} is closed: {messages.MISSED_OUTCOME}"
-            problem = phase.problem if phase.problem.outcome == FAILED else Problem(Trouble.CLOSED, text)
-            return Ready(phase, node, event=Failed(problem))
         case RoundRead(record):
             return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
         case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
             return Ready(phase, node, event=RoundRead(node.final_record, Roster()))
-        case Failed(Problem(Trouble.UNREACHABLE) as outage) if not (phase.outage or node.setup.store_outlives_job):
+        case Failed(Problem(Trouble.UNREACHABLE)) if not (phase.has_retried or node.setup.store_outlives_job):
             retry = Retried(ReadRecord(), node.limits.linger_s)
-            return perform(replace(phase, outage=outage), node, retry, reason="the store's host waits for this node")
+            return perform(replace(phase, has_retried=True), node, retry, reason="the store's host waits for this node")
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "the job's outcome is unknown")
     return None
 
 
-def _may_be_next_job(phase: ShutOut, node: NodeState, job_id: str) -> bool:
-    """The next job may have replaced the TCPStore while this node was held up or cut off."""
-    has_missed_job = node.link.is_stranger and job_id != node.job_id
-    return (has_missed_job or phase.problem.outcome == FAILED) and not node.setup.store_outlives_job
+def _has_missed_job(node: NodeState, record: Record) -> bool:
+    """In a store that is not its own, a node believes only the recorded success of the job that it has seen running."""
+    return node.link.is_stranger and not (record.phase == SUCCEEDED and record.job_id == node.job_id)
 
 
 def _knows_own_store(node: NodeState) -> bool:
@@ -151,6 +144,11 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
         return reject(f": {messages.describe_end(record, found.roster, found.fates)}{advice}", "the job has failed")
     if not outcome and problem.kind is not Trouble.CLOSED_AS_SUCCESS:
         return enter(Reporting(RaiseError(problem)), node, "nothing says that the job has succeeded")
+    # The next job may have replaced a TCPStore while this node was held up or cut off.
+    if not node.setup.store_outlives_job and problem.outcome == FAILED:
+        return enter(Reporting(RaiseError(problem)), node, "it has heard that its own job has failed")
+    if not node.setup.store_outlives_job and _has_missed_job(node, record):
+        return reject(f": {messages.MISSED_OUTCOME}", "the store may be that of the next job")
     if not outcome and node.had_workers_failed:
         return reject(", and the workers of this node have failed", "its own workers have failed")
     why = node.rules.why_another_job(

@@ -367,8 +367,8 @@ class ShutOut(Phase):
     """The run is closed. The node finds out whether its own job has succeeded without it."""
 
     problem: Problem
-    outage: Problem | None = None
-    """A TCPStore has failed to answer. The one that answers afterwards may be that of the next job."""
+    has_retried: bool = False
+    """Whether it has already waited once for a TCPStore that did not answer."""
 
 
 @dataclass(frozen=True)

@@ -122,7 +122,7 @@ class Link(NamedTuple):
     """When this node last stopped waiting as a standby."""
     witness: Witness = Witness()
     is_stranger: bool = False
-    """Whether the store in which this node has last registered was replaced, as of its last look at the nodes."""
+    """Whether, by its last look at the nodes, the store that it has last joined, or else first seen, was replaced."""
     lists_every_node: bool = False
     """Whether the protocol names each living node at all times, and opens a round only when the last one is empty.
 
