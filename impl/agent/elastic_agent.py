@@ -49,7 +49,7 @@ from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.impl.workers.spares import Spares
 from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.impl.workers.workers import LocalWorkers
-from rallypoint.model.job import FAILED
+from rallypoint.model.job import FAILED, messages
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.model.job.machine.actions import (
@@ -242,6 +242,10 @@ class RallypointAgent(_AgentSelector):
             spec, launches = self.get_worker_group().spec, read_launches(self._handler)
             if difference := describe_difference(self._launch, launches, spec.entrypoint, spec.args):
                 return RendezvousStateError(f"{failure.problem.text}. This node's command differs in {difference}")
+        has_trained = self._workers is not None or self._last_workers is not None
+        lines = {Trouble.TIMED_OUT: messages.NO_NEW_ROUND, Trouble.UNREACHABLE: messages.STORE_IS_LOST}
+        if has_trained and failure.problem.kind in lines:
+            tell(lines[failure.problem.kind], logging.ERROR)
         return self._driver.problems.to_error(failure.problem)
 
     def perform_on_workers(self, action: WorkerAction) -> Event | None:

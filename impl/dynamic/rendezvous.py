@@ -79,6 +79,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self._last_incarnation = 0
 
     @property
+    def has_been_member(self) -> bool:
+        return bool(self._last_roster)
+
+    @property
     def former_members(self) -> frozenset[str]:
         """The nodes of this node's last round, if the store has lost that."""
         return frozenset(() if self.client.incarnation == self._last_incarnation else self._last_roster)
@@ -246,6 +250,8 @@ class DynamicRendezvous(Rendezvous[Worker]):
     def _timeout_error(self, message: str) -> RendezvousError:
         if away := self._driver.cut_off:
             return RendezvousConnectionError(f"{message}: {away}; {self._place.todo}")
+        if self._driver.has_been_member:
+            return super()._timeout_error(message)
         todo = "all nodes need the same --rdzv-id, --rdzv-endpoint and --nnodes"
         if self._timeout <= self._last_call_timeout and self.rules.min_workers < self.rules.max_workers:
             todo += ", and a join_timeout above last_call_timeout"

@@ -34,6 +34,13 @@ OTHER_COMMAND = (
     "a job with another command is running under this id: give this job its own --rdzv-id, "
     "or this node its own --role if it belongs to that job"
 )
+NO_NEW_ROUND = (
+    "this node gives up, because no new round has formed: replace lost nodes sooner, or lower the minimum of --nnodes"
+)
+STORE_IS_LOST = (
+    "this node gives up, because it has lost the job's store: "
+    "check the machine that --rdzv-endpoint names, and the network to it"
+)
 
 
 def list_nodes(members: Sequence[Member]) -> str:
