@@ -316,7 +316,8 @@ def _why_job_would_end(host: str, leaving: Sequence[Answer], remaining: int, ros
         return f"the agent on {host} hosts the job's store, so the job cannot outlive it"
     if remaining < roster.min_nodes:  # That is a whole number of units.
         bounds = f"--nnodes={roster.min_nodes}:{roster.max_nodes}"
-        return f"without {host}, the job has {count_nodes(remaining)}, which is too few for {bounds}"
+        shortage = f"without {host}, the job has {count_nodes(remaining)}, which is too few for {bounds}"
+        return f"{shortage}. Start a standby first"
     return ""
 
 

@@ -48,7 +48,7 @@ def test_a_job_is_drained_restarted_and_stopped(backend):
         job.start(node)
     job.hears("started", 2)
     code, output = run(job, "drain", "127.0.0.2")
-    assert (code, "too few for --nnodes=2:2. Use --force" in output) == (1, True), output
+    assert (code, "too few for --nnodes=2:2. Start a standby" in output) == (1, True), output
     for node in "CD":
         job.add_standby(node)
     succeeds(job, "drain", "127.0.0.4")

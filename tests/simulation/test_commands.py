@@ -201,7 +201,7 @@ def test_one_agent_of_a_host_is_named_by_its_process():
 def test_a_drain_below_the_minimum_needs_force_and_the_waiting_job_can_be_stopped(backend):
     with job(backend, 2, 2, restarts=1, no_retry_exit_code="64") as cluster:
         start(cluster, "AB")
-        Call(cluster, "drain", "B").fails("the job has 1 node, which is too few for --nnodes=2:2. Use --force")
+        Call(cluster, "drain", "B").fails("the job has 1 node, which is too few for --nnodes=2:2. Start a standby")
         assert_undisturbed(cluster)
         Call(cluster, "drain", "B", force=True).succeeds()
         assert_exits(cluster, "B")

@@ -36,7 +36,12 @@ class Server(NamedTuple):
 
 
 ETCD = Server("etcd", 2379, "check that it runs, and --endpoint; `rallypoint doctor --endpoint HOST:PORT` tells more")
-TCPSTORE = Server("TCPStore", 29400, "check --endpoint, and that the job's agent runs there: the store ends with it")
+TCPSTORE = Server(
+    "TCPStore",
+    29400,
+    "check --endpoint, and that the job's agent runs there: the store ends with it. "
+    "After the job, `rallypoint status LOG_DIR` reads its history from its --log-dir",
+)
 
 
 class Found(NamedTuple):

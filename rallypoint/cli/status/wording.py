@@ -34,8 +34,7 @@ def describe_share(job: Job) -> str:
 def describe_state(job: Job) -> str:
     last_sign = clock(int(job.ended))
     if job.state == RUNNING:
-        doing = {"launch": "starting", "starting": "starting", "stalled": "between two rounds"}
-        return f"the job is {doing.get(job.periods[-1].kind, 'running')}, as of {last_sign}"
+        return f"the job is {_describe_activity(job)}, as of {last_sign}"
     if job.state == SILENT:
         return f"the history ends at {last_sign} without an outcome: the agents were killed, or can no longer write"
     if job.state == EXITED:
@@ -45,6 +44,13 @@ def describe_state(job: Job) -> str:
         reason = ". The last error was on {1}: {2}".format(*max(errors)) if errors else ""
         return f"the agents have exited without recording an outcome{reason}"
     return job.summary
+
+
+def _describe_activity(job: Job) -> str:
+    if job.rounds and job.rounds[-1].stalled_at is not None:
+        return "between two rounds"
+    has_trained = bool(job.rounds) and job.rounds[-1].training_at is not None
+    return "starting" if not has_trained and job.periods[-1].kind in ("launch", "starting") else "running"
 
 
 def describe_causes(job: Job, round: Round) -> str:

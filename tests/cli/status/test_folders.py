@@ -151,3 +151,9 @@ def test_a_mistake_gets_one_line(arguments, said, tmp_path, monkeypatch, capsys)
     assert main(["status", *arguments.split()]) == 2
     [line] = capsys.readouterr().err.splitlines()
     assert said in line
+
+
+def test_a_job_runs_from_its_first_progress_on(tmp_path, show, monkeypatch):
+    write_round([Agent(tmp_path, "gpu1")], 1, 10)
+    monkeypatch.setattr(time, "time", lambda: BEGAN + 31)
+    assert show(tmp_path)[0][0]["text"].startswith("the job is running")
