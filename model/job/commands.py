@@ -153,6 +153,8 @@ def step(command: Command, progress: Progress, seen: Observation, token: str) ->
         return _fail(progress, "the workers of some nodes have finished, and another round would repeat their work")
     if awaited := _describe_pending_order(command, progress, seen):
         return _wait(progress, awaited)
+    if record.inquiry == first.record.inquiry != "":  # A killed command may have left it long ago, with its answers.
+        return _wait(progress._replace(asked_at=seen.now), "the nodes must answer", record._replace(inquiry=token))
     answers = [it for name in sorted(seen.living) if (it := _find_answer(seen, name))]
     if not answers or len(answers) < len(seen.living):
         return _inquire(progress, seen, token)

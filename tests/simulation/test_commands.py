@@ -221,6 +221,34 @@ def test_a_dead_standby_is_no_replacement(backend):
         assert_undisturbed(cluster)
 
 
+def abandon_inquiry(cluster):
+    """A command asks the nodes, and is gone before it can read their answers or withdraw its question."""
+    cluster.inject(Fault(FaultKind.BLOCK, "A", seconds=2))
+    call = Call(cluster, "restart")
+    cluster.advance(1)
+    call.process.pause()
+    cluster.advance(10)
+
+
+def test_a_dead_standby_is_no_replacement_although_it_has_answered_an_earlier_command():
+    with job(ETCD3, 2, 2) as cluster:
+        start(cluster, "AB", "S")
+        abandon_inquiry(cluster)
+        cluster.inject(Fault(FaultKind.POWER_OFF, "S"))
+        Call(cluster, "drain", "B").fails("too few")
+        assert_undisturbed(cluster)
+
+
+def test_a_checkpoint_is_awaited_although_none_was_written_when_an_earlier_command_asked():
+    with job(ETCD3, 1, 2) as cluster:
+        start(cluster, "AB")
+        abandon_inquiry(cluster)
+        saver, began = cluster.agents["B"].workers[0].record, cluster.now
+        cluster.inject(Fault(FaultKind.SAVE, "B", seconds=15))
+        Call(cluster, "restart").succeeds()
+        assert saver.ended_at >= began + 15, cluster.timeline()
+
+
 def test_the_host_of_the_store_is_drained_only_by_force_and_keeps_the_store():
     with job(C10D, 1, 2) as cluster:
         start(cluster, "AB")
