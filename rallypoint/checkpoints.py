@@ -40,6 +40,7 @@ class _Start(NamedTuple):
 
 
 _starts: dict[Path, _Start] = {}  # The keys are the resolved folders.
+_entered: set[Path] = set()  # The checkpoints that this process has begun and not marked.
 
 
 def find_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
@@ -196,13 +197,16 @@ def _saving(folder: Path, step: int, keep: int | None, needed_by: Callable[[Path
     if (start := _starts.get(folder.resolve())) is None:
         raise RuntimeError(f"call find_checkpoint({str(folder)!r}) on every rank before the first save")
     checkpoint, mark = folder / start.name / name, f"saved-by-{start.rank}-of-{start.world_size}"
-    while (checkpoint / mark).exists():  # A later start may be loading the first save of this step.
+    # A later start may be loading the first save of this step. If a signal has interrupted it, it may still write.
+    while (checkpoint / mark).exists() or checkpoint.resolve() in _entered:
         checkpoint = folder / f"{checkpoint.parent.name}-again" / name
     checkpoint.mkdir(parents=True, exist_ok=True)
+    _entered.add(resolved := checkpoint.resolve())
     yield checkpoint
     if start.rank == 0 and all(map(_MARK.fullmatch, os.listdir(checkpoint))):
         raise RuntimeError(f"rank 0 has written nothing into {checkpoint}")
     (checkpoint / mark).touch()
+    _entered.discard(resolved)
     if start.rank == 0:
         try:
             _warn_if_none_completes(folder / start.name)

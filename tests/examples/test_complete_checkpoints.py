@@ -8,6 +8,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -116,6 +117,15 @@ def test_a_second_save_of_a_step_does_not_change_what_a_later_start_loads(tmp_pa
     assert parts(new[0].resumed) == latest_parts(tmp_path) == ["stale 10"] * 2
     stale[1].save(10, "again")
     assert latest_parts(tmp_path) == ["again"] * 2
+
+
+def test_a_save_in_a_signal_handler_is_not_spoiled_by_the_save_that_it_interrupts(tmp_path):
+    (worker,) = start(tmp_path, "first", size=1)
+    with suppress(SystemExit), worker.saving(10) as checkpoint, (checkpoint / "part-0").open("w") as file:
+        file.write("half")  # This reaches the disk only when the file is closed.
+        worker.save(10, "whole")
+        sys.exit()
+    assert latest_parts(tmp_path) == ["whole"]
 
 
 def test_a_stale_worker_that_starts_late_does_not_undo_progress(tmp_path):
