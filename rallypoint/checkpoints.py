@@ -242,6 +242,9 @@ def _delete_old_checkpoints(saved: Path, start: _Start, keep: int, needed_by: Ca
 
 def _delete(checkpoint: Path) -> None:
     """The marks go first, so that a half-deleted checkpoint does not look complete."""
+    if checkpoint.is_symlink():  # Its target may belong to another training.
+        checkpoint.unlink(missing_ok=True)
+        return
     for mark in _list_folder(checkpoint, "saved-by-"):
         mark.unlink(missing_ok=True)
     shutil.rmtree(checkpoint, ignore_errors=True)  # A stale worker may be writing or deleting there.

@@ -306,6 +306,17 @@ def test_files_of_other_programs_are_neither_resumed_nor_deleted(tmp_path, caplo
     assert all((tmp_path / name).exists() for name in others)
 
 
+def test_a_link_to_the_checkpoint_of_another_training_resumes_and_leaves_that_complete(tmp_path):
+    original, fork = tmp_path / "original", tmp_path / "fork"
+    save(start(original, "original"), 10)
+    fork.mkdir()
+    (fork / "checkpoint-10").symlink_to(newest_checkpoint(original))
+    workers = start(fork, "fork")
+    assert parts(workers[0].resumed) == ["original 10"] * 2
+    save(workers, 20, 30)
+    assert latest_parts(original) == ["original 10"] * 2
+
+
 def test_a_checkpoint_that_was_marked_by_hand_resumes(tmp_path):
     (tmp_path / "checkpoint-500").mkdir()
     (tmp_path / "checkpoint-500/saved-by-0-of-1").touch()
