@@ -23,6 +23,7 @@ __all__ = ["find_checkpoint", "new_checkpoint", "newest_checkpoint", "prepare_tr
 
 _logger = logging.getLogger(__name__)
 _CHECKPOINT = re.compile("checkpoint-([0-9]+)")
+_START = re.compile("start-[0-9]{6,}(-again)*")
 _MARK = re.compile("saved-by-[0-9]+-of-([0-9]+)")
 _SAVES_BEFORE_WARNING = 3
 
@@ -236,7 +237,8 @@ def _delete_old_checkpoints(saved: Path, start: _Start, keep: int, needed_by: Ca
     elif len(kept) == keep:
         needed = {path.parts[-2:] for path in map(needed_by, [saved, *kept]) if path}
         for old in checkpoints[checkpoints.index(kept[-1]) + 1 :]:
-            if old.parts[-2:] not in needed:
+            is_own = old.parent == folder or _START.fullmatch(old.parent.name)  # It may be in a user's copy of a start.
+            if is_own and old.parts[-2:] not in needed:
                 _delete(old)
 
 

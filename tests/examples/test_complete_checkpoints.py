@@ -317,6 +317,14 @@ def test_a_link_to_the_checkpoint_of_another_training_resumes_and_leaves_that_co
     assert latest_parts(original) == ["original 10"] * 2
 
 
+def test_a_copy_of_a_start_is_not_deleted(tmp_path):
+    workers = start(tmp_path, "first")
+    save(workers, 10)
+    copy = shutil.copytree(tmp_path / "start-000001", tmp_path / "start-000001.backup")
+    save(workers, 20, 30)
+    assert parts(copy / "checkpoint-10") == ["first 10"] * 2
+
+
 def test_a_checkpoint_that_was_marked_by_hand_resumes(tmp_path):
     (tmp_path / "checkpoint-500").mkdir()
     (tmp_path / "checkpoint-500/saved-by-0-of-1").touch()
