@@ -74,6 +74,8 @@ def _render_job(job: Job) -> Group:
         facts.add_row("", Text(wording.UNSEEN, "dim"))
     if job.failures:
         facts.add_row("failures", wording.list_failed_hosts(job.failures))
+    if departures := wording.list_departures(job):
+        facts.add_row("departures", "\n".join(departures))
     if not job.rounds:
         return Group(facts)
     rows = [_round_row(job, round) for round in job.rounds[-MAX_ROUNDS:]]

@@ -145,6 +145,7 @@ def _draw_timeline(job: Job) -> _Markup:
         _tag("h2", "Timeline"),
         _tag("div.timeline", *rows, role="img", aria_label="The nodes over time. The table of rounds has the facts."),
         _tag("ul.legend", *legend),
+        *(_tag("p.soft", line) for line in wording.list_departures(job)),
         *([_tag("p.soft", more)] if len(shown) < len(names) else []),
     )
 

@@ -12,6 +12,7 @@ from rallypoint.model.job.time_lost import TimeLost
 from rallypoint.model.text import printable
 
 MAX_HOSTS = 10
+MAX_DEPARTURES = 10
 UNSEEN = (
     "No hook saw collectives advance in some rounds, so the time before a fault was noticed and the workers' start-up "
     "count as training there."
@@ -55,6 +56,13 @@ def _describe_activity(job: Job) -> str:
 
 def describe_causes(job: Job, round: Round) -> str:
     return "; ".join(round.causes) or ("the job began" if round is job.rounds[0] else "no cause is recorded")
+
+
+def list_departures(job: Job) -> list[str]:
+    """Describe the last agents that left with an error while the job went on. No round may name them as its cause."""
+    exits = sorted((it.last_sign or 0, job.names[agent], it.error) for agent, it in job.nodes.items() if it.error)
+    lines = [printable(f"{name} left at {clock(int(at))}: {error}") for at, name, error in exits if at < job.ended]
+    return lines[-MAX_DEPARTURES:]
 
 
 def list_members(job: Job, round: Round) -> list[str]:

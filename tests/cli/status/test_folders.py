@@ -49,6 +49,17 @@ def test_one_nodes_folder_tells_of_the_whole_job(tmp_path, show):
     assert_is_short_job(*show(tmp_path / "a")[0])
 
 
+def test_a_standby_that_was_drained_in_the_last_round_is_in_the_text_and_on_the_page(tmp_path, show):
+    member, drained, standby = (Agent(tmp_path, f"gpu{number}") for number in (1, 2, 3))
+    write_round([member], 1, 10)
+    drained.write(50, "exit", error="an operator has drained this node")
+    write_end([member], 100, "failed")
+    standby.write(101, "exit", error="the run is closed")
+    _, printed = show(tmp_path, "--html", tmp_path / "job.html")
+    for text in printed, (tmp_path / "job.html").read_text():
+        assert ("gpu2 left at" in text, "has drained this node" in text, "gpu3 left" in text) == (True, True, False)
+
+
 def test_broken_repeated_and_unknown_lines_do_no_harm(tmp_path, show):
     write_short_job([tmp_path / "a"])
     shutil.copytree(tmp_path / "a", tmp_path / "copy")
