@@ -22,8 +22,8 @@ HARMLESS_NAMES = """
 """
 """Callables of the standard library, and modules that have only such callables."""
 DATA_NAMES = """
-    builtins.bytes builtins.object os.name os.pathsep os.sep sys.argv sys.executable sys.platform sys.stderr sys.stdout
-    sys.version_info
+    builtins.bytes builtins.object os.name os.pathsep os.sep sys.argv sys.executable sys.modules sys.platform
+    sys.stderr sys.stdout sys.version_info
 """
 """Values of the standard library that do nothing if they are called. So do its constants, which are in capitals."""
 METHOD_NAMES = """

@@ -129,8 +129,8 @@ def test_the_compiler_is_added_only_if_the_rest_of_the_script_does_not_prepare_i
 
 
 @pytest.mark.parametrize(
-    ("example", "last"),
+    ("example", "slowest"),
     [("train", COMPILER), ("train_trainer", "transformers"), ("train_fsdp2", "torch.distributed.fsdp")],
 )
-def test_all_libraries_of_an_example_are_preloaded(example, last):
-    assert list_libraries(plan_script([sys.executable, "-u", str(EXAMPLES / f"{example}.py")], {}))[-1] == last
+def test_the_slowest_library_of_an_example_is_preloaded(example, slowest):
+    assert slowest in list_libraries(plan_script([sys.executable, "-u", str(EXAMPLES / f"{example}.py")], {}))

@@ -20,7 +20,7 @@ BUGS = {
     "MisfitStaysOut": ("model/job/machine/arriving.py", "if not phase.record.job_id:", "if True:"),
     "NewcomerAwaitsSave": ("model/workers/saves.py", " or find_checkpoints(watch, Limits.abandoned_file_s)", ""),
     "StopCutsNothingShort": ("model/workers/stopping.py", "if now >= deadline:", "if now >= state.began_at + 1:"),
-    "NoSignalIsRepeated": ("model/workers/stopping.py", "- writing - state.signalled:", "- writing:"),
+    "NoSignalIsRepeated": ("model/workers/stopping.py", " - state.signalled:", ":"),
     "HostEndsTheJob": ("model/job/machine/leaving.py", "case Done() if not phase.at_once:", "case Done():"),
     "StoreFollowsModel": ("impl/etcd/client.py", '{"value": value, "prevValue": prev,', '{"value": value,'),
 }

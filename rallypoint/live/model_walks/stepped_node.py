@@ -66,8 +66,8 @@ def _sleep(seconds: float) -> None:
         time.sleep(seconds)
 
 
-def _identity() -> str:
-    return getattr(threading.current_thread(), "identity", "") or new_identity()
+def _identity(node_name: str = "") -> str:
+    return getattr(threading.current_thread(), "identity", "") or new_identity(node_name)
 
 
 @contextlib.contextmanager
