@@ -98,7 +98,7 @@ def main() -> None:
     update(clone / "model/README.md", worker_table())
     update(clone / "model/README.md", worker3_table())
     update(clone / "docs/architecture.md", phase_diagram())
-    update(clone / "docs/reference/time_limits.md", limits_table())
+    update(clone / "model/README.md", limits_table())
 
 
 if __name__ == "__main__":

@@ -213,12 +213,7 @@ def _rows(backends: tuple[str, ...], *rows: tuple[str, Callable[[str, object], o
 OPTION_TABLE = {
     **_rows(
         BACKENDS,
-        (
-            "timeout join_timeout",
-            parse_duration,
-            "s",
-            "how long a node waits for a round or the store; under torchrun the default is 900",
-        ),
+        ("timeout join_timeout", parse_duration, "s", "how long a node waits for a round or the store"),
         ("last_call_timeout", parse_duration_or_zero, "s", "how long to wait for more nodes once MIN have joined"),
         ("node_rank rank", _parse_rank, "number", "this node's `GROUP_RANK`; `--node-rank` sets it"),
         ("ports", _parse_ports, "PORT or FIRST-LAST", "where this node may listen, apart from the endpoint"),
@@ -417,7 +412,9 @@ def options_table() -> str:
         names = ", ".join(f"`{name}`" for name in (own, *option.aliases))
         backends = "all" if option.backends == BACKENDS else ", ".join(option.backends)
         value = implied.get(own, option.default)
-        default = "" if value in (None, (), ANY_PORT) else f"`{value}`"
+        default = "" if value in (None, (), ANY_PORT) else f"`{'on' if value is True else value}`"
+        if own == "timeout":
+            default = f"`{TORCHRUN_TIMEOUT_S}` under torchrun, {default} in Python"
         rows.append(f"| {names} | {backends} | {option.unit} | {default} | {option.meaning} |")
     return "\n".join(rows)
 

@@ -27,6 +27,7 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.defects.scenarios import DEFECTS
+from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.impl.etcd_options import settings_of
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
@@ -363,19 +364,34 @@ def test_the_table_of_assumptions_gives_true_verdicts_and_tests_that_exist() -> 
     assert [name for name in re.findall(r"`(test_\w+)`", table) if f"def {name}(" not in sources] == []
 
 
-def test_the_guide_gives_the_default_time_limits() -> None:
-    section = (ROOT / "docs/guides/jobs.md").read_text().partition("## Time limits")[2].partition("##")[0]
-    assert {name: int(seconds) for name, seconds in re.findall(r"^\| (.+?) \| (\d+) \|", section, re.M)} == {
-        "`join_timeout`": DEFAULT_LIMITS.join_s,
-        "`last_call_timeout`": DEFAULT_LIMITS.last_call_s,
-        "the heartbeat timeout": DEFAULT_LIMITS.heartbeat_s,
-        "`outage_timeout`": DEFAULT_LIMITS.outage_s,
-        "`--shutdown-timeout`": DEFAULT_LIMITS.stop_s,
-    }
+SETTABLE_LIMITS = {
+    "`join_timeout`": DEFAULT_LIMITS.join_s,
+    "`last_call_timeout`": DEFAULT_LIMITS.last_call_s,
+    "the heartbeat timeout": DEFAULT_LIMITS.heartbeat_s,
+    "`outage_timeout`": DEFAULT_LIMITS.outage_s,
+    "`--shutdown-timeout`": DEFAULT_LIMITS.stop_s,
+    "`health_timeout`": DEFAULTS.health_timeout,
+}
+
+
+def test_the_reference_gives_the_default_time_limits() -> None:
+    page = (ROOT / "docs/reference/time_limits.md").read_text()
+    assert {
+        name: int(seconds) for name, seconds in re.findall(r"^\| ([^|]+) \| (\d+) \|", page, re.M)
+    } == SETTABLE_LIMITS
+    derived = [int(seconds) for seconds in re.findall(r"\| (\d+) \|$", page, re.M)]
+    assert derived == [DEFAULT_LIMITS.lifetime_s, DEFAULT_LIMITS.save_s, DEFAULT_LIMITS.blocked_s]
+
+
+@pytest.mark.parametrize("guide", ["jobs.md", "workers.md"])
+def test_the_table_of_a_guide_gives_the_defaults_of_its_options(guide: str) -> None:
+    quoted = re.findall(r"(`[\w-]+`) \((\d+) s\)", (ROOT / "docs/guides" / guide).read_text())
+    assert quoted
+    assert [name for name, seconds in quoted if int(seconds) != SETTABLE_LIMITS[name]] == []
 
 
 QUOTED_LIMITS = {
-    "grace_s": "*grace period* of {} s",
+    "grace_s": "grace period is {} s",
     "survivors_s": "fails within {} s",
     "store_grace_s": "code, gives up after {} s",
     "announce_s": "up to {} s with more",
@@ -392,9 +408,9 @@ QUOTED_LIMITS = {
 
 
 @pytest.mark.parametrize("name", QUOTED_LIMITS)
-def test_the_guides_quote_a_fixed_limit_once_and_rightly(name: str) -> None:
-    guides = "".join(page.read_text() for page in ROOT.glob("docs/guides/*.md"))
-    assert guides.count(QUOTED_LIMITS[name].format(f"{getattr(DEFAULT_LIMITS, name):g}")) == 1
+def test_the_manual_quotes_a_fixed_limit_once_and_rightly(name: str) -> None:
+    manual = "".join(page.read_text() for page in PAGES if page.parent.name in ("guides", "reference"))
+    assert manual.count(QUOTED_LIMITS[name].format(f"{getattr(DEFAULT_LIMITS, name):g}")) == 1
 
 
 def test_links_lead_somewhere() -> None:

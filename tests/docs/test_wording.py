@@ -25,6 +25,16 @@ def test_a_page_has_the_standard_terms(page: Path) -> None:
     assert UNWANTED.findall(CODE.sub("", page.read_text(encoding="utf-8"))) == []
 
 
+def test_no_guide_or_reference_defines_a_term_of_the_glossary_again() -> None:
+    """A page introduces a term of its own in italics."""
+    glossary = (ROOT / "docs/reference/glossary.md").read_text(encoding="utf-8")
+    terms = [term for term in re.findall(r"^\| (?:the )?([^|]+) \|", glossary, re.M) if term != "term"]
+    assert len(terms) == len(set(terms)) > 20
+    definition = re.compile(rf"(?<!\*)\*(?:{'|'.join(map(re.escape, terms))})s?\*", re.I)
+    pages = (page for page in PAGES if page.parent.name in ("guides", "reference"))
+    assert [(page.name, term) for page in pages for term in definition.findall(page.read_text(encoding="utf-8"))] == []
+
+
 @pytest.mark.parametrize("name", SUB_COMMANDS)
 def test_a_help_text_has_the_standard_terms(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([name, "--help"]) == 0

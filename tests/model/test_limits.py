@@ -34,7 +34,7 @@ def test_the_manual_has_the_limits_and_phases_of_today():
         DEFAULTS.outage_timeout,
         DEFAULTS.last_call_timeout,
     )
-    assert limits_table() in (ROOT / "docs/reference/time_limits.md").read_text()
+    assert limits_table() in (ROOT / "model/README.md").read_text()
     assert phase_diagram() in (ROOT / "docs/architecture.md").read_text()
 
 

@@ -62,7 +62,7 @@ def _recovery_s(history: History, episode: Sequence[Incident]) -> float:
     return seconds
 
 
-@excuse("guides/jobs.md#one-round-at-a-time")
+@excuse("reference/rare_cases.md#when-no-member-remains")
 def no_member_remained(history: History, recovery: Recovery) -> bool:
     """Recovery may be slow if no member is left. The standbys cannot prove that the old workers have stopped, so they
     wait for the workers' lifetime.
@@ -71,7 +71,7 @@ def no_member_remained(history: History, recovery: Recovery) -> bool:
     return members.keys().isdisjoint(history.healthy_nodes(recovery.deadline))
 
 
-@excuse("guides/jobs.md#one-round-at-a-time")
+@excuse("reference/rare_cases.md#stale-workers-and-their-ports")
 def lost_worker_may_have_the_port(history: History, recovery: Recovery) -> bool:
     """Recovery may be slow if the job has a single port and a node has died. One of its workers may still use that
     port, so the job waits for the workers' lifetime.
