@@ -11,7 +11,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.testing.campaign import search
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.invariants.catalog import POLICIES
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.results import Result
@@ -36,6 +36,14 @@ SECTIONS = {
     "What every rendezvous must do": INVARIANTS,
     "What rallypoint promises beyond that": {name: POLICIES[name] for name in COMPARED_POLICIES},
 }
+NEEDS_EQUAL_NODES = ("ft_launcher",)
+"""These compute the ranks as if every node had the same number of workers."""
+NOTES = {
+    "c10d": "A fixed job kills only an agent, whose workers then keep running under `c10d`. "
+    "It does recover in rallypoint's benchmarks, which tune it and kill all processes of a node. "
+    "Its two groups at once take a rarer sequence of faults, which `rallypoint defects C-F` runs.",
+}
+"""What a reader needs to reconcile a backend's column with the other pages of the manual."""
 
 
 def scenarios(target: Target) -> Iterator[Schedule]:
@@ -78,15 +86,17 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
         "",
         f"`{command}` makes this page, here with {_versions()}, on {os.cpu_count()} cores of {platform.machine()}.",
         "Real agents ran fixed and random jobs with a last call of 1 s, and workers that fail when a peer dies.",
-        "The nodes of a random job differ in their numbers of workers, which a launcher may not support.",
-        '"holds" means that no job violated the [invariant](../invariants.md), which is no proof.',
+        '"holds" means that none of these few jobs violated the [invariant](../invariants.md), which is no proof.',
+        '"unequal nodes" means that the smallest violating job has nodes with different numbers of workers, '
+        "which that launcher does not expect.",
         "The other backends do not make rallypoint's promises, so there a violation is only a difference.",
     ]
+    lines += [line for backend in results if backend in NOTES for line in ("", NOTES[backend])]
     for title, properties in SECTIONS.items():
         kept = [name for name in properties if all(result.verdict_of(name) == HOLDS for result in results.values())]
         lines += ["", f"## {title}"]
         if kept:
-            lines += ["", f"All backends keep {', '.join(kept)}."]
+            lines += ["", f"In these jobs, no backend violated {', '.join(kept)}."]
         if others := [name for name in properties if name not in kept]:
             lines += ["", _row("property", *(f"`{name}`" for name in results)), "|---" * (len(results) + 1) + "|"]
             lines += [_row(name, *(_cell(backend, results[backend], name) for backend in results)) for name in others]
@@ -113,7 +123,17 @@ def _file_name(backend: str, invariant: str) -> str:
 
 def _cell(backend: str, result: Result, invariant: str) -> str:
     verdict = result.verdict_of(invariant)
-    return f"[**{verdict}**]({_file_name(backend, invariant)})" if verdict == VIOLATED else verdict
+    if verdict != VIOLATED:
+        return verdict
+    return f"[{label_violation(result.findings[invariant].schedule)}]({_file_name(backend, invariant)})"
+
+
+def label_violation(schedule: Schedule) -> str:
+    """A job that a launcher does not support shows no fault of that launcher."""
+    sizes = [step.spec.workers for step in schedule.steps if isinstance(step, Start)]
+    sizes += [NodeSpec().workers] * (schedule.job.min_nodes - len(sizes))  # The test adds the nodes that are missing.
+    is_unsupported = schedule.job.backend in NEEDS_EQUAL_NODES and len(set(sizes)) > 1
+    return "unequal nodes" if is_unsupported else f"**{VIOLATED}**"
 
 
 def _row(*cells: str) -> str:
