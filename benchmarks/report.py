@@ -35,7 +35,8 @@ HEADLINES = {
 ENGLISH = {
     "head": "These are the seconds from a fault to the next step, for "
     "[Hugging Face's Trainer](examples/train_trainer.py) and [a plain script](examples/train.py) on 2 nodes with a "
-    "standby (median of {faults} faults; `make figures` on {cores} cores of {cpu}).",
+    "standby (median of {faults} faults; `make figures` on {cores} cores of {cpu}). "
+    "Both models have one layer of width 16, so a real one adds its own time to load and to make a step.",
     "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. In the last two rows rallypoint is tuned, too, "
     "and all timeouts are {timeout_s} s. By default, it waits {default_timeout_s} s for a silent node and does not "
     "look for hangs. `preload` costs {mib} MiB per Trainer worker. "
@@ -44,7 +45,8 @@ ENGLISH = {
 CHINESE = {
     "head": "下表是从故障发生到完成下一步训练所需的秒数，分别使用 [Hugging Face Trainer](examples/train_trainer.py) 和"
     "[普通脚本](examples/train.py)，共 2 个节点，另有一个备用节点（{faults} 次故障的中位数；"
-    "在 {cores} 核的 {cpu} 上运行 `make figures`）。",
+    "在 {cores} 核的 {cpu} 上运行 `make figures`）。"
+    "两个模型都只有一层，宽度为 16，因此真实模型还要加上其加载和训练一步的时间。",
     "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。最后两行中 rallypoint 也已调优，"
     "超时均为 {timeout_s} 秒。默认情况下，它对无响应的节点等待 {default_timeout_s} 秒，且不检测 worker 是否卡住。"
     "`preload` 为每个 Trainer worker 多占用 {mib} MiB 内存。"
@@ -180,6 +182,8 @@ def draw_recovery(results: Results, axes: Any) -> None:
         seconds = [_median(results, planned(part, TRAININGS[part][column]), "seconds") for part in HEADLINES]
         places = [row + (column + 1) * width - 0.5 for row in range(len(HEADLINES))]
         axes.bar_label(axes.bar(places, seconds, width, label=title.replace("`", "")), fmt=digits, fontsize=8)
+    hang_of_c10d = list(HEADLINES).index(HANG) + width - 0.5
+    axes.text(hang_of_c10d, 0, " not noticed", rotation=90, ha="center", va="bottom", fontsize=8, color="C0")
     axes.set_xticks(range(len(HEADLINES)), HEADLINES.values())
     axes.set(ylabel="seconds until the next step", ymargin=0.1)
 
