@@ -1,4 +1,4 @@
-"""The README's pictures are there, and the drawn one is what the model finds today."""
+"""The manual's pictures are there, and the drawn one is what the model finds today."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def test_the_drawn_counterexample_is_the_one_of_today() -> None:
     assert (PLACE / "counterexample.svg").read_text() == counterexample(), "run python tests/cli/pages/pictures.py"
 
 
-def test_the_readme_shows_each_picture() -> None:
-    root = PLACE.parents[1]
-    shown = re.findall(r'(?:src|srcset)="([^"]+)"', (root / "README.md").read_text())
-    assert sorted(shown) == sorted(str(file.relative_to(root)) for file in PLACE.iterdir())
+def test_the_manual_shows_each_picture() -> None:
+    pages = [PLACE.parents[1] / "README.md", *PLACE.parent.rglob("*.md")]
+    shown = [page.parent / name for page in pages for name in re.findall(r'(?:src|srcset)="([^"]+)"', page.read_text())]
+    assert {file.resolve() for file in shown} == set(PLACE.iterdir())
