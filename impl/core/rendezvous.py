@@ -253,6 +253,14 @@ class Rendezvous(ABC, Generic[W]):
         """Return a bell for changes of the job record, if the store can offer one."""
         return None
 
+    def living_rivals(self) -> frozenset[str]:
+        """Like ``living_nodes``, but a new member also finds the nodes that have not left the round before its own."""
+        return self.living_nodes()
+
+    @abstractmethod
+    def round_nodes(self) -> tuple[str, ...]:
+        """Return the ids of our nodes in the round that this node has just joined. It makes no request."""
+
     @abstractmethod
     def living_nodes(self) -> frozenset[str]:
         """Read the ids of all members, waiting nodes and standbys whose heartbeat or lease is alive."""

@@ -308,6 +308,9 @@ class DynamicRendezvous(Rendezvous[Worker]):
         store = self._place.rounds
         return Bell(store, f"{job_key(self._run_id)}/changed") if isinstance(store, TcpStore) else None
 
+    def round_nodes(self) -> tuple[str, ...]:
+        return tuple(node for node in self._worker.roster if not is_pytorch_node(node))
+
     def living_nodes(self) -> frozenset[str]:
         with self._translated_errors():
             return self._living_in(self._driver.client.current_view())

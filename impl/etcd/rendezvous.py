@@ -152,6 +152,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
         self._endpoint = self._http.access.endpoints[0]
         self._seen: str | None = None
         self._last_final_version: int | None = None  # Members that still stop their workers have their keys there.
+        self._earlier_version: int | None = None  # The one before that, until the job has started a round in its place.
         self._cut_off = False  # etcd did not answer the last look for rank 0's address
         weakref.finalize(self, self._driver.revoke_leases)
         with contextlib.ExitStack() as unfinished, self._translated_errors():
@@ -167,6 +168,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
     def _on_step(self, worker: Worker) -> None:
         self._seen = worker.seen or self._seen
         is_outside = worker.pc in ("alive", "destroy")
+        if worker.pc == machine.MEMBER and self._earlier_version is None:
+            self._earlier_version = self._last_final_version or self.round_number - 1
         if worker.pc == machine.MEMBER or (is_outside and worker.seen and docs.parse(worker.seen).status == docs.FINAL):
             self._last_final_version = worker.version
         super()._on_step(worker)
@@ -184,9 +187,22 @@ class EtcdRendezvous(Rendezvous[Worker]):
         name = f"{self._directory}/job"
         return EtcdStore(AgentKeyValue(self._http, name), name, timedelta(seconds=POLL_TIMEOUT_S))
 
+    def round_nodes(self) -> tuple[str, ...]:
+        owners = None if self._seen is None else docs.parse(self._seen).owners
+        return tuple(owner for _, owner in owners or ())
+
+    def forget_earlier_rounds(self) -> None:
+        self._earlier_version = None
+
     def living_nodes(self) -> frozenset[str]:
+        return self._list_living(None if self.is_member else self._earlier_version)
+
+    def living_rivals(self) -> frozenset[str]:
+        return self._list_living(self._earlier_version)
+
+    def _list_living(self, earlier_version: int | None) -> frozenset[str]:
         deadline = self._deadline_after(POLL_TIMEOUT_S)
-        versions = sorted({self._last_final_version or 0, self.round_number} - {0})
+        versions = sorted({earlier_version or 0, self._last_final_version or 0, self.round_number} - {0})
         keys = [key for version in versions for key in self._list_round(version, deadline)]
         _, document, current_keys = self._read_round(deadline)
         keys += current_keys

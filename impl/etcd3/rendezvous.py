@@ -151,6 +151,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             self.trace.attach(self._driver, self._side_driver)
         self._endpoint = http.access.endpoints[0]
         self._last_status: tuple[Worker, requests.View, MembershipStatus] | None = None
+        self._round_nodes: tuple[str, ...] = ()
         self._store_lease: StoreLease | None = None
         self._release_store_lease: Callable[[], object] = lambda: None
         # It is renewed every third of its TTL, so the job's keys outlast the mark of the closed run.
@@ -175,6 +176,14 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         if ended.pc != machine.MEMBER:
             self._client.close()
         return ended
+
+    def _on_step(self, worker: Worker) -> None:
+        if (found := machine.find_document(self.rules, worker.seen or ())) is not None:
+            self._round_nodes = found.document.members  # A member keeps no document, but has confirmed this one.
+        super()._on_step(worker)
+
+    def round_nodes(self) -> tuple[str, ...]:
+        return self._round_nodes
 
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
         name = f"{self._directory}/kv3/{int(rdzv_version)}"

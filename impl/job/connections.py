@@ -128,7 +128,8 @@ class Connections:
         assert info.bootstrap_store_info is not None
         self.info = info
         address = Address(info.bootstrap_store_info.master_addr, info.bootstrap_store_info.master_port)
-        return Joined(Meeting(self._rendezvous.round_number, info.rank, info.world_size, address))
+        rendezvous = self._rendezvous
+        return Joined(Meeting(rendezvous.round_number, info.rank, info.world_size, address, rendezvous.round_nodes()))
 
     def perform_exchange(self, action: ExchangeAction) -> Event | None:
         match action:

@@ -35,6 +35,7 @@ from rallypoint.model.job.machine.actions import (
     ReadMembership,
     ReadPorts,
     ReadRecord,
+    ReadRivals,
     ReadRound,
     ReadSaveStatuses,
     ReplacePorts,
@@ -126,10 +127,11 @@ def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous)
 
 def read_round(read: ReadRound, job: JobStore, rendezvous: AnyRendezvous) -> RoundRead:
     roster = job.read_roster(read.record.round_id)
+    read_living = rendezvous.living_rivals if isinstance(read, ReadRivals) else rendezvous.living_nodes
     return RoundRead(
         read.record,
         roster,
-        rendezvous.living_nodes() if read.living else frozenset(),
+        read_living() if read.living else frozenset(),
         job.find_stopped(read.record, roster) if read.stopped else (),
         frozenset(job.find_marked([member.ticket for member in roster.members]) if read.marked else ()),
         job.read_fates(find_missing(read.record, roster)) if read.fates else NO_FATES,

@@ -1,8 +1,8 @@
 """Who enters the next round, and when its last call ends.
 
 A rendezvous admits whoever comes first, and ends its last call by a timer. That is wrong between the rounds of a job:
-members that still stop their workers come late, and standbys come early. So the node that owns the last call waits for
-the members, and other nodes stay out while the members may need their places.
+members that still stop their workers come late, and standbys come early. Two functions over named nodes correct it.
+``judge_last_call`` makes the round wait for the members, and ``may_enter`` keeps other nodes out of their places.
 
 These decisions only delay steps of the protocols, which allow any delay. So none of them bears on safety.
 """
@@ -13,10 +13,18 @@ from collections.abc import Sequence, Set
 from enum import Enum
 from typing import NamedTuple
 
-from rallypoint.model.job import planning
 from rallypoint.model.job.limits import Limits
-from rallypoint.model.job.node_ids import process_of
+from rallypoint.model.job.node_ids import processes_of
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
+
+
+class Claims(NamedTuple):
+    """Who has a claim to a place in the next round. Nodes are named by their processes."""
+
+    owners: frozenset[str]
+    """The members that are to return, and the standbys that the record admits."""
+    members: frozenset[str]
+    """All members of the last round, including those that were lost or asked to give up their place."""
 
 
 class LastCall(Enum):
@@ -84,10 +92,26 @@ def find_returning(record: Record, members: Sequence[Member]) -> list[Member]:
     return [member for rank, member in enumerate(members) if rank not in record.missing and member.node != replaced]
 
 
-def find_place_owners(record: Record, members: Sequence[Member]) -> frozenset[str]:
-    """Return the processes for which the record reserves places."""
+def find_claims(record: Record, members: Sequence[Member]) -> Claims:
     returning = (member.rendezvous_id for member in find_returning(record, members))
-    return frozenset(map(process_of, (*returning, *(record.admitted or ()))))
+    owners = processes_of((*returning, *(record.admitted or ())))
+    return Claims(owners, processes_of(member.rendezvous_id for member in members))
+
+
+def may_enter(node: str, claims: Claims, rivals: Set[str] | None, max_nodes: int) -> bool:
+    """Is a place left for this node, when all ``rivals`` that come before it have taken theirs?
+
+    The rivals are the nodes that may still want a place. If they are not known, only an owner enters. Every node
+    orders them alike: owners, other nodes by name, and last the members that have lost their place. A node that is
+    not among the rivals follows those of its kind, because they cannot see it.
+    """
+    if node in claims.owners or rivals is None:
+        return node in claims.owners
+
+    def precedence(name: str) -> tuple[bool, bool, bool, str]:
+        return name not in claims.owners, name in claims.members, name not in rivals, name
+
+    return sum(precedence(rival) < precedence(node) for rival in rivals) < max_nodes
 
 
 def count_expected(record: Record) -> int:
@@ -128,33 +152,9 @@ def extend_join_timeout(standby_until: float, join_s: float, now: float) -> floa
     return standby_until + join_s if standby_until and now < standby_until + join_s else None
 
 
-def must_give_way(record: Record, own_round_id: str, rendezvous_id: str) -> bool:
-    """Must a node withdraw from a round in the making, because the members and those they admit need all places?"""
-    return record.round_id != own_round_id and planning.is_place_reserved(record, rendezvous_id)
-
-
 def has_job_ended(record: Record, known_job_id: str, predecessor: str) -> bool:
     """Has the job ended that this node has seen running? Then the node need not wait for the run to be closed.
 
     The end of its ``predecessor``, which had died out when the node started, is not the end of its own job.
     """
     return record.phase in ENDED and record.job_id == known_job_id != predecessor
-
-
-def are_places_needed(owners: Set[str], living: Set[str], max_nodes: int) -> bool:
-    """Do the nodes for which the places are reserved still seem to be there? No other node can stand in for them."""
-    return len(owners & living) >= max_nodes
-
-
-def find_standbys_ahead(standbys: Set[str], process: str) -> set[str]:
-    """Return those of the living ``standbys`` that get a vacant place before this process does.
-
-    A place can become vacant after all were reserved. If every standby came for it, one could displace a member.
-    A standby without a lease comes last, because the others cannot see it.
-    """
-    return {standby for standby in standbys if standby < process or process not in standbys}
-
-
-def displaces_member(record: Record, owners: Set[str], living: Set[str], process: str, max_nodes: int) -> bool:
-    """Has this process got the place of a member, because a round broke before its members could reserve places?"""
-    return planning.is_undecided(record) and process not in owners and are_places_needed(owners, living, max_nodes)

@@ -161,13 +161,11 @@ def _names(offers: frozenset[Offer]) -> frozenset[str]:
 
 
 def _holds_back(rules: Rules, store: Store, name: str) -> bool:
-    record = store.record
-    placed = {member.node for member in store.members}.union(record.admitted or ())
-    if record.replace_suspect:
-        placed.discard(record.suspect)
-    if name in placed or not planning.is_place_reserved(record, name):
+    """``Job.tla`` lets a lost member return to its place, and all standbys race for a vacant one."""
+    if not planning.is_place_reserved(store.record, name):
         return False
-    return admission.are_places_needed(placed, store.living, rules.max_nodes)
+    claims = admission.find_claims(store.record._replace(missing=()), store.members)
+    return not admission.may_enter(name, claims, claims.owners & store.living, rules.max_nodes)
 
 
 def _without(store: Store, name: str) -> Store:

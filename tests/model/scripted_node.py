@@ -72,7 +72,11 @@ def make_member(rank: int = 0, *, link: Mapping[str, Any] | None = None, **setup
     member = MEMBERS[rank]
     node = make_node(member.node, link={"is_member": True, "has_joined": True, **(link or {})}, **setup)
     return node._replace(
-        place=Place("round"), job_id="job", tickets=(member.ticket,), member_ticket=member.ticket, renewed_at=START_TIME
+        place=Place("round", rank),
+        job_id="job",
+        tickets=(member.ticket,),
+        member_ticket=member.ticket,
+        renewed_at=START_TIME,
     )
 
 

@@ -1,20 +1,23 @@
 """When a last call ends, and which nodes give way."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.admission import (
     Arrivals,
+    Claims,
     LastCall,
     Patience,
     awaits_former_members,
     count_expected,
-    displaces_member,
+    find_claims,
     has_job_ended,
     judge_last_call,
-    must_give_way,
+    may_enter,
 )
-from rallypoint.model.job.record import INTERRUPTED, REGROUPING, RUNNING, Record
+from rallypoint.model.job.record import INTERRUPTED, Member, Record
 
 PATIENCE = Patience(
     living_member_s=40, silent_member_s=15, living_newcomer_s=9, silent_newcomer_s=2, can_tell_losses=True
@@ -60,22 +63,27 @@ def test_on_a_new_store_a_new_node_stands_in_only_for_the_host_of_the_old_one(jo
     assert awaits_former_members(set(joined), set("HAB"), host) is waits
 
 
-def test_only_other_nodes_give_way_and_only_if_all_places_are_reserved():
-    regrouping = Record(round_id="second", phase=REGROUPING, admitted=("on the bench",))
-    assert must_give_way(regrouping, "first", "standby")
-    assert not must_give_way(regrouping, "first", "on the bench")
-    assert not must_give_way(regrouping, "second", "member")
-    assert must_give_way(regrouping._replace(phase=INTERRUPTED), "first", "standby")
-    assert not must_give_way(regrouping._replace(phase=INTERRUPTED, admitted=None), "first", "standby")
+@given(kinds=st.lists(st.sampled_from(["owner", "standby", "lost member"]), max_size=8), vacant=st.integers(0, 3))
+def test_the_nodes_that_may_enter_fill_the_round_and_leave_no_owner_out(kinds, vacant):
+    nodes = {str(number): kind for number, kind in enumerate(kinds)}
+    owners, standbys, lost = ({it for it in nodes if nodes[it] == kind} for kind in ("owner", "standby", "lost member"))
+    claims, max_nodes = Claims(frozenset(owners), frozenset(owners | lost)), len(owners) + vacant
+    entering = {node for node in nodes if may_enter(node, claims, set(nodes), max_nodes)}
+    assert owners <= entering
+    assert len(entering) == min(len(nodes), max_nodes)
+    assert standbys <= entering or not lost & entering
+    assert {node for node in nodes if may_enter(node, claims, None, max_nodes)} == owners
 
 
-def test_a_newcomer_displaces_a_member_only_if_all_members_of_a_full_round_live():
-    running, members = Record(phase=RUNNING), {"A", "B"}
-    assert displaces_member(running, members, {"A", "B", "S"}, "S", max_nodes=2)
-    assert not displaces_member(running, members, {"A", "B", "S"}, "B", max_nodes=2)
-    assert not displaces_member(running, members, {"A", "S"}, "S", max_nodes=2)
-    assert not displaces_member(running, members, {"A", "B", "S"}, "S", max_nodes=3)
-    assert not displaces_member(Record(phase=INTERRUPTED), members, {"A", "B", "S"}, "S", max_nodes=2)
+@pytest.mark.parametrize(("rivals", "enters"), [("AB", False), ("A", True), ("AT", False), ("AST", True)])
+def test_a_standby_without_a_lease_gets_a_place_only_if_no_living_node_needs_it(rivals, enters):
+    assert may_enter("S", Claims(frozenset("AB"), frozenset("AB")), set(rivals), 2) is enters
+
+
+def test_the_lost_and_the_replaced_member_own_no_place():
+    members = [Member(name, name, name) for name in "ABC"]
+    record = Record(phase=INTERRUPTED, missing=(0,), suspect="B", replace_suspect=True, admitted=("S",))
+    assert find_claims(record, members) == Claims(frozenset("CS"), frozenset("ABC"))
 
 
 def test_only_the_end_of_its_own_job_ends_the_wait_of_a_node():

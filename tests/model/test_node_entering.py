@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -61,18 +62,28 @@ def apply_as_members(**fields: Any) -> tuple[Application, ...]:
 @pytest.mark.parametrize("phase", [RUNNING, INTERRUPTED, FAILED])
 @pytest.mark.parametrize("store", ["answers", "lacks a member", "is away"])
 @pytest.mark.parametrize("is_outside", [False, True])
-def test_a_newcomer_gives_a_members_place_back_once(name, phase, store, is_outside):
+def test_a_newcomer_gives_a_members_place_back_but_not_forever(name, phase, store, is_outside):
     node = make_node(name)._replace(job_id="job").with_place(may_have_to_give_way=is_outside)
     play = enter(node, record=RECORD._replace(phase=phase), is_reachable=store != "is away")
     play.script.living = MEMBER_IDS - {"id-c"} if store == "lacks a member" else MEMBER_IDS
-    play.run(phases.Queuing, do.PublishOffer, phases.ShutOut)
-    gives_back = (name, phase, store) == ("x", RUNNING, "answers") and is_outside
+    play.run(phases.Joining, do.PublishOffer, phases.ShutOut)
+    gives_back = (name, store) == ("x", "answers") and phase != FAILED and is_outside
     assert play.did(do.Leave) == gives_back
     assert isinstance(play.phase, phases.ShutOut) == (phase == FAILED and is_outside and store != "is away")
     if gives_back:
-        assert play.phase == phases.Queuing(phases.Joining(), is_standby=True)
         assert play.has_waited(LIMITS.rejoin_s(MEMBERS, 0))
-        assert enter(play.node).run(phases.Queuing).did(do.PublishOffer)
+        play.script.answers[do.Join] = events.Joined(meet(1))
+        assert len(play.run(do.PublishOffer).all(do.Leave)) == 1
+
+
+@pytest.mark.parametrize(("name", "keeps_place"), [("x", True), ("y", False)])
+def test_of_two_newcomers_that_have_displaced_a_member_only_one_gives_its_place_back(name, keeps_place):
+    """Member c is lost, and member b still stops its workers."""
+    node = make_node(name)._replace(job_id="job").with_place(may_have_to_give_way=True)
+    meeting = replace(meet(1), nodes=("id-a", "id-x", "id-y"))
+    record, living = RECORD._replace(phase=INTERRUPTED, missing=(2,)), frozenset({"id-b", *meeting.nodes})
+    play = Play(phases.Entering(phases.Joining(), meeting), node, record=record, living=living)
+    assert play.run(do.OpenExchange, do.Leave).did(do.OpenExchange) == keeps_place
 
 
 @pytest.mark.parametrize(

@@ -160,8 +160,8 @@ def test_a_node_stays_out_while_the_members_may_need_all_places(who, phase, slac
     play = Play(phases.Queuing(phases.Joining(), is_standby), node, record=record, living=living).run()
     waits_s = 0.0
     if who.startswith("outsider") and phase != RUNNING:
-        rejoin_s = LIMITS.rejoin_s(MEMBERS, 0) if do_members_live else LIMITS.settle_s
-        waits_s = (LIMITS.return_s if phase == REGROUPING else rejoin_s) + slack_s
+        absence_s = LIMITS.return_s if phase == REGROUPING else LIMITS.settle_s
+        waits_s = (LIMITS.rejoin_s(MEMBERS, 0) if do_members_live else absence_s) + slack_s
     elif who == "outsider" and is_standby:
         waits_s = LIMITS.settle_s + slack_s
     assert play.has_waited(waits_s)
@@ -348,12 +348,20 @@ def test_a_node_joins_no_round_once_its_own_job_has_ended(job_id, is_predecessor
     assert play.did(do.Join) != play.script.is_closed == (job_id == "job" and not is_predecessor)
 
 
-@pytest.mark.parametrize("round_id", ["round", "next"])
-def test_a_newcomer_goes_on_waiting_only_while_the_same_round_reserves_its_places(round_id):
-    play = Play(phases.Queuing(phases.Joining(), is_standby=False), make_node(), record=FULL)
-    changed_s = play.run(until_s=1).elapsed_s
-    play.script.record = FULL._replace(round_id=round_id, admitted=("id-y",))
-    assert play.run().has_waited(changed_s + (LIMITS.rejoin_s(MEMBERS, 0) if round_id == "round" else 0))
+@pytest.mark.parametrize("admitted", [("id-x",), None])
+def test_a_member_that_has_counted_as_lost_leaves_its_place_to_the_standby_that_was_admitted(admitted):
+    record = FULL._replace(missing=(0,), admitted=admitted)
+    queuing = phases.Queuing(phases.Joining(), is_standby=False)
+    play = Play(queuing, make_member(0), record=record, living=MEMBER_IDS | {"id-x"}).run()
+    assert play.has_waited(LIMITS.rejoin_s(MEMBERS, 0) if admitted else 0)
+    assert play.did(do.Leave) == bool(admitted)
+
+
+def test_a_node_that_has_given_way_waits_for_its_turn_and_joins_again():
+    play = Play(phases.Joining(), make_node(), record=FULL).run()
+    play.run(event=events.Failed(Problem(Trouble.NO_PLACE), do.Join()))
+    assert play.has_waited(LIMITS.rejoin_s(MEMBERS, 0))
+    assert len(play.all(do.Join)) == 2
 
 
 @pytest.mark.parametrize(

@@ -413,3 +413,19 @@ def test_only_one_standby_comes_for_a_place_that_becomes_vacant_during_the_resta
         cluster.inject(Fault(FaultKind.TERMINATE, "C"))
         assert cluster.wait_until(lambda: len(cluster.training_nodes()) == 3, 12), cluster.timeline()
         assert {"A", "B"} < set(cluster.training_nodes()), cluster.timeline()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("standby", ["is admitted", "comes late"])
+def test_a_member_that_is_back_from_a_pause_as_a_standby_comes_displaces_nobody(backend, standby):
+    with SimulatedCluster(JobSpec(backend, 3, 3, 1, {"last_call_timeout": "1"}, True)) as cluster:
+        start(cluster, "ABC", standbys="S" if standby == "is admitted" else "", B=NodeSpec(stop_s=15))
+        cluster.inject(Fault(FaultKind.PAUSE, "C", 16))
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
+        cluster.advance(15)
+        if standby == "comes late":
+            cluster.start_node("S")
+        assert cluster.wait_until(lambda: len(round_sizes(cluster)) == 2, 30), cluster.timeline()
+        cluster.advance(2)
+        assert cluster.training_nodes()[:2] == ["A", "B"], cluster.timeline()

@@ -132,6 +132,11 @@ class ReadRound(KeyAction):
 
 
 @dataclass(frozen=True)
+class ReadRivals(ReadRound):
+    """The living nodes include those that are still in the rendezvous before this node's."""
+
+
+@dataclass(frozen=True)
 class CountMembers(KeyAction):
     """It is answered by ``MembersCounted``."""
 

@@ -97,7 +97,7 @@ def begin_round(node: NodeState, assignment: Assignment) -> tuple[NodeState, Rou
     serves = node.link.hosts_store or (rank == 0 and node.setup.serves_worker_store)
     me = Node(node.setup.name, record.round_id, rank, serves)
     # No round is planned before the last one is over, so a round that this node has seen as a standby is settled.
-    node = node.with_place(round_id=record.round_id)._replace(dismissed_witness=node.link.witness)
+    node = node.with_place(round_id=record.round_id, rank=rank)._replace(dismissed_witness=node.link.witness)
     node = node._replace(member_ticket=node.tickets[-1], known_launches=assignment.launches, job_id=record.job_id)
     node = node._replace(store_host=assignment.store_host)
     return node, Round(me, assignment.ranks.group_world_size, assignment.neighbour, record)

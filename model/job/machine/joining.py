@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rallypoint.model.job import admission, messages, planning
+from rallypoint.model.job import messages, planning
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.machine.actions import (
     CloseWorkerStore,
     CountRefusals,
     Join,
     JoinBriefly,
-    Leave,
     Log,
     ReadClosed,
     ReadMembership,
     ReadRecord,
+    ReadRivals,
     ReadRound,
     Retried,
     WatchAsStandby,
@@ -65,7 +65,7 @@ from rallypoint.model.job.machine.phases import (
     Starting,
     Withdrawing,
 )
-from rallypoint.model.job.machine.queuing import stand_aside
+from rallypoint.model.job.machine.queuing import give_place_back, may_displace_owner
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, perform, sleep
 from rallypoint.model.job.machine.values import Problem, Trouble, WorkerStart
 from rallypoint.model.job.node_ids import process_of
@@ -144,15 +144,16 @@ def step_entering(phase: Entering, event: Event, node: NodeState, now: float) ->
             node = follow_job(node, record)
             if record == node.final_record:
                 return fail_as_ended(phase, node, record)
-            if planning.is_undecided(record) and record.round_id not in (node.place.round_id, node.place.yielded):
-                return perform(phase, node, ReadRound(record, living=True))
+            if may_displace_owner(node, now, record, phase.meeting):
+                return perform(phase, node, ReadRivals(record, living=True))
             return _exchange(phase, node, now)
-        case RoundRead(record, roster) if _displaces_member(node, event):
-            node = node.with_place(yielded=record.round_id)
-            return stand_aside(phase, node, now, record, node.settle_s, roster.members).after(Leave())
+        case RoundRead():
+            return give_place_back(phase, node, now, event) or _exchange(phase, node, now)
+        case WaitEnded(None):
+            return enter(phase.joining, node, "it has waited for the owners of the places")
         case WaitEnded():
-            return enter(Queuing(phase.joining, is_standby=True), node, "it has given its place back to a member")
-        case Entered() | RoundRead() | Failed(Problem(Trouble.UNREACHABLE), ReadRecord() | ReadRound()):
+            return enter(Queuing(phase.joining, is_standby=True), node, "it has given its place back to an owner")
+        case Entered() | Failed(Problem(Trouble.UNREACHABLE), ReadRecord() | ReadRound()):
             return _exchange(phase, node, now)
         case FoundMixed(ranks):
             return _enter_mixed_round(phase, node, ranks)
@@ -161,12 +162,6 @@ def step_entering(phase: Entering, event: Event, node: NodeState, now: float) ->
         case Failed(Problem(Trouble.UNREACHABLE | Trouble.INTERRUPTED) as problem):
             return enter(Withdrawing(phase.joining, problem), node, "the exchange was interrupted")
     return None
-
-
-def _displaces_member(node: NodeState, found: RoundRead) -> bool:
-    owners = admission.find_place_owners(found.record, found.roster.members)
-    living, process = set(map(process_of, found.living)), process_of(node.link.node_id)
-    return admission.displaces_member(found.record, owners, living, process, node.rules.max_nodes)
 
 
 def _exchange(phase: Entering, node: NodeState, now: float) -> Ready:

@@ -112,7 +112,7 @@ TABLE: Mapping[type[Phase], Row] = {
     Joining: Row(step_joining, (Advising, Queuing, Doubting, Entering, ShutOut)),
     Advising: Row(step_advising),
     Doubting: Row(step_doubting, (Inspecting, Queuing)),
-    Entering: Row(step_entering, (StandingAside, Queuing, Exchanging, Withdrawing, Benched, Mixed, Starting)),
+    Entering: Row(step_entering, (StandingAside, Queuing, Joining, Exchanging, Withdrawing, Benched, Mixed, Starting)),
     Exchanging: Row(step_exchanging, (Coordinating, Refusing)),
     Coordinating: Row(step_coordinating),
     Refusing: Row(step_refusing),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
+from rallypoint.model.job.admission import Claims
 from rallypoint.model.job.assignments import Address, Application, Assignment, Neighbour
 from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.fencing import GivenPort, Sign
@@ -99,16 +100,13 @@ class Queuing(Errand):
 
 @dataclass(frozen=True)
 class StandingAside(Errand):
-    """The node waits for the record to change."""
+    """The node waits until the record changes, or until a place has been left for it for a while."""
 
     record: Record
-    owners: frozenset[str]
-    """While the processes that own the places all live, the ``deadline`` moves on by ``seconds``, up to ``limit``."""
-    seconds: float
+    claims: Claims
     deadline: float
     limit: float
-    members: frozenset[str] = frozenset()
-    """The processes of the recorded round, with or without a place."""
+    """While no place is left for the node, the ``deadline`` moves on, up to this time."""
 
 
 @dataclass(frozen=True)

@@ -51,13 +51,16 @@ class Place(NamedTuple):
 
     round_id: str = ""
     """The round in which it has a place to keep."""
+    rank: int | None = None
+    """Its rank in that round."""
     may_have_to_give_way: bool = False
-    waited_out: tuple[str, str] = ("", "")
-    """The round and the phase of the record in which it has stayed out for as long as it had to."""
+    """Whether it has to follow the record while it joins."""
+    waited_for: tuple[str, str] = ("", "")
+    """The round and the phase of the last record for which it has stood aside."""
+    patient_until: float = 0.0
+    """After this time, it no longer leaves a place to the owners that this record names."""
     seen_alive: str = ""
     """The last round of which it has seen a living member."""
-    yielded: str = ""
-    """The last round to whose members it has given a place back."""
 
 
 class LastCallWatch(NamedTuple):

@@ -47,6 +47,8 @@ class Meeting:
     rank: int
     size: int
     address: Address
+    nodes: tuple[str, ...] = ()
+    """The ids of its nodes, except those of PyTorch."""
 
 
 @dataclass(frozen=True)

@@ -288,17 +288,6 @@ def nodes_were_held_up(history: History, member: Survivor) -> bool:
     return _was_held_up(history, member.name, member)
 
 
-@excuse("reference/rare_cases.md#who-enters-the-next-round")
-def held_up_node_came_back(history: History, member: Survivor) -> bool:
-    """A member may be displaced if a standby comes for the place of a node that was held up, and that node is back in
-    time, too. The rendezvous admits whoever comes first, so these two can fill the round.
-    """
-    _, before, after, _ = member
-    is_full = len(after.nodes) == history.round_size(len(after.nodes) + 1)
-    has_newcomer = not after.nodes.keys() <= before.nodes.keys()
-    return is_full and has_newcomer and any(_was_held_up(history, name, member) for name in after.nodes)
-
-
 @excuse("reference/rare_cases.md#when-the-stores-host-is-restarted")
 def empty_store_knew_no_members(history: History, member: Survivor) -> bool:
     """A member may miss the next round after the store was lost, if that round is full or its last call is short. The
@@ -346,7 +335,6 @@ def member_failed_twice(history: History, member: Survivor) -> bool:
 
 REASONS_TO_LEAVE_OUT = (
     nodes_were_held_up,
-    held_up_node_came_back,
     empty_store_knew_no_members,
     unit_was_incomplete,
     several_nodes_came_for_one_place,
