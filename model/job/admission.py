@@ -19,7 +19,7 @@ from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, 
 
 
 class Claims(NamedTuple):
-    """Who has a claim to a place in the next round. Nodes are named by their processes."""
+    """The claims to a place in the next round. Nodes are named by their processes."""
 
     owners: frozenset[str]
     """The members that are to return, and the standbys that the record admits."""
