@@ -7,6 +7,7 @@ must be violated, which shows that the search reaches the states that the other 
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable
 
@@ -110,12 +111,18 @@ def told_if_room(config: Config, state: State) -> bool:
     )
 
 
+def _count_attempts(worker: Worker) -> int:
+    """The model's ids are "slot.attempt". A real id tells no attempt, although its host may have dots."""
+    numbered = re.fullmatch(r"[0-9]+\.([0-9]+)", worker.id)
+    return int(numbered[1]) + 1 if numbered else 1
+
+
 def one_slot_each(config: Config, state: State) -> bool:
     """No node appears twice in a round, and a round has no more participants than there were attempts to join."""
     document = system.document(config.rules, state.store)
     if document is None:
         return True
-    attempts = sum(int(worker.id.partition(".")[2] or 0) + 1 for worker in state.workers)
+    attempts = sum(map(_count_attempts, state.workers))
     owners = [owner for _, owner in document.owners or ()]
     return docs.size(document) <= attempts and len(owners) == len(set(owners))
 
