@@ -11,6 +11,7 @@ from scripted_jobs import C10D, ETCD3
 
 from rallypoint.cli.main import main
 from rallypoint.model.job.events import Written
+from rallypoint.model.job.record import RUNNING
 from rallypoint.testing import JobMachine
 from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome
@@ -84,7 +85,8 @@ class Forger:
         self.cluster.workers = lambda: [*self.old, *self.new, *third]
 
     def fork_record(self):
-        before, after = self.cluster.record_writes()[-1]
+        """A record may be replaced as often as it was sent. That of a running round is sent only once."""
+        before, after = next(it for it in self.cluster.record_writes() if it.before.phase == RUNNING)
         self.cluster.record_writes().append(Written(before, after._replace(suspect="another")))
 
     def return_another_rank(self):
