@@ -37,7 +37,8 @@ def running_job(backend, endpoint, conf):
 
 def check_that_job_outlives(stray, job):
     stray.start("X")
-    assert wait_until(lambda: stray.ended() == {"X": 1}, 120), job.log("A")
+    wait_until(stray.ended, 120)
+    assert stray.ended() == {"X": 1}, f"{job.logs()}\n{stray.logs()}"
     assert job.ended() == {}, job.log("A")
     assert job.met("AB", 120, job.kill_worker("B")), job.log("A")
     assert "refusing a node" in job.log("A") + job.log("B")
