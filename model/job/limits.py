@@ -124,6 +124,13 @@ class Limits:
         """
         return CLOCK_RATE_MARGIN * max((member.lifetime or self.lifetime_s for member in members), default=0.0)
 
+    def outage_spread_s(self) -> float:
+        """Return how much earlier than this node another member may reach its ``outage_timeout``.
+
+        That member may have read the record earlier, and may have lost the store a heartbeat timeout earlier unnoticed.
+        """
+        return min(self.idle_poll_s + self.heartbeat_s, self.outage_s / 2)
+
     def signal_lead_s(self, nodes: int, *, is_notified: bool) -> float:
         """Return how far ahead a signal is announced, so that all members have read the record by then."""
         poll_s = poll_interval_s(nodes)

@@ -260,6 +260,16 @@ def test_workers_stop_when_their_lifetime_is_over_and_only_then(cause):
     assert not play.did(do.ReplaceRecord, do.Rejoin)
 
 
+@pytest.mark.parametrize(("share", "joins_again"), [(0.4, False), (0.9, True)])
+def test_workers_that_fail_shortly_before_outage_timeout_need_no_restart(share, joins_again):
+    play = Play(
+        phases.Running(make_round(0, RECORD._replace(restarts=1)), START_TIME), make_member(), is_reachable=False
+    )
+    play.run(until_s=share * LIMITS.outage_s).script.news = News(FAILED)
+    play.run(do.RestartWorkers, do.ReturnResult)
+    assert play.did(do.RestartWorkers) == joins_again != play.did(do.ReturnResult)
+
+
 @pytest.mark.parametrize("workers", [FAILED, SUCCEEDED])
 @pytest.mark.parametrize("restarts", [0, 1])
 @pytest.mark.parametrize("serves", [False, True])

@@ -110,10 +110,14 @@ def test_members_that_are_back_before_the_outage_timeout_go_on_although_standbys
 
 
 @on_etcd
-def test_a_job_resumes_after_a_longer_outage_without_using_a_restart(backend):
+@pytest.mark.parametrize("lead_s", [0, 5])
+def test_a_job_resumes_after_a_longer_outage_without_using_a_restart(backend, lead_s):
+    """The node that stops its workers first makes those of the other one fail, which has no restart left."""
     with Job(backend, 2, 2, **SHORT).started("AB") as job:
-        job.hit(FaultKind.CUT_STORE, "AB", 100)
-        job.advance(35)
+        job.hit(FaultKind.CUT_STORE, "A", 100)
+        job.advance(lead_s)
+        job.hit(FaultKind.CUT_STORE, "B", 100 - lead_s)
+        job.advance(35 - lead_s)
         assert job.training_nodes() == ["A", "B"]
         job.advance(65)
         assert not any(worker.is_running for worker in job.workers())

@@ -103,7 +103,8 @@ class StepObserver:
         """One step of the machine can be several of ``Job.tla``: of the workers, of the node, and its reports."""
         before, actions = self._view(), list(map(unwrap, ready.actions))
         if isinstance(event, News) and before.workers == RUNNING and event.workers in (SUCCEEDED, FAILED):
-            if not event.has_guard_struck:
+            # Workers that end with their own lifetime or with that of their peers count as stopped.
+            if not (event.has_guard_struck or _withdraws(ready.phase)):
                 self._workers = event.workers
             yield NodeStep(before, self._view(), RecordView(), "")
             before = self._view()
@@ -157,6 +158,10 @@ class StepObserver:
         if (record := self._record) is None:
             return RecordView()
         return RecordView(record.phase, 1 if record.round_id == self._round_id else 2, bool(record.doubt))
+
+
+def _withdraws(phase: Phase) -> bool:
+    return isinstance(phase, Stopping) and isinstance(phase.then, Returning) and phase.then.withdraws
 
 
 def _report_in(action: Action, ready: Ready) -> str:

@@ -232,6 +232,8 @@ def _take_news(phase: Running, news: News, node: NodeState, now: float) -> Ready
         node = node._replace(down_since=node.down_since or now)
         if news.has_guard_struck:
             return _cut_off(phase, node, now)
+        if round.record.restarts >= node.setup.max_restarts and _may_peers_be_cut_off(round, node, now):
+            return _follow_cut_off_peers(phase, node, now)
         return perform(_with_me(phase, workers=FAILED), node, ExamineWorkers(), reason="its workers have failed")
     if round.me.workers == RUNNING and news.workers == SUCCEEDED:
         phase = _with_timers(_with_me(phase, workers=SUCCEEDED), finished=now)
@@ -448,6 +450,21 @@ def _cut_off(phase: Running, node: NodeState, now: float) -> Ready:
         "so the job may go on elsewhere: the workers of this node stop, and it joins again when the store is back"
     )
     ready = restart(Returning(phase.round, withdraws=True), node, now, "the workers' lifetime is over")
+    return ready.after(Log(line, "WARNING"))
+
+
+def _may_peers_be_cut_off(round: Round, node: NodeState, now: float) -> bool:
+    """Members reach their ``outage_timeout`` one after the other, and the first one breaks all collectives."""
+    return round.size > 1 and node.outage_since is not None and now >= node.stop_time - node.limits.outage_spread_s()
+
+
+def _follow_cut_off_peers(phase: Running, node: NodeState, now: float) -> Ready:
+    """A node with a restart left leaves this to the roll call. One without would give up before the store is back."""
+    line = (
+        f"no contact with {node.setup.store_name} for {now - node.renewed_at:.0f} s, so the workers may have failed "
+        "because another node has reached its outage_timeout: this node joins again when the store is back"
+    )
+    ready = restart(Returning(phase.round, withdraws=True), node, now, "the lifetime of its peers may be over")
     return ready.after(Log(line, "WARNING"))
 
 
