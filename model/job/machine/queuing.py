@@ -120,8 +120,11 @@ def _stand_aside(caller: Phase, node: NodeState, now: float, record: Record, cla
 
 
 def _absence_s(node: NodeState, record: Record) -> float:
-    """Return for how long an owner may be without a lease. That is longer after an outage or a loss of the store."""
-    is_after_outage = record.phase == REGROUPING or not record.round_id
+    """Return for how long an owner may be without a lease. That is longer after an outage or a loss of the store.
+
+    A regrouping that reserves no places waits for this node, which must therefore not wait for long in turn.
+    """
+    is_after_outage = (record.phase == REGROUPING and _is_reserved_for_others(node, record)) or not record.round_id
     return node.limits.return_s + node.link.slack_s if is_after_outage else node.settle_s
 
 
