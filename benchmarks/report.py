@@ -13,6 +13,7 @@ from typing import Any
 
 import machine
 import plan
+import restart_traffic
 from agents import RECOVERY_TIMEOUT_S
 from launchers import FT, OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
@@ -119,6 +120,19 @@ def _scale_table(results: Results) -> str:
     return table(["", *(f"{size:,} nodes, s" for size in SIZES), "idle, kB/s per node"], rows)
 
 
+def _traffic_table() -> str:
+    rows = [
+        [
+            f"`{one.backend}`, {one.fault}",
+            *(f"{count:,}" for count in (one.nodes, one.requests, one.most_requests)),
+            digits(one.bytes / 1e6),
+            digits(one.median_bytes / 1e3),
+        ]
+        for one in sorted(restart_traffic.load(restart_traffic.RESULTS), key=lambda one: (one.backend, one.fault))
+    ]
+    return table(["", "nodes", "requests", "of the busiest node", "MB", "kB of a typical node"], rows)
+
+
 def page(results: Results) -> str:
     scripts = [f"`train_{recipe}.py`" for recipe in RECIPES]
     recipes = [
@@ -146,6 +160,8 @@ def page(results: Results) -> str:
         recipes=table(["seconds until the next step", *scripts], recipes),
         memory=table(["MiB", *scripts], memory),
         scale=_scale_table(results),
+        traffic=_traffic_table(),
+        aftermath_s=restart_traffic.AFTERMATH_S,
         settings=table(
             ["launcher", "settings"], [(name, text) for name, text in sorted(settings.items()) if text], "---"
         ),

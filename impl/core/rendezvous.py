@@ -32,6 +32,7 @@ from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableEr
 from rallypoint.model.job import MembershipStatus
 from rallypoint.model.job.admission import extend_join_timeout
 from rallypoint.model.job.ranks import natural_key
+from rallypoint.model.job.size import ROSTER_ON_ETCD2
 from rallypoint.model.text import list_names, printable
 
 logger = logging.getLogger(__name__)
@@ -75,6 +76,7 @@ class Rendezvous(ABC, Generic[W]):
     where = "etcd"
     node_name = ""
     """How the job's log names this node, if it has our agent."""
+    size_limit = ROSTER_ON_ETCD2
     lists_every_node = False
     """See the field of this name in the job's ``Link``."""
     trace: Trace | None
@@ -248,6 +250,10 @@ class Rendezvous(ABC, Generic[W]):
     def joined_nodes(self) -> frozenset[str] | None:
         """Return the ids of the nodes in the last call that this node owns, or None. The agent does not need this."""
         return None
+
+    def refuses_value(self, size: int) -> bool:
+        """Return whether the store is known to refuse a value of so many bytes."""
+        return size > self.size_limit.max_bytes
 
     def job_bell(self) -> ChangeBell | None:
         """Return a bell for changes of the job record, if the store can offer one."""

@@ -45,6 +45,7 @@ from rallypoint.model.job import MembershipStatus
 from rallypoint.model.job.admission import LastCall, awaits_former_members
 from rallypoint.model.job.fencing import may_close_store
 from rallypoint.model.job.limits import Limits
+from rallypoint.model.job.size import SHARED_STATE
 
 logger = logging.getLogger(__name__)
 
@@ -171,6 +172,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
     """The dynamic rendezvous of a run at ``place``. ``register`` creates the client for a node's name."""
 
     lists_every_node = True
+    size_limit = SHARED_STATE
     _driver: Driver
     _side_driver: Driver
 

@@ -19,7 +19,9 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
-MAX_STATE_BYTES = 2 << 20  # enough for more than 10,000 nodes
+from rallypoint.model.job.size import SHARED_STATE
+
+MAX_STATE_BYTES = SHARED_STATE.max_bytes
 MAX_STATE_DEPTH = 2
 
 _SCALARS = frozenset((type(None), bool, int, str, datetime))

@@ -35,6 +35,7 @@ from rallypoint.model.etcd3.requests import unchanged
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import MembershipStatus
 from rallypoint.model.job.refusal import NOTICE
+from rallypoint.model.job.size import ROSTER_ON_ETCD3
 
 STORE_TTL_S = 600.0  # seconds that a store outlives the last of its writers
 
@@ -123,6 +124,7 @@ class StoreLease:
 class Etcd3Rendezvous(Rendezvous[Worker]):
     """With the arguments of ``EtcdRendezvous``; of ``ttls`` it has ``keep_alive_ttl`` and ``closed_ttl``."""
 
+    size_limit = ROSTER_ON_ETCD3
     _driver: Driver
     _side_driver: Driver
 
@@ -216,6 +218,12 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         with contextlib.suppress(EtcdUnavailable, UnusableError):  # An earlier job may have left it about to expire.
             EtcdV3(self._http).renew(machine.Lease(name, 0), self._deadline_after(POLL_TIMEOUT_S))
         return EtcdStore(self._job_keys, name, timedelta(seconds=POLL_TIMEOUT_S))
+
+    def refuses_value(self, size: int) -> bool:
+        """Ask etcd, because its limit may have been raised."""
+        with contextlib.suppress(EtcdUnavailable, UnusableError):
+            return self._http.refuses_size(self._directory, size, self._deadline_after(self._timeout))
+        return False
 
     def job_bell(self) -> WatchBell:
         return self._job_bell

@@ -23,6 +23,7 @@ from rallypoint.impl.job.history import History
 from rallypoint.impl.job.problems import EXPECTED_ERRORS, Problems
 from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.requests import perform_on_keys, perform_on_run
+from rallypoint.impl.job.size import check_job_size
 from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.admission import LastCall
@@ -110,6 +111,7 @@ class Driver:
         self._rendezvous = rendezvous = handler.rendezvous
         self._agent = agent
         rules = Rules(*rendezvous.bounds, handler.options.node_unit)
+        check_job_size(rendezvous, handler.local_addr or socket.gethostname())
         reserve_open_files(rules.max_nodes, spec.workers, hosts_store=rendezvous.hosts_store)
         self.name = secrets.token_hex(6)
         self.connections = Connections(handler, rules, self.name)

@@ -41,6 +41,8 @@ OLD_TOKENS = ("invalid auth token", "revision in header is old", "revision of au
 # rights of the name in etcd's own certificate.
 HEADERS = {"Grpc-Metadata-hasleader": "true", "Accept": "application/json"}
 NAMELESS = "with users switched on, give a certificate without a common name (CN), and a user name and password"
+GRPC_OVERHEAD_BYTES = 512 << 10  # A read may be this much larger than --max-request-bytes.
+MAX_PROBE_BYTES = 16 << 20
 NO_PAGE = 404  # of HTTP
 _BRANCHES = ("failure", "success")  # of a transaction, by whether its compares held
 FULL = "compact and defragment it, then disarm the alarm"
@@ -107,6 +109,15 @@ class Etcd3Http(Endpoints):
         Raises UnusableError (no v3 API, TLS, user refused), or EtcdUnavailable if none can be reached.
         """
         self.first(lambda: self.call("/kv/range", {"key": as_base64(key)}, deadline))
+
+    def refuses_size(self, prefix: str, size: int, deadline: float) -> bool:
+        """Return whether etcd says that a write of so many bytes is too large. Raises as ``call``.
+
+        This writes nothing: it reads a key below ``prefix`` whose name is too long by the same limit.
+        """
+        key = f"{prefix}/".ljust(min(size, MAX_PROBE_BYTES) + GRPC_OVERHEAD_BYTES, "-")
+        answer = self.call("/kv/range", {"key": as_base64(key)}, deadline)
+        return isinstance(answer, Refusal) and answer.code == TOO_LARGE
 
     def call(self, path: str, fields: Fields, deadline: float) -> Answer | Refusal:
         """Perform one request once, by ``deadline`` (monotonic seconds) and within ``attempt_timeout``, or longer if it

@@ -425,17 +425,13 @@ def test_of_two_values_for_one_key_the_later_one_stays(server: EtcdServer, prefi
 
 
 def test_an_etcd_with_lower_limits_gets_smaller_batches() -> None:
-    server = EtcdServer(extra_args=["--max-txn-ops=8", "--max-request-bytes=10000"])
-    server.start()
-    try:
+    with EtcdServer(extra_args=["--max-txn-ops=8", "--max-request-bytes=10000"]) as server:
         store, keys = store_at(server.get_port(), "/store"), [f"key/{number}" for number in range(20)]
         for value in (b"small", b"x" * 6000):
             store.multi_set(keys, [value] * len(keys))
             assert store.multi_get(keys) == [value] * len(keys)
         with pytest.raises(DistNetworkError, match="--max-request-bytes"):
             store.multi_set(keys, [b"x" * 20_000] * len(keys))
-    finally:
-        server.stop()
 
 
 def test_a_transaction_that_reads_shows_what_the_watch_has_not_told_yet(v3: EtcdV3, prefix: str) -> None:
