@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import operator
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
@@ -252,7 +251,7 @@ class RallypointAgent(_AgentSelector):
         workers, options = self._workers, self._handler.options
         match action:
             case LimitLifetime(kill_time) if workers is not None:
-                workers.processes.limit_lifetime(_seconds_until(kill_time))
+                workers.processes.kill_at(kill_time)
             case ExamineWorkers() if workers is not None:
                 return WorkersExamined(workers.evidence(), workers.was_killed)
             case ExamineWorkers():
@@ -298,6 +297,7 @@ class RallypointAgent(_AgentSelector):
     def _join(self) -> RendezvousInfo:
         self._signals.check()
         self._spares.refill()
+        self._guard.compare_clocks()
         if not isinstance(handover := self._resume(), StartWorkers):
             raise _NoRoundError
         self._round = handover.start
@@ -336,7 +336,7 @@ class RallypointAgent(_AgentSelector):
             self._workers = LocalWorkers(processes, self._round.ranks.first_rank, watch)
             self._last_workers = None
             self._result = RunResult(WorkerState.HEALTHY)
-            processes.limit_lifetime(_seconds_until(self._round.kill_time))
+            processes.kill_at(self._round.kill_time)
             if self._signals.is_active:  # PyTorch installs this handler whenever it starts workers.
                 handler = self._signals.handle
                 replacements.enter_context(replaced(multiprocessing_api, "_terminate_process_handler", handler))
@@ -463,10 +463,6 @@ class RallypointAgent(_AgentSelector):
         if (workers := self._workers) is not None:
             self._workers, self._last_workers = None, workers
             workers.close()
-
-
-def _seconds_until(moment: float | None) -> float | None:
-    return None if moment is None else max(0.0, moment - time.monotonic())
 
 
 class _NoRoundError(Exception):

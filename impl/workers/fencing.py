@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 import weakref
 from contextlib import suppress
 from typing import IO
@@ -39,6 +40,7 @@ class Guard:
         self._word = word
         self._orders: dict[str, bytes] = {}
         self._output = b""
+        self._clock_lead_s = guard.now() - time.monotonic()
         self._process = self._start()
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -54,6 +56,19 @@ class Guard:
                 self._output = b""  # Under a low hard limit, a later round can get the same token.
             self._orders[command] = " ".join(map(str, (command, *values))).encode() + b"\n"
             self._write(self._orders[command])
+
+    def set_deadline(self, kill_time: float) -> None:
+        """``kill_time`` is on the monotonic clock, and follows from a read made since the clocks were last compared.
+
+        The guard's clock gains on the monotonic one in a suspend. Their difference from before that read is used, so
+        neither a suspend nor a pause after the read extends the lifetime.
+        """
+        self.tell("deadline", kill_time + self._clock_lead_s)
+        self.compare_clocks()
+
+    def compare_clocks(self) -> None:
+        """A pause between the two readings can only make the difference look smaller, and it never shrinks."""
+        self._clock_lead_s = max(self._clock_lead_s, guard.now() - time.monotonic())
 
     def has_expired(self, token: int) -> bool:
         with self._lock:

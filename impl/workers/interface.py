@@ -26,8 +26,8 @@ class Processes(Protocol):
 
     def environment(self, local_rank: int) -> dict[str, str]: ...
 
-    def limit_lifetime(self, seconds: float | None) -> None:
-        """Have the guard kill the workers in so many seconds, or never. It is too late once it has done so."""
+    def kill_at(self, kill_time: float | None) -> None:
+        """Have the guard kill the workers at this monotonic time, or never. It is too late once it has done so."""
 
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         """Take note of the workers that were started."""

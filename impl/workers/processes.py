@@ -78,8 +78,8 @@ class WorkerProcesses:
     def environment(self, local_rank: int) -> dict[str, str]:
         return {GUARD_VARIABLE: str(self._token), **self._hooks.environment(local_rank)}
 
-    def limit_lifetime(self, seconds: float | None) -> None:
-        self._guard.tell("deadline", math.inf if seconds is None else guard.now() + seconds)
+    def kill_at(self, kill_time: float | None) -> None:
+        self._guard.set_deadline(math.inf if kill_time is None else kill_time)
 
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         self._pids, self._error_files = dict(pids), error_files

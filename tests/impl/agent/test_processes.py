@@ -22,7 +22,7 @@ pytestmark = pytest.mark.ci
 # The daemon has no parent, session or variable in common with the worker.
 WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
 AGENT = f"""
-import os, signal, subprocess, sys
+import os, signal, subprocess, sys, time
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.processes import WorkerProcesses
 guard = Guard()
@@ -57,8 +57,9 @@ def is_alive(pid):
     [
         "processes.close()",
         "os.kill(os.getpid(), signal.SIGKILL)",
-        "processes.limit_lifetime(0.2); os.kill(os.getpid(), signal.SIGSTOP)",
-        f"processes.limit_lifetime(5); {KILL_GUARD}; processes.wait(3); os.kill(os.getpid(), signal.SIGSTOP)",
+        "processes.kill_at(time.monotonic() + 0.2); os.kill(os.getpid(), signal.SIGSTOP)",
+        f"processes.kill_at(time.monotonic() + 5); {KILL_GUARD}; processes.wait(3); "
+        "os.kill(os.getpid(), signal.SIGSTOP)",
     ],
     ids=["the round ends", "the agent dies", "the agent is paused", "the guard is replaced"],
 )
@@ -90,16 +91,27 @@ def test_the_kernel_kills_a_worker_whose_agent_and_guard_are_both_dead():
 @pytest.mark.parametrize("renewed", [60, None])
 def test_a_later_limit_replaces_the_earlier_one(guard, renewed):
     processes = WorkerProcesses(guard)
-    processes.limit_lifetime(1)
-    processes.limit_lifetime(renewed)
+    processes.kill_at(time.monotonic() + 1)
+    processes.kill_at(renewed and time.monotonic() + renewed)
     worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment(0))
     try:
         with pytest.raises(subprocess.TimeoutExpired):
             worker.wait(1.5)
-        processes.limit_lifetime(0)
+        processes.kill_at(time.monotonic())
         assert worker.wait(30) == -signal.SIGKILL
     finally:
         processes.close()
+
+
+def test_a_suspend_after_the_renewing_read_does_not_extend_the_lifetime(monkeypatch):
+    boot_clock = guard_program.now
+    with monkeypatch.context() as before_suspend:
+        before_suspend.setattr(guard_program, "now", lambda: boot_clock() - 1000)
+        guard, kill_time = Guard(), time.monotonic() + 600
+    with closing(guard), closing(WorkerProcesses(guard)) as processes:
+        processes.kill_at(kill_time)
+        worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment(0))
+        assert worker.wait(30) == -signal.SIGKILL
 
 
 def test_a_worker_that_has_only_begun_to_exit_ends_no_wait_without_its_alarm(guard):

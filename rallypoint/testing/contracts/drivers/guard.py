@@ -82,7 +82,7 @@ def _act_as_agent(ending: Ending, is_watched: bool, listener: socket.socket, cas
     if ending is Ending.CLOSED:
         processes.close()
     elif ending is Ending.PAUSED:
-        processes.limit_lifetime(0.05)
+        processes.kill_at(time.monotonic() + 0.05)
     elif ending is Ending.RELEASED:
         processes.release()
         processes.close()
@@ -146,8 +146,8 @@ def only_the_last_lifetime_of_the_current_round_counts(renewed_s: float | None) 
     with closing(Guard()) as round_guard:
         for expires in True, False:
             processes = WorkerProcesses(round_guard)
-            processes.limit_lifetime(3600)
-            processes.limit_lifetime(renewed_s)
+            processes.kill_at(time.monotonic() + 3600)
+            processes.kill_at(renewed_s and time.monotonic() + renewed_s)
             worker = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={}, bufsize=0)
             assert worker.stdin is not None
             assert worker.stdout is not None
@@ -157,7 +157,7 @@ def only_the_last_lifetime_of_the_current_round_counts(renewed_s: float | None) 
             assert worker.stdout.read(1) == b"."
             assert not processes.has_expired
             if expires:
-                processes.limit_lifetime(0)
+                processes.kill_at(time.monotonic())
                 assert worker.wait() == -signal.SIGKILL
                 assert processes.has_expired
                 latecomer = subprocess.Popen(SLEEP, env={**os.environ, **processes.environment(1)})
