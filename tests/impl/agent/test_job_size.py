@@ -112,6 +112,8 @@ def test_a_huge_maximum_only_gets_a_warning(backend):
 
 def test_the_manual_states_these_limits():
     manual = (Path(__file__).parents[3] / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
-    stated = re.findall(r"(?m)^\| `rallypoint-.*\| ([0-9,]+) \| ([0-9,]+) \|$", manual)
+    stated = re.findall(
+        r"(?m)^\| `rallypoint-.*\| ([0-9,]+) \| ([0-9,]+) \|$", manual.partition("## The largest job")[2]
+    )
     limits = ROSTER_ON_ETCD3, SHARED_STATE, ROSTER_ON_ETCD2
     assert stated == [tuple(f"{round(it.largest_job('h' * length), -2):,}" for length in (8, 32)) for it in limits]
