@@ -287,7 +287,7 @@ OfDir(op, v) == [op |-> op, on |-> "dir", n |-> v]
 OfAddress(op, v) == [op |-> op, on |-> "address", n |-> v]
 
 \* A request about a keep-alive or a waiter's key.
-OfKey(op, key) == [op |-> op, on |-> "key", key |-> key, ttl |-> op \in {"put", "cas"}]
+OfKey(op, key) == [op |-> op, on |-> "key", key |-> key, ttl |-> op \in {"create", "put", "cas"}]
 
 \* Can the request change the store?
 IsWrite(r) == r.op \notin {"get", "await", "list", "none"}
@@ -320,6 +320,7 @@ Apply(r) ==
            [] r.on = "count" -> IF store.count = (IF r.op = "create" THEN NoCount ELSE r.m) THEN Yes(Counted(r.n)) ELSE No
            [] r.on = "dir" -> IF r.n \in store.dirs THEN No ELSE Yes([store EXCEPT !.dirs = @ \cup {r.n}])
            [] r.on = "address" -> Yes([store EXCEPT !.addresses = @ \cup {r.n}, !.dirs = @ \cup {r.n}])
+           [] r.on = "key" /\ r.op = "create" -> IF r.key \in store.keys THEN No ELSE Yes(Leased(r.key))
            [] r.on = "key" /\ r.op = "put" -> Yes(Leased(r.key))
            [] r.on = "key" /\ r.op = "cas" -> Readied(r.key)
            [] r.on = "key" /\ r.op = "delete" -> Yes(Without(r.key))
@@ -500,7 +501,7 @@ Want(x) ==
       [] x.pc = "recount" -> OfCount("create", 0, x.version)
       [] x.pc = "bump" -> OfCount("cas", x.seen.version, x.version)
       [] x.pc = "publish" -> OfDoc("cas", Setup(x), Opened(x), Hurried(Opened(x), x))
-      [] x.pc = "register" -> OfKey("put", KeepAliveKey(x, x.version))
+      [] x.pc = "register" -> OfKey("create", KeepAliveKey(x, x.version))
       [] x.pc = "join" -> Rewrite(x, Joined(x.seen, x))
       [] x.pc = "freeze" -> Rewrite(x, Frozen(x.seen))
       [] x.pc = "ready" -> OfKey("cas", KeepAliveKey(x, x.version))
@@ -626,7 +627,7 @@ Bump(i) == w[i].pc = "bump" /\ Write(i, Numbered(w[i]), Overtaken(w[i]))
 \* The creator tries to replace its placeholder with the new version.
 Publish(i) == w[i].pc = "publish" /\ Put(i, Swapped(w[i]))
 
-\* The node writes its keep-alive for the version that it opens or wants to join.
+\* The node creates its keep-alive for the version that it opens or wants to join. After a lost reply, it exists already.
 Register(i) ==
     /\ w[i].pc = "register"
     /\ LET x == [w[i] EXCEPT !.lease = KeepAliveKey(w[i], w[i].version)]

@@ -26,9 +26,12 @@ Whatever == -9       \* a number that nobody else has seen
 \* An event's request has all fields, also those that mean nothing for it.
 Unsaid == [key |-> None, prev |-> NoDoc, new |-> NoDoc, m |-> 0, n |-> 0, ttl |-> FALSE]
 
+\* Earlier releases register with a plain write, which also succeeds if the keep-alive exists.
+IsPlainRegistration(x, ask) == x.pc = "register" /\ ask.op = "put"
+
 Asks(x, ask) ==
     \E r \in {Want(x)} : \A field \in DOMAIN ask :
-        IF field = "n" /\ ask.n = Whatever THEN TRUE
+        IF (field = "n" /\ ask.n = Whatever) \/ (field = "op" /\ IsPlainRegistration(x, ask)) THEN TRUE
         ELSE ask[field] = IF field \in DOMAIN r THEN r[field] ELSE Unsaid[field]
 
 -----------------------------------------------------------------------------
@@ -49,6 +52,7 @@ Gone(e) ==
       [] e.ask.op = "await" /\ e.crowd # {} /\ e.doc.status = "joinable" -> Asking(e.doc.version) \ e.crowd
       [] e.ask.op = "await" /\ e.doc = e.ask.prev -> e.keys \cap store.keys
       [] e.ask.op \in {"renew", "delete"} /\ ~e.ok -> {e.ask.key} \cap store.keys
+      [] e.ask.op = "create" /\ e.ask.on = "key" /\ e.ok -> {e.ask.key} \cap store.keys
       [] e.ask.op = "cas" /\ e.ask.on = "key" /\ e.none -> {e.ask.key} \cap store.keys
       [] OTHER -> {}
 
@@ -67,7 +71,7 @@ WrongLook(e) ==
       [] OTHER -> Unless(e.ask.n \notin store.dirs, "keys of the version")
 
 WrongWrite(x, e) ==
-    LET done == IF e.ask.op = "delete" THEN e.ask.key \in store.keys ELSE Apply(Want(x)).ok
+    LET done == IF e.ask.op = "delete" THEN e.ask.key \in store.keys ELSE IsPlainRegistration(x, e.ask) \/ Apply(Want(x)).ok
     IN  Unless(done = e.ok, "outcome")
         \cup Unless(e.ok \/ e.ask.on # "doc" \/ e.ask.op = "create" \/ (store.doc = NoDoc) = e.none, "refusal")
 

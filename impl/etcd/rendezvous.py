@@ -291,7 +291,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
         if not worker.id or worker.pc in machine.ENDED:
             return None
         request = machine.want(self.rules, worker)
-        return request.key if isinstance(request, requests.Put) and worker.id in request.key else None
+        is_write = isinstance(request, requests.Create | requests.Put)
+        return request.key if is_write and worker.id in request.key else None
 
     @pytorch_errors()
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:

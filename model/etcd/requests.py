@@ -86,8 +86,11 @@ def publish(rules: Rules, worker: Worker) -> Request:
 
 
 def register(rules: Rules, worker: Worker) -> Request:
-    """Write the node's keep-alive, which also asks the leader to admit the node."""
-    return Put(keep_alive_key(rules, worker), worker.id, rules.keep_alive_ttl)
+    """Create the node's keep-alive, which also asks the leader to admit the node.
+
+    A plain write that etcd performs after its retry would erase the mark of ``ready``.
+    """
+    return Create(keep_alive_key(rules, worker), worker.id, rules.keep_alive_ttl)
 
 
 def join(rules: Rules, worker: Worker) -> Request:

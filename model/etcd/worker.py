@@ -301,7 +301,10 @@ def _after_lost_race(worker: Worker) -> Worker:
 
 
 def _on_register(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """Start renewing the new keep-alive. The creator of a round then opens it, and any other node joins it."""
+    """Start renewing the new keep-alive. The creator of a round then opens it, and any other node joins it.
+
+    If the key exists already, an earlier attempt of this request has created it.
+    """
     leased = replace(worker, lease=keep_alive_key(rules, worker))
     if worker.seen is None:
         return at(leased, "publish", version=worker.version)

@@ -228,9 +228,7 @@ def race(job: RandomJob, changes: Iterable[tuple[str, int, float]]) -> None:
 
 
 def draw_erratic_store(job: RandomJob, seconds: float) -> Fault:
-    """A request that is overtaken can block a round of rallypoint-etcd. The manual lists that as a known violation."""
-    reorders = job.backend != "rallypoint-etcd" and job.one_in(2)
-    return Fault(FaultKind.STORE_REORDERING if reorders else FaultKind.STORE_ERRATIC, seconds=seconds)
+    return Fault(FaultKind.STORE_REORDERING if job.one_in(2) else FaultKind.STORE_ERRATIC, seconds=seconds)
 
 
 @draws(fault=lambda job: draw_erratic_store(job, job.pick(SECONDS)), changes=_draw_racing_changes)

@@ -66,6 +66,10 @@ def _writes(request: etcd.Cas, status: str, before: str = "") -> bool:
     return docs.parse(request.value).status == status and before in ("", docs.parse(request.prev).status)
 
 
+def _writes_lease(request: etcd.Request) -> bool:
+    return isinstance(request, etcd.Put) or (isinstance(request, etcd.Create) and "/alive_" in request.key)
+
+
 def _uncompared(perform: Any, request: etcd.Request, deadline: float) -> Any:
     """Send a plain write in place of a compare-and-swap."""
     if isinstance(request, etcd.Cas):
@@ -88,7 +92,7 @@ def _refusal_ignored(perform: Any, request: etcd.Request, deadline: float) -> An
 
 def _without_ttl(perform: Any, request: etcd.Request, deadline: float) -> Any:
     """Write keys without a TTL, so that they outlive their node."""
-    if isinstance(request, etcd.Put | etcd.Refresh):
+    if _writes_lease(request) or isinstance(request, etcd.Refresh):
         request = etcd.Put(request.key, getattr(request, "value", "renewed"))
     return perform(request, deadline)
 
@@ -122,7 +126,7 @@ FAULTS: dict[str, Fault] = {
     "counter_not_written": _unsent(etcd.Cas, lambda request: request.key.endswith("counter")),
     "refusal_ignored": _around(EtcdV2, "perform", _refusal_ignored),
     "leave_skipped": _unsent(etcd.Delete),
-    "lease_not_written": _unsent(etcd.Put),
+    "lease_not_written": _unsent(object, _writes_lease),
     "lease_without_ttl": _around(EtcdV2, "perform", _without_ttl),
     "announcement_skipped": _unsent(etcd.Cas, lambda request: _writes(request, docs.FINAL, docs.FINAL)),
     "close_skipped": _unsent(etcd.Cas, lambda request: _writes(request, docs.CLOSED)),

@@ -198,7 +198,7 @@ TRACE_MUTANTS: dict[str, Mutant] = {
     # A request is missing.
     "confirmation_dropped": _dropped(confirms),
     "join_dropped": _dropped(joins),
-    "lease_dropped": _dropped(_asks(etcd.Put, etcd.Done, key="/alive_")),
+    "lease_dropped": _dropped(_asks(etcd.Create, etcd.Done, key="/alive_")),
     "announcement_dropped": _dropped(announces),
     "last_confirmation_dropped": _dropped(finishes),
     # A round number is used twice, or the counter is misread.

@@ -140,8 +140,13 @@ class Etcd(Protocol):
             yield "Outage", machine.cut_off(rules, worker)
 
     def wants(self, rules: Rules, worker: Worker, request: Request) -> bool:
-        """Ignore the watched keys in a wait of PyTorch's node, which checks them with a separate request."""
+        """Ignore the watched keys in a wait of PyTorch's node, which checks them with a separate request.
+
+        Earlier releases register with a plain write.
+        """
         wanted = machine.want(rules, worker)
+        if worker.pc == "register" and isinstance(request, etcd.Put):
+            return wanted == etcd.Create(request.key, request.value, request.ttl)
         if rules.reread and isinstance(wanted, etcd.Await) and isinstance(request, etcd.Await):
             return (wanted.key, wanted.seen) == (request.key, request.seen)
         return wanted == request

@@ -103,7 +103,7 @@ def test_an_interrupted_worker_gives_up_the_lease_that_it_was_getting(
     made: list[str] = []
 
     def interrupt(request: etcd.Request, reply: etcd.Reply, index: int) -> None:
-        if isinstance(request, etcd.Put) and own in request.key:
+        if isinstance(request, etcd.Create | etcd.Put) and own in request.key:
             made.append(request.key)
             raise KeyboardInterrupt
 
