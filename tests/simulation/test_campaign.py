@@ -1,7 +1,6 @@
 """Random jobs keep all invariants. They are drawn as ``rallypoint simulate`` draws them."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -34,14 +33,11 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
 
 @pytest.mark.ci
 @pytest.mark.timeout(1800)
-def test_a_campaign_of_the_default_size_finds_only_one_known_violation(tmp_path):
-    """The manual lists it. When it is fixed, this campaign must hold."""
+def test_a_campaign_of_the_default_size_holds(tmp_path):
     folder, file = tmp_path / "schedules", tmp_path / "report.json"
-    assert main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)]) == 1
-    report, name = json.loads(file.read_text()), "rallypoint-c10d-HealthyNodesGoOn"
-    assert (report["counts"]["jobs"], report["violations"]) == (1000, {name: 1})
-    known = Path(__file__).with_name("known_violations") / f"{name}-newcomer-cut-off-at-the-end.json"
-    assert (folder / f"{name}.json").read_text() == known.read_text()
+    code = main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)])
+    report = json.loads(file.read_text())
+    assert (code, report["counts"]["jobs"], report["violations"]) == (0, 1000, {})
 
 
 @pytest.mark.ci

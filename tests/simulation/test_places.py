@@ -43,6 +43,21 @@ def test_a_finished_node_that_is_cut_off_as_the_job_ends_exits_with_0(gap_s, war
         job.says("B", "the job's outcome is unknown" if warns else "the job has succeeded")
 
 
+def test_a_standby_that_is_cut_off_as_it_reads_the_outcome_waits_while_the_store_may_be_there():
+    with Job(C10D, 2, 2) as job:
+        job.start_node("A", NodeSpec(finish_s=5))
+        job.start_node("B")
+        job.trains("AB", 10)
+        job.start_node("S")
+        job.advance(3)
+        job.finish_training()
+        job.advance(2)
+        job.hit(FaultKind.ISOLATE, "B", 20)  # The store's host stays for this node.
+        job.hit(FaultKind.REJECT, "S", 9, at_request=1, within="ShutOut")
+        job.ends(40, A=0, B=0, S=0)
+        assert len(job.struck) == 2
+
+
 @pytest.mark.parametrize("stall_s", [7.5, 8.3, 9, 9.7, 15])
 def test_a_stall_of_etcd_restarts_nobody(stall_s):
     with Job(ETCD3, 1, 4, last_call_timeout="5") as job:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rallypoint.model.job import FAILED, SUCCEEDED, messages, retries
-from rallypoint.model.job.limits import poll_interval_s
+from rallypoint.model.job.limits import closed_store_s, poll_interval_s
 from rallypoint.model.job.machine.actions import (
     Action,
     AwaitNews,
@@ -108,11 +108,17 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
             return Ready(phase, node, event=RoundRead(node.final_record, Roster()))
         case Failed(Problem(Trouble.UNREACHABLE)) if not (phase.has_retried or node.setup.store_outlives_job):
-            retry = Retried(ReadRecord(), node.limits.linger_s)
+            retry = Retried(ReadRecord(), _find_patience_s(phase.problem, node))
             return perform(replace(phase, has_retried=True), node, retry, reason="the store's host waits for this node")
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "the job's outcome is unknown")
     return None
+
+
+def _find_patience_s(problem: Problem, node: NodeState) -> float:
+    """A node that may yet exit with 0 tries for as long as the TCPStore may be there."""
+    has_succeeded = problem.kind is Trouble.CLOSED_AS_SUCCESS or problem.outcome == SUCCEEDED
+    return min(closed_store_s(()), node.limits.join_s) if has_succeeded else node.limits.linger_s
 
 
 def _has_missed_job(node: NodeState, record: Record) -> bool:
