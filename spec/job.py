@@ -38,7 +38,7 @@ def _ranks(node: Worker, first: int) -> set[int]:
 def type_ok(config: Config, state: State) -> bool:
     """Every node is in a known state, and the store names only nodes and ports that exist."""
     names, store = {node.id for node in state.workers}, state.store
-    states = (*ALIVE, "blocked", "killed", "hosting", "departed", "exited", "not needed", "crashed")
+    states = (*ALIVE, "blocked", "killed", "shut out", "hosting", "departed", "exited", "not needed", "crashed")
     named = {*_members(state), *store.living, *store.intact, *store.confirmed, *store.unpublished}
     has_all_ports = sorted((*store.free_ports, *store.busy_ports)) == list(range(1, config.ports + 1))
     return all(node.pc in states for node in state.workers) and named <= names and has_all_ports
@@ -144,9 +144,19 @@ def success_is_complete(config: Config, state: State) -> bool:
 
 
 def idle_exit_is_earned(config: Config, state: State) -> bool:
-    """A node exits with 0 without work only if a job with its own command has succeeded."""
-    ran = {int(name) in config.others for name in _members(state) if state.store.record.phase == SUCCEEDED}
-    return all((int(node.id) in config.others) in ran for node in state.workers if node.pc == "not needed")
+    """A node exits with 0 without work only if a job with its own command has succeeded.
+
+    If the node has joined a job or seen it running, it is the last such job. A node that has heard of a failure fails.
+    """
+    return all(
+        node.memory.outcome != FAILED
+        and any(
+            (int(node.id) in config.others) in store.succeeded and node.memory.launch in (0, store.launch)
+            for store in (*state.store.lost, state.store.summarize(config.others))
+        )
+        for node in state.workers
+        if node.pc == "not needed"
+    )
 
 
 def no_foreign_node(config: Config, state: State) -> bool:
@@ -171,6 +181,21 @@ def no_stale_worker_joins(config: Config, state: State) -> bool:
     """A worker never enters the process group of another round: running workers of two rounds never share a port."""
     running = [node.given for node in state.workers if node.workers == RUNNING]
     return all(a.round == b.round for a, b in combinations(running, 2) if a.port == b.port)
+
+
+def known_ports_are_avoided(config: Config, state: State) -> bool:
+    """A round shares no port with running workers of which its store or one of its nodes knew."""
+    store, running = (
+        state.store,
+        {(node.given.round, node.given.port) for node in state.workers if node.workers == RUNNING},
+    )
+    return all(
+        store.may_be_lost
+        and store.planned(earlier).incarnation != store.planned(later).incarnation
+        and all(known != earlier for _, known in store.planned(later).copies)
+        for (earlier, port), (later, same_port) in combinations(sorted(running), 2)
+        if port == same_port
+    )
 
 
 def only_culprit_yields(config: Config, state: State) -> bool:
@@ -215,6 +240,11 @@ def _awaits_decision(config: Config, state: State) -> bool:
     return is_between and len(able) >= config.rules.min_nodes and state.left.rounds > 0
 
 
+def _is_under_way(config: Config, state: State) -> bool:
+    able = sum(node.pc in ALIVE for node in state.workers)
+    return able > 0 if state.store.record.phase in ENDED else able >= config.rules.min_nodes
+
+
 INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "WorkerRanksUnique": worker_ranks_unique,
@@ -233,6 +263,7 @@ INVARIANTS: dict[str, Check] = {
     "NoForeignNode": no_foreign_node,
     "OneRoundAtATime": one_round_at_a_time,
     "NoStaleWorkerJoins": no_stale_worker_joins,
+    "KnownPortsAreAvoided": known_ports_are_avoided,
     "OnlyCulpritYields": only_culprit_yields,
     "WholeUnits": whole_units,
     "GrowthSparesSaves": growth_spares_saves,
@@ -252,4 +283,6 @@ LIVENESS: dict[str, Liveness] = {
     "JobMovesOn": Liveness("JobMovesOn", _awaits_decision),
     # A node for which a running job has room becomes a member, even if a save never ends.
     "NewcomerGetsIn": Liveness("NewcomerGetsIn", _keeps_newcomer_out),
+    # The job succeeds or fails, and every node learns of it. Or fewer than MIN nodes remain, which then time out.
+    "JobEnds": Liveness("JobEnds", _is_under_way),
 }

@@ -35,6 +35,11 @@
 (* the workers' lifetime.  Whoever has to stop workers by then does it in  *)
 (* time.  If nobody is left to do that, the lifetime ends while they run.  *)
 (*                                                                         *)
+(* A lost store.  The store can come back empty, and the next job can take *)
+(* the same id and address.  A node that was held up then has only its     *)
+(* memory to tell the stores apart.  That memory, the list of ports and    *)
+(* the closing of the run are followed only if one of these faults is set. *)
+(*                                                                         *)
 (* model/job has the same state graph as this module.                      *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
@@ -72,6 +77,14 @@ Marks == 0          \* the end of a member is recorded at any time, and not to s
 Saves == 0          \* the workers of a node begin to write a checkpoint
 Announcements == 0  \* a leaving node gets its signal into the record
 FatalExits == 0     \* a worker exits with a code that forbids a restart
+StoreLosses == 0    \* the store comes back empty; its host, if it has one, has died and is started again
+NextJobs == 0       \* after the host has exited, the host of another job opens a store at the same address
+
+\* JobProof assumes that this is FALSE.
+MayLoseStore == StoreLosses > 0 \/ NextJobs > 0
+
+\* TRUE adds what JobEnds assumes: all workers end at some time, and a last call waits for every agent that acts.
+RunsToEnd == FALSE
 
 \* JobProof assumes that an agent is never blocked while its guard is dead.  TRUE lets that happen.
 UnguardedBlocks == FALSE
@@ -174,6 +187,26 @@ CoordinatorType ==
 Reports == {"", "present", "finished", "left", "withdrawn"}
 FailureKinds == {"", "own", "peer", "waited", "fatal"}
 
+\* A round on any of the stores.  Elsewhere a round is named by its position in store.rounds, which stands for its id.
+RoundType ==
+    [job : Nat,                         \* the first round of its job
+     number : Nat,                      \* the number that the nodes see, which a new store can repeat
+     incarnation : Nat,                 \* the store that has recorded it, counted from 1
+     copies : SUBSET (Nat \X Nat),      \* <<a, b>>: a node came from round a, and knew of the port of round b
+     freed : Nat,                       \* the round before it, if all its members were known to have stopped
+     port : Nat,                        \* its port, once rank 0 has chosen one,
+     listed : SUBSET Nat]               \* and the rounds whose ports were listed then
+
+\* What a node remembers when its store may have been replaced.
+MemoryType ==
+    [home : Nat,                        \* the last store in which it has joined, or else the first that it has seen
+     has_joined : BOOLEAN,
+     job : Nat,                         \* the last job that it has seen running
+     launch : Nat,                      \* the last launch that it has joined or seen running; only properties read it
+     outcome : Ended \cup {""},         \* how it has heard that the job has ended,
+     source : {"", "run", "record", "plan"},    \* and from where, if it had no place
+     closes : BOOLEAN]                  \* it has yet to close the run with that outcome
+
 \* Every variable has its type.
 TypeOK ==
     /\ store \in
@@ -195,10 +228,17 @@ TypeOK ==
            culprit : Slots \cup {Nobody},       \* whose workers have failed by themselves, or hang; no node reads it
            hangs : BOOLEAN,
            saving : SUBSET Slots,               \* the members that say that their workers write a checkpoint
-           save_overdue : BOOLEAN]              \* newcomers have waited for that as long as they have to
+           save_overdue : BOOLEAN,              \* newcomers have waited for that as long as they have to
+           closed : Ended \cup {""},            \* the outcome with which the run was closed
+           listed : SUBSET Nat,                 \* the rounds whose ports this store lists as in use
+           copies : SUBSET (Slots \X Nat),      \* each node's copy of that list, which it sends with its offers
+           rounds : Seq(RoundType),
+           launch : Nat,                        \* how many jobs the user has started; no node reads it
+           lost : Seq([launch : Nat, succeeded : SUBSET BOOLEAN])]      \* the earlier stores, as in Summary
     /\ w \in [Slots ->
-          [pc : Alive \cup {"blocked", "killed", "hosting", "departed", "exited", "not needed", "crashed"},
-           given : AssignmentType,              \* the assignment with which it has last started workers
+          [pc : Alive \cup {"blocked", "killed", "shut out", "hosting", "departed", "exited", "not needed", "crashed"},
+           given : AssignmentType,              \* the assignment with which it has last begun a round
+           memory : MemoryType,
            workers : {"stopped", "running", "succeeded", "failed"},
            failure : FailureKinds,
            report : Reports,
@@ -216,8 +256,9 @@ NoRanks == [group_rank |-> 0, group_world_size |-> 0, first_rank |-> 0, world_si
 NoAssignment == [action |-> "", round |-> 0, restarts |-> 0, master |-> 0, port |-> 0, members |-> {}, ranks |-> NoRanks]
 NoCoordinator == [offers |-> {}, withdrawn |-> {}, has_read |-> FALSE, record |-> NoRecord,
                   finished |-> {}, absent |-> {}, stopped |-> {}]
+NoMemory == [home |-> 0, has_joined |-> FALSE, job |-> 0, launch |-> 0, outcome |-> "", source |-> "", closes |-> FALSE]
 Fresh == [pc |-> "queuing", given |-> NoAssignment, workers |-> "stopped", failure |-> "", report |-> "", leaving |-> FALSE,
-          guarded |-> TRUE]
+          guarded |-> TRUE, memory |-> NoMemory]
 
 \* The store is empty, and no node has joined.
 EmptyStore ==
@@ -225,20 +266,32 @@ EmptyStore ==
      failures |-> [i \in Slots |-> ""], confirmed |-> {}, port |-> 0, busy_ports |-> {},
      living |-> {}, joining |-> {}, intact |-> {}, coordinator |-> NoCoordinator, stalled |-> NoCoordinator,
      mail |-> [i \in Slots |-> NoAssignment], unpublished |-> {},
-     collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE, saving |-> {}, save_overdue |-> FALSE]
+     collapsed |-> FALSE, culprit |-> Nobody, hangs |-> FALSE, saving |-> {}, save_overdue |-> FALSE,
+     closed |-> "", listed |-> {}, copies |-> {}, rounds |-> <<>>, launch |-> 1, lost |-> <<>>]
 Budgets ==
     [rounds |-> Rounds, finishes |-> Finishes, failures |-> Failures, hangs |-> Hangs, crashes |-> Crashes,
      blocks |-> Blocks, signals |-> Signals, expiries |-> Expiries, outages |-> Outages,
      timeouts |-> Timeouts, lost_replies |-> LostReplies, stalls |-> Stalls,
      bad_addresses |-> BadAddresses, probes |-> Probes, agent_kills |-> AgentKills,
      guard_kills |-> GuardKills, refusals |-> Refusals, marks |-> Marks, saves |-> Saves,
-     announcements |-> Announcements, fatal_exits |-> FatalExits]
+     announcements |-> Announcements, fatal_exits |-> FatalExits, store_losses |-> StoreLosses,
+     next_jobs |-> NextJobs]
 NoHistory == [record |-> NoRecord, members |-> <<>>, ranks |-> {}]
 Init == store = EmptyStore /\ w = [i \in Slots |-> Fresh] /\ left = Budgets /\ hist = NoHistory
 
 \* The record, and the set of its round's members.
 Record == store.record
 Members == Elements(store.members)
+
+\* The present store, and the job and the number of a round.  Round 0 stands for none.
+Incarnation == Len(store.lost) + 1
+JobOf(round) == IF round = 0 THEN 0 ELSE store.rounds[round].job
+NumberOf(round) == IF round = 0 THEN 0 ELSE store.rounds[round].number
+
+\* The round with the highest number that one of these nodes knows.  Of several, it is that of the lowest node.
+LatestKnown(offers) ==
+    LET highest == {o \in offers : \A p \in offers : NumberOf(p.round) <= NumberOf(o.round)}
+    IN  (CHOOSE o \in highest : \A p \in highest : o.node <= p.node).round
 
 \* Where the members of the recorded round are.  `available` counts the nodes that could form the next round.
 RollCall ==
@@ -263,7 +316,11 @@ FailedFatally(r, i) ==
 (* The rules.  JobVariants has a replacement for most of them, which violates a property. *)
 
 \* The offers of the nodes that had ranks in the latest round that any of these nodes knows.
-Survivors(offers) == {o \in offers : o.round > 0 /\ \A p \in offers : p.round <= o.round}
+\* The recorded round is later than any round of a lost store.
+Survivors(offers) ==
+    IF MayLoseStore /\ (Record.round = 0 \/ \A o \in offers : o.round # Record.round)
+    THEN {o \in offers : o.round > 0 /\ o.round = LatestKnown(offers)}
+    ELSE {o \in offers : o.round > 0 /\ \A p \in offers : p.round <= o.round}
 
 \* The place of each node in a new round.  A survivor keeps its place, and the others fill the vacant ones.
 OrderNodes(offers) ==
@@ -297,6 +354,15 @@ KillsOrphans == TRUE
 
 \* The port of a round is free at once only when all its members are known to have stopped their workers.
 FreesPort(stopped) == Members \subseteq stopped
+
+\* A coordinator lists the ports again that only the nodes from a lost store know of.
+RelistsLostPorts == TRUE
+
+\* A node that has joined closes the run only in the store in which it has done so.
+MayClose(i) == i \in Host \/ ~w[i].memory.has_joined \/ w[i].memory.home = Incarnation
+
+\* In a store that is not its own, a node believes only the recorded success of the job that it has seen running.
+HasMissedJob(i, phase, job) == w[i].memory.home # Incarnation /\ ~(phase = "succeeded" /\ job = w[i].memory.job)
 
 \* An agent that has stopped acting is left behind like a lost one.
 KeepsHeartbeat(pc) == pc \in Alive
@@ -385,8 +451,12 @@ StoreHostLeaves(r) ==
 \* The coordinator whose turn it is.
 Coordinator == store.coordinator
 
-\* The nodes that have never had workers and run another command than the job.
-Foreign(offers) == {o.node : o \in {p \in offers : p.round = 0 /\ RunsOtherCommand(p.node)}}
+\* The nodes that have had no round in this job, and run another command.
+IsNewcomer(o) == IF MayLoseStore THEN JobOf(o.round) # JobOf(Record.round) ELSE o.round = 0
+Foreign(offers) == {o.node : o \in {p \in offers : IsNewcomer(p) /\ RunsOtherCommand(p.node)}}
+
+\* The id of the round after record r.  No id is used twice, not even by another store.
+NextRound(r) == IF MayLoseStore THEN Len(store.rounds) + 1 ELSE r.round + 1
 
 \* The offers that get a place in a new round: first survivors, then members of earlier rounds, then new nodes.
 \* A node that is to be replaced comes last.
@@ -399,11 +469,12 @@ Chosen ==
     IN  {o \in offers : Cardinality({p \in offers : Precedence(p) < Precedence(o)}) < RoundSize(Cardinality(offers))}
 
 \* Their group ranks follow their places, without gaps.  NewMembers lists them by rank.
-Places == OrderNodes(Chosen)
-GroupRanks ==
-    LET place == Places
-        Precedes(j, i) == place[j] < place[i] \/ (place[j] = place[i] /\ j < i)
+\* The places are an argument, because TLC's coverage copies a LET definition for each use, and would run out of memory.
+RanksByPlace(place) ==
+    LET Precedes(j, i) == place[j] < place[i] \/ (place[j] = place[i] /\ j < i)
     IN  [i \in DOMAIN place |-> Cardinality({j \in DOMAIN place : Precedes(j, i)})]
+Places == OrderNodes(Chosen)
+GroupRanks == RanksByPlace(Places)
 NewMembers == [k \in 1 .. Cardinality(DOMAIN GroupRanks) |-> CHOOSE i \in DOMAIN GroupRanks : GroupRanks[i] = k - 1]
 
 \* The plan: what the nodes are to do, the record that says so, and the nodes that get ranks.
@@ -425,8 +496,19 @@ PlanRound ==
         ELSE IF attended \/ \E o \in c.offers : o.workers_running THEN Planned("retry", r, <<>>)
         ELSE IF r.round > 0 /\ ~MayFollow(c.stopped) THEN Planned("retry", [r EXCEPT !.doubt = TRUE], <<>>)
         ELSE IF Foreign(c.offers) # {} THEN Planned("refuse", r, <<>>)
-        ELSE Planned("start", [NoRecord EXCEPT !.round = r.round + 1, !.phase = "running", !.restarts = r.restarts,
+        ELSE Planned("start", [NoRecord EXCEPT !.round = NextRound(r), !.phase = "running", !.restarts = r.restarts,
                                                !.suspect = r.suspect, !.streak = r.streak], NewMembers)
+
+\* The plan that is written, if some nodes of the new round have returned on hosts that keep being lost.  That uses up
+\* a restart.  If none is left, they are refused, or the job fails.  Only JobTrace has such nodes.
+CompletePlan(returning, host) ==
+    LET plan == PlanRound
+        r == Coordinator.record
+    IN  IF plan.action # "start" \/ returning = <<>> THEN plan
+        ELSE IF HasRestartLeft(plan.record) THEN [plan EXCEPT !.record.restarts = @ + 1]
+        ELSE IF Len(plan.ordered) - Len(returning) >= Min THEN [action |-> "refuse", record |-> r, ordered |-> returning]
+        ELSE [action |-> "exit", record |-> [r EXCEPT !.phase = "failed", !.cause = "repeated loss", !.suspect = host],
+              ordered |-> <<>>]
 
 \* The group rank of each node of the plan, and all its ranks.
 PlannedOrder == LET ordered == PlanRound.ordered IN [i \in Elements(ordered) |-> RankIn(ordered, i)]
@@ -543,12 +625,24 @@ Reported(s, i, round, report) ==
 \* The store once node i has taken its mail, or no longer looks for it.
 Delivered(i) == [store EXCEPT !.mail[i] = NoAssignment, !.unpublished = @ \ {i}]
 
-\* Node i stops its workers if they run, and goes to state pc.
-Stop(i, s, pc) ==
+\* Node i stops its workers if they run, and becomes x, or goes to state pc.
+StopAs(i, s, x) ==
     IF w[i].workers = "running"
-    THEN Become(i, [s EXCEPT !.collapsed = @ \/ w[i].given.round = Record.round],
-                [w[i] EXCEPT !.pc = pc, !.workers = "stopped"])
-    ELSE Become(i, s, [w[i] EXCEPT !.pc = pc])
+    THEN Become(i, [s EXCEPT !.collapsed = @ \/ w[i].given.round = Record.round], [x EXCEPT !.workers = "stopped"])
+    ELSE Become(i, s, x)
+Stop(i, s, pc) == StopAs(i, s, [w[i] EXCEPT !.pc = pc])
+
+\* Node i with the memory m, which matters only if the store may be lost.
+Remembering(i, m) == IF MayLoseStore THEN [w[i] EXCEPT !.memory = m] ELSE w[i]
+
+\* The memory of node i once it has seen this round running, and once it has joined the present store.
+Following(i, round) == [w[i].memory EXCEPT !.job = JobOf(round), !.launch = IF round = 0 THEN @ ELSE store.launch]
+Registered(i) ==
+    [(IF w[i].pc = "queuing" THEN Following(i, Record.round) ELSE w[i].memory)
+        EXCEPT !.home = Incarnation, !.has_joined = TRUE, !.launch = store.launch]
+
+\* Node i once it has begun the round of its assignment.
+Begun(i) == [Remembering(i, Following(i, store.mail[i].round)) EXCEPT !.given = store.mail[i]]
 
 \* Node i leaves the job with an error of its own.  If it hosts the store, it keeps that for the others.
 LeaveWithError(i, s) == Stop(i, Without(s, i), IF i \in Host THEN "hosting" ELSE "exited")
@@ -563,7 +657,7 @@ Offer(i, s) ==
     LET offer == [node |-> i, round |-> w[i].given.round, last_rank |-> w[i].given.ranks.group_rank,
                   workers_running |-> w[i].pc = "running" \/ w[i].workers = "running"]
     IN  Become(i, [Without(s, i) EXCEPT !.living = @ \cup {i}, !.joining = @ \cup {offer}],
-               [w[i] EXCEPT !.pc = "joining"])
+               [Remembering(i, Registered(i)) EXCEPT !.pc = "joining"])
 
 \* Member i carries out what it has decided.  Waiting is no step.
 Perform(i, action) ==
@@ -577,7 +671,9 @@ Perform(i, action) ==
           [] action.kind = "restart" ->
                 IF Self(i).fatal_exit /\ HeedsFatalExit THEN LeaveWithError(i, store) ELSE Stop(i, store, "queuing")
           [] action.kind = "depart" -> Stop(i, gone, "departed")
-          [] action.kind = "exit" -> Stop(i, gone, "exited")
+          [] action.kind = "exit" ->
+                StopAs(i, gone, [Remembering(i, [w[i].memory EXCEPT !.outcome = Record.phase, !.closes = TRUE])
+                                    EXCEPT !.pc = "exited"])
           [] OTHER -> FALSE
 
 -----------------------------------------------------------------------------
@@ -590,11 +686,16 @@ Join(i) == w[i].pc = "queuing" /\ Record.phase \notin Ended /\ ~Record.doubt /\ 
 Exchanges(i) == w[i].pc = "joining" /\ i \notin Names(store.joining) /\ Record.phase \notin Ended
 IsTold(i, action) == Exchanges(i) /\ i \notin store.unpublished /\ store.mail[i].action = action
 
+\* With its address, node i gets a copy of the list of ports.
+WithCopy(i) ==
+    [Delivered(i) EXCEPT !.copies = {c \in @ : c[1] # i} \cup ({i} \X store.rounds[store.mail[i].round].listed)]
+
 \* A node starts its workers with the ranks of its assignment.
 StartWorkers(i) ==
-    /\ IsTold(i, "start") /\ Free
-    /\ Become(i, Delivered(i),
-              [Fresh EXCEPT !.pc = "running", !.given = store.mail[i], !.workers = "running", !.guarded = w[i].guarded])
+    /\ IsTold(i, "start") /\ Free /\ (MayLoseStore => store.mail[i].port > 0)
+    /\ Become(i, IF MayLoseStore THEN WithCopy(i) ELSE Delivered(i),
+              [Fresh EXCEPT !.pc = "running", !.given = store.mail[i], !.workers = "running", !.guarded = w[i].guarded,
+                            !.memory = Begun(i).memory])
 
 \* A node that has never had workers cannot reach rank 0, and takes that for a wrong configuration.
 AddressUnreachable(i) ==
@@ -616,7 +717,8 @@ Withdraw(i) ==
     /\ LET round == IF store.mail[i].round > 0 THEN store.mail[i].round ELSE w[i].given.round
            wasRegrouping == w[i].workers = "running" /\ Record.phase = "regrouping" /\ Record.round = w[i].given.round
            s == [GivenUp(i) EXCEPT !.record = IF wasRegrouping THEN Interrupted(@) ELSE @]
-       IN  Stop(i, Reported(s, i, round, "withdrawn"), "queuing")
+           x == IF MayLoseStore /\ IsTold(i, "start") THEN Begun(i) ELSE w[i]
+       IN  StopAs(i, Reported(s, i, round, "withdrawn"), [x EXCEPT !.pc = "queuing"])
 
 \* A member that regroups may keep its workers instead, and join once more, unless its round is over.
 RegroupAgain(i) ==
@@ -632,13 +734,120 @@ GiveUpWaiting(i) ==
 
 \* A node without a place learns that the job is over.  "not needed" is an exit with 0.
 LearnOfEnd(i) ==
-    /\ w[i].pc \in {"queuing", "joining"} /\ Record.phase \in Ended /\ Free
+    /\ ~MayLoseStore /\ w[i].pc \in {"queuing", "joining"} /\ Record.phase \in Ended /\ Free
     /\ Stop(i, Without(store, i), IF Record.phase = "succeeded" /\ IsOwnJob(i) THEN "not needed" ELSE "exited")
 
 \* A host that has left the job takes the store away.
 StopHosting(i) ==
     /\ w[i].pc = "hosting" /\ ~StoreHostStays /\ Free
     /\ Become(i, [store EXCEPT !.record = StoreHostLeaves(@)], [w[i] EXCEPT !.pc = "exited"])
+
+-----------------------------------------------------------------------------
+(***************************************************************************)
+(* The lost store and the next job.  They can come between any two         *)
+(* requests.  So LearnOfEnd becomes HearOfEnd and ReadOutcome, closing the *)
+(* run is a step of its own, and so is the choice of the port.             *)
+(***************************************************************************)
+
+\* The launch of this store, and the commands that have succeeded in it.  TRUE stands for the command of Others.
+Summary == [launch |-> store.launch, succeeded |-> IF Record.phase = "succeeded" THEN {(j \in Others) : j \in Members} ELSE {}]
+
+\* An empty store of this launch takes the address.  Its host is a new agent, and the last host's workers are dead.
+ReplaceStore(launch) ==
+    /\ store' = [EmptyStore EXCEPT !.rounds = store.rounds, !.copies = {c \in store.copies : c[1] \notin Host},
+                                   !.launch = launch, !.lost = Append(store.lost, Summary)]
+    /\ w' = [i \in Slots |-> IF i \in Host THEN [Fresh EXCEPT !.memory.home = Incarnation + 1, !.memory.launch = launch]
+                             ELSE w[i]]
+    /\ UNCHANGED hist
+
+\* The two faults.
+HasExited(i) == w[i].pc \in {"departed", "exited", "not needed"}
+LoseStore ==
+    /\ MayLoseStore /\ Record.phase \notin Ended /\ (\A i \in Host : ~HasExited(i))
+    /\ Pay("store_losses") /\ ReplaceStore(store.launch)
+StartNextJob ==
+    /\ MayLoseStore /\ Host # {} /\ (\A i \in Host : HasExited(i))
+    /\ Pay("next_jobs") /\ ReplaceStore(store.launch + 1)
+
+\* The memory m of a node that has seen the present store.
+HavingSeenStore(m) == [m EXCEPT !.home = IF @ = 0 THEN Incarnation ELSE @]
+
+\* A node reads the record before it joins, and takes the job that runs there for its own.
+FollowJob(i) ==
+    /\ MayLoseStore /\ w[i].pc = "queuing" /\ Record.phase \notin Ended /\ w[i].memory.job # JobOf(Record.round) /\ Free
+    /\ Become(i, store, Remembering(i, HavingSeenStore(Following(i, Record.round))))
+
+\* A node without a place hears of an end: from the closed run, from the record of the job that it has seen running,
+\* or from a plan.  In the last two cases it closes the run, unless it has never joined and so may have any store.
+HearOfEnd(i) ==
+    /\ MayLoseStore /\ w[i].pc \in {"queuing", "joining"} /\ Free
+    /\ \E source \in {"run", "record", "plan"} :
+          LET m == HavingSeenStore(w[i].memory)
+              outcome == IF source = "run" THEN store.closed ELSE Record.phase
+              closes == source # "run" /\ (Host = {} \/ i \in Host \/ m.has_joined)
+          IN  /\ outcome \in Ended
+              /\ source = "record" => m.job = JobOf(Record.round)
+              /\ source = "plan" => i \in store.intact
+              /\ StopAs(i, Without(store, i), [w[i] EXCEPT !.pc = "shut out", !.memory =
+                                                  [m EXCEPT !.outcome = outcome, !.source = source, !.closes = closes]])
+
+\* A node closes the run.  The first outcome stays.
+CloseRun(i) ==
+    /\ MayLoseStore /\ w[i].memory.closes /\ Free
+    /\ Become(i, [store EXCEPT !.closed = IF @ = "" /\ MayClose(i) THEN w[i].memory.outcome ELSE @],
+              [w[i] EXCEPT !.memory.closes = FALSE])
+
+\* It reads the record unless it has that already, and then the roster, without which it believes no recorded success.
+\* A closed run without a recorded end may be a mixed one.
+IsNotNeeded(i) ==
+    LET m == w[i].memory
+        phase == IF m.source = "record" THEN m.outcome ELSE Record.phase
+        job == IF m.source = "record" THEN m.job ELSE JobOf(Record.round)
+        hasRoster == Record.phase \in Ended /\ job = JobOf(Record.round)
+    IN  /\ m.outcome # "failed"
+        /\ Host # {} => ~HasMissedJob(i, phase, job)
+        /\ IF phase \in Ended THEN phase = "succeeded" /\ hasRoster /\ IsOwnJob(i)
+           ELSE m.source = "run" /\ m.outcome = "succeeded" /\ w[i].workers # "failed"
+ReadOutcome(i) ==
+    /\ MayLoseStore /\ w[i].pc = "shut out" /\ ~w[i].memory.closes /\ Free
+    /\ Stop(i, store, IF IsNotNeeded(i) THEN "not needed" ELSE "exited")
+
+\* The rounds of whose ports the nodes of this round knew when it was planned.
+KnownPorts(round) == {c[2] : c \in store.rounds[round].copies}
+
+\* Rank 0 takes the first port that is not listed, and lists it.  Of an empty list, the offers may have copies.
+ChoosePort(i) ==
+    /\ MayLoseStore /\ IsTold(i, "start") /\ store.mail[i].master = i /\ store.mail[i].port = 0 /\ Free
+    /\ LET round == store.mail[i].round
+           inUse == (IF store.listed = {} THEN KnownPorts(round) ELSE store.listed) \ {store.rounds[round].freed}
+           free == Ports \ {store.rounds[r].port : r \in inUse}
+       IN  \E port \in free :
+              /\ \A other \in free : port <= other
+              /\ Become(i, [store EXCEPT
+                    !.listed = inUse \cup {round},
+                    !.rounds[round] = [@ EXCEPT !.port = port, !.listed = inUse \cup {round}],
+                    !.mail = [j \in Slots |-> IF store.mail[j].round = round THEN [store.mail[j] EXCEPT !.port = port]
+                                              ELSE store.mail[j]]], w[i])
+
+\* The copies that come with the coordinator's offers, each with the last round of its node.
+OfferedCopies == UNION {{<<o.round, c[2]>> : c \in {d \in store.copies : d[1] = o.node}} : o \in Coordinator.offers}
+
+\* A round is of a lost store unless the roster's history has its id.  That history is of one job in one store.
+IsOfLostStore(round) ==
+    round > 0 /\ (JobOf(round) # JobOf(Record.round) \/ store.rounds[round].incarnation # Incarnation)
+
+\* The store s once the coordinator has listed the ports of such rounds.
+Relisted(s) ==
+    IF MayLoseStore /\ RelistsLostPorts
+    THEN [s EXCEPT !.listed = @ \cup {c[2] : c \in {d \in OfferedCopies : IsOfLostStore(d[1])}}] ELSE s
+
+\* The round that the coordinator starts.  It continues the round with the highest number, which a node may remember.
+NewRound ==
+    LET known == LatestKnown(Coordinator.offers)
+        last == IF NumberOf(known) > NumberOf(Record.round) THEN known ELSE Record.round
+    IN  [job |-> IF last = 0 THEN NextRound(Record) ELSE JobOf(last), number |-> NumberOf(last) + 1,
+         incarnation |-> Incarnation, copies |-> OfferedCopies,
+         freed |-> IF FreesPort(Coordinator.stopped) THEN Record.round ELSE 0, port |-> 0, listed |-> {}]
 
 -----------------------------------------------------------------------------
 (* The steps of a member and of its workers. *)
@@ -774,6 +983,7 @@ Meet ==
        IN  \E group \in SUBSET ready :
               /\ Cardinality(group) >= Min
               /\ Cardinality(group) = IF Cardinality(ready) < Max THEN Cardinality(ready) ELSE Max
+              /\ RunsToEnd /\ Cardinality(group) < Max => \A i \in Slots : w[i].pc \in Alive => i \in Names(group)
               /\ StoreBecomes([store EXCEPT !.joining = @ \ group, !.intact = Names(group),
                                             !.coordinator = [NoCoordinator EXCEPT !.offers = group]])
 
@@ -810,23 +1020,29 @@ Written(port) ==
                      IF plan.action \in {"start", "resume"} THEN "bench"
                      ELSE IF plan.action = "refuse" /\ i \notin Foreign(Coordinator.offers) THEN "retry"
                      ELSE plan.action]
-    IN  [store EXCEPT !.record = plan.record, !.coordinator = NoCoordinator, !.unpublished = @ \cup told,
-                      !.mail = [i \in Slots |-> IF i \in told THEN Assignment(i) ELSE store.mail[i]]]
+    IN  [Relisted(store) EXCEPT !.record = plan.record, !.coordinator = NoCoordinator, !.unpublished = @ \cup told,
+                                !.mail = [i \in Slots |-> IF i \in told THEN Assignment(i) ELSE store.mail[i]]]
+
+\* The store after the write that starts a round on this port.
+Started(port) ==
+    [Written(port) EXCEPT
+        !.members = PlanRound.ordered, !.port = port,
+        !.reports = [i \in Slots |-> IF i \in Coordinator.withdrawn THEN "withdrawn" ELSE ""],
+        !.failures = [i \in Slots |-> ""], !.confirmed = {},
+        !.collapsed = FALSE, !.culprit = Nobody, !.hangs = FALSE, !.saving = {}, !.save_overdue = FALSE]
 
 \* The coordinator's compare-and-set succeeds.  A new round takes the first port that no worker may still use.
 Plan ==
     /\ Coordinator.has_read /\ Coordinator.record = Record
     /\ UNCHANGED w
     /\ IF PlanRound.action # "start" THEN store' = Written(store.port) /\ UNCHANGED <<left, hist>>
+       ELSE IF MayLoseStore
+            THEN Pay("rounds") /\ store' = [Started(0) EXCEPT !.rounds = Append(@, NewRound)] /\ UNCHANGED hist
        ELSE LET busy == IF FreesPort(Coordinator.stopped) THEN store.busy_ports \ {store.port} ELSE store.busy_ports
             IN  \E port \in Ports \ busy :
                    /\ \A other \in Ports \ busy : port <= other
                    /\ Pay("rounds")
-                   /\ store' = [Written(port) EXCEPT
-                         !.members = PlanRound.ordered, !.port = port, !.busy_ports = busy \cup {port},
-                         !.reports = [i \in Slots |-> IF i \in Coordinator.withdrawn THEN "withdrawn" ELSE ""],
-                         !.failures = [i \in Slots |-> ""], !.confirmed = {},
-                         !.collapsed = FALSE, !.culprit = Nobody, !.hangs = FALSE, !.saving = {}, !.save_overdue = FALSE]
+                   /\ store' = [Started(port) EXCEPT !.busy_ports = busy \cup {port}]
                    /\ hist' = [record |-> Record, members |-> store.members,
                                ranks |-> {<<o.node, o.last_rank>> :
                                              o \in {p \in Chosen : p.round > 0 /\ p.round = Record.round}}]
@@ -898,11 +1114,12 @@ ReleasePort ==
 NodeStep(i) ==
     \/ Join(i) \/ StartWorkers(i) \/ Resume(i) \/ Refused(i) \/ Withdraw(i) \/ LearnOfEnd(i) \/ StopHosting(i)
     \/ RegroupAgain(i) \/ Decide(i) \/ StopWorkers(i) \/ ReplaceGuard(i) \/ GuardKillsWorkers(i) \/ KernelCleansUp(i)
+    \/ FollowJob(i) \/ HearOfEnd(i) \/ CloseRun(i) \/ ReadOutcome(i) \/ ChoosePort(i)
 CoordinatorStep == Meet \/ ReadRecord \/ Publish \/ AbandonPlan \/ ReleasePort
 
 \* Every step, including faults and timeouts.
 Next ==
-    \/ CoordinatorStep \/ Plan \/ Conflict \/ LoseReply \/ Stall \/ Wake \/ ReachSaveLimit
+    \/ CoordinatorStep \/ Plan \/ Conflict \/ LoseReply \/ Stall \/ Wake \/ ReachSaveLimit \/ LoseStore \/ StartNextJob
     \/ \E i \in Slots :
           \/ NodeStep(i) \/ Expire(i) \/ LearnOfStop(i)
           \/ TimeOut(i) \/ GiveUpWaiting(i) \/ OutlastOutage(i) \/ Probe(i) \/ AddressUnreachable(i)
@@ -920,6 +1137,7 @@ Fairness ==
     /\ WF_vars(CoordinatorStep) /\ WF_vars(\E i \in Slots : Expire(i)) /\ WF_vars(\E i \in Slots : LearnOfStop(i))
     /\ WF_vars(ReachSaveLimit)
     /\ \A i \in Slots : WF_vars(NodeStep(i))
+    /\ \A i \in (IF RunsToEnd THEN Slots ELSE {}) : WF_vars(WorkersSucceed(i) \/ WorkersFailWithPeer(i))
     /\ []<>(~Coordinator.has_read \/ left.rounds = 0 \/ store.busy_ports = Ports)
 Fair == Init /\ [][Next]_vars /\ Fairness
 
@@ -967,6 +1185,13 @@ OneRoundAtATime == \A i, j \in Slots : IsWhole(i) /\ IsWhole(j) => w[i].given.ro
 \* A worker never enters the process group of another round: running workers of two rounds never share a port.
 NoStaleWorkerJoins ==
     \A i, j \in Slots : Runs(i) /\ Runs(j) /\ w[i].given.port = w[j].given.port => w[i].given.round = w[j].given.round
+
+\* After a loss of the store, that still holds for each port of which the store or a node of the new round knew.
+KnownPortsAreAvoided ==
+    \A i, j \in Slots : Runs(i) /\ Runs(j) /\ w[i].given.port = w[j].given.port /\ w[i].given.round < w[j].given.round =>
+        /\ MayLoseStore
+        /\ store.rounds[w[i].given.round].incarnation # store.rounds[w[j].given.round].incarnation
+        /\ w[i].given.round \notin KnownPorts(w[j].given.round)
 
 \* The number of nodes in a round is a multiple of the unit.
 WholeUnits == Len(store.members) % Unit = 0
@@ -1018,9 +1243,11 @@ SuccessIsComplete ==
     Record.phase = "succeeded" => \A i \in Members : w[i].workers = "succeeded" /\ w[i].given.round = Record.round
 
 \* A node exits with 0 without work only if a job with its own command has succeeded.
+\* If the node has joined a job or seen it running, it is the last such job.  A node that has heard of a failure fails.
 IdleExitIsEarned ==
     \A i \in Slots : w[i].pc = "not needed" =>
-        Record.phase = "succeeded" /\ \E j \in Members : (j \in Others) = (i \in Others)
+        /\ w[i].memory.outcome # "failed"
+        /\ \E s \in Elements(store.lost) \cup {Summary} : (i \in Others) \in s.succeeded /\ w[i].memory.launch \in {0, s.launch}
 
 \* A newcomer gets into a later round only with a command that ran in the round before.
 NoForeignNode ==
@@ -1049,6 +1276,13 @@ AwaitsDecision ==
     /\ Record.phase \in {"suspected", "regrouping", "interrupted"}
     /\ Cardinality({i \in Slots : w[i].pc \in Alive}) >= Min /\ left.rounds > 0
 JobMovesOn == AwaitsDecision ~> ~AwaitsDecision
+
+\* The job succeeds or fails, and every node learns of it.  Or fewer than Min nodes remain, which then time out.
+\* A job that has used up the budget Rounds is not excused, because it may be one that restarts forever.
+IsUnderWay ==
+    LET able == {i \in Slots : w[i].pc \in Alive}
+    IN  IF Record.phase \in Ended THEN able # {} ELSE Cardinality(able) >= Min
+JobEnds == IsUnderWay ~> ~IsUnderWay
 
 \* These must be violated.  That shows that a round can resume, a job can recover, and standbys can take over.
 NeverResumes == \A i \in Slots : store.mail[i].action # "resume"

@@ -4,6 +4,9 @@
 (* and for any worker count and role of each node.  `rallypoint prove job` *)
 (* checks it.  The lemmas say what a plan is, and the induction uses them  *)
 (* in place of the definitions that compute the plan.                      *)
+(*                                                                         *)
+(* It assumes that the store is never lost or replaced: StoreLosses and    *)
+(* NextJobs keep their default, so MayLoseStore is FALSE.                  *)
 (***************************************************************************)
 EXTENDS Job, ProofTypes
 
@@ -38,9 +41,10 @@ Types ==
     /\ store \in [record : Records, members : Seq(Int), reports : [Slots -> STRING], failures : Any,
                   confirmed : SUBSET Int, port : Int, busy_ports : SUBSET Int, living : Any, joining : Offers,
                   intact : Any, coordinator : Coordinators, stalled : Coordinators, mail : [Slots -> Assignments],
-                  unpublished : Any, collapsed : Any, culprit : Any, hangs : Any, saving : Any, save_overdue : Any]
+                  unpublished : Any, collapsed : Any, culprit : Any, hangs : Any, saving : Any, save_overdue : Any,
+                  closed : Any, listed : Any, copies : Any, rounds : Any, launch : Any, lost : Any]
     /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, failure : Any, report : STRING,
-                        leaving : BOOLEAN, guarded : BOOLEAN]]
+                        leaving : BOOLEAN, guarded : BOOLEAN, memory : Any]]
     /\ left \in Any     \* so the proof holds for all budgets, also for those with a default
     /\ hist \in Any
 

@@ -27,7 +27,7 @@ DecisionIsRight(e) == In(e)!Decision(e.me, e.seen) = e.action
 \* So has the coordinator.  It has numbered the workers in the order of their nodes, without gaps.
 PlanIsRight(e) ==
     LET FirstRank[k \in 1 .. (Len(e.ranks) + 1)] == IF k = 1 THEN 0 ELSE FirstRank[k - 1] + e.ranks[k - 1].workers
-    IN  /\ In(e)!PlanRound = e.plan
+    IN  /\ In(e)!CompletePlan(e.returning, e.lost_host) = e.plan
         /\ \A k \in DOMAIN e.ranks :
               /\ e.ranks[k].group_rank = k - 1
               /\ e.ranks[k].first_rank = FirstRank[k]

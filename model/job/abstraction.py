@@ -1,4 +1,7 @@
-"""Asks the machine that runs in every agent for the steps of ``system.py``, so that no rule exists twice.
+"""Asks the machine that runs in every agent for selected decisions in the steps of ``system.py``.
+
+Each question goes to a prepared phase, so the explorer does not follow the machine from phase to phase. It does not ask
+how the last call ends or how workers are started, and it asks about ports only if the store may be lost.
 
 **The abstraction of time.** ``system.py`` has no clock, so the machine is asked at the extremes of each time limit:
 
@@ -17,12 +20,13 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from functools import cache, lru_cache
+from typing import NamedTuple
 
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.assignments import Address, Application, Assignment, LastRound, Neighbour
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.fates import NO_FATES
-from rallypoint.model.job.fencing import Sign
+from rallypoint.model.job.fencing import GivenPort, Sign
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.model.job.machine import life
@@ -30,6 +34,8 @@ from rallypoint.model.job.machine.actions import (
     Action,
     AnnounceSignal,
     CallRoll,
+    CloseRun,
+    CollectOffers,
     DetectSave,
     ExamineWorkers,
     ForwardSignal,
@@ -37,10 +43,13 @@ from rallypoint.model.job.machine.actions import (
     JoinBriefly,
     MarkDead,
     MarkStopped,
+    OpenWorkerStore,
     ReadMembership,
+    ReadPorts,
     ReadRecord,
     ReadRound,
     ReadSaveStatuses,
+    ReplacePorts,
     ReturnResult,
     UpdateRecord,
     WriteReport,
@@ -62,6 +71,8 @@ from rallypoint.model.job.machine.events import (
     MachineInspected,
     MembershipRead,
     News,
+    OffersCollected,
+    PortsRead,
     ProbeEnded,
     RecordRead,
     RollCalled,
@@ -74,6 +85,7 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.phases import (
     Arriving,
     CheckingAddress,
+    ChoosingPort,
     ClosingStore,
     Coordinating,
     Departing,
@@ -117,6 +129,15 @@ _ADDRESS = Address("host", 1)
 _ENTERING = Entering(Joining(), Meeting(1, 1, 2, _ADDRESS))
 _SIGNAL, _SIGNAL_TIME = 15, 1.0
 _SIGNALLED = Problem(Trouble.ABORTED)
+
+
+class Agent(NamedTuple):
+    """How a node was started, as far as that matters once its store may have been replaced."""
+
+    rules: Rules
+    launch: Launch
+    is_on_tcp_store: bool
+    hosts_store: bool
 
 
 @cache
@@ -267,11 +288,58 @@ def keeps_hosting(rules: Rules, record: Record, living: frozenset[str]) -> bool:
     return isinstance(ready.phase, Hosting)
 
 
-def is_not_needed(rules: Rules, record: Record, launch: Launch, launches: tuple[Launch, ...]) -> bool:
+def is_not_needed(rules: Rules, record: Record, launch: Launch, roster: Roster) -> bool:
     """Does a node that has come too late for this job exit with 0?"""
     node = _node(rules)._replace(came_late=True, setup=_node(rules).setup._replace(launch=launch))
-    ready = _feed(ShutOut(Problem(Trouble.CLOSED)), node, RoundRead(record, Roster(launches=launches)))
+    ready = _feed(ShutOut(Problem(Trouble.CLOSED)), node, RoundRead(record, roster))
     return ready.phase == Reporting(ReturnResult(was_needed=False))
+
+
+def remembering(agent: Agent, job_id: str, *, has_joined: bool, is_stranger: bool = False) -> NodeState:
+    """Return the state of a node without a place that has last seen this job running."""
+    setup = _node(agent.rules).setup._replace(launch=agent.launch, store_outlives_job=not agent.is_on_tcp_store)
+    link = Link(hosts_store=agent.hosts_store, has_joined=has_joined or None, is_stranger=is_stranger)
+    return NodeState(setup, link, job_id=job_id)
+
+
+def closes_run(node: NodeState, problem: Problem) -> bool:
+    """Does a node that has heard of the end in this way try to close the run?"""
+    return isinstance(unwrap(_feed(ShutOut(problem), node, Entered()).actions[-1]), CloseRun)
+
+
+def exits_with_zero(node: NodeState, problem: Problem, record: Record, roster: Roster) -> bool:
+    """Does a node that has heard of the end in this way exit with 0, if it then finds this record and roster?"""
+    ready = _settle(_feed(ShutOut(problem), node, RoundRead(record, roster)))
+    return ready.phase == Reporting(ReturnResult(was_needed=False))
+
+
+def relist_ports(
+    rules: Rules, record: Record, roster: Roster, applications: tuple[Application, ...], listed: tuple[GivenPort, ...]
+) -> tuple[GivenPort, ...]:
+    """Return the store's list of ports at the time when a coordinator with these offers makes its plan."""
+    living = frozenset(application.offer.member.rendezvous_id for application in applications)
+    unreserved = Record(record.job_id, record.round_id, record.round)
+    read = LastRoundRead(LastRound(unreserved, roster, living, None, (), NO_FATES), "round", NOW)
+    ready = _feed(Coordinating(Exchanging(_ENTERING, is_coordinator=True), applications), _node(rules), read)
+    assert ready.actions, ready.reason
+    if ready.actions != (ReadPorts(),):
+        return listed
+    [write] = _feed(ready.phase, ready.node, PortsRead(listed)).actions
+    assert isinstance(write, ReplacePorts)
+    return write.ports
+
+
+def find_ports_to_avoid(
+    rules: Rules, assignment: Assignment, applications: tuple[Application, ...], listed: tuple[GivenPort, ...]
+) -> tuple[GivenPort, ...]:
+    """Return the ports that rank 0 takes to be in use, while no lifetime has run out."""
+    phase = ChoosingPort(Starting(replace(_ROUND, record=assignment.record), _ENTERING, assignment), None)
+    ready = _feed(phase, _node(rules), PortsRead(listed))
+    if ready.actions == (CollectOffers(),):
+        ready = _feed(ready.phase, ready.node, OffersCollected(applications), PortsRead(listed))
+    [opening] = ready.actions
+    assert isinstance(opening, OpenWorkerStore)
+    return opening.in_use
 
 
 @cache

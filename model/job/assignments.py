@@ -116,20 +116,19 @@ def with_distinct_labels(applications: Sequence[Application]) -> tuple[Applicati
     return tuple(labelled)
 
 
-def _is_of_lost_store(known: Record, record: Record) -> bool:
-    """A node that has missed some rounds brings the job's id into the new store, which then repeats their numbers."""
-    is_other_branch = known.round >= record.round and known.round_id != record.round_id
-    return known.job_id != record.job_id or is_other_branch
+def _is_of_lost_store(known: Record, record: Record, roster: Roster) -> bool:
+    """Only a round's id tells. A new store can continue the same job, and give the numbers of lost rounds again."""
+    return known.round_id not in (record.round_id, *(summary.round_id for summary in roster.history))
 
 
-def find_lost_ports(record: Record, applications: Sequence[Application]) -> tuple[GivenPort, ...]:
-    """Return the ports that these nodes know from a lost store.
+def find_lost_ports(record: Record, roster: Roster, applications: Sequence[Application]) -> tuple[GivenPort, ...]:
+    """Return the ports that these nodes know from rounds which this store does not remember.
 
     Their lifetimes have been running out at least since the recorded round began.
     """
     ages_s = (it.ports_age_s for it in applications if it.ports and it.ports[-1].round_id == record.round_id)
     passed_s = max(ages_s, default=0.0)
-    survivors = (it for it in applications if _is_of_lost_store(it.offer.known, record))
+    survivors = (it for it in applications if _is_of_lost_store(it.offer.known, record, roster))
     by_round = {port.round_id: port for survivor in survivors for port in survivor.ports}
     return tuple(
         port._replace(round=min(port.round, record.round), lifetime=port.lifetime - passed_s)
@@ -177,6 +176,7 @@ def complete_plan(
         down_s=down_s,
         failures=find_failures(last.record, by_fate) if before.members else (),
         total_lost=TimeLost() if plan.record.round == plan.record.first_round else total_lost,
+        round_id=plan.record.round_id,
     )
     late = {process_of(member.rendezvous_id) for member in by_fate.get(Fate.LATE, ())}
     return plan, Roster(

@@ -34,7 +34,7 @@ class Decided(NamedTuple):
 
 
 class Planned(NamedTuple):
-    """A coordinator has made a plan from what it had read. The fields are the arguments of ``plan_round``."""
+    """A coordinator has made a plan from what it had read. The first fields are the arguments of ``plan_round``."""
 
     record: Record
     members: tuple[Member, ...]
@@ -42,6 +42,9 @@ class Planned(NamedTuple):
     stopped: tuple[int, ...]
     offers: tuple[Offer, ...]
     plan: Plan
+    """The plan as it is written, after ``complete_plan``."""
+    returning: tuple[Member, ...] = ()
+    """The new nodes on hosts that keep being lost, which have changed the plan."""
 
 
 class Sent(NamedTuple):

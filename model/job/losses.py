@@ -11,7 +11,8 @@ from collections.abc import Collection, Sequence
 
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.limits import Limits
-from rallypoint.model.job.planning import EXIT, REFUSE, Plan
+from rallypoint.model.job.planning import EXIT, REFUSE, START, Plan
+from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import REPEATED_LOSS, Member, Record
 from rallypoint.model.job.roster import Loss, Roster
 from rallypoint.model.job.rules import Rules
@@ -40,17 +41,22 @@ def is_turned_away(record: Record, roster: Roster, hostname: str, now: float) ->
     return not has_restart_left and not is_replacement and keeps_being_lost(hostname, roster.losses, now)
 
 
+def find_returning_nodes(plan: Plan, losses: Sequence[Loss], now: float) -> tuple[Offer, ...]:
+    """Return the new agents that this plan starts on hosts which keep being lost."""
+    return tuple(
+        offer
+        for offer in (plan.nodes if plan.action == START else ())
+        if offer.known.job_id != plan.record.job_id and keeps_being_lost(offer.member.hostname, losses, now)
+    )
+
+
 def charge_returning_nodes(rules: Rules, record: Record, plan: Plan, losses: Sequence[Loss], now: float) -> Plan:
     """Return what becomes of a plan that starts the round after ``record``, given the recent losses.
 
     A new agent on a host that keeps being lost uses up a restart. If none is left, it is refused, or the job fails if
     it cannot go on without it.
     """
-    returning = tuple(
-        offer
-        for offer in plan.nodes
-        if offer.known.job_id != plan.record.job_id and keeps_being_lost(offer.member.hostname, losses, now)
-    )
+    returning = find_returning_nodes(plan, losses, now)
     if not returning:
         return plan
     if plan.record.restarts < returning[0].member.max_restarts:

@@ -30,6 +30,10 @@ MISSED_OUTCOME = (
     "a job has succeeded under this id, but this node had no part in it. The log of the store's host tells how "
     "this node's job has ended. Give each job its own --rdzv-id"
 )
+MISSED_ROSTER = (
+    "a job has succeeded under this id, but its store had ended before this node could compare their commands. "
+    "The log of the store's host tells whether it was this node's job"
+)
 OTHER_COMMAND = (
     "a job with another command is running under this id: give this job its own --rdzv-id, "
     "or this node its own --role if it belongs to that job"

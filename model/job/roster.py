@@ -38,6 +38,8 @@ class RoundSummary(NamedTuple):
     """The failures that have ended the round before."""
     total_lost: TimeLost | None = None
     """What the job had lost when this round was planned. It is None if the coordinator is of an earlier release."""
+    round_id: str = ""
+    """It is empty once a coordinator of an earlier release has written the history."""
 
     def __str__(self) -> str:
         size = count_nodes(self.nodes)

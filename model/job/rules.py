@@ -68,6 +68,10 @@ class Rules:
         """The port of a round is free at once only when all its members are known to have stopped their workers."""
         return len(stopped) == size
 
+    def relists_lost_ports(self) -> bool:
+        """A coordinator lists the ports again that only the nodes from a lost store know of."""
+        return True
+
     def keeps_heartbeat(self, *, is_acting: bool) -> bool:
         """An agent that has stopped acting is left behind like a lost one."""
         return is_acting

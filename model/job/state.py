@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer, Ranks
 from rallypoint.model.job.record import Member, Record, RollCall
@@ -41,6 +42,8 @@ class Budget:
     saves: int = 0
     announcements: int = 0
     fatal_exits: int = 0
+    store_losses: int = 0
+    next_jobs: int = 0
 
 
 class Assignment(NamedTuple):
@@ -78,6 +81,50 @@ class Coordinator(NamedTuple):
         """Return this coordinator after a node has given up waiting for its plan."""
         has_offered = any(offer.member.node == name for offer in self.offers)
         return self._replace(withdrawn=self.withdrawn | {name}) if has_offered else self
+
+
+class PlannedRound(NamedTuple):
+    """A round on any of the stores. Elsewhere it is named by its position in ``Store.rounds``, counted from 1."""
+
+    job: int = 0
+    """The first round of its job."""
+    number: int = 0
+    """The number that the nodes see, which a new store can repeat."""
+    incarnation: int = 0
+    """The store that has recorded it."""
+    copies: frozenset[tuple[int, int]] = frozenset()
+    """Each pair says that a node came from the first round, and knew of the port of the second."""
+    freed: int = 0
+    """The round before it, if all its members were known to have stopped."""
+    port: int = 0
+    listed: frozenset[int] = frozenset()
+    """The rounds whose ports were listed once it had its own."""
+
+
+class StoreSummary(NamedTuple):
+    """What the properties need to know of a store, also after its loss."""
+
+    launch: int
+    succeeded: frozenset[bool]
+    """The commands that have succeeded in it. True stands for the command of ``Config.others``."""
+
+
+class Memory(NamedTuple):
+    """What a node remembers when its store may have been replaced."""
+
+    home: int = 0
+    """The last store in which it has joined a rendezvous, or else the first one that it has seen."""
+    has_joined: bool = False
+    job: int = 0
+    """The last job that it has seen running."""
+    launch: int = 0
+    """The last launch that it has joined or seen running. Only properties read this."""
+    outcome: str = ""
+    """How it has heard that the job has ended."""
+    source: str = ""
+    """If it had no place, whether it has heard that from the "run", the "record" or a "plan"."""
+    closes: bool = False
+    """Whether it has yet to close the run with that outcome."""
 
 
 class Store(NamedTuple):
@@ -118,6 +165,30 @@ class Store(NamedTuple):
     """The members that say that their workers write a checkpoint."""
     save_overdue: bool = False
     """Whether newcomers have waited for that as long as they have to."""
+    may_be_lost: bool = False
+    """Whether the budget has a lost store or a next job. Only then do the remaining fields change."""
+    closed: str = ""
+    """The outcome with which the run was closed."""
+    listed: frozenset[int] = frozenset()
+    """The rounds whose ports this store lists as in use."""
+    copies: frozenset[tuple[str, int]] = frozenset()
+    """Each node's copy of that list, which it sends with its offers."""
+    rounds: tuple[PlannedRound, ...] = ()
+    launch: int = 1
+    """How many jobs the user has started. No node can read this."""
+    lost: tuple[StoreSummary, ...] = ()
+
+    @property
+    def incarnation(self) -> int:
+        return len(self.lost) + 1
+
+    def planned(self, round: int) -> PlannedRound:
+        """Round 0 stands for none."""
+        return self.rounds[round - 1] if round else PlannedRound()
+
+    def summarize(self, others: tuple[int, ...]) -> StoreSummary:
+        members = self.members if self.record.phase == SUCCEEDED else ()
+        return StoreSummary(self.launch, frozenset(int(member.node) in others for member in members))
 
 
 class Worker(NamedTuple):
@@ -125,12 +196,12 @@ class Worker(NamedTuple):
 
     id: str
     pc: str = "queuing"
-    """One of ALIVE, "blocked", "hosting", "departed", "exited", "not needed" (exit code 0), "killed" or "crashed".
+    """One of ALIVE, "blocked", "shut out", "hosting", "departed", "exited", "not needed", "killed" or "crashed".
 
-    A dead agent is "killed" while its liveness port is still held, and "crashed" after that.
+    "not needed" is an exit with 0. A dead agent is "killed" while its liveness port is held, and then "crashed".
     """
     given: Assignment = Assignment()
-    """The assignment with which it has last started workers."""
+    """The assignment with which it has last begun a round."""
     workers: str = STOPPED
     report: str = ""
     leaving: bool = False
@@ -138,6 +209,7 @@ class Worker(NamedTuple):
     """The kind of its workers' failure."""
     guarded: bool = True
     """Whether its guard has not been killed, or has been replaced."""
+    memory: Memory = Memory()
 
 
 @dataclass(frozen=True, slots=True)

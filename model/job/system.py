@@ -9,7 +9,9 @@ seen. A plan takes three steps: the coordinator reads, writes by compare-and-set
 Where the live code waits for the end of the workers' lifetime, the model assumes that whoever has to stop them by then
 does it in time. If nobody is left to do that, the lifetime ends while they run.
 
-Not modelled: explicit node ranks, a lost store, a second job under the same id, repeated losses, and mixed rounds.
+``lost_store.py`` has the steps that exist only if the store may be lost, or replaced by that of the next job.
+
+Not modelled: explicit node ranks, a node that starts after the job's end, repeated losses, and mixed rounds.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
 
-from rallypoint.model.job import abstraction, admission, node, planning
+from rallypoint.model.job import abstraction, admission, lost_store, node, planning
 from rallypoint.model.job.evidence import IDLE, OWN, WAITING, Evidence, Failure, Progress
 from rallypoint.model.job.fencing import Sign, find_stopped_members
 from rallypoint.model.job.identity import Launch, merge_launches
@@ -54,7 +56,7 @@ from rallypoint.model.job.state import (
 from rallypoint.model.job.training import worker_moves
 from rallypoint.model.relation import Event, Move
 
-FIRST_ROUND_ID = "1"
+AWAITED = " is awaited"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +76,15 @@ class Config:
     """How many ports the workers' store may use."""
     unguarded_blocks: bool = False
     """Whether an agent can be blocked while its guard is dead. The proof assumes that it cannot."""
+    runs_to_end: bool = False
+    """Whether all workers end at some time, and a last call waits for every agent that acts."""
 
 
 def initial(config: Config) -> State:
     nodes = tuple(Worker(str(slot)) for slot in range(config.workers))
-    return State(Store(free_ports=frozenset(range(1, config.ports + 1))), nodes, config.budget, History())
+    may_be_lost = bool(config.budget.store_losses or config.budget.next_jobs)
+    store = Store(free_ports=frozenset(range(1, config.ports + 1)), may_be_lost=may_be_lost)
+    return State(store, nodes, config.budget, History())
 
 
 def worker_count(name: str) -> int:
@@ -93,6 +99,8 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
     """Yield all steps of one node on this store, whatever the budget."""
     yield from _guard_moves(config, store, worker)
     yield from _sign_moves(config, store, worker)
+    if store.may_be_lost:
+        yield from _lost_store_moves(config, store, worker)
     if worker.pc == "hosting" and not abstraction.keeps_hosting(config.rules, store.record, store.living):
         left = store._replace(record=abstraction.close_store(config.rules, store.record))
         yield Move("StopHosting", left, worker._replace(pc="exited"))
@@ -104,8 +112,10 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
         yield from _member_moves(config, store, worker)
         yield from worker_moves(config.rules, store, worker)
     elif store.record.phase in ENDED:
-        launch = _launch(config, worker.id)
-        pc = "not needed" if abstraction.is_not_needed(config.rules, store.record, launch, store.launches) else "exited"
+        if store.may_be_lost:
+            return
+        launch, roster = _launch(config, worker.id), Roster(store.members, store.launches)
+        pc = "not needed" if abstraction.is_not_needed(config.rules, store.record, launch, roster) else "exited"
         yield Move("LearnOfEnd", *_stopped(_without(store, worker.id), worker, pc))
     elif worker.pc == "queuing":
         if abstraction.joins(config.rules, store.record):
@@ -121,6 +131,8 @@ def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     held = []
     if worker.pc in ALIVE or (worker.pc == "blocked" and config.rules.keeps_heartbeat(is_acting=False)):
         held.append(worker.id)
+    if worker.pc in ALIVE and config.runs_to_end:
+        held.append(f"{worker.id}{AWAITED}")
     if worker.pc == "joining":
         held.append(f"{worker.id} joins")
     if worker.workers == RUNNING and _is_watched(worker):
@@ -135,13 +147,16 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> Iterator[Ev
         yield Event(action, _without(store, name), cost, name)
     if store.saving and store.joining and store.record.phase == RUNNING and not store.save_overdue:
         yield Event("ReachSaveLimit", store._replace(save_overdue=True), None)
-    yield from _meetings(rules, store)
+    awaited = {key.removesuffix(AWAITED) for key in held if key.endswith(AWAITED)}
+    for meeting in _meetings(rules, store):
+        if awaited <= meeting.store.intact or len(meeting.store.intact) == rules.max_nodes:
+            yield meeting
     yield from _coordinator_events(rules, store)
     yield from _fencing_events(rules, store, held)
 
 
 def remember(rules: Rules, history: History, before: Store, after: Store) -> History:
-    if after.record.round == before.record.round:
+    if after.record.round == before.record.round or after.may_be_lost:
         return history
     staying = {member.node for member in after.members}
     ranks = frozenset(
@@ -154,6 +169,17 @@ def remember(rules: Rules, history: History, before: Store, after: Store) -> His
 
 def _launch(config: Config, name: str) -> Launch:
     return Launch("", ("evaluate" if int(name) in config.others else "train",))
+
+
+def _lost_store_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
+    agent = abstraction.Agent(
+        config.rules, _launch(config, worker.id), bool(config.host), int(worker.id) in config.host
+    )
+    if int(worker.id) == min(config.host, default=0):
+        yield from lost_store.replace_store(agent, store, worker, config.others)
+    yield from lost_store.moves(agent, store, worker)
+    for memory in lost_store.hear_of_end(agent, store, worker):
+        yield Move("HearOfEnd", *_stopped(_without(store, worker.id), worker._replace(memory=memory), "shut out"))
 
 
 def _names(offers: frozenset[Offer]) -> frozenset[str]:
@@ -211,13 +237,13 @@ def _joined(config: Config, store: Store, worker: Worker) -> tuple[Store, Worker
         Member(name, name, name, config.max_restarts, name),
         role_of(name),
         worker_count(name),
-        known=Record(FIRST_ROUND_ID if given.round else "", str(given.round), given.round),
+        known=Record(lost_store.FIRST_ROUND_ID if given.round else "", str(given.round), given.round),
         last_rank=given.ranks.group_rank,
         workers_running=worker.pc == "running" or worker.workers == RUNNING,
         launch=_launch(config, name),
         node_unit=config.rules.node_unit,
     )
-    store = _without(_delivered(store, name), name)
+    store, worker = _without(_delivered(store, name), name), lost_store.registered(store, worker)
     return store._replace(living=store.living | {name}, joining=store.joining | {offer}), worker._replace(pc="joining")
 
 
@@ -285,23 +311,26 @@ def _planned(rules: Rules, store: Store, seen: Snapshot) -> Iterator[Event]:
     offers, withdrawn = sorted(store.coordinator.offers), store.coordinator.withdrawn
     call = seen.call if store.record.phase in ACTIVE else None
     new_id, roster = str(store.record.round + 1), Roster(store.members, store.launches)
-    plan = planning.plan_round(rules, store.record, call, offers, new_id, roster, seen.stopped)
-    after, cost = store._replace(record=plan.record, coordinator=Coordinator()), None
-    if plan.action == planning.START:
+    if store.may_be_lost:
+        plan, after = lost_store.plan_round(rules, store, call, seen.stopped)
+    else:
+        plan, after = planning.plan_round(rules, store.record, call, offers, new_id, roster, seen.stopped), store
+    after, cost = after._replace(record=plan.record, coordinator=Coordinator()), None
+    if plan.action == planning.START and not store.may_be_lost:
         free = store.free_ports
         if store.port and rules.frees_port(seen.stopped, len(store.members)):
             free |= {store.port}
         if not free:
             return
+        port = min(free)
+        after = after._replace(port=port, free_ports=free - {port}, busy_ports=store.busy_ports - free | {port})
+    if plan.action == planning.START:
         cost = "rounds"
         after = after._replace(
             members=tuple(offer.member for offer in plan.nodes),
             reports=frozenset((name, WITHDRAWN) for name in withdrawn),
             failures=frozenset(),
             confirmed=frozenset(),
-            port=min(free),
-            free_ports=free - {min(free)},
-            busy_ports=store.busy_ports - free | {min(free)},
             collapsed=False,
             culprit="",
             hangs=False,
@@ -396,7 +425,10 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
     is_regrouping = worker.workers == RUNNING or action == planning.RESUME
     phase = abstraction.follow_assignment(config.rules, action, is_regrouping=is_regrouping) if action else None
     if phase is Starting:
-        yield Move("StartWorkers", store, Worker(name, "running", mail, RUNNING, guarded=worker.guarded))
+        begun = lost_store.begun(store, worker, mail)
+        if mail.port:
+            started = Worker(name, "running", mail, RUNNING, guarded=worker.guarded, memory=begun.memory)
+            yield Move("StartWorkers", lost_store.with_copy(store, name, mail.round), started)
         others = len(store.living - {name})
         record = abstraction.blame_address(config.rules, store.record, others, has_had_workers=bool(worker.given.round))
         if record is not None:
@@ -416,7 +448,8 @@ def _exchange_moves(config: Config, store: Store, worker: Worker) -> Iterator[Mo
         if worker.workers == RUNNING:
             record = abstraction.abandon_regrouping(config.rules, store.record, str(worker.given.round))
             store = store._replace(record=record)
-        yield Move("Withdraw", *_stopped(store, worker, "queuing"))
+        store, worker = _stopped(store, worker, "queuing")
+        yield Move("Withdraw", store, lost_store.begun(store, worker, mail) if phase is Starting else worker)
 
 
 def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
@@ -485,5 +518,7 @@ def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) 
             return _stopped(store, worker, "queuing")
         case Concluding() | Reporting():
             knows_end = store.record.phase in ENDED and store.record.round == worker.given.round
+            if knows_end and store.may_be_lost:
+                worker = worker._replace(memory=worker.memory._replace(outcome=store.record.phase, closes=True))
             return _exited(config, store, worker, "exited" if knows_end else "departed")
     return None

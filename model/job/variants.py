@@ -33,6 +33,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "replaces_guard": lambda *_: False,
     "kills_orphans": lambda *_: False,
     "frees_port": lambda *_: True,
+    "relists_lost_ports": lambda *_: False,
     "keeps_heartbeat": lambda *_, **__: True,
     "spares_saves": lambda *_: False,
     "limits_save_wait": lambda *_: False,

@@ -375,19 +375,18 @@ def test_newcomers_are_chosen_by_requested_rank_then_the_stores_host_then_by_nam
 
 
 @pytest.mark.parametrize("age_s", [4.0, 10.0])
-@pytest.mark.parametrize("job_id", [RECORD.job_id, "lost"])
-@pytest.mark.parametrize("rounds_ahead", [None, -1, 0, 1])
+@pytest.mark.parametrize("round_id", [RECORD.round_id, "earlier", "old"])
+@pytest.mark.parametrize("rounds_ahead", [-1, 0, 1])
 @pytest.mark.parametrize("has_member", [False, True])
-def test_ports_of_a_lost_store_keep_the_rest_of_their_lifetime(age_s, job_id, rounds_ahead, has_member):
+def test_ports_of_a_lost_store_keep_the_rest_of_their_lifetime(age_s, round_id, rounds_ahead, has_member):
     old, new = fencing.GivenPort(9, "old", "a", 1, 10.0), fencing.GivenPort(2, RECORD.round_id, "a", 2, 10.0)
-    known, is_lost = RECORD._replace(job_id=job_id), job_id == "lost" or rounds_ahead in (0, 1)
-    if rounds_ahead is not None:
-        known = known._replace(round=RECORD.round + rounds_ahead, round_id="old")
+    known, is_lost = RECORD._replace(round=RECORD.round + rounds_ahead, round_id=round_id), round_id == "old"
+    roster = Roster(history=(RoundSummary(RECORD.round - 1, round_id="earlier"),))
     survivor = Application(returning(0, known=known), 0, "a", 0, 0.0, ports=(old,), ports_age_s=99.0)
     member = Application(returning(1), 1, "b", 0, 0.0, ports=(new,) if has_member else (), ports_age_s=age_s)
     rest_s = old.lifetime - age_s if has_member else old.lifetime
     expected = (old._replace(round=RECORD.round, lifetime=rest_s),) if is_lost and rest_s else ()
-    assert find_lost_ports(RECORD, [survivor, survivor, member]) == expected
+    assert find_lost_ports(RECORD, roster, [survivor, survivor, member]) == expected
 
 
 @pytest.mark.parametrize("planned_ago_s", [5.0, 50.0])

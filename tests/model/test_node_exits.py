@@ -97,15 +97,26 @@ def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, dou
     assert not play.did(do.CloseRun)
 
 
-@pytest.mark.parametrize("has_read", [False, True])
+@pytest.mark.parametrize("read", [None, SUCCEEDED, FAILED])
 @pytest.mark.parametrize("store_outlives_job", [False, True])
-def test_an_outcome_that_a_node_has_read_outlasts_the_store(has_read, store_outlives_job):
-    final = RECORD._replace(phase=SUCCEEDED)
-    node = make_node(store_outlives_job=store_outlives_job)._replace(final_record=final if has_read else None)
+def test_a_failure_that_a_node_has_read_outlasts_the_store_but_a_success_needs_its_roster(read, store_outlives_job):
+    node = make_node(store_outlives_job=store_outlives_job)._replace(final_record=read and RECORD._replace(phase=read))
     play = Play(phases.ShutOut(Problem(Trouble.CLOSED)), node, is_reachable=False).run()
-    assert play.trouble is (None if has_read else Trouble.UNREACHABLE)
-    patience_s = 0 if has_read else LIMITS.linger_s
+    assert play.trouble is (Trouble.CLOSED if read == FAILED else Trouble.UNREACHABLE)
+    patience_s = 0 if read == FAILED else LIMITS.linger_s
     assert play.elapsed_s == (LIMITS.join_s if store_outlives_job else patience_s)
+
+
+@pytest.mark.parametrize("roster", ["own", "other", "empty", "unreachable"])
+def test_a_member_that_has_missed_the_last_round_reads_its_roster_before_the_store_ends(roster):
+    round = replace(make_round(1), later_record=RECORD._replace(round_id="later", phase=SUCCEEDED))
+    stopping = phases.Stopping(StopOrder(Sequel.NEXT_ROUND), phases.Returning(round), round)
+    rosters = {"own": Roster(MEMBERS, (LAUNCH,)), "other": Roster(MEMBERS, (Launch("r", ("other",)),))}
+    node = make_member(1, launch=LAUNCH, store_outlives_job=False)
+    play = Play(stopping, node, roster=rosters.get(roster, Roster()), is_reachable=roster != "unreachable")
+    assert play.run(phases.Returning).did(do.RestartWorkers)
+    play.script.is_reachable = False
+    assert play.run().all(do.ReturnResult) == [do.ReturnResult(was_needed=False)] * (roster == "own")
 
 
 @pytest.mark.parametrize("phase", [RUNNING, SUCCEEDED])

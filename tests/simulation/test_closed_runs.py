@@ -231,14 +231,15 @@ def test_a_node_that_was_held_up_before_it_could_join_a_failed_job_does_not_exit
         assert [cluster.exit_codes().get(name) for name in "ASBT"] == [1, 1, 0, 0], cluster.timeline()
 
 
+@pytest.mark.parametrize("number", [1, 2], ids=["before the record", "before the roster"])
 @pytest.mark.parametrize("kind", [FaultKind.REJECT, FaultKind.PAUSE])
-def test_a_standby_with_another_command_does_not_exit_with_0_because_the_next_store_is_empty(kind, monkeypatch):
+def test_a_standby_with_another_command_does_not_exit_with_0_because_the_next_store_is_empty(kind, number, monkeypatch):
     with punctual_cluster(JobSpec(C10D, 2, 2)) as cluster:
         start(cluster, "AB")
         monkeypatch.setattr(cluster, "_run_agent", partial(cluster._run_agent, script="evaluate.py"))
         cluster.start_node("S", NodeSpec(role="evaluator"))
         cluster.advance(3)
-        cluster.inject(Fault(kind, "S", 4.5, at_request=1, within="ShutOut"))
+        cluster.inject(Fault(kind, "S", 4.5, at_request=number, within="ShutOut"))
         cluster.finish_training()
         assert cluster.wait_until(lambda: not cluster.is_armed, 10)
         cluster.inject(Fault(FaultKind.KILL, "A"))

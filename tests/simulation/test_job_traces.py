@@ -4,15 +4,17 @@ import os
 
 import pytest
 from samples import slow_except
+from scripted_jobs import ETCD3, punctual_cluster, start
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.job.events import Sent, Written
+from rallypoint.model.job.events import Planned, Sent, Written
 from rallypoint.model.job.machine.recording import VERSION
 from rallypoint.model.job.record import Record
 from rallypoint.testing.campaign import Batch, play_batch
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS, Program
 from rallypoint.testing.simulation.loader import PACKAGE
 from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
@@ -61,6 +63,49 @@ def test_the_steps_of_an_earlier_machine_count_until_it_decides_otherwise():
     earlier, today = (validate_random_jobs(BACKENDS[:1], 2, program) for program in (Program(sources=sources), None))
     assert (earlier.verdict, earlier.problems) == ("holds", ())
     assert 0 < earlier.checked["step"] < today.checked["step"]
+
+
+@pytest.mark.ci
+def test_a_job_with_a_node_unit_is_validated_with_that_unit():
+    with punctual_cluster(JobSpec(ETCD3, 2, 4, conf={"node_unit": "2", "last_call_timeout": "1"})) as cluster:
+        texts = cluster.record_traces()
+        start(cluster, "ABCD")
+        cluster.inject(Fault(FaultKind.KILL, "D"))
+        cluster.advance(15)
+        job = [parse_trace(node, bytes(text)) for node, text in texts.items()]
+    validation = validate_jobs([job])
+    assert (validation.verdict, validation.outside) == ("holds", 0), validation.problems
+    without_unit = [trace._replace(opened=trace.opened._replace(node_unit=1)) for trace in job]
+    assert any("makes another plan" in problem for problem in validate_jobs([without_unit]).problems)
+
+
+def trace_a_host_that_keeps_being_killed():
+    with punctual_cluster(JobSpec(ETCD3, 2, 2, 1)) as cluster:
+        texts = cluster.record_traces()
+        start(cluster, "AB")
+        for old, new in ("BC", "CD", "DE"):
+            cluster.inject(Fault(FaultKind.KILL, old))
+            cluster.start_node(new, NodeSpec(host="B"))
+            cluster.advance(15)
+        return [parse_trace(node, bytes(text)) for node, text in texts.items()]
+
+
+@pytest.mark.ci
+def test_the_plan_that_charges_a_lost_host_is_validated_as_it_is_written():
+    job = trace_a_host_that_keeps_being_killed()
+    events = [event for trace in job for _, event in trace.events]
+    charged = [event.plan for event in events if isinstance(event, Planned) and event.returning]
+    assert [(plan.action, plan.record.restarts) for plan in charged] == [("start", 1)]
+    assert {plan.record for plan in charged} <= {event.after for event in events if isinstance(event, Sent)}
+    validation = validate_jobs([job])
+    assert (validation.verdict, validation.outside) == ("holds", 0), validation.problems
+
+    def without_reason(trace):
+        events = ((line, it._replace(returning=()) if isinstance(it, Planned) else it) for line, it in trace.events)
+        return trace._replace(events=tuple(events))
+
+    problems = validate_jobs([list(map(without_reason, job))]).problems
+    assert sum("makes another plan" in problem for problem in problems) == 1
 
 
 @pytest.mark.ci

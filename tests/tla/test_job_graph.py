@@ -1,5 +1,6 @@
 """The job: TLA+ and the model have the same labelled graph, and give the same verdicts."""
 
+import shutil
 import subprocess
 from dataclasses import replace
 
@@ -49,14 +50,14 @@ def test_both_sides_have_the_same_graph(runs):
         if config.expected.verdict == "holds":
             assert not compare(graph, spaces.graph(config)), config.name
             actions |= {action for _, action, _ in graph.edges}
-    assert len(actions) == 51
+    assert len(actions) == 58
 
 
-def released(path: str) -> str:
-    command = ["git", "show", f"ee20036:{path}"]
+def released(path: str, release: str = "ee20036") -> str:
+    command = ["git", "show", f"{release}:{path}"]
     shown = subprocess.run(command, cwd=SPEC_DIR, capture_output=True, text=True, check=False)
     if shown.returncode:
-        pytest.skip("not checked: this clone does not have ee20036")
+        pytest.skip(f"not checked: this clone does not have {release}")
     return shown.stdout
 
 
@@ -67,9 +68,42 @@ def test_a_released_manifest_keeps_its_counts(tmp_path):
 
 
 @pytest.mark.ci
-def test_a_released_cfg_file_needs_no_new_constant():
-    result = tlc.run(tlc.Job(SPEC_DIR, "MCJobCrash", released("tla/MCJobCrash.cfg"), coverage=False))
+@pytest.mark.parametrize("release", ["ee20036", "22373ea"])
+def test_a_released_cfg_file_needs_no_new_constant(release):
+    result = tlc.run(tlc.Job(SPEC_DIR, "MCJobCrash", released("tla/MCJobCrash.cfg", release), coverage=False))
     assert (result.verdict, result.states) == ("holds", 2204)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", ["job-barrier", "job-without-has-succeeded"])
+def test_a_configuration_of_the_first_released_module_keeps_its_verdict(name, tmp_path):
+    """That release had no cfg file, and only 13 constants."""
+    (tmp_path / "manifest.toml").write_text(released("tla/manifest_job.toml", "cf02cc5"))
+    config = replace(next(it for it in load_manifest(tmp_path / "manifest.toml") if it.name == name), spec_dir=SPEC_DIR)
+    result = tlc.run(replace(config.job(), coverage=not config.without))  # The command counts actions, too.
+    assert (result.verdict, config.violated(result)) == (config.expected.verdict, config.expected.property)
+    assert list(spaces.explore(config).runs) == [config.expected.property] * bool(config.without)
+
+
+@pytest.mark.ci
+def test_a_users_module_can_instantiate_job_with_the_released_constants(tmp_path):
+    """The implicit substitution of ``PortCount`` shows that no default takes the place of the user's definition."""
+    shutil.copy(SPEC_DIR / "Job.tla", tmp_path)
+    zero = "MaxRestarts Finishes Failures Hangs Crashes Blocks Signals Expiries Outages Timeouts LostReplies Stalls"
+    lines = [
+        "---- MODULE Mine ----",
+        "VARIABLES store, w, left, hist",
+        "PortCount == 1",
+        "INSTANCE Job WITH N <- 2, Min <- 2, Max <- 2, Unit <- 2, Rounds <- 1, Host <- {}, Others <- {},",
+        "    " + ", ".join(f"{name} <- 0" for name in f"{zero} BadAddresses Probes".split()),
+        r"IsAsGiven == RoundSize(1) = 0 /\ Ports = {1}",
+        "====",
+    ]
+    (tmp_path / "Mine.tla").write_text("\n".join(lines))
+    (tmp_path / "Mine.cfg").write_text("INIT Init NEXT Next INVARIANT TypeOK IsAsGiven\n")
+    [config] = editor.select_in(tmp_path, CONFIGS, ["Mine"])
+    result = tlc.run(replace(config.job(), coverage=False))
+    assert result.verdict == "holds", result.reason
 
 
 def test_a_written_cfg_file_has_the_budgets_that_have_a_default():

@@ -87,7 +87,7 @@ MUTANTS = {
     "a batch mixes bounds": ("dynamic", "(j \\in Others) = (i \\in Others)", "TRUE", "Batches", "WrittenOneKind"),
     "a batch forgets the document": (
         "dynamic", "Batched(w[i], store.document,", "Batched(w[i], Nothing,", "Batches", "WhileCurrent"),
-    "job reuses a round": ("job", "!.round = r.round + 1", "!.round = r.round", PROMISES, "PlanCountsRounds"),
+    "job reuses a round": ("job", "ELSE r.round + 1", "ELSE r.round", PROMISES, "PlanCountsRounds"),
     "job has ties in group ranks": ("job", " \\/ (place[j] = place[i] /\\ j < i)", "", PROMISES, "FollowPlaces"),
     "job counts a node's own workers": ("job", "rank[j] < rank[i]", "rank[j] <= rank[i]", PROMISES, "PlannedFit"),
     "job assumes equal nodes": (

@@ -35,7 +35,7 @@ from typing import Any, Literal, TypeAlias
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.modules import settable, sources, uncommented
+from rallypoint.tla.tools.modules import declared, settable, sources, uncommented
 from rallypoint.tla.tools.output import DEADLOCK, TEMPORAL, TlcResult
 from rallypoint.tla.tools.tables import filled, read, typed, wrong
 from rallypoint.tla.tools.tlc import Job
@@ -48,6 +48,16 @@ LARGE = 20_000
 
 TIMEOUT_S: Mapping[TimeClass, float] = {"quick": 300.0, "full": 300.0, "long": 3600.0}
 """How long a run of each class may take before it counts as a failed harness."""
+
+LATER_JOB_CONSTANTS: Mapping[str, int] = {
+    "Unit": 1,
+    "PortCount": 2,
+    **dict.fromkeys(("Hangs", "Blocks", "Outages", "LostReplies", "Stalls", "BadAddresses", "Probes"), 0),
+}
+"""The values for a configuration that was written for the first ``Job.tla``, which did not have these constants.
+
+The module cannot define them itself, because ``INSTANCE Job WITH`` substitutes only what is declared.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,12 +123,20 @@ class Config:
         return Job(
             self.spec_dir,
             self.module,
-            self.cfg(checking=checking),
+            self._with_later_constants(self.cfg(checking=checking)),
             workers=1 if self.properties else workers,  # With more, TLC 2.15 can miss a violation of liveness.
             deadlock=self.deadlock and checking,
             timeout_s=TIMEOUT_S[self.time],
             large=self.time == "long" or (self.counts.states or 0) > LARGE,
         )
+
+    def _with_later_constants(self, cfg: str) -> str:
+        """Add those that the cfg file lacks. One that a module defines stays out, because TLC would override it."""
+        source = self.source()
+        given = {*re.findall(r"\w+", uncommented(cfg)), *re.findall(r"\b(\w+)\s*==", source)}
+        missing = set(declared(source)) - given if "Job" in sources(self.spec_dir, self.module) else set()
+        lines = (f"CONSTANT {name} = {value}" for name, value in LATER_JOB_CONSTANTS.items() if name in missing)
+        return "\n".join((cfg, *lines))
 
     def violated(self, result: TlcResult) -> str | None:
         """The name of what the result violates; a lone property gets its name although TLC does not say it."""

@@ -286,7 +286,7 @@ def _decision(opened: Opened, event: Decided) -> Mapping[str, object]:
 
 
 def _is_specified(event: Planned) -> bool:
-    """Job.tla has no explicit node ranks, no second job under one id, and no store that loses its data."""
+    """Job.tla has no explicit node ranks. For a second job or a lost store, it needs more than one plan shows."""
     record, offers = event.record, event.offers
     is_one_job = all(offer.known.job_id in ("", record.job_id) and not offer.predecessor for offer in offers)
     is_store_whole = all(offer.known.round <= record.round for offer in offers) and bool(event.members) == bool(
@@ -294,7 +294,8 @@ def _is_specified(event: Planned) -> bool:
     )
     is_plain = all(offer.node_rank is None and (record.round or not offer.witnessed_round) for offer in offers)
     is_small = max(len(offers), len(event.members)) <= MAX_PLAN_NODES
-    return is_one_job and is_store_whole and is_plain and is_small and event.plan.action != planning.REFUSE
+    is_conflict = event.plan.action == planning.REFUSE and not event.returning
+    return is_one_job and is_store_whole and is_plain and is_small and not is_conflict
 
 
 def _plan(opened: Opened, event: Planned) -> Mapping[str, object] | None:
@@ -325,6 +326,9 @@ def _plan(opened: Opened, event: Planned) -> Mapping[str, object] | None:
     return {
         **_options(opened),
         "kind": "plan",
+        "returning": [slot(member.node) for member in event.returning],
+        "lost_host": slot(event.returning[0].hostname) if event.returning else -1,
+        "max_restarts": event.returning[0].max_restarts if event.returning else 0,
         "n": len(offers) + max(len(members), *(1 + (offer.last_rank or 0) for offer in event.offers)),
         "store": {"members": members, "coordinator": coordinator},
         "plan": {"action": plan.action, "record": tla_record(plan.record, slot), "ordered": ordered},

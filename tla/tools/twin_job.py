@@ -14,15 +14,18 @@ from rallypoint.tla.tools import manifest, twin
 from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.values import Value, canonical, function
 
-_SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports", "saving")
-_OPTIONAL_BUDGETS = ("AgentKills", "GuardKills", "Refusals", "Marks", "Saves", "Announcements", "FatalExits")
-_DEFAULTS = {**dict.fromkeys(_OPTIONAL_BUDGETS, 0), "UnguardedBlocks": False}
+_SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports", "saving", "listed")
+_OPTIONAL_BUDGETS = (
+    "AgentKills", "GuardKills", "Refusals", "Marks", "Saves", "Announcements", "FatalExits", "StoreLosses", "NextJobs",
+)  # fmt: skip
+_OPTIONS = {"UnguardedBlocks": False, "RunsToEnd": False}
+_DEFAULTS = {**dict.fromkeys(_OPTIONAL_BUDGETS, 0), **_OPTIONS}
 """A manifest may leave these out, because ``Job.tla`` defines them."""
 
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry."""
-    given = {**_DEFAULTS, **config.constants}
+    given = {**_DEFAULTS, **manifest.LATER_JOB_CONSTANTS, **config.constants}
     return Config(
         rules=without(*config.without)(given["Min"], given["Max"], given["Unit"]),
         workers=given["N"],
@@ -32,6 +35,7 @@ def model_config(config: manifest.Config) -> Config:
         others=tuple(given["Others"]),
         ports=given["PortCount"],
         unguarded_blocks=given["UnguardedBlocks"],
+        runs_to_end=given["RunsToEnd"],
     )
 
 
@@ -92,7 +96,7 @@ def _coordinator(coordinator: Coordinator) -> Value:
 @lru_cache(maxsize=1 << 14)
 def _node(node: Worker) -> Value:
     plain = {name: getattr(node, name) for name in ("pc", "workers", "report", "leaving", "failure", "guarded")}
-    return canonical({**plain, "given": _assignment(node.given)})
+    return canonical({**plain, "given": _assignment(node.given), "memory": node.memory._asdict()})
 
 
 @lru_cache(maxsize=1 << 14)
@@ -107,7 +111,12 @@ def _store(store: Store, size: int) -> Value:
             "failures": {slot: failures.get(str(slot), "") for slot in range(size)},
             "culprit": int(store.culprit or -1),
             "joining": set(map(_offer, store.joining)),
-            **{name: getattr(store, name) for name in ("collapsed", "hangs", "port", "save_overdue")},
+            **{
+                name: getattr(store, name)
+                for name in ("collapsed", "hangs", "port", "save_overdue", "closed", "launch")
+            },
+            **{name: [it._asdict() for it in getattr(store, name)] for name in ("rounds", "lost")},
+            "copies": {(int(name), round) for name, round in store.copies},
             **{name: set(map(int, getattr(store, name))) for name in _SETS_OF_NUMBERS},
             **{name: _coordinator(getattr(store, name)) for name in ("coordinator", "stalled")},
         }

@@ -98,6 +98,8 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
         case Entered() if phase.problem.kind is Trouble.JOB_ENDED and _knows_own_store(node):
             # The members may have failed to close the run.
             return perform(phase, node, close_run(node, phase.problem.outcome))
+        case Entered() | Done() if node.final_round is not None:
+            return Ready(phase, node, event=node.final_round)
         case Entered() | Done():
             return read(ReadRecord() if node.final_record is None else ReadRound(node.final_record, fates=True))
         case RecordRead(record):
@@ -105,7 +107,9 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
             return read(ReadRound(record, living=not node.setup.store_outlives_job, fates=True))
         case RoundRead(record):
             return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
-        case Failed(Problem(Trouble.UNREACHABLE)) if node.final_record is not None:
+        case Failed(Problem(Trouble.UNREACHABLE)) if (
+            node.final_record is not None and node.final_record.phase == FAILED
+        ):
             return Ready(phase, node, event=RoundRead(node.final_record, Roster()))
         case Failed(Problem(Trouble.UNREACHABLE)) if not (phase.has_retried or node.setup.store_outlives_job):
             retry = Retried(ReadRecord(), _find_patience_s(phase.problem, node))
@@ -139,7 +143,7 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
         return enter(Reporting(RaiseError(closed)), node, reason)
 
     record = found.record
-    is_stale = record.job_id == node.predecessor.job_id and not node.came_late and node.final_record is None
+    is_stale = record.job_id == node.predecessor.job_id and not node.came_late
     outcome = record.phase if record.phase in ENDED and not is_stale else ""
     is_final = retries.is_closed_for_good(
         NO_RECORD if is_stale else record, came_late=node.came_late, store_outlives_job=node.setup.store_outlives_job
@@ -148,13 +152,13 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     if outcome == FAILED:
         advice = ". A new job needs its own --rdzv-id" if node.came_late else ""
         return reject(f": {messages.describe_end(record, found.roster, found.fates)}{advice}", "the job has failed")
-    if not outcome and problem.kind is not Trouble.CLOSED_AS_SUCCESS:
-        return enter(Reporting(RaiseError(problem)), node, "nothing says that the job has succeeded")
+    if problem.outcome == FAILED or not (outcome or problem.kind is Trouble.CLOSED_AS_SUCCESS):
+        return enter(Reporting(RaiseError(problem)), node, "it has heard of a failure, or of no success")
     # The next job may have replaced a TCPStore while this node was held up or cut off.
-    if not node.setup.store_outlives_job and problem.outcome == FAILED:
-        return enter(Reporting(RaiseError(problem)), node, "it has heard that its own job has failed")
     if not node.setup.store_outlives_job and _has_missed_job(node, record):
         return reject(f": {messages.MISSED_OUTCOME}", "the store may be that of the next job")
+    if outcome and not found.roster.members:
+        return reject(f": {messages.MISSED_ROSTER}", "the roster has ended with the store")
     if not outcome and node.had_workers_failed:
         return reject(", and the workers of this node have failed", "its own workers have failed")
     why = node.rules.why_another_job(

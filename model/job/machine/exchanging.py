@@ -21,6 +21,7 @@ from rallypoint.model.job.assignments import (
     with_distinct_labels,
 )
 from rallypoint.model.job.events import Planned
+from rallypoint.model.job.losses import find_returning_nodes
 from rallypoint.model.job.machine.actions import (
     Action,
     AgreeWhetherMixed,
@@ -160,7 +161,8 @@ def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: f
                     return fail(phase, node, Trouble.INTERRUPTED, "the members of the last round need their places")
             if any(application.offer.member.rendezvous_id not in last.living for application in phase.applications):
                 return fail(phase, node, Trouble.INTERRUPTED, "a node was lost after it had made its offer")
-            if not phase.lost_ports and (lost := find_lost_ports(last.record, phase.applications)):
+            lost = () if phase.lost_ports else find_lost_ports(last.record, last.roster, phase.applications)
+            if lost and node.rules.relists_lost_ports():
                 return perform(replace(phase, lost_ports=lost), node, _request(phase.caller, ReadPorts()))
             own, *others = phase.applications  # The exchange itself adds to the down time.
             return _plan(replace(phase, applications=(_with_current_times(own, node, now), *others)), event, node)
@@ -184,9 +186,11 @@ def _read_last_round(phase: Coordinating, node: NodeState) -> Ready:
 
 def _plan(phase: Coordinating, read: LastRoundRead, node: NodeState) -> Ready:
     last, offers = read.last, tuple(application.offer for application in phase.applications)
-    plan = planning.plan_round(node.rules, last.record, last.call, offers, read.new_id, last.roster, last.stopped)
-    actions: list[Action] = [Trace(Planned(last.record, last.roster.members, last.call, last.stopped, offers, plan))]
-    plan, roster = complete_plan(node.rules, last, plan, phase.applications, node.limits.heartbeat_s, read.wall_time)
+    draft = planning.plan_round(node.rules, last.record, last.call, offers, read.new_id, last.roster, last.stopped)
+    plan, roster = complete_plan(node.rules, last, draft, phase.applications, node.limits.heartbeat_s, read.wall_time)
+    returning = tuple(offer.member for offer in find_returning_nodes(draft, roster.losses, read.wall_time))
+    planned = Planned(last.record, last.roster.members, last.call, last.stopped, offers, plan, returning)
+    actions: list[Action] = [Trace(planned)]
     assignments = assign(node.rules, last, plan, roster, phase.applications, read.wall_time)
     publication = tuple(_publication(phase.caller, last, plan, assignments))
     if plan.action in (planning.START, planning.RESUME):

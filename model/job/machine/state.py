@@ -9,7 +9,7 @@ from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Action
-from rallypoint.model.job.machine.events import Entered, Event, Failed, Returned
+from rallypoint.model.job.machine.events import Entered, Event, Failed, Returned, RoundRead
 from rallypoint.model.job.machine.phases import Errand, Phase
 from rallypoint.model.job.machine.values import Link, Problem, SaveStatus, Trouble, Witness
 from rallypoint.model.job.record import Member, Record
@@ -109,6 +109,8 @@ class NodeState(NamedTuple):
     """The last job that this node has seen running."""
     final_record: Record | None = None
     """The end of that job, if the node has read it. The store may not be there much longer."""
+    final_round: RoundRead | None = None
+    """The success of that job with its roster, if the node has read both before it stopped its workers."""
     is_end_final: bool = False
     """Whether it knows that a retry is pointless, as ``model/job/retries.py`` defines that."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rallypoint.model.job import FAILED
+from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.machine.actions import (
     AwaitNews,
     BestEffort,
@@ -14,6 +14,7 @@ from rallypoint.model.job.machine.actions import (
     MarkDead,
     MarkStopped,
     RaiseError,
+    ReadRound,
     RestartWorkers,
     Retried,
     StopWorkers,
@@ -23,7 +24,16 @@ from rallypoint.model.job.machine.actions import (
 )
 from rallypoint.model.job.machine.announcing import should_announce
 from rallypoint.model.job.machine.common import end_work, fail_as_ended, order_stop, queue, remember_round
-from rallypoint.model.job.machine.events import Done, Entered, Event, Failed, News, RecordUpdated, WorkersStopped
+from rallypoint.model.job.machine.events import (
+    Done,
+    Entered,
+    Event,
+    Failed,
+    News,
+    RecordUpdated,
+    RoundRead,
+    WorkersStopped,
+)
 from rallypoint.model.job.machine.phases import (
     NO_TIMERS,
     Announcing,
@@ -43,12 +53,16 @@ from rallypoint.model.job.machine.phases import (
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform
 from rallypoint.model.job.machine.updates import EndRegrouping
 from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
-from rallypoint.model.job.record import WITHDRAWN, has_ended_since
+from rallypoint.model.job.record import WITHDRAWN, Record, has_ended_since
 
 
 def step_stopping(phase: Stopping, event: Event, node: NodeState, now: float) -> Ready | None:
     match event:
-        case Entered() if phase.order.sequel is Sequel.NEXT_ROUND:
+        case Entered() if node.final_round is None and (success := _find_later_success(phase)) is not None:
+            return perform(phase, node, ReadRound(success), reason="the store may end while its workers stop")
+        case RoundRead():
+            return enter(phase, node._replace(final_round=event), "it has the roster of the last round")
+        case Entered() | Failed(_, ReadRound()) if phase.order.sequel is Sequel.NEXT_ROUND:
             return perform(phase, node, RestartWorkers(phase.order))
         case Entered():
             return perform(phase, node, StopWorkers(phase.order))
@@ -61,6 +75,17 @@ def step_stopping(phase: Stopping, event: Event, node: NodeState, now: float) ->
         case Failed(problem):
             return enter(Reporting(RaiseError(problem)), node, "its workers could not be stopped")
     return None
+
+
+def _find_later_success(phase: Stopping) -> Record | None:
+    """Return the record of a later round if this node is about to restart, although its job has succeeded in it."""
+    if (
+        phase.order.sequel is not Sequel.NEXT_ROUND
+        or phase.round is None
+        or (later := phase.round.later_record) is None
+    ):
+        return None
+    return later if has_ended_since(phase.round.record, later) and later.phase == SUCCEEDED else None
 
 
 def _round_id_of(returning: Returning, node: NodeState) -> str:

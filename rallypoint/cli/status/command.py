@@ -386,7 +386,7 @@ def _job_json(report: Report) -> dict[str, Any] | None:
 
 
 def _round_json(summary: RoundSummary) -> dict[str, Any]:
-    fields = {name: value for name, value in summary._asdict().items() if name != "total_lost"}
+    fields = {name: value for name, value in summary._asdict().items() if name not in ("total_lost", "round_id")}
     failures = [{"host": it.host, "node": it.node, "kind": it.kind} for it in summary.failures]
     return {**fields, "failures": failures, "text": str(summary)}
 
