@@ -34,6 +34,7 @@ from rallypoint.impl.agent.launch import describe_difference, describe_launch, r
 from rallypoint.impl.agent.output import exit_with, log_like_torchrun, without_traceback
 from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, replaced, starting_from
 from rallypoint.impl.agent.signals import Signals
+from rallypoint.impl.agent.version import VERSION
 from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
 from rallypoint.impl.core.log import tell
@@ -127,7 +128,8 @@ class RallypointAgent(_AgentSelector):
         log_like_torchrun()
         low, high = self._handler.rendezvous.bounds
         backend, run_id = self._handler.get_backend(), self._handler.run_id
-        tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {self._handler.rendezvous.where} ({backend})")
+        place = f"{self._handler.rendezvous.where} ({backend})"
+        tell(f"joining run {run_id!r} with --nnodes={low}:{high} on {place}; this node runs rallypoint {VERSION}")
         self._stop_timeout: float = getattr(self, "_shutdown_timeout", DEFAULT_LIMITS.stop_s)  # Older PyTorch has none.
         self._launch = describe_launch(spec.role, spec.entrypoint, spec.args)
         self._told_of_hangs: set[str] = set()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import runpy
 import shutil
 import subprocess
 import sys
 import zipfile
 from importlib import metadata
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from packaging.requirements import Requirement
@@ -76,7 +78,18 @@ def test_one_version_everywhere() -> None:
     command = Path(sys.executable).with_name("rallypoint")
     said = subprocess.run([command, "--version"], capture_output=True, text=True, timeout=60, check=True)
     assert said.stdout == f"rallypoint {PROJECT['project']['version']}\n"
-    assert metadata.version("rallypoint") == PROJECT["project"]["version"]
+    assert metadata.version("rallypoint") == PROJECT["project"]["version"], "run `make setup`"
+
+
+def test_the_changelog_and_the_quick_start_are_about_this_version() -> None:
+    version = PROJECT["project"]["version"]
+    assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.M)[0] == version
+    assert f"rallypoint-{version}-py3" in (ROOT / "docs/guides/quick_start.md").read_text()
+
+
+def test_an_agent_that_is_not_installed_still_has_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metadata, "version", Mock(side_effect=metadata.PackageNotFoundError))
+    assert "unknown" in runpy.run_path(str(ROOT / "impl/agent/version.py"))["VERSION"]
 
 
 @pytest.mark.parametrize("package", ["rallypoint.model", "rallypoint.cli.main", "rallypoint.cli.doctor.command"])
