@@ -13,6 +13,6 @@ def test_the_first_line_of_a_member_and_of_a_standby_names_the_version(backend):
     with punctual_cluster(JobSpec(backend, 1, 1)) as cluster:
         start(cluster, "A", standbys="S")
         for node in "AS":
-            first_line = log_of(cluster, node).splitlines()[0]
+            _, first_line, *_ = log_of(cluster, node).splitlines()  # The simulation first notes the node's start.
             assert first_line.startswith("joining run")
             assert f"rallypoint {metadata.version('rallypoint')}" in first_line
