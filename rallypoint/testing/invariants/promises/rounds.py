@@ -45,13 +45,15 @@ def chances_to_grow(history: History) -> Iterator[float]:
 
 @excuse("reference/rare_cases.md#when-the-stores-host-leaves")
 def host_gave_up_and_only_hosts(history: History, quiet_s: float) -> bool:
-    """A job need not admit the store's host once that node has given up with no restart left. Its agent still runs only
-    to serve the store.
+    """A job need not admit the store's host once that node has given up, with no restart left or after a fatal exit
+    code. Its agent still runs only to serve the store.
     """
     has_given_up = {line.node for line in history.log.find(Says.ONLY_HOSTS)}
     others = set(history.healthy_nodes()) - has_given_up
     is_full = len(history.cluster.training_nodes()) == history.round_size(len(others))
-    return is_full and bool(has_given_up) and history.count_failures() > history.cluster.job.max_restarts
+    was_fatal = any(history.is_fatal_exit(it.fault) for it in history.incidents if it.fault.node in has_given_up)
+    is_final = was_fatal or history.count_failures() > history.cluster.job.max_restarts
+    return is_full and bool(has_given_up) and is_final
 
 
 @ROUNDS.add("JobGrows", chances_to_grow, unless=[host_gave_up_and_only_hosts])
