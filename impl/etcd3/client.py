@@ -262,11 +262,14 @@ class WatchCache:
         return [{**keys, "keys_only": True}, {**keys, "min_mod_revision": self.revision + 1}]
 
     def update(self, answer: Answer) -> bool:
-        """Take over what ``reads`` have found. Return False if etcd has an old key that this cache has not seen so."""
+        """Take over what ``reads`` have found. Return False if etcd has an old key that this cache has not seen so.
+
+        Only the revisions are compared, because etcd 3.7 lists keys without their leases.
+        """
         nodes = {node.key: node for node in map(node_of, answer.parts[-1].found)}
         for listed in map(node_of, answer.parts[-2].found if self.loaded else ()):
             node = nodes.get(listed.key) or self._nodes.get(listed.key)
-            if node is None or node._replace(value="") != listed:
+            if node is None or (node.created, node.modified) != (listed.created, listed.modified):
                 return False
             nodes[node.key] = node
         self._replace_nodes(nodes, answer.revision)

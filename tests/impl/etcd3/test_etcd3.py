@@ -445,6 +445,26 @@ def test_a_transaction_that_reads_shows_what_the_watch_has_not_told_yet(v3: Etcd
     assert reply == EtcdV3(v3.http).perform(model.Await(f"{prefix}/"), soon())
 
 
+def test_a_transaction_needs_no_leases_in_the_list_of_keys(
+    v3: EtcdV3, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """etcd 3.7 leaves them out of a read with ``keys_only``."""
+    call, lease = v3.http.call, model.Grant(f"{prefix}/lease", 600)
+
+    def call_as_etcd_3_7(path: str, fields: Any, deadline: float) -> Any:
+        answer = call(path, fields, deadline)
+        for operation, part in zip(fields.get("success", ()), answer.parts, strict=True):
+            if operation.get("request_range", {}).get("keys_only"):
+                part.found = tuple(found._replace(lease=0) for found in part.found)
+        return answer
+
+    v3.perform(lease, soon())
+    monkeypatch.setattr(v3.http, "call", call_as_etcd_3_7)
+    first = v3.perform(model.Txn((), (model.Put(f"{prefix}/key", "1", f"{prefix}/lease"),), read=f"{prefix}/"), soon())
+    assert first.view[0].lease is not None
+    assert v3.perform(model.Txn((), (), read=f"{prefix}/"), soon()).view == first.view
+
+
 def test_a_transaction_takes_no_value_from_a_cache_that_is_ahead_of_etcd(v3: EtcdV3, prefix: str) -> None:
     """That is so after etcd was restored from a backup."""
     read, key = model.Txn((), (), read=f"{prefix}/"), f"{prefix}/key"
