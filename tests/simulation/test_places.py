@@ -9,7 +9,8 @@ from rallypoint.testing.simulation import SimulatedCluster
 pytestmark = pytest.mark.ci
 
 
-def test_a_member_that_reads_the_success_of_a_later_round_exits_with_0_although_the_store_ends():
+@pytest.mark.parametrize("fault", [None, FaultKind.LOSE_REPLY, FaultKind.REJECT])
+def test_a_member_that_reads_the_success_of_a_later_round_exits_with_0_although_the_store_ends(fault):
     with Job(C10D, 2, 3, hangs=True) as job:
         job.start_node("A")
         job.start_node("B")
@@ -18,8 +19,11 @@ def test_a_member_that_reads_the_success_of_a_later_round_exits_with_0_although_
         job.hit(FaultKind.PAUSE, "C", 20)
         job.trains("AB", 15)
         job.inject(Fault(FaultKind.BLOCK, "A", 15, at_request=1, within="conclude"))
+        if fault is not None:
+            job.hit(fault, "C", 1, at_request=1, within="read_roster")
         job.finish_training()
         job.ends(60, A=0, B=0, C=0)
+        assert not job.is_armed
 
 
 def test_a_spare_standby_outlasts_a_takeover_that_is_longer_than_its_join_timeout():

@@ -59,7 +59,8 @@ from rallypoint.model.job.record import WITHDRAWN, Record, has_ended_since
 def step_stopping(phase: Stopping, event: Event, node: NodeState, now: float) -> Ready | None:
     match event:
         case Entered() if node.final_round is None and (success := _find_later_success(phase)) is not None:
-            return perform(phase, node, ReadRound(success), reason="the store may end while its workers stop")
+            read = Retried(ReadRound(success), node.limits.linger_s)
+            return perform(phase, node, read, reason="the store may end while its workers stop")
         case RoundRead():
             return enter(phase, node._replace(final_round=event), "it has the roster of the last round")
         case Entered() | Failed(_, ReadRound()) if phase.order.sequel is Sequel.NEXT_ROUND:
