@@ -303,8 +303,9 @@ class Driver:
         return bool(self._ask(Asked(Topic.GIVING_WAY)))
 
     def must_abort_wait(self, *, is_stale: bool) -> bool:
-        phase, link = self._ready.phase, self._read_link()
-        self._key_wait = step_key_wait(self._key_wait, phase, link, time.monotonic(), is_stale=is_stale)
+        phase, link, stop_time = self._ready.phase, self._read_link(), self._ready.node.stop_time
+        now = time.monotonic()
+        self._key_wait = step_key_wait(self._key_wait, phase, link, now, is_stale=is_stale, stop_time=stop_time)
         return self._key_wait.must_abort
 
     def _ask(self, question: Asked) -> LastCall | bool | None:

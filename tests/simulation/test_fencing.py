@@ -3,7 +3,7 @@
 import pytest
 from watched_job import C10D, ETCD3, LIFETIME_S, SHORT, Job, both, on_all, on_etcd
 
-from rallypoint.testing.cluster import FaultKind, NodeSpec
+from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
 
 pytestmark = pytest.mark.ci
 
@@ -157,6 +157,16 @@ def test_an_outage_timeout_above_the_join_timeout_is_obeyed():
         job.hit(FaultKind.CUT_STORE, "AB", 40)
         job.advance(55)
         assert (job.rounds(), job.training_nodes()) == (1, ["A", "B"]), job.timeline()
+
+
+@on_etcd
+def test_workers_get_their_signal_if_a_newcomer_hangs_while_their_node_joins_again(backend):
+    with Job(backend, 2, 4, node_unit=2, **SHORT).started("AB") as job:
+        job.inject(Fault(FaultKind.BLOCK, "S", 2000, at_request=1, within="PublishOffer"))
+        job.start_node("S")
+        job.advance(LIFETIME_S)
+        assert "sent SIGTERM" in job.timeline(), job.timeline()
+        assert not job.overlaps(), job.timeline()
 
 
 def test_workers_that_the_guard_kills_after_a_suspend_cost_no_restart():

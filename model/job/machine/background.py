@@ -6,6 +6,7 @@ The heartbeat's thread notices an agent that is blocked for no such reason, for 
 
 from __future__ import annotations
 
+import math
 from enum import Enum
 from typing import NamedTuple
 
@@ -76,8 +77,16 @@ class KeyWait(NamedTuple):
     """When the node first found the run closed."""
 
 
-def step_key_wait(wait: KeyWait, phase: Phase, link: Link, now: float, *, is_stale: bool) -> KeyWait:
-    """In a closed run, a round may still start and finish, but nobody tells the node of lost nodes any more."""
+def step_key_wait(
+    wait: KeyWait, phase: Phase, link: Link, now: float, *, is_stale: bool, stop_time: float = math.inf
+) -> KeyWait:
+    """A node whose workers still run waits until ``stop_time`` at most, so that it can stop them before its guard does.
+
+    In a closed run, a round may still start and finish, but nobody tells the node of lost nodes any more.
+    """
+    exchange = phase.caller if isinstance(phase, Coordinating) else phase
+    if isinstance(exchange, Exchanging) and exchange.regroup_until is not None and now >= stop_time:
+        return KeyWait(must_abort=True)
     if link.is_member:
         return KeyWait(must_abort=is_stale)
     closed_at = now if wait.closed_at is None else wait.closed_at
