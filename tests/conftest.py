@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import glob
+import inspect
 import os
 import re
 import secrets
@@ -43,6 +44,9 @@ from rallypoint.live.processes.network import NoNetworkError
 from rallypoint.live.proxies.proxy import FaultProxy
 from rallypoint.spec.sources import tests_checksum
 
+# PyTorch's handler calls inspect.stack() several times between a read and its compare-and-set. For pytest-xdist's
+# frames without a file, each call would search all modules, and on a busy machine a peer's heartbeat would always win.
+inspect.modulesbyfile["<string>"] = "__main__"
 pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic")))
 
 IN_CI = bool(os.environ.get("CI"))
