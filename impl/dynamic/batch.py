@@ -31,6 +31,7 @@ class _Entry:
     """A node's entry on a list. It looks at the list's ``count`` again at ``check_at``, in monotonic seconds."""
 
     list_key: str
+    line: str
     listed_at: float
     check_at: float
     count: int = 0
@@ -61,7 +62,8 @@ class Batcher:
             while self._is_pending(worker, stage) and time.monotonic() < deadline:
                 if (entry := self._enlist(worker, names, count)).is_writer:
                     self._collect(worker, count, deadline)
-                    listed = self._store.read_and_delete(names, count)
+                    # The last writer takes this node's line off the list for a moment, while it clears its own batch.
+                    listed = self._store.read_and_delete(names, count) or entry.line.encode()
                     if self._write(worker, stage, _lines(listed), deadline):
                         self._clear_list(names, listed)
                     break
@@ -81,9 +83,9 @@ class Batcher:
                 entry.is_writer |= listed[0] == worker.id
                 return entry
         now = time.monotonic()
-        entry = self._entry = _Entry(names, listed_at=now, check_at=now + self._patience())
         mark = "" if worker.id in worker.seen.document.beating else NEWCOMER
-        entry.count = self._store.append_and_count(names, f"{mark}{worker.id}\n", count)
+        entry = self._entry = _Entry(names, f"{mark}{worker.id}\n", listed_at=now, check_at=now + self._patience())
+        entry.count = self._store.append_and_count(names, entry.line, count)
         entry.is_writer = entry.count == 1
         return entry
 
