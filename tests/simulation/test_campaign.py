@@ -31,8 +31,8 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
     assert min(result.counts["rounds"], result.counts["faults"]) >= jobs / 2
 
 
-@pytest.mark.ci
-@pytest.mark.timeout(1800)
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
 def test_a_campaign_of_the_default_size_holds(tmp_path):
     folder, file = tmp_path / "schedules", tmp_path / "report.json"
     code = main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)])

@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 from dataclasses import replace
+from functools import cache
 
 import pytest
 
@@ -17,14 +18,21 @@ from rallypoint.tla.tools.tlc import state_graphs
 
 CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if config.time != "long"]
 VIOLATING_VARIANTS = [config for config in CONFIGS if config.without and config.expected.verdict == "violated"]
-IN_CI = [config for config in CONFIGS if config not in VIOLATING_VARIANTS[1:]]
+IN_CI = {config.name: config for config in CONFIGS if config not in VIOLATING_VARIANTS[1:]}
 """CI also ends with ``rallypoint explore``, which finds the violation of each variant in the model."""
+HOLDING = [name for name, config in IN_CI.items() if config.expected.verdict == "holds"]
 
 
 @pytest.fixture(scope="module")
-def runs():
-    found = state_graphs([it.job() for it in IN_CI], 1, [it.expected.verdict == "holds" for it in IN_CI])
-    return [(IN_CI[index], result, graph) for index, result, graph in found]
+def run_tlc():
+    """Gives TLC's result and graph for a configuration, and runs each only once."""
+
+    @cache
+    def run(name):
+        [(_, result, graph)] = state_graphs([IN_CI[name].job()], 1, [name in HOLDING])
+        return result, graph
+
+    return run
 
 
 def test_every_property_and_every_rule_has_a_violating_variant():
@@ -33,8 +41,10 @@ def test_every_property_and_every_rule_has_a_violating_variant():
 
 
 @pytest.mark.ci
-def test_tlc_gives_the_verdicts_of_the_manifest(runs):
-    assert {config.name: config.surprises(result) for config, result, _ in runs} == {it.name: [] for it in IN_CI}
+@pytest.mark.parametrize("name", IN_CI)
+def test_tlc_gives_the_verdicts_of_the_manifest(name, run_tlc):
+    result, _ = run_tlc(name)
+    assert IN_CI[name].surprises(result) == []
 
 
 @pytest.mark.slow
@@ -44,13 +54,16 @@ def test_tlc_finds_the_violation_of_each_variant():
 
 
 @pytest.mark.ci
-def test_both_sides_have_the_same_graph(runs):
-    actions = set()
-    for config, _, graph in runs:
-        if config.expected.verdict == "holds":
-            assert not compare(graph, spaces.graph(config)), config.name
-            actions |= {action for _, action, _ in graph.edges}
-    assert len(actions) == 58
+@pytest.mark.parametrize("name", HOLDING)
+def test_both_sides_have_the_same_graph(name, run_tlc):
+    _, graph = run_tlc(name)
+    assert not compare(graph, spaces.graph(IN_CI[name]))
+
+
+@pytest.mark.ci
+def test_the_compared_graphs_have_every_action(run_tlc):
+    graphs = [graph for _, graph in map(run_tlc, HOLDING)]
+    assert len({action for graph in graphs for _, action, _ in graph.edges}) == 58
 
 
 def released(path: str, release: str = "ee20036") -> str:
@@ -113,6 +126,6 @@ def test_a_written_cfg_file_has_the_budgets_that_have_a_default():
 
 
 @pytest.mark.ci
-def test_a_planted_difference_is_found(runs):
-    config, _, graph = next(run for run in runs if run[0].name == "job-too-few")
-    assert compare(graph, spaces.graph(replace(config, without=("can_form_round",))))
+def test_a_planted_difference_is_found(run_tlc):
+    _, graph = run_tlc("job-too-few")
+    assert compare(graph, spaces.graph(replace(IN_CI["job-too-few"], without=("can_form_round",))))

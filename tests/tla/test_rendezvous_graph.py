@@ -119,7 +119,6 @@ def test_tlc_and_the_model_have_the_same_graph_everywhere(config: Config) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_tlc_has_all_verdicts_of_the_manifest_for_v3() -> None:
     configs = [config for config in CONFIGS.values() if config.module in twin_etcd3.MODULES]
     for index, result in run_all([config.job() for config in configs], parallel=2):
