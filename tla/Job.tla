@@ -358,11 +358,14 @@ FreesPort(stopped) == Members \subseteq stopped
 \* A coordinator lists the ports again that only the nodes from a lost store know of.
 RelistsLostPorts == TRUE
 
-\* A node that has joined closes the run only in the store in which it has done so.
-MayClose(i) == i \in Host \/ ~w[i].memory.has_joined \/ w[i].memory.home = Incarnation
+\* A node that has joined closes the run only in the TCPStore in which it has done so.  It closes an emptied etcd, too.
+MayClose(i) == Host = {} \/ i \in Host \/ ~w[i].memory.has_joined \/ w[i].memory.home = Incarnation
 
 \* In a store that is not its own, a node believes only the recorded success of the job that it has seen running.
 HasMissedJob(i, phase, job) == w[i].memory.home # Incarnation /\ ~(phase = "succeeded" /\ job = w[i].memory.job)
+
+\* Only a mixed job succeeds without a recorded end.  But it leaves the record that the node has read before.
+HasLostRecord(i, phase, job) == phase \notin Ended /\ w[i].memory.job \notin {0, job}
 
 \* An agent that has stopped acting is left behind like a lost one.
 KeepsHeartbeat(pc) == pc \in Alive
@@ -763,7 +766,7 @@ ReplaceStore(launch) ==
 \* The two faults.
 HasExited(i) == w[i].pc \in {"departed", "exited", "not needed"}
 LoseStore ==
-    /\ MayLoseStore /\ Record.phase \notin Ended /\ (\A i \in Host : ~HasExited(i))
+    /\ MayLoseStore /\ (\A i \in Host : Record.phase \notin Ended /\ ~HasExited(i))
     /\ Pay("store_losses") /\ ReplaceStore(store.launch)
 StartNextJob ==
     /\ MayLoseStore /\ Host # {} /\ (\A i \in Host : HasExited(i))
@@ -779,6 +782,7 @@ FollowJob(i) ==
 
 \* A node without a place hears of an end: from the closed run, from the record of the job that it has seen running,
 \* or from a plan.  In the last two cases it closes the run, unless it has never joined and so may have any store.
+\* Left out is a node that finds etcd closed and has seen no job running.  It cannot tell a lost record from a mixed job.
 HearOfEnd(i) ==
     /\ MayLoseStore /\ w[i].pc \in {"queuing", "joining"} /\ Free
     /\ \E source \in {"run", "record", "plan"} :
@@ -786,6 +790,7 @@ HearOfEnd(i) ==
               outcome == IF source = "run" THEN store.closed ELSE Record.phase
               closes == source # "run" /\ (Host = {} \/ i \in Host \/ m.has_joined)
           IN  /\ outcome \in Ended
+              /\ source = "run" /\ Host = {} => m.job # 0
               /\ source = "record" => m.job = JobOf(Record.round)
               /\ source = "plan" => i \in store.intact
               /\ StopAs(i, Without(store, i), [w[i] EXCEPT !.pc = "shut out", !.memory =
@@ -805,7 +810,7 @@ IsNotNeeded(i) ==
         job == IF m.source = "record" THEN m.job ELSE JobOf(Record.round)
         hasRoster == Record.phase \in Ended /\ job = JobOf(Record.round)
     IN  /\ m.outcome # "failed"
-        /\ Host # {} => ~HasMissedJob(i, phase, job)
+        /\ IF Host = {} THEN ~HasLostRecord(i, phase, job) ELSE ~HasMissedJob(i, phase, job)
         /\ IF phase \in Ended THEN phase = "succeeded" /\ hasRoster /\ IsOwnJob(i)
            ELSE m.source = "run" /\ m.outcome = "succeeded" /\ w[i].workers # "failed"
 ReadOutcome(i) ==

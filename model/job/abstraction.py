@@ -296,10 +296,10 @@ def is_not_needed(rules: Rules, record: Record, launch: Launch, roster: Roster) 
 
 
 def remembering(agent: Agent, job_id: str, *, has_joined: bool, is_stranger: bool = False) -> NodeState:
-    """Return the state of a node without a place that has last seen this job running."""
+    """Return the state of a node without a place that has last seen this job running, and remembers no earlier one."""
     setup = _node(agent.rules).setup._replace(launch=agent.launch, store_outlives_job=not agent.is_on_tcp_store)
     link = Link(hosts_store=agent.hosts_store, has_joined=has_joined or None, is_stranger=is_stranger)
-    return NodeState(setup, link, job_id=job_id)
+    return NodeState(setup, link._replace(first_job_id=job_id), job_id=job_id)
 
 
 def closes_run(node: NodeState, problem: Problem) -> bool:

@@ -5,7 +5,8 @@ run in a step of its own, and rank 0 chooses the port after the plan is written.
 
 ``system.py`` names a round by a serial number, which stands for its id. The machine also needs the round's job and the
 number that the nodes see, and gets both from ``Store.rounds``. No lifetime of a listed port runs out here. The restart
-count and the suspect are those of the present store, and no standby acts as a witness of the lost round.
+count and the suspect are those of the present store, and no standby acts as a witness of the lost round. On etcd, only
+a node that has seen a job running finds the run closed, because any other cannot tell a lost record from a mixed job.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ FIRST_ROUND_ID = "1"
 def replace_store(agent: Agent, store: Store, worker: Worker, others: tuple[int, ...]) -> Iterator[Move]:
     """Yield the two faults. If this node hosts the store, its workers die, and a new agent takes its slot."""
     has_host_exited = agent.hosts_store and worker.pc in ("departed", "exited", "not needed")
-    if store.record.phase in ENDED and not has_host_exited:
+    if store.record.phase in ENDED and agent.hosts_store and not has_host_exited:
         return
     empty = Store(
         free_ports=store.free_ports,
@@ -56,7 +57,9 @@ def moves(agent: Agent, store: Store, worker: Worker) -> Iterator[Move]:
         yield Move("FollowJob", store, worker._replace(memory=following))
     if memory.closes:
         joined_in = memory.home if memory.has_joined else 0
-        may_close = fencing.may_close_store(joined_in, store.incarnation, hosts_store=agent.hosts_store)
+        may_close = not agent.is_on_tcp_store or fencing.may_close_store(
+            joined_in, store.incarnation, hosts_store=agent.hosts_store
+        )
         closed = store._replace(closed=store.closed or memory.outcome) if may_close else store
         yield Move("CloseRun", closed, worker._replace(memory=memory._replace(closes=False)))
     elif worker.pc == "shut out":
@@ -117,7 +120,7 @@ def hear_of_end(agent: Agent, store: Store, worker: Worker) -> Iterator[Memory]:
         return
     memory, record = worker.memory, _real_record(store, store.record.round)
     sources = {
-        "run": store.closed,
+        "run": store.closed if agent.is_on_tcp_store or memory.job else "",
         "record": record.phase if admission.has_job_ended(record, _id(memory.job), "") else "",
         "plan": record.phase if worker.id in store.intact else "",
     }

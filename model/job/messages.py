@@ -31,8 +31,8 @@ MISSED_OUTCOME = (
     "this node's job has ended. Give each job its own --rdzv-id"
 )
 MISSED_ROSTER = (
-    "a job has succeeded under this id, but its store had ended before this node could compare their commands. "
-    "The log of the store's host tells whether it was this node's job"
+    "a job has succeeded under this id, but its record was lost before this node could compare their commands. "
+    "The logs of that job's nodes tell whether it was this node's job"
 )
 OTHER_COMMAND = (
     "a job with another command is running under this id: give this job its own --rdzv-id, "

@@ -97,6 +97,14 @@ def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, dou
     assert not play.did(do.CloseRun)
 
 
+@pytest.mark.parametrize("first_read", ["", RECORD.job_id, "a lost job"])
+@pytest.mark.parametrize("record", [Record(), RECORD._replace(phase=RUNNING)])
+def test_a_success_without_a_recorded_end_is_that_of_a_mixed_job_unless_a_record_was_lost(record, first_read):
+    node = make_node(link={"first_job_id": first_read})
+    play = Play(phases.ShutOut(Problem(Trouble.CLOSED_AS_SUCCESS)), node, record=record).run()
+    assert play.trouble is (None if first_read in ("", record.job_id) else Trouble.CLOSED)
+
+
 @pytest.mark.parametrize("read", [None, SUCCEEDED, FAILED])
 @pytest.mark.parametrize("store_outlives_job", [False, True])
 def test_a_failure_that_a_node_has_read_outlasts_the_store_but_a_success_needs_its_roster(read, store_outlives_job):

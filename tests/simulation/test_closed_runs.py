@@ -9,6 +9,8 @@ from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.simulation.etcd2 import V2Api
+from rallypoint.testing.simulation.etcd3 import V3Api
 from rallypoint.testing.simulation.kernel import current_process
 
 pytestmark = pytest.mark.ci
@@ -231,12 +233,16 @@ def test_a_node_that_was_held_up_before_it_could_join_a_failed_job_does_not_exit
         assert [cluster.exit_codes().get(name) for name in "ASBT"] == [1, 1, 0, 0], cluster.timeline()
 
 
+def run_another_command_from_now_on(cluster, monkeypatch):
+    monkeypatch.setattr(cluster, "_run_agent", partial(cluster._run_agent, script="evaluate.py"))
+
+
 @pytest.mark.parametrize("number", [1, 2], ids=["before the record", "before the roster"])
 @pytest.mark.parametrize("kind", [FaultKind.REJECT, FaultKind.PAUSE])
 def test_a_standby_with_another_command_does_not_exit_with_0_because_the_next_store_is_empty(kind, number, monkeypatch):
     with punctual_cluster(JobSpec(C10D, 2, 2)) as cluster:
         start(cluster, "AB")
-        monkeypatch.setattr(cluster, "_run_agent", partial(cluster._run_agent, script="evaluate.py"))
+        run_another_command_from_now_on(cluster, monkeypatch)
         cluster.start_node("S", NodeSpec(role="evaluator"))
         cluster.advance(3)
         cluster.inject(Fault(kind, "S", 4.5, at_request=number, within="ShutOut"))
@@ -247,3 +253,74 @@ def test_a_standby_with_another_command_does_not_exit_with_0_because_the_next_st
         cluster.start_node("C", NodeSpec(host="A"))
         cluster.advance(12)
         assert cluster.exit_codes().get("S") == 1, cluster.timeline()
+
+
+def lose_the_data(cluster):
+    """etcd starts again with an empty folder."""
+    etcd = cluster.etcd
+    etcd.stop()
+    etcd.v2, etcd.v3 = V2Api(etcd), V3Api(etcd)
+    etcd.start()
+
+
+@pytest.mark.parametrize(
+    ("node", "phase", "number"),
+    [("S", "ShutOut", 1), ("S", "ShutOut", 2), ("A", "close_run", 1)],
+    ids=["before the record is read", "before the roster is read", "before the run is closed"],
+)
+@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+def test_a_standby_with_another_command_does_not_exit_with_0_when_etcd_loses_the_ended_job(
+    backend, node, phase, number, monkeypatch
+):
+    with punctual_cluster(JobSpec(backend, 1, 1)) as cluster:
+        start(cluster, "A")
+        run_another_command_from_now_on(cluster, monkeypatch)
+        cluster.start_node("S", NodeSpec(role="evaluator"))
+        cluster.advance(3)
+        cluster.inject(Fault(FaultKind.PAUSE, node, 2, at_request=number, within=phase))
+        if node == "A":
+            cluster.inject(Fault(FaultKind.PAUSE, "S", 4))
+        cluster.finish_training()
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        lose_the_data(cluster)
+        cluster.advance(30)
+        has_run_its_command = any(worker.node == "S" for worker in cluster.workers())
+        assert cluster.exit_codes()["A"] == 0
+        assert cluster.exit_codes().get("S") == 1 or has_run_its_command, cluster.timeline()
+
+
+def test_a_standby_from_the_first_round_on_notices_that_etcd_has_lost_the_ended_job(monkeypatch):
+    """It joins before there is a record, so only the thread that watches the members ever reads one."""
+    with punctual_cluster(JobSpec(ETCD3, 1, 1)) as cluster:
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 3, at_request=1, within="next_rendezvous"))
+        with monkeypatch.context() as patch:
+            run_another_command_from_now_on(cluster, patch)
+            cluster.start_node("S", NodeSpec(role="evaluator"))
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        start(cluster, "A")
+        cluster.advance(3)
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 2, at_request=1, within="ShutOut"))
+        cluster.finish_training()
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        lose_the_data(cluster)
+        cluster.advance(10)
+        assert cluster.exit_codes() == {"A": 0, "S": 1}, cluster.timeline()
+
+
+@pytest.mark.parametrize("is_other_command", [False, True])
+@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+def test_a_node_that_arrives_while_the_last_member_closes_the_run_compares_their_commands(
+    backend, is_other_command, monkeypatch
+):
+    """It finds the success and an open run, and then no living member."""
+    with punctual_cluster(JobSpec(backend, 1, 1)) as cluster:
+        start(cluster, "A")
+        cluster.inject(Fault(FaultKind.PAUSE, "A", 2, at_request=1, within="close_run"))
+        cluster.finish_training()
+        assert cluster.wait_until(lambda: not cluster.is_armed, 10)
+        if is_other_command:
+            run_another_command_from_now_on(cluster, monkeypatch)
+        cluster.inject(Fault(FaultKind.PAUSE, "S", 4, at_request=1, within="read_round"))
+        cluster.start_node("S")
+        cluster.advance(10)
+        assert cluster.exit_codes() == {"A": 0, "S": int(is_other_command)}, cluster.timeline()

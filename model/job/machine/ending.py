@@ -130,6 +130,11 @@ def _has_missed_job(node: NodeState, record: Record) -> bool:
     return node.link.is_stranger and not (record.phase == SUCCEEDED and record.job_id == node.job_id)
 
 
+def _has_lost_record(node: NodeState, record: Record) -> bool:
+    """Only a mixed job succeeds without a recorded end. But it leaves the record that this node has read before."""
+    return record.phase not in ENDED and node.link.first_job_id not in ("", record.job_id)
+
+
 def _knows_own_store(node: NodeState) -> bool:
     """A node that has never tried to join cannot tell its job's TCPStore from that of the next job."""
     return node.setup.store_outlives_job or node.link.hosts_store or node.link.has_joined is not None
@@ -157,14 +162,18 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     # The next job may have replaced a TCPStore while this node was held up or cut off.
     if not node.setup.store_outlives_job and _has_missed_job(node, record):
         return reject(f": {messages.MISSED_OUTCOME}", "the store may be that of the next job")
-    if outcome and not found.roster.members:
+    if node.setup.store_outlives_job and _has_lost_record(node, record):
+        return reject(f": {messages.MISSED_ROSTER}", "the store has lost the record")
+    # A success that seemed to be over may be the one for which the run was closed while this node started.
+    has_succeeded = record.phase == SUCCEEDED
+    if has_succeeded and not found.roster.members:
         return reject(f": {messages.MISSED_ROSTER}", "the roster has ended with the store")
     if not outcome and node.had_workers_failed:
         return reject(", and the workers of this node have failed", "its own workers have failed")
     why = node.rules.why_another_job(
         node.setup.launch,
-        found.roster.launches if outcome else (),
-        came_late=node.came_late,
+        found.roster.launches if has_succeeded else (),
+        came_late=node.came_late or (has_succeeded and is_stale),
         ran_before=node.setup.ran_before,
         finished_before=node.finished_before,
     )
