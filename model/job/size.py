@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 
@@ -28,6 +29,22 @@ class SizeLimit(NamedTuple):
     def describe(self, host: str) -> str:
         nodes = round(self.largest_job(host), -2)
         return f"with host names as long as {host!r}, about {nodes:,} nodes fit into {self.cause}"
+
+    def check_bounds(self, bounds: tuple[int, int], host: str, store_refuses: Callable[[int], bool]) -> str:
+        """Raise ValueError if not even the smallest round fits into the store. Otherwise return a warning, or "".
+
+        A maximum that does not fit only gets a warning, because many launch lines name a huge one to mean "any number".
+        The store may have a higher limit, so ``store_refuses`` is asked about a size in bytes before a job is refused.
+        """
+        (low, high), largest = bounds, self.largest_job(host)
+        if low > largest and store_refuses(self.size_of(low, host)):
+            raise ValueError(
+                f"--nnodes asks for at least {low:,} nodes, but {self.describe(host)}: "
+                f"lower the minimum of --nnodes, or {self.advice}"
+            )
+        if high > largest:
+            return f"--nnodes allows {high:,} nodes, but {self.describe(host)}: start no more, or {self.advice}"
+        return ""
 
 
 _USE_ETCD3 = "use rallypoint-etcd3 and raise etcd's --max-request-bytes"
