@@ -83,7 +83,7 @@ def trace_a_host_that_keeps_being_killed():
     with punctual_cluster(JobSpec(ETCD3, 2, 2, 1)) as cluster:
         texts = cluster.record_traces()
         start(cluster, "AB")
-        for old, new in ("BC", "CD", "DE"):
+        for old, new in ("BC", "CD", "DE", "EF"):
             cluster.inject(Fault(FaultKind.KILL, old))
             cluster.start_node(new, NodeSpec(host="B"))
             cluster.advance(15)
@@ -95,7 +95,7 @@ def test_the_plan_that_charges_a_lost_host_is_validated_as_it_is_written():
     job = trace_a_host_that_keeps_being_killed()
     events = [event for trace in job for _, event in trace.events]
     charged = [event.plan for event in events if isinstance(event, Planned) and event.returning]
-    assert [(plan.action, plan.record.restarts) for plan in charged] == [("start", 1)]
+    assert [(plan.action, plan.record.restarts) for plan in charged] == [("start", 1), ("exit", 1)]
     assert {plan.record for plan in charged} <= {event.after for event in events if isinstance(event, Sent)}
     validation = validate_jobs([job])
     assert (validation.verdict, validation.outside) == ("holds", 0), validation.problems
@@ -105,7 +105,7 @@ def test_the_plan_that_charges_a_lost_host_is_validated_as_it_is_written():
         return trace._replace(events=tuple(events))
 
     problems = validate_jobs([list(map(without_reason, job))]).problems
-    assert sum("makes another plan" in problem for problem in problems) == 1
+    assert sum("makes another plan" in problem for problem in problems) == 2
 
 
 @pytest.mark.ci
