@@ -3,12 +3,118 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-__all__ = ["long_phase", "saving"]
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from rallypoint.impl.rounds.member import Member
+    from rallypoint.impl.rounds.transfer import Stateful
+
+__all__ = ["Round", "long_phase", "rounds", "saving"]
 
 _open_phases: list[str] = []  # The agent's hook reads this from its own thread.
+_members: list[Member] = []
+
+
+def rounds(state: Mapping[str, Stateful] | None = None, /, **options: Any) -> Iterator[Round]:
+    """Yield each round of the job, with its process group set up, until the ``with`` block of one runs to its end.
+
+    ``state`` names the objects that are equal on all ranks, each with ``state_dict`` and ``load_state_dict``. A round
+    begins with the newest state that any of its workers holds. ``options`` go to ``init_process_group``.
+    Without ``--rdzv-conf=keep_workers=true``, a process has one round, and a lost peer ends it as always.
+    """
+    _check_arguments(state, options)
+    from rallypoint.impl.rounds.member import Member
+
+    _members.append(member := Member(dict(state or {}), options))
+    try:
+        while True:
+            member.enter_round()
+            yield (round := Round(member))
+            if not round._is_over:
+                raise RuntimeError("the body of `for round in rounds(...)` must be a block `with round:`")
+            if member.finish():
+                return
+    finally:
+        member.close()
+
+
+class Round:
+    """One set of workers. As a context manager, it ends its block when a peer is lost or the job's nodes change."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._is_entered = self._is_over = False
+        self._rank, self._world_size = member.place
+
+    @property
+    def rank(self) -> int:
+        return self._rank
+
+    @property
+    def world_size(self) -> int:
+        return self._world_size
+
+    @property
+    def step(self) -> int:
+        """How many steps the state has been through. It is 0 if no worker holds one."""
+        return self._member.version.step
+
+    def steps(self, total: int) -> Iterator[int]:
+        """Yield ``step`` until it reaches ``total``. Each step must commit. Planned changes fall between steps."""
+        while self.step < total:
+            self._check_is_open()
+            self._member.begin_step()
+            before = self._member.version
+            yield self.step
+            if self._member.version == before:
+                raise RuntimeError(
+                    f"step {self.step} has not committed: put optimizer.step() in `with round.commit():`"
+                )
+
+    @contextmanager
+    def commit(self, *, step: int | None = None) -> Iterator[None]:
+        """Change the state in this block, and nowhere else. It runs once all ranks have come here without a failure.
+
+        It counts as one step, or else makes ``step`` the given one, as after loading a checkpoint.
+        """
+        self._check_is_open()
+        if step is not None and (not isinstance(step, int) or step < 0):
+            raise ValueError(f"step={step!r}: it must be a whole number from 0 on")
+        with self._member.commit(self.step + 1 if step is None else step):
+            yield
+
+    def __enter__(self) -> Round:
+        if self._is_entered:
+            raise RuntimeError("a round has only one block `with round:`")
+        self._is_entered = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        self._is_over = True
+        return error is not None and self._member.park(error)
+
+    def _check_is_open(self) -> None:
+        if self._is_over or not self._is_entered:
+            raise RuntimeError("steps and commits belong inside the block `with round:`")
+
+
+def _check_arguments(state: object, options: Mapping[str, object]) -> None:
+    if _members:
+        raise RuntimeError("a process can call rounds only once, because a new worker would begin in the first call")
+    if not isinstance(state, Mapping | None):
+        raise TypeError('the state must be a dictionary, such as {"model": model, "optimizer": optimizer}')
+    for name, each in (state or {}).items():
+        if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
+            raise TypeError(f"the state's {name!r} needs the methods state_dict and load_state_dict")
+    for name, value in options.items():
+        if name in ("init_method", "store", "rank", "world_size"):
+            raise TypeError(f"rounds takes no {name}, because each round has its own")
+        if hasattr(value, "state_dict"):
+            raise TypeError(f'pass the state as a dictionary: rounds({{"{name}": ...}})')
 
 
 @contextmanager

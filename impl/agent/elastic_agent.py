@@ -29,10 +29,10 @@ from torch.distributed.elastic.rendezvous import (
 from torch.distributed.elastic.utils.store import barrier
 from torch.distributed.launcher import api as launcher
 
-from rallypoint.impl.agent.environment import recorder_variables, round_variables, spare_commands
+from rallypoint.impl.agent.environment import advance_commands, recorder_variables, round_variables, spare_commands
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import exit_with, log_like_torchrun, without_traceback
-from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, replaced, starting_from
+from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, replaced, starting_from, take_process
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.version import VERSION
 from rallypoint.impl.core.errors import UnhealthyNodeError
@@ -44,6 +44,7 @@ from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.health import check_health
 from rallypoint.impl.workers.hooks import HookedFunction, startup_path
+from rallypoint.impl.workers.keeper import Keeper
 from rallypoint.impl.workers.log_folders import LogFolders
 from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.impl.workers.spares import Spares
@@ -85,6 +86,7 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.workers import outcome
+from rallypoint.model.workers.parking import is_restart_ordered
 from rallypoint.model.workers.stopping import plan_stop
 
 logger = logging.getLogger(__name__)
@@ -146,6 +148,7 @@ class RallypointAgent(_AgentSelector):
             self._driver.history,
             Signals() as self._signals,
         ):
+            self._keeper = Keeper(self._guard, self._count_workers_to_keep(spec))
             try:
                 result: RunResult = super().run(role)
                 self._driver.history.have_workers_failed = result is not None and result.is_failed()
@@ -158,8 +161,15 @@ class RallypointAgent(_AgentSelector):
                 raise
             finally:
                 self._release_workers()
+                self._keeper.close()
                 self._spares.close()
                 self._leave(was_signalled=was_signalled)
+
+    def _count_workers_to_keep(self, spec: WorkerSpec) -> int:
+        if self._handler.options.keep_workers and callable(spec.entrypoint):
+            tell("keep_workers has no effect, because the workers are functions: launch a script", logging.WARNING)
+            return 0
+        return spec.local_world_size if self._handler.options.keep_workers else 0
 
     @contextmanager
     def _choosing_exit_code(self) -> Iterator[None]:
@@ -218,6 +228,10 @@ class RallypointAgent(_AgentSelector):
     def _run_rounds(self) -> None:
         """The machine runs inside PyTorch's methods, so that these record their usual events and metrics."""
         group, self._handover = self.get_worker_group(), None
+        if self._keeper.is_enabled:
+            select_device = getattr(self, "_set_local_rank_env", None)
+            with self._signals.deferred():
+                self._keeper.start_in_advance(advance_commands(group.spec, self._handler, select_device))
         self._initialize_workers(group)
         while not isinstance(self._handover, ReturnResult | RaiseError):
             if isinstance(self._handover, RestartWorkers):
@@ -335,7 +349,7 @@ class RallypointAgent(_AgentSelector):
             processes = WorkerProcesses(self._guard)
             is_warm = self._spares.is_enabled and self._handler.options.hook
             watch = WorkerWatch(processes, hang_timeout, self._round.address, self._told_of_hangs, is_warm=is_warm)
-            self._workers = LocalWorkers(processes, self._round.ranks.first_rank, watch)
+            self._workers = LocalWorkers(processes, self._round.ranks.first_rank, watch, self._keeper.channels)
             self._last_workers = None
             self._result = RunResult(WorkerState.HEALTHY)
             processes.kill_at(self._round.kill_time)
@@ -344,8 +358,8 @@ class RallypointAgent(_AgentSelector):
                 replacements.enter_context(replaced(multiprocessing_api, "_terminate_process_handler", handler))
             if callable(spec.entrypoint):
                 replacements.enter_context(replaced(spec, "entrypoint", HookedFunction(spec.entrypoint)))
-            if self._spares.is_enabled:
-                replacements.enter_context(starting_from(self._spares))
+            if sources := [each for each in (self._keeper, self._spares) if each.is_enabled]:
+                replacements.enter_context(starting_from(*sources))
             try:
                 pids: dict[int, int] = super()._start_workers(worker_group)
             except OSError as error:
@@ -365,7 +379,7 @@ class RallypointAgent(_AgentSelector):
         self._log_folders.make_room(self._round.attempt, self._round.number)
         for local_rank, environment in envs.items():
             environment.update(round_variables(self._round), **recorder_variables(self._handler.options))
-            environment.update(self._workers.processes.environment(local_rank))
+            environment.update(self._workers.processes.environment(local_rank), **self._keeper.environment(local_rank))
             if not self._handler.options.hook:
                 environment.pop(HOOK_VARIABLE, None)
             if isinstance(self.get_worker_group().spec.entrypoint, str) and (
@@ -432,7 +446,10 @@ class RallypointAgent(_AgentSelector):
         if stop is None:
             self._workers.processes.release()
             return
+        stop = stop._replace(needs_new_processes=is_restart_ordered(self._driver.phase))
         self._workers.stop(stop, order.root_cause, self._signals.follow(skips_first=stop.is_forwarded))
+        for local_rank in self._workers.kept:
+            self._keeper.keep(local_rank, take_process(self._pcontext, local_rank))
         self._fatal_exit = self.find_fatal_exit()
         if outcome.do_failures_count(order):
             self._collect_failures(self._workers, order.root_cause)
@@ -465,6 +482,7 @@ class RallypointAgent(_AgentSelector):
         if (workers := self._workers) is not None:
             self._workers, self._last_workers = None, workers
             workers.close()
+            self._keeper.tell_guard()
 
 
 class _NoRoundError(Exception):
@@ -500,6 +518,6 @@ def _warn_of_other_agent(reason: str) -> None:
     logger.warning(
         "%s, so a lost node may cost a restart or fail the job. Only rallypoint's rendezvous is used: ranks may "
         "change, workers are neither watched nor fenced, and the options preload, hang_timeout, health_command, "
-        "fatal_exit_codes, no_retry_exit_code, node_unit and outage_timeout have no effect",
+        "keep_workers, fatal_exit_codes, no_retry_exit_code, node_unit and outage_timeout have no effect",
         reason,
     )

@@ -15,6 +15,7 @@ from rallypoint.impl.agent.patches import why_no_spares
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import Options
+from rallypoint.impl.workers.hooks import startup_path
 from rallypoint.impl.workers.spares import Command
 from rallypoint.model.job.machine.values import WorkerStart
 
@@ -47,6 +48,20 @@ def spare_commands(spec: Any, handler: AnyHandler, select_device: Callable[..., 
     if problem := why_no_spares(spec):
         tell(f"the workers start cold in spite of preload: {problem}", logging.WARNING)
         return []
+    return _list_commands(spec, handler, select_device)
+
+
+def advance_commands(spec: Any, handler: AnyHandler, select_device: Callable[..., None] | None) -> list[Command]:
+    """Return the same, if ``keep_workers`` can start them before the node's first round."""
+    if problem := why_no_spares(spec):
+        tell(f"the workers do not start in advance: {problem}")
+        return []
+    hook = {"PYTHONPATH": startup_path()} if handler.options.hook or handler.options.preload else {}
+    commands = _list_commands(spec, handler, select_device)
+    return [command._replace(variables={**command.variables, **hook}) for command in commands]
+
+
+def _list_commands(spec: Any, handler: AnyHandler, select_device: Callable[..., None] | None) -> list[Command]:
     commands = []
     for local_rank in range(spec.local_world_size):
         variables: dict[str, Any] = {

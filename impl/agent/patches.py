@@ -13,12 +13,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
+from rallypoint.impl.workers.keeper import Keeper
 from rallypoint.impl.workers.spares import Spares
 
 DECORATING_MODULES = ("contextlib", "functools", "typing_extensions", "warnings", "_py_warnings")
@@ -83,22 +84,30 @@ def why_no_spares(spec: Any) -> str:
 
 
 @contextmanager
-def starting_from(spares: Spares) -> Iterator[None]:
-    """Let PyTorch get the workers that this thread starts from the spares."""
+def starting_from(*sources: Keeper | Spares) -> Iterator[None]:
+    """Let PyTorch get each worker that this thread starts from the first of these that has a process for it."""
     thread = threading.get_ident()
 
     def start(handler: Any, words: Sequence[str], environment: dict[str, str]) -> Any:
         if threading.get_ident() == thread and {"local_rank_id", "_stdout", "_stderr"} <= vars(handler).keys():
             files = {1: handler._stdout, 2: handler._stderr}
             outputs = [file.fileno() if file else inherited for inherited, file in files.items()]
-            if process := spares.take(handler.local_rank_id, words, environment, outputs):
-                return process
+            for source in sources:
+                if process := source.take(handler.local_rank_id, words, environment, outputs):
+                    return process
         return start_cold(handler, words, environment)
 
     with _spares_lock:
         start_cold: Any = SubprocessHandler._popen
         with replaced(SubprocessHandler, "_popen", start):
             yield
+
+
+def take_process(context: Any, local_rank: int) -> Any:
+    """Take a worker's ``Popen`` away from PyTorch's context, to which that worker has then exited with 0."""
+    handler = context.subprocess_handlers[local_rank]
+    process, handler.proc = handler.proc, SimpleNamespace(pid=handler.proc.pid, poll=lambda: 0, wait=lambda *_: 0)
+    return process
 
 
 def read_failure(local_rank: int, pid: int, exitcode: int, error_file: str) -> ProcessFailure:

@@ -15,6 +15,7 @@ from rallypoint.model.errors import UnusableError
 
 AGENT = "torch.distributed.elastic.agent.server.local_elastic_agent:LocalElasticAgent"
 SUBPROCESS = "torch.distributed.elastic.multiprocessing.subprocess_handler:SubprocessHandler"
+CONTEXT = "torch.distributed.elastic.multiprocessing.api:SubprocessContext"
 DYNAMIC = "torch.distributed.elastic.rendezvous.dynamic_rendezvous"
 
 
@@ -27,7 +28,7 @@ class PrivateName(NamedTuple):
     is_field: bool = False
     """Whether only instances have it."""
     option: str = ""
-    """The option that needs it, if a job can do without."""
+    """The options that need it, if a job can do without."""
 
     def __str__(self) -> str:
         return f"{self.owner.rpartition(':')[2]}.{self.name}"
@@ -75,21 +76,27 @@ PRIVATE_NAMES = (
     PrivateName("torch.distributed:ProcessGroup", "_device_types", option="hook"),
     PrivateName("torch._C._distributed_c10d:Backend", "_get_sequence_number_for_group", option="hook"),
     PrivateName("torch.cuda", "_initialized", option="hook"),
-    PrivateName(SUBPROCESS, "_popen", 2, option="preload"),
-    PrivateName(SUBPROCESS, "_stdout", is_field=True, option="preload"),
-    PrivateName(SUBPROCESS, "_stderr", is_field=True, option="preload"),
-    PrivateName(SUBPROCESS, "local_rank_id", is_field=True, option="preload"),
+    PrivateName(SUBPROCESS, "_popen", 2, option="preload keep_workers"),
+    PrivateName(SUBPROCESS, "_stdout", is_field=True, option="preload keep_workers"),
+    PrivateName(SUBPROCESS, "_stderr", is_field=True, option="preload keep_workers"),
+    PrivateName(SUBPROCESS, "local_rank_id", is_field=True, option="preload keep_workers"),
+    PrivateName(SUBPROCESS, "proc", is_field=True, option="keep_workers"),
+    PrivateName(CONTEXT, "subprocess_handlers", is_field=True, option="keep_workers"),
+    PrivateName("torch.distributed.distributed_c10d:_world", "group_count", option="keep_workers"),
+    PrivateName("torch.distributed.distributed_c10d", "_abort_process_group", option="keep_workers"),
 )
 
 
 def check_private_names(options: object) -> None:
     """Raise UnusableError if this PyTorch lacks a name that a job with these ``Options`` needs."""
-    needed = (name for name in PRIVATE_NAMES if not name.option or getattr(options, name.option))
+    users = {name: [option for option in name.option.split() if getattr(options, option)] for name in PRIVATE_NAMES}
+    needed = (name for name in PRIVATE_NAMES if not name.option or users[name])
     if not (missing := [name for name in needed if not name.exists()]):
         return
     advice = "install a version of torch that rallypoint's docs/reference/versions.md lists"
     if all(name.option for name in missing):
-        advice += f", or add {','.join(sorted({f'{name.option}=false' for name in missing}))} to --rdzv-conf"
+        remedies = sorted({f"{option}=false" for name in missing for option in users[name]})
+        advice += f", or add {','.join(remedies)} to --rdzv-conf"
     problem = f"it lacks or has changed {', '.join(map(str, missing))}"
     raise UnusableError(f"rallypoint cannot run on torch {torch.__version__}", problem, advice)
 

@@ -71,6 +71,7 @@ class Options:
     hook: bool = True
     is_outage_timeout_set: bool = False
     no_retry_exit_code: int | None = None
+    keep_workers: bool = False
 
 
 DEFAULTS = Options()
@@ -232,6 +233,7 @@ OPTION_TABLE = {
             "on, off, or A+B",
             "keeps a warm interpreter for each worker, with modules imported",
         ),
+        ("keep_workers", _parse_flag, "on, off", "workers that use `rounds` keep their process and their state"),
         ("hook", _parse_flag, "on, off", "whether a thread in each worker tells the agent of errors and hangs"),
         ("node_unit", _parse_count, "number", "a round has a multiple of this many nodes, and the rest are standbys"),
         ("fatal_exit_codes", _parse_exit_codes, "A+B", "exit codes of a worker that fail the job without a restart"),
@@ -412,7 +414,8 @@ def options_table() -> str:
         names = ", ".join(f"`{name}`" for name in (own, *option.aliases))
         backends = "all" if option.backends == BACKENDS else ", ".join(option.backends)
         value = implied.get(own, option.default)
-        default = "" if value in (None, (), ANY_PORT) else f"`{'on' if value is True else value}`"
+        shown = ("on" if value else "off") if isinstance(value, bool) else value
+        default = "" if value in (None, (), ANY_PORT) else f"`{shown}`"
         if own == "timeout":
             default = f"`{TORCHRUN_TIMEOUT_S}` under torchrun, {default} in Python"
         rows.append(f"| {names} | {backends} | {option.unit} | {default} | {option.meaning} |")

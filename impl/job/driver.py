@@ -154,6 +154,10 @@ class Driver:
     def is_end_final(self) -> bool:
         return self._ready.node.is_end_final
 
+    @property
+    def phase(self) -> Phase:
+        return self._ready.phase
+
     def close(self) -> None:
         try:
             self._rendezvous.close()

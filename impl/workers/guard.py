@@ -62,6 +62,8 @@ class ProcessFamily:
     """
 
     def __init__(self, token: int, agent_pid: int) -> None:
+        self.kept: set[int] = set()
+        """The workers that have parked. Neither they nor their sessions and descendants count as members."""
         self._token = token
         self._agent_pid = agent_pid
         self._hard_limit = resource.getrlimit(RLIMIT_LOCKS)[1]
@@ -82,7 +84,7 @@ class ProcessFamily:
         pending += [(child, False) for child in children.get(self._agent_pid, ())]
         members: dict[int, Process] = {}
         for process, is_known in pending:
-            if process.pid not in members:
+            if process.pid not in members and process.session not in self.kept:
                 if is_member := is_known or self._is_marked(process.pid):
                     members[process.pid] = process
                 pending += [(child, is_member) for child in children.get(process.pid, ())]

@@ -44,6 +44,9 @@ class Processes(Protocol):
     def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
         """Signal a worker and its process group, without running a handler that a fork has inherited."""
 
+    def keep(self, local_rank: int) -> None:
+        """Take a parked worker and its descendants out of the round, without an exit code. Nothing here ends them."""
+
     def awaits_child(self, local_rank: int) -> bool: ...
 
     def list_leftovers(self) -> tuple[Leftover, ...]: ...

@@ -55,6 +55,7 @@ class WorkerProcesses:
         self._handlers = Handlers(procfs.catches, {it: RELAY_BASE + it for it in RELAYED_SIGNALS}, END_SIGNAL)
         self._reaped_at = -math.inf
         self._survivors: set[int] = set()
+        self._kept_pids: set[int] = set()
         self._gpus = GpuQuery()
         self._counts: list[Mapping[str, int]] = []
         self._families: dict[int, list[int]] = {}
@@ -111,6 +112,12 @@ class WorkerProcesses:
         if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
             self._reaped_at = time.monotonic()
             self._reap_orphans()
+
+    def keep(self, local_rank: int) -> None:
+        pid = self._pids[local_rank]
+        self._family.kept.add(pid)
+        self._kept_pids |= {pid, self._hooks.pid_of(local_rank) or pid}
+        self._stop_watching(local_rank)
 
     def awaits_child(self, local_rank: int) -> bool:
         return procfs.awaits_child(self._hooks.pid_of(local_rank) or self._pids[local_rank])
@@ -179,7 +186,7 @@ class WorkerProcesses:
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         holders = {process.pid for process in map(guard.read_process, self._survivors) if process and process.is_alive}
         if "cuda" in devices:
-            holders |= self._gpus.find_holders(self._all_pids | self._hooks.pids())
+            holders |= self._gpus.find_holders((self._all_pids | self._hooks.pids()) - self._kept_pids)
         return holders
 
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
@@ -221,6 +228,9 @@ class WorkerProcesses:
 
     def _note_exit(self, local_rank: int, exit_code: int | None) -> None:
         self.exit_codes[local_rank] = exit_code
+        self._stop_watching(local_rank)
+
+    def _stop_watching(self, local_rank: int) -> None:
         del self._pids[local_rank]
         if local_rank in self._descriptors:
             os.close(self._descriptors.pop(local_rank))

@@ -57,10 +57,7 @@ class _Spare:
 
     def wake(self, environment: Mapping[str, str], outputs: Sequence[int]) -> None:
         """Raises OSError if the spare has died. One that is still importing becomes the worker when it is done."""
-        names = {*environment, *self._environment}
-        changes = {
-            name: environment.get(name) for name in names if environment.get(name) != self._environment.get(name)
-        }
+        changes = find_changes(self._environment, environment)
         if self.process.poll() is None:
             mark_by_environment(self.process.pid, environment)
         socket.send_fds(self._socket, [marshal.dumps((dict(environment), changes))], outputs)
@@ -135,6 +132,11 @@ class Spares:
         with warnings.catch_warnings():  # The worker will show the parser's warnings about its script.
             warnings.simplefilter("ignore")
             return plan_script(words, environment)
+
+
+def find_changes(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the new value of each variable that differs, and None for one that is gone."""
+    return {name: after.get(name) for name in {*before, *after} if before.get(name) != after.get(name)}
 
 
 def plan_script(words: Sequence[str], environment: Mapping[str, str]) -> Plan:

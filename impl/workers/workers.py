@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from rallypoint.impl.core.log import tell
+from rallypoint.impl.workers.channels import Channel
 from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
@@ -18,6 +19,7 @@ from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import outcome, saves
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
 from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing
+from rallypoint.model.workers.parking import Candidate, Fate, choose_fate, describe_leaving
 from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
@@ -35,9 +37,11 @@ from rallypoint.model.workers.stopping import (
 
 
 class LocalWorkers:
-    """``first_rank`` is the RANK of the worker with local rank 0."""
+    """``first_rank`` is the RANK of the worker with local rank 0. With ``keep_workers``, each has a channel."""
 
-    def __init__(self, processes: Processes, first_rank: int, watch: WorkerWatch) -> None:
+    def __init__(
+        self, processes: Processes, first_rank: int, watch: WorkerWatch, channels: Mapping[int, Channel] | None = None
+    ) -> None:
         self.processes = processes
         self._first_rank = first_rank
         self._watch = watch
@@ -51,11 +55,18 @@ class LocalWorkers:
         self._saving_at = -math.inf
         self._writers: dict[int, saves.Writer] = {}
         self._last = LastWorkers()
+        self._channels = channels or {}
+        self._left: dict[int, Failure] = {}
+        """The workers that have parked before the stop."""
+        self._asked: set[int] = set()
+        """The workers that have been asked to leave their round. Like after a signal, their exit is no failure."""
+        self.kept: set[int] = set()
         self.is_stopped = False
 
     @property
     def has_failed(self) -> bool:
-        return outcome.have_failed(self.processes.exit_codes, self._signalled, self._forewarned, self._hang)
+        told = self._signalled | self._asked
+        return bool(self._left) or outcome.have_failed(self.processes.exit_codes, told, self._forewarned, self._hang)
 
     @property
     def was_killed(self) -> bool:
@@ -67,8 +78,9 @@ class LocalWorkers:
 
     def wait(self, seconds: float, alarms: Sequence[int] = (), *, is_job_ending: bool = False) -> None:
         """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""
-        self.processes.wait(seconds, alarms)
+        self.processes.wait(seconds, [*self._channel_alarms(), *alarms])
         self._log_failures()
+        self._note_leaving()
         if time.monotonic() > self._files.looked_at + saves.LOOK_INTERVAL_S:
             self._look_at_files(track.sample.status for track in self._watch.tracks.values())
         is_ending = outcome.are_ending(self.processes.exit_codes, self._forewarned, is_job_ending=is_job_ending)
@@ -87,8 +99,9 @@ class LocalWorkers:
     def evidence(self) -> Evidence:
         self.processes.wait(0)
         workers = self.processes.read_status()
+        self._note_leaving()
         failures = [self._describe_exit(local_rank, workers) for local_rank in self._failed_exits()]
-        failures += self._failures_in_progress(workers)
+        failures += [*self._left.values(), *self._failures_in_progress(workers)]
         ended = self._forewarned - self.processes.running
         return outcome.sum_up_evidence(
             self._first_rank,
@@ -102,7 +115,8 @@ class LocalWorkers:
 
     def first_failure(self) -> Failure | None:
         workers = self.processes.read_status()
-        return outcome.choose_cause((self._describe_exit(rank, workers) for rank in self._failed_exits()), self._hang)
+        exits = [self._describe_exit(local_rank, workers) for local_rank in self._failed_exits()]
+        return outcome.choose_cause([*exits, *self._left.values()], self._hang)
 
     def find_exit(self, exit_codes: Collection[int]) -> Failure | None:
         """Return the failure of the first worker that has ended with one of these codes, unless it was told to end."""
@@ -132,23 +146,31 @@ class LocalWorkers:
         self._send(local_ranks, number)
 
     def stop(self, stop: Stop, root_cause: Failure | None, new_signals: Callable[[], Sequence[int]]) -> None:
-        """End all processes of the round. ``new_signals`` is called often, and returns signals to forward meanwhile."""
+        """End or keep each process. ``new_signals`` is called often, and returns signals to forward meanwhile."""
         self.is_stopped = True
         self.processes.wait(0)
         self._log_stacks(root_cause)
         state = StopState(stop, time.monotonic(), frozenset(self._signalled))
         while True:
-            state, actions, wake_at = step_stop(state, self._survey(stop, tuple(new_signals())), time.monotonic())
+            parking = self._park(state, root_cause)
+            survey = self._survey(stop, tuple(new_signals()), parking)
+            state, actions, wake_at = step_stop(state, survey, time.monotonic())
             for action in actions:
                 self._perform(action, stop)
             if wake_at is None:
                 break
-            self.processes.wait(max(0.0, wake_at - time.monotonic()), self.processes.exit_alarms())
+            alarms = [*self._channel_alarms(), *self.processes.exit_alarms()]
+            self.processes.wait(max(0.0, wake_at - time.monotonic()), alarms)
             self._log_failures()
         self.processes.wait(0)
+        if self.kept:
+            tell(f"keeping {self._name_ranks(self.kept)} for the next round")
 
     def close(self) -> None:
-        devices = frozenset(status.device for status in self.processes.read_status().values() if status.device)
+        statuses = self.processes.read_status()
+        devices = frozenset(
+            status.device for rank, status in statuses.items() if status.device and rank not in self.kept
+        )
         self.processes.close()
         self._watch.close()
         self._last = LastWorkers(time.monotonic(), devices, outcome.have_exited_cleanly(self.processes.exit_codes))
@@ -158,7 +180,40 @@ class LocalWorkers:
         holders = self.processes.find_device_holders(self._last.devices)
         return why_devices_are_busy(self._last, holders, time.monotonic())
 
-    def _survey(self, stop: Stop, signals: tuple[int, ...]) -> Survey:
+    def _running_channels(self) -> dict[int, Channel]:
+        return {rank: channel for rank, channel in self._channels.items() if rank in self.processes.running}
+
+    def _channel_alarms(self) -> list[int]:
+        return [descriptor for channel in self._running_channels().values() for descriptor in channel.descriptors()]
+
+    def _note_leaving(self) -> None:
+        for local_rank, channel in self._running_channels().items():
+            channel.receive()
+            if channel.word.is_parked and local_rank not in self._left and not self.is_stopped:
+                failure = self._left[local_rank] = describe_leaving(self._first_rank + local_rank, channel.word)
+                if failure.message:
+                    tell(f"rank {failure.rank} has left its round: {failure.message}", logging.WARNING)
+
+    def _park(self, state: StopState, root_cause: Failure | None) -> set[int]:
+        """Give each worker its order or keep it, and return those that may still park."""
+        parking = set()
+        for local_rank, channel in self._running_channels().items():
+            channel.receive()
+            has_handler = self.processes.catches(local_rank, state.stop.number)
+            worker = Candidate(self._first_rank + local_rank, channel.word, local_rank in self._signalled, has_handler)
+            fate = choose_fate(worker, state.stop, root_cause, time.monotonic() - state.began_at)
+            if fate is Fate.KEEP:
+                self.processes.keep(local_rank)
+                self.kept.add(local_rank)
+            elif fate is not Fate.STOP:
+                channel.tell(fate)
+            if fate.delays_signal:
+                parking.add(local_rank)
+            if fate.delays_signal or (channel.word.is_parked and not channel.word.error):
+                self._asked.add(local_rank)
+        return parking
+
+    def _survey(self, stop: Stop, signals: tuple[int, ...], parking: Collection[int]) -> Survey:
         if not self.processes.running:
             return Survey((), self.processes.list_leftovers(), signals)
         workers, statuses = [], {} if stop.is_forwarded else self.processes.read_status()
@@ -168,8 +223,8 @@ class LocalWorkers:
             is_victim = outcome.is_victim(self._describe(local_rank, None, status))
             has_handler = self._has_handler(local_rank, status, stop.number)
             has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
-            is_writing = local_rank in writing
-            workers.append(LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection, is_writing))
+            worker = LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection)
+            workers.append(worker._replace(is_writing=local_rank in writing, may_still_park=local_rank in parking))
         are_heeded = heeds_leftovers(self.processes.running, self.processes.awaits_child)
         return Survey(tuple(workers), self.processes.list_leftovers() if are_heeded else (), signals)
 
@@ -215,7 +270,7 @@ class LocalWorkers:
                 tell(f"waiting up to {stop.timeout_s:g} s for {awaited}{offer}")
 
     def _failed_exits(self) -> dict[int, int]:
-        return outcome.find_failed_exits(self.processes.exit_codes, self._signalled)
+        return outcome.find_failed_exits(self.processes.exit_codes, self._signalled | self._asked)
 
     def _describe_exit(self, local_rank: int, workers: Mapping[int, WorkerStatus]) -> Failure:
         status = workers.get(local_rank, WorkerStatus())
@@ -231,7 +286,7 @@ class LocalWorkers:
         return Failure(kind, self._first_rank + local_rank, exit_code, message)
 
     def _failures_in_progress(self, workers: Mapping[int, WorkerStatus]) -> list[Failure]:
-        running = sorted(self.processes.running & workers.keys())
+        running = sorted((self.processes.running & workers.keys()) - self._left.keys())
         failures = ((workers[rank], self._describe(rank, None, workers[rank])) for rank in running)
         return [failure for status, failure in failures if is_failing(status, failure.kind)]
 

@@ -39,6 +39,8 @@ class Stop(NamedTuple):
     """Whether a worker of this node has failed."""
     is_commanded: bool = False
     """Whether an operator has asked for it, who can wait for a save."""
+    needs_new_processes: bool = False
+    """Whether an operator has ordered a restart, so that no worker is kept."""
 
     @property
     def awaits_writers(self) -> bool:
@@ -61,6 +63,8 @@ class LivingWorker(NamedTuple):
     has_lost_connection: bool = False
     """Whether its exception says that a connection of its own has broken, perhaps one to a peer."""
     is_writing: bool = False
+    may_still_park: bool = False
+    """Whether ``parking.py`` gives it more time to leave its round."""
 
 
 class Leftover(NamedTuple):
@@ -160,7 +164,8 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     cleaning_up = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
     writing = {worker.local_rank for worker in survey.workers if now < state.began_at + _time_to_write_s(worker, stop)}
     unknown = {worker.local_rank for worker in survey.workers if _is_answer_awaited(worker, state, now)}
-    if due := running - cleaning_up - writing - unknown - state.signalled:
+    parking = {worker.local_rank for worker in survey.workers if worker.may_still_park}
+    if due := running - cleaning_up - writing - unknown - parking - state.signalled:
         exiting = {worker.local_rank for worker in survey.workers if worker.is_victim and worker.status.is_exiting}
         if hurried := frozenset() if stop.is_forwarded else due & exiting:
             actions.append(SignalWorkers(hurried, stop.number, spares_children=True))

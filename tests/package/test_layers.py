@@ -26,6 +26,7 @@ MAY_IMPORT = {
     "impl/agent": (*BASE, "model.workers", "impl.job", "impl.workers"),
     "impl/job": (*BASE, "impl.workers.guard"),  # The guard and the agent say their last word in the same way.
     "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore"),  # Workers have a TCPStore on every backend.
+    "impl/rounds": (*BASE, "model.workers", "impl.workers"),
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
     "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),

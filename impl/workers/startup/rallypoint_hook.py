@@ -68,30 +68,44 @@ class Hook:
     def __init__(self, setting: str) -> None:
         if start_new_thread.__module__ != "_thread":
             raise RuntimeError("a library has replaced Python's threads")
-        address, local_rank = setting.split()
         self.function_error: BaseException | None = None
-        self._pid = os.getpid()
+        self.pid = os.getpid()
         self._thread_id = get_ident()
         self._lock = allocate_lock()
-        self._collectives: dict[str, int] = {}
-        self._had_groups = False
         self._handled_since: dict[tuple[int, str], int] = {}
         self._inherited_errors = getattr(sys, "last_value", None), sys.exc_info()[1]  # A fork has its parent's.
-        self._records: dict[str, dict[str, object]] = {}
-        self._recorded_count = self._entry_count = 0
+        self._entry_count = 0
         self._full_dump_due = 0.0
         self._graphs = 0, False
         self._frozen_count = gc.get_freeze_count()
         self._was_asynchronous = self._has_script_ended = False
-        self._socket = _socket.socket(_socket.AF_UNIX)
-        self._socket.settimeout(None)  # A preloaded module may have set a default.
-        self._socket.connect(f"\0{address}")
-        self._socket.sendall(f"{local_rank}\n".encode())
-        faulthandler.register(STACKS_SIGNAL, self._socket.fileno())
-        os.register_at_fork(after_in_child=self._socket.close)
+        self._ended_groups: dict[str, set[str]] = {}
+        self._connect(setting)
+        os.register_at_fork(after_in_child=lambda: self._socket.close())  # noqa: PLW0108 (each round has a new one)
         os.register_at_fork(after_in_child=_shield_inherited_handlers)
-        _follow_exec(setting)
-        start_new_thread(self._serve, ())
+        _follow_exec(lambda: self._setting)
+
+    def reconnect(self, setting: str) -> None:
+        """Begin another round in the same process. The agent has closed the last connection, which ends its thread."""
+        with self._lock:
+            last = self._socket
+            self._ended_groups = {backend: set(_read_group_statuses(backend)) for backend in RECORDERS}
+            self._connect(setting)
+            last.close()
+
+    def _connect(self, setting: str) -> None:
+        address, local_rank = setting.split()
+        connection = _socket.socket(_socket.AF_UNIX)
+        connection.settimeout(None)  # A preloaded module may have set a default.
+        connection.connect(f"\0{address}")
+        connection.sendall(f"{local_rank}\n".encode())
+        self._socket, self._setting = connection, setting
+        self._collectives: dict[str, int] = {}
+        self._had_groups = False
+        self._records: dict[str, dict[str, object]] = {}
+        self._recorded_count = 0
+        faulthandler.register(STACKS_SIGNAL, connection.fileno())
+        start_new_thread(self._serve, (connection,))
 
     def tell_of_phases(self) -> None:
         """The phase may begin with a call that keeps the GIL, so this cannot wait for the next question."""
@@ -100,10 +114,10 @@ class Hook:
         except OSError:
             pass
 
-    def _serve(self) -> None:
+    def _serve(self, connection: _socket.socket) -> None:
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())  # They must interrupt the main thread.
         try:
-            while self._socket.recv(1):
+            while connection.recv(1):
                 with self._lock:
                     self._send(self._try_status(False))
         except OSError:
@@ -112,7 +126,7 @@ class Hook:
     def _tell_of_end(self) -> None:
         """torch_npu's exit handler breaks the collectives of the others, and may keep the GIL for a long time."""
         self._has_script_ended = True
-        if os.getpid() == self._pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
+        if os.getpid() == self.pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
             try:
                 self._send(self._try_status(False))
             finally:
@@ -120,7 +134,7 @@ class Hook:
 
     def finish(self) -> None:
         """Keep the lock for good: a thread that is inside torch while Python shuts down aborts the process."""
-        if os.getpid() == self._pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
+        if os.getpid() == self.pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
             self._send(self._try_status(True))
 
     def _send(self, answer: object) -> None:
@@ -155,6 +169,7 @@ class Hook:
         stack = stacks.pop(self._thread_id, [])
         file, function, line, instruction, names = stack[0] if stack else ("", "", 0, 0, ())
         is_destroying = function == "destroy_process_group"
+        has_left_groups = self._had_groups and not collectives
         phases = _marked_phases()
         return {
             "exceptions": errors,
@@ -162,11 +177,11 @@ class Hook:
             "is_exiting": is_exiting,
             "uses_torch": C10D in sys.modules,
             "collectives": collectives,
-            "has_left_groups": self._had_groups and not collectives,
+            "has_left_groups": has_left_groups,
             "records": self._records,
             "are_records_current": stands_still,
             "is_asynchronous": is_asynchronous,
-            "has_left": self._was_asynchronous and (self._has_script_ended or is_destroying or not collectives),
+            "has_left": self._was_asynchronous and (self._has_script_ended or is_destroying or has_left_groups),
             "has_graphs": has_graphs,
             "is_in_collective": file.endswith(C10D_FILE),
             "is_in_backward": any(part in file for part in BACKWARD_FILES),
@@ -182,7 +197,7 @@ class Hook:
         """While the training advances, look only each time that its count has doubled, to see which recorders work."""
         count = sum(self._collectives.values())
         if stands_still or count >= 2 * self._recorded_count or backends != self._records.keys():
-            records = {backend: _read_recorder(backend) for backend in sorted(backends)}
+            records = {each: _read_recorder(each, self._ended_groups.get(each, set())) for each in sorted(backends)}
             if records.get("hccl") and stands_still and not has_graphs:  # A query of events would break a capture.
                 try:
                     records["hccl"]["entries"] = self._count_hccl_entries()
@@ -237,14 +252,20 @@ class Hook:
 
 def start(preload: "Callable[[], None]" = lambda: None) -> None:
     """Start the hook once ``preload`` has returned, if the agent asks for it. The worker's children get none."""
-    started: list[Hook] = []
-    atexit.register(lambda: started[0].finish() if started else None)  # It is registered first, so it runs last.
+    atexit.register(lambda: hooks[-1].finish() if hooks else None)  # It is registered first, so it runs last.
     preload()
+    connect()
+
+
+def connect() -> None:
+    """A worker that keeps its process calls this again in each round."""
     if setting := os.environ.pop(HOOK_VARIABLE, ""):
         sys.modules["rallypoint_hook"] = sys.modules[__name__]
         try:
-            started.append(Hook(setting))
-            hooks.extend(started)
+            if hooks and hooks[-1].pid == os.getpid():
+                hooks[-1].reconnect(setting)
+            else:
+                hooks.append(Hook(setting))
         except Exception as error:
             line = f"rallypoint: the agent cannot see this worker's errors and hangs: {error!r}\n"
             try:
@@ -253,7 +274,7 @@ def start(preload: "Callable[[], None]" = lambda: None) -> None:
                 pass
 
 
-def _follow_exec(setting: str) -> None:
+def _follow_exec(read_setting: "Callable[[], str]") -> None:
     """Give the hook to the program by which this process replaces itself. All of ``os.exec*`` end in these two."""
     execv, execve, worker = os.execv, os.execve, os.getpid()
 
@@ -261,7 +282,7 @@ def _follow_exec(setting: str) -> None:
         if os.getpid() == worker:
             env = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}
             env["PYTHONPATH"] = os.pathsep.join(filter(None, [os.path.dirname(__file__), env.get("PYTHONPATH")]))
-            env[HOOK_VARIABLE] = setting
+            env[HOOK_VARIABLE] = read_setting()
         execve(path, argv, env)
 
     def execv_with_hook(path: "Any", argv: "Any") -> None:
@@ -409,11 +430,19 @@ def _dump_recorder(backend: str, **options: bool) -> "Any":
     return sys.modules["json"].loads(_find(module, function)(**arguments, **options))
 
 
-def _read_recorder(backend: str) -> "dict[str, object]":
-    """Return the arguments of a ``Record``. This reads no entry, and asks no device."""
+def _read_group_statuses(backend: str) -> "dict[str, Any]":
+    """This reads no entry, and asks no device."""
+    try:
+        return dict(_dump_recorder(backend, includeCollectives=False)["pg_status"])
+    except RECORDER_ERRORS:
+        return {}
+
+
+def _read_recorder(backend: str, ended_groups: "set[str]") -> "dict[str, object]":
+    """Return the arguments of a ``Record``. The groups of earlier rounds would seem to wait for good."""
     numbers = itemgetter("last_enqueued_collective", "last_completed_collective")
     try:
-        groups = _dump_recorder(backend, includeCollectives=False)["pg_status"].values()
-        return {"groups": [tuple(map(int, numbers(group))) for group in groups]}
+        groups = _dump_recorder(backend, includeCollectives=False)["pg_status"]
+        return {"groups": [tuple(map(int, numbers(groups[name]))) for name in groups if name not in ended_groups]}
     except RECORDER_ERRORS:
         return {}

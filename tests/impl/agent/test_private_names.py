@@ -38,14 +38,15 @@ def remove(private, monkeypatch):
 
 @pytest.mark.parametrize("private", PRIVATE_NAMES, ids=lambda private: private.name)
 def test_a_missing_name_is_one_error_at_the_start(private, monkeypatch):
-    create_handler(preload="true")
+    options = {"preload": "true", "keep_workers": "true"}
+    create_handler(**options)
     remove(private, monkeypatch)
     with pytest.raises(UnusableError, match=rf"on torch \S+ \(it lacks or has changed {private}\): install") as raised:
-        create_handler(preload="true")
+        create_handler(**options)
     remedy = dict(re.findall(r"(\w+)=(false)", str(raised.value)))
     assert bool(remedy) == bool(private.option)
     if remedy:
-        create_handler(**{"preload": "true", **remedy})
+        create_handler(**{**options, **remedy})
 
 
 def test_all_changes_are_named_together(monkeypatch):

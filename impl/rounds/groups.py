@@ -1,0 +1,117 @@
+"""The process groups of one round: how a worker creates them, makes sure of their results, and gets rid of them."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+from torch.distributed.constants import default_pg_timeout
+
+from rallypoint.impl.rounds.sockets import RoundSockets
+
+CONNECT_TIMEOUT_S = 1.0
+CONNECT_PAUSE_S = 0.05
+DTENSOR_CACHES = (
+    "_C._clear_DTensor_sharding_propagator_cache",
+    "distributed.tensor.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear",
+    "distributed.tensor.DTensor._op_dispatcher.sharding_propagator._propagate_tensor_meta_cached.cache_clear",
+    "distributed.tensor._redistribute._gen_transform_infos.cache_clear",
+    "distributed.tensor._redistribute.clear_redistribute_planner_cache",
+)
+"""The functions below ``torch`` that clear its caches of meshes. Not every version has each of these caches."""
+
+
+class Groups:
+    """``interrupt`` may be called from another thread, at any time."""
+
+    def __init__(self) -> None:
+        self.device = torch.device("cpu")
+        """Where the tensors of this module's collectives are."""
+        self._sockets = RoundSockets(int(os.environ.get("MASTER_PORT", "0")))
+        self._excepthook = sys.excepthook
+        self._is_interrupted = False
+        self._abort_lock = threading.Lock()
+
+    def await_store(self, options: Mapping[str, Any], must_leave: Callable[[], bool]) -> None:
+        """PyTorch would try to reach a lost store until its timeout, and nothing could interrupt that."""
+        if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
+            return
+        address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        deadline = time.monotonic() + (options.get("timeout") or default_pg_timeout).total_seconds()
+        while not must_leave() and time.monotonic() < deadline:
+            with suppress(OSError), socket.create_connection(address, CONNECT_TIMEOUT_S):
+                return
+            time.sleep(CONNECT_PAUSE_S)
+        raise dist.DistNetworkError(f"the workers' store at {address[0]}:{address[1]} has not answered")
+
+    def create(self, options: Mapping[str, Any]) -> None:
+        dist.init_process_group(**options)
+        backends = dict(pair.split(":") for pair in dist.get_backend_config().split(","))
+        if kind := next((kind for kind, backend in backends.items() if kind != "cpu" and backend != "gloo"), ""):
+            self.device = torch.device(kind, torch.get_device_module(kind).current_device())
+
+    def gather(self, numbers: Sequence[int]) -> list[list[int]]:
+        """Return the numbers of each rank."""
+        mine = torch.tensor(numbers, dtype=torch.int64).to(self.device)
+        rows = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
+        dist.all_gather(rows, mine)
+        gathered: list[list[int]] = torch.cat(rows).cpu().view(len(rows), -1).tolist()
+        self._check()
+        return gathered
+
+    def vote(self, *, wants_to_leave: bool) -> bool:
+        """Return whether any rank wants to leave. Raises unless this rank's earlier collectives have all succeeded.
+
+        A device only enqueues a collective, and goes on with garbage if that is aborted. So this one is enqueued behind
+        the others, and the host waits for its result.
+        """
+        votes = torch.tensor([1, wants_to_leave], dtype=torch.int32).to(self.device)
+        dist.all_reduce(votes)
+        present, leaving = votes.cpu().tolist()
+        self._check(is_complete=present == dist.get_world_size())
+        return bool(leaving)
+
+    def interrupt(self) -> None:
+        """Make every collective of this round fail, here and so on the peers."""
+        self._is_interrupted = True  # This comes first, so that no result of an aborted collective is believed.
+        self._sockets.shut_down()
+        with self._abort_lock:
+            if self.device.type == "cuda" and dist.is_initialized():
+                distributed_c10d._abort_process_group()
+
+    def destroy(self) -> None:
+        """Leave nothing that could communicate, or disturb the next round. Raises if the device is broken."""
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        self._sockets.shut_down()  # The script may still refer to a group, as its DistributedDataParallel does.
+        distributed_c10d._world.group_count = (
+            0  # Groups find each other by this count, which a failed start has raised.
+        )
+        if getattr(sys.excepthook, "__module__", "") == distributed_c10d.__name__:
+            sys.excepthook = self._excepthook  # Each start wraps it once more.
+        _forget_device_meshes()
+        if self.device.type != "cpu":
+            torch.ones(1, device=self.device).cpu()
+
+    def _check(self, *, is_complete: bool = True) -> None:
+        if self._is_interrupted or not is_complete:
+            raise dist.DistNetworkError("a collective was aborted, so its result is void")
+
+
+def _forget_device_meshes() -> None:
+    """DTensor takes a mesh of the next round for one of the last, although this worker's rank may have changed."""
+    if "torch.distributed.tensor" not in sys.modules:
+        return
+    for name in DTENSOR_CACHES:
+        with suppress(AttributeError):
+            attrgetter(name)(torch)()

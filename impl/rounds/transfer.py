@@ -1,0 +1,106 @@
+"""Copies the state of one rank to the others. The tensors are broadcast one by one, and all else is pickled."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol
+
+import torch
+import torch.distributed as dist
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
+
+
+class _Layout(NamedTuple):
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    """A fused optimizer needs its state in the memory format of the parameters."""
+    dtype: torch.dtype
+    device_type: str
+
+
+class Snapshot(NamedTuple):
+    """The result of ``state_dict`` for each object. In ``pickled``, a tensor is only its index in ``tensors``."""
+
+    pickled: bytes
+    tensors: list[torch.Tensor]
+
+    def load_into(self, state: Mapping[str, Stateful]) -> None:
+        tensors = self.tensors
+
+        class Unpickler(pickle.Unpickler):
+            def persistent_load(self, index: int) -> torch.Tensor:
+                return tensors[index]
+
+        saved = Unpickler(io.BytesIO(self.pickled)).load()
+        if saved.keys() != state.keys():
+            raise ValueError(f"the ranks have passed different states to rounds: {list(saved)} and {list(state)}")
+        for name, each in state.items():
+            each.load_state_dict(saved[name])
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.tensors: list[torch.Tensor] = []
+        self._indexes: dict[object, int] = {}
+
+    def persistent_id(self, value: object) -> int | None:
+        """Tied weights are sent once."""
+        if isinstance(value, torch.Tensor) and type(value).__name__ in ("DTensor", "ShardedTensor"):
+            raise TypeError(
+                "the state that was passed to rounds is sharded, so no single rank could hand it over. "
+                "Call rounds() without a state, and build the model and load its checkpoint inside each round"
+            )
+        if type(value) not in (torch.Tensor, torch.nn.Parameter):
+            return None
+        assert isinstance(value, torch.Tensor)
+        if value.layout != torch.strided or value.is_quantized or value.is_meta or not value.numel():
+            return None
+        identity = value.device, value.data_ptr(), value.shape, value.stride(), value.dtype
+        if (index := self._indexes.setdefault(identity, len(self.tensors))) == len(self.tensors):
+            self.tensors.append(value.detach())
+        return index
+
+
+def take_snapshot(state: Mapping[str, Stateful]) -> Snapshot:
+    """It refers to the tensors, and copies none. Raises if the state cannot be handed over."""
+    file = io.BytesIO()
+    pickler = _Pickler(file)
+    pickler.dump({name: each.state_dict() for name, each in state.items()})
+    return Snapshot(file.getvalue(), pickler.tensors)
+
+
+def send(snapshot: Snapshot, device: torch.device) -> None:
+    """All other ranks call ``receive``. ``device`` is the one on which the process group communicates."""
+    source = dist.get_rank()
+    dist.broadcast_object_list([snapshot.pickled, list(map(_describe, snapshot.tensors))], source, device=device)
+    for tensor in snapshot.tensors:
+        dist.broadcast(tensor.contiguous().view(-1).view(torch.uint8).to(device), source)
+
+
+def receive(source: int, device: torch.device, *, is_needed: bool) -> Snapshot:
+    """The worker's own state is not touched, so it is still whole if the source is lost halfway."""
+    header: list[Any] = [None, None]
+    dist.broadcast_object_list(header, source, device=device)
+    pickled, layouts = header
+    tensors = []
+    for shape, strides, dtype, device_type in layouts:
+        tensor = torch.empty(shape, dtype=dtype, device=device)
+        dist.broadcast(tensor.view(-1).view(torch.uint8), source)
+        if is_needed:
+            if tensor.stride() != strides or device_type != device.type:
+                tensor = torch.empty_strided(shape, strides, dtype=dtype, device=device_type).copy_(tensor)
+            tensors.append(tensor)
+    return Snapshot(pickled, tensors)
+
+
+def _describe(tensor: torch.Tensor) -> _Layout:
+    strides = torch.empty_like(tensor, device="meta").stride()  # These leave no gaps, unlike those of a slice.
+    return _Layout(tuple(tensor.shape), strides, tensor.dtype, tensor.device.type)

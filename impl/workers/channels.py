@@ -1,0 +1,105 @@
+"""The agent's end of the connection to a worker that runs ``rounds``. ``impl/rounds/link.py`` is the other end.
+
+Each message is one packet of JSON. The agent sends the value of a ``Fate``, or the next round's variables together
+with the descriptors for standard output and standard error. The worker only sends its ``Word`` when it parks.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import socket
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from rallypoint.impl.workers.hooks import CREDENTIALS
+from rallypoint.model.workers.parking import Fate, Word
+
+CHANNEL_VARIABLE = "RALLYPOINT_CHANNEL"
+MAX_MESSAGE_BYTES = 1 << 20
+
+
+class Channel:
+    """It serves one local rank for the agent's whole life, and so one process after the other."""
+
+    def __init__(self) -> None:
+        self.word = Word()
+        self.address = f"rallypoint-{secrets.token_hex(16)}"
+        self._connection: socket.socket | None = None
+        self._unsent_round: tuple[bytes, list[int]] | None = None
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._listener.setblocking(False)
+        self._listener.bind(f"\0{self.address}")
+        self._listener.listen()
+
+    def descriptors(self) -> list[int]:
+        """Return the descriptors that become readable when there is something to ``receive``."""
+        return [(self._connection or self._listener).fileno()]
+
+    def receive(self) -> None:
+        """Bring ``word`` up to date."""
+        if self._connection is None:
+            self._accept()
+        if self._connection is None:
+            return
+        try:
+            self._send_round(self._connection)
+            self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
+        except BlockingIOError:
+            pass
+        except (OSError, ValueError, TypeError):  # The end of the connection is an empty message.
+            self._disconnect()
+
+    def tell(self, fate: Fate) -> None:
+        """The order is lost if the worker does not read. The agent repeats it at each look."""
+        if self._connection is not None:
+            with suppress(OSError):
+                self._connection.send(json.dumps(fate.value).encode(), socket.MSG_NOSIGNAL)
+
+    def begin_round(
+        self, environment: Mapping[str, str], changes: Mapping[str, str | None], outputs: Sequence[int]
+    ) -> None:
+        """A process that has not reached ``rounds`` yet gets its round in a later ``receive``."""
+        self.word = Word(self.word.is_listening)
+        self._unsent_round = json.dumps([dict(environment), dict(changes)]).encode(), list(map(os.dup, outputs))
+        self.receive()
+
+    def forget_process(self) -> None:
+        """Call this after one process has ended, and before the next one starts."""
+        self._drop_round()
+        self._disconnect()
+        with suppress(OSError):
+            while True:
+                self._listener.accept()[0].close()
+
+    def close(self) -> None:
+        self.forget_process()
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            connection, _ = self._listener.accept()
+            credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
+            if CREDENTIALS.unpack(credentials)[1] == os.geteuid():
+                connection.setblocking(False)
+                self._connection, self.word = connection, Word(is_listening=True)
+            else:
+                connection.close()
+
+    def _send_round(self, connection: socket.socket) -> None:
+        if self._unsent_round is not None:
+            message, outputs = self._unsent_round
+            socket.send_fds(connection, [message], outputs)
+            self._drop_round()
+
+    def _drop_round(self) -> None:
+        if self._unsent_round is not None:
+            for output in self._unsent_round[1]:
+                os.close(output)
+            self._unsent_round = None
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection, self.word = None, Word()

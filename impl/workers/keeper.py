@@ -1,0 +1,104 @@
+"""Holds the parked workers of a node between its rounds, for ``keep_workers``."""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.workers import guard
+from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
+from rallypoint.impl.workers.fencing import Guard, KillOnAgentDeath
+from rallypoint.impl.workers.spares import Command, find_changes, plan_script
+from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
+
+
+class _Parked(NamedTuple):
+    process: subprocess.Popen[bytes]
+    kernel_kill: KillOnAgentDeath
+
+
+class Keeper:
+    """``workers`` is the number of local ranks whose processes may be kept. With 0, this does nothing."""
+
+    def __init__(self, round_guard: Guard, workers: int) -> None:
+        self.channels = {local_rank: Channel() for local_rank in range(workers)}
+        self._guard = round_guard
+        self._parked: dict[int, _Parked] = {}
+        self._environments: dict[int, Mapping[str, str]] = {}
+        """What each local rank's process was last given."""
+
+    @property
+    def is_enabled(self) -> bool:
+        return bool(self.channels)
+
+    def environment(self, local_rank: int) -> dict[str, str]:
+        return {CHANNEL_VARIABLE: self.channels[local_rank].address} if self.is_enabled else {}
+
+    def start_in_advance(self, commands: Sequence[Command]) -> None:
+        """Let the script run up to ``rounds`` before this node's first round.
+
+        A script that never calls it would train without a rank, so its source must show that it does.
+        """
+        inherited = {name: value for name, value in os.environ.items() if name not in ROUND_VARIABLES.split()}
+        for local_rank, command in enumerate(commands):
+            environment = {**inherited, **command.variables, **self.environment(local_rank)}
+            plan = plan_script(command.words, environment)
+            if not any((each.module, each.name) == ("rallypoint.worker", "rounds") for each in plan.imports):
+                statement = "`from rallypoint.worker import rounds`"
+                tell(f"the workers do not start in advance: the script's first imports lack {statement}")
+                break
+            try:
+                self.keep(local_rank, subprocess.Popen(command.words, env=environment, start_new_session=True))
+                self._environments[local_rank] = environment
+            except OSError as error:
+                tell(f"cannot start local rank {local_rank} in advance: {error}", logging.WARNING)
+        self.tell_guard()
+
+    def keep(self, local_rank: int, process: subprocess.Popen[bytes]) -> None:
+        with suppress(ProcessLookupError):  # It has just died, and has been reaped.
+            self._parked[local_rank] = _Parked(process, KillOnAgentDeath(process.pid))
+
+    def tell_guard(self) -> None:
+        """Between two rounds, it kills the parked workers if the agent dies. They do not train, so no deadline runs."""
+        if self._parked:
+            self._guard.tell("round", guard.create_token())
+            self._guard.tell("workers", *(parked.process.pid for parked in self._parked.values()))
+
+    def take(
+        self, local_rank: int, words: Sequence[str], environment: Mapping[str, str], outputs: Sequence[int]
+    ) -> subprocess.Popen[bytes] | None:
+        """Give a parked worker its round, and return it. Return None if a new process is needed."""
+        channel, before = self.channels[local_rank], self._environments.get(local_rank, {})
+        self._environments[local_rank] = dict(environment)
+        if (parked := self._parked.pop(local_rank, None)) is not None:
+            if os.waitid(os.P_PID, parked.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+                guard.mark_by_environment(parked.process.pid, environment)
+                parked.kernel_kill.cancel()
+                channel.begin_round(environment, find_changes(before, environment), outputs)
+                return parked.process
+            _end(parked)
+            problem = f"its process has ended with exit code {parked.process.returncode} while it waited for a round"
+            tell(f"rank {environment.get('RANK')} starts anew: {problem}", logging.WARNING)
+        channel.forget_process()
+        return None
+
+    def close(self) -> None:
+        """A parked worker gets SIGKILL, because a handler or a ``finally`` block might save its outdated state."""
+        if self._parked:
+            self._guard.tell("round", 0)  # Other processes may get these ids.
+        while self._parked:
+            _end(self._parked.popitem()[1])
+        for channel in self.channels.values():
+            channel.close()
+
+
+def _end(parked: _Parked) -> None:
+    """It is reaped last, because its id also names its session."""
+    guard.ProcessFamily(guard.create_token(), os.getpid()).kill([parked.process.pid])
+    parked.kernel_kill.cancel()
+    parked.process.poll()

@@ -1,0 +1,63 @@
+"""Decides whose state the workers of a round begin with. ``tla/Handover.tla`` specifies it.
+
+A worker's state changes only in a *commit*, which begins with a collective of the whole round, or by a complete copy
+from a peer. So a ``Version`` names one state: workers with equal versions hold equal states. When a round begins,
+each worker tells all others its ``Claim``, and each of them computes the same ``HandoverPlan`` from these.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+
+class Version(NamedTuple):
+    """The last commit that a state has been through. A later version compares as greater."""
+
+    round: int = 0
+    commits: int = 0
+    """How many commits that round had made. The step would not do, because a script can go back to a checkpoint."""
+    token: int = 0
+    """Tells two rounds with one number apart. Numbers can repeat after the job's store was lost."""
+    step: int = 0
+
+
+FRESH = Version()
+"""The state that a process has built for itself. It may differ from process to process."""
+
+
+class Claim(NamedTuple):
+    version: Version
+    round: int
+    """The round's number, as the worker's agent has told it. It is 0 under another agent."""
+    nonce: int
+
+
+class HandoverPlan(NamedTuple):
+    source: int
+    """The rank whose state wins."""
+    version: Version
+    receivers: frozenset[int]
+    """The ranks that need a copy of it."""
+    round: int
+    token: int
+    """``round`` and ``token`` go into the versions that this round commits."""
+
+
+def plan_handover(claims: Sequence[Claim]) -> HandoverPlan:
+    """``claims`` are in the order of the ranks. A later round wins even against an earlier one with more steps."""
+    versions = [claim.version for claim in claims]
+    newest = max(versions)
+    source = versions.index(newest)
+    holders = {source} if newest == FRESH else {rank for rank, version in enumerate(versions) if version == newest}
+    number = max(newest.round + 1, *(claim.round for claim in claims))
+    return HandoverPlan(source, newest, frozenset(range(len(claims))) - holders, number, claims[0].nonce)
+
+
+def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
+    """Return the version of a state after one more commit in the round that began with this handover.
+
+    A round that commits nothing leaves the version as it is, so it overrides no state of a worker that was away.
+    """
+    commits = version.commits if version.round == handover.round else 0
+    return Version(handover.round, commits + 1, handover.token, step)

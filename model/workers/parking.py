@@ -1,0 +1,105 @@
+"""Decides which workers keep their process when a round ends, with the option ``keep_workers``.
+
+A worker *parks* when it has destroyed its process groups and waits for its next round. It then takes part in no
+collective and runs none of its script, so for the job it counts as stopped. Only its own word shows that. A worker
+that does not say it in time gets its signal from ``stopping.py``, as every worker does without the option.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from rallypoint.model.job.evidence import HUNG, PEER, WAITED, Failure
+from rallypoint.model.job.machine.phases import Phase, Stopping
+from rallypoint.model.job.record import RESTART
+from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.stopping import Stop
+
+STEP_SHARE = 1 / 3  # Of --shutdown-timeout, a worker gets this much to finish its step.
+PARKING_SHARE = 2 / 3  # The rest is left for the signal.
+
+
+class Word(NamedTuple):
+    """What a worker has told its agent in this round."""
+
+    is_listening: bool = False
+    """Whether its script is inside ``rallypoint.worker.rounds``."""
+    is_parked: bool = False
+    error: str = ""
+    """The first line of the exception that has ended its round. It is empty if the round ended between two steps."""
+    has_timed_out: bool = False
+    """Whether that was the timeout of a collective."""
+
+
+class Candidate(NamedTuple):
+    """A worker that still runs while its round is stopped."""
+
+    rank: int
+    word: Word
+    was_signalled: bool = False
+    has_handler: bool = False
+    """Whether it catches the stop's signal."""
+
+
+class Fate(Enum):
+    """What happens to a worker now. The worker is told the values of the three that are orders."""
+
+    FINISH_STEP = "finish step"
+    """It proposes in its next commit that this step be the round's last."""
+    INTERRUPT = "interrupt"
+    """It breaks its connections, so that a collective which waits for a silent peer fails."""
+    DISMISS = "dismiss"
+    """It is parked, and ends with the exception that has ended its round."""
+    KEEP = "keep"
+    STOP = "stop"
+
+    @property
+    def delays_signal(self) -> bool:
+        return self in (Fate.FINISH_STEP, Fate.INTERRUPT)
+
+
+def may_park(symptom: Symptom, *, was_told_to_leave: bool, is_state_torn: bool) -> bool:
+    """The worker's own decision, when an exception ends its round. Any failure of its own ends its process.
+
+    The state is torn if the exception has interrupted a commit. No version describes it then, not even that of a new
+    process.
+    """
+    is_victim = symptom in (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
+    return (is_victim or was_told_to_leave) and not is_state_torn
+
+
+def must_leave_at_once(order: Fate, *, has_begun: bool) -> bool:
+    """The worker's own decision. While it still waits for its peers or for the state, it has no step to finish."""
+    return order is Fate.INTERRUPT or not has_begun
+
+
+def describe_leaving(rank: int, word: Word) -> Failure:
+    """A worker that parks before its agent has asked for that counts like one that a peer's end has made fail."""
+    return Failure(WAITED if word.has_timed_out else PEER, rank, None, word.error)
+
+
+def is_restart_ordered(phase: Phase) -> bool:
+    """Has an operator asked for new processes? They are to run changed code."""
+    round = phase.round if isinstance(phase, Stopping) else None
+    return round is not None and any(order.kind == RESTART for order in round.record.orders)
+
+
+def choose_fate(worker: Candidate, stop: Stop, root_cause: Failure | None, elapsed_s: float) -> Fate:
+    """Decide anew at each look, ``elapsed_s`` after the stop has begun.
+
+    A worker that has got a signal is never kept: its handler may have set a flag that ends the script with 0.
+    """
+    is_hung = root_cause is not None and root_cause.kind == HUNG and root_cause.rank == worker.rank
+    is_unfit = worker.was_signalled or is_hung
+    is_wanted = not (stop.is_final or stop.needs_new_processes)
+    if worker.word.is_parked:
+        return Fate.KEEP if is_wanted and not is_unfit else Fate.DISMISS
+    if is_unfit or not worker.word.is_listening:
+        return Fate.STOP
+    can_finish_step = not stop.has_anything_failed and elapsed_s < STEP_SHARE * stop.timeout_s
+    if not is_wanted:  # It finishes its step for the sake of the other nodes, unless its handler is waiting to save.
+        return Fate.FINISH_STEP if can_finish_step and not worker.has_handler else Fate.STOP
+    if can_finish_step:
+        return Fate.FINISH_STEP
+    return Fate.INTERRUPT if elapsed_s < PARKING_SHARE * stop.timeout_s else Fate.STOP

@@ -1,0 +1,64 @@
+"""keep_workers with the real torch_npu on emulated devices."""
+
+import os
+import resource
+import signal
+from functools import partial
+
+import pytest
+import whole_jobs
+from surviving_jobs import SurvivingJob
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+from rallypoint.npu.pool import LOCKS, VISIBLE
+
+pytestmark = pytest.mark.slow
+SCRIPT = """
+import json, os, time
+from rallypoint.worker import rounds
+import torch, torch_npu, torch.distributed as dist
+
+def say(what, **details):
+    place = dict(rank=int(os.environ.get("RANK", -1)), round=int(os.environ.get("RALLYPOINT_ROUND", 0)))
+    with open("said", "a") as file:
+        file.write(json.dumps(dict(what=what, node=os.environ["JOB_NODE"], **place, **details)) + "\\n")
+
+torch.npu.set_device(0)
+model = torch.nn.Module()
+model.register_buffer("total", torch.zeros(4, device="npu"))
+say("built")
+for round in rounds(dict(model=model), backend="hccl"):
+    with round:
+        say("begins", step=round.step, total=model.total.cpu().tolist())
+        for step in round.steps(10**9):
+            dist.all_reduce(gradient := torch.full((4,), float(round.rank == 0), device="npu"))
+            with round.commit():
+                model.total += gradient
+            say("step", step=round.step, size=round.world_size)
+            time.sleep(0.1)
+"""
+
+
+@isolated(900)
+def test_workers_are_kept_when_a_node_joins_and_a_broken_device_is_never_used_again(cann, monkeypatch):
+    """A failed collective makes an emulated device useless to its process."""
+    if not cann.emulated:
+        pytest.skip("not checked: faults of emulated devices: there is a real NPU")
+    monkeypatch.setattr(whole_jobs, "PATIENCE_S", 300)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    job = SurvivingJob(C10D, "1:2")
+    job.write("train.py", SCRIPT)
+    os.environ.update(cann.environment, RALLYPOINT_EMULATED_START="0", **{LOCKS: str(job.path / "devices")})
+
+    def start(node):
+        job.start(node, prepare=partial(os.environ.update, {VISIBLE: str("AB".index(node))}))
+
+    start("A")
+    job.trains("A")
+    workers = job.goes_on("AB", partial(start, "B"))
+    assert workers[0]["step"] == workers[1]["step"] >= 3
+    assert job.processes("A") == 1
+    job.goes_on("A", partial(job.signal_node, "B", signal.SIGKILL))
+    assert job.processes("A") == 2
+    assert all(line["total"] == [line["step"]] * 4 for line in job.said("begins"))

@@ -1,0 +1,141 @@
+"""``rounds`` in a single process without an agent, and the copy of a state."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from rallypoint.impl.rounds import transfer
+from rallypoint.live.processes.network import isolated
+from rallypoint.worker import rounds
+
+pytestmark = pytest.mark.ci
+
+
+def alone(state=None):
+    os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="29500", GLOO_SOCKET_IFNAME="lo")
+    return rounds(state, backend="gloo")
+
+
+def test_importing_the_module_imports_no_torch():
+    program = "import sys, rallypoint.worker; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program], check=False, timeout=120).returncode == 0
+
+
+@isolated(120)
+def test_without_an_agent_there_is_one_round_which_can_resume_from_a_checkpoint():
+    steps = []
+    for round in alone({"model": torch.nn.Linear(1, 1)}):
+        with round:
+            assert (round.rank, round.world_size, round.step) == (0, 1, 0)
+            with round.commit(step=7):
+                pass
+            for step in round.steps(10):
+                with round.commit():
+                    steps.append(step)
+    assert (steps, round.step) == ([7, 8, 9], 10)
+    assert not dist.is_initialized()
+
+
+def forget_the_block(round):
+    pass
+
+
+def forget_the_commit(round):
+    with round:
+        for _ in round.steps(2):
+            round.commit()
+
+
+def commit_outside_the_block(round):
+    with round.commit():
+        pass
+
+
+def go_on_after_a_broken_commit(round):
+    with round:
+        with pytest.raises(KeyError), round.commit():
+            raise KeyError
+        with round.commit():
+            pass
+
+
+def call_it_again(round):
+    next(alone())
+
+
+def lose_a_peer(round):
+    with round:
+        raise RuntimeError("gloo: Connection closed by peer")
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        (forget_the_block, "must be a block `with round:`"),
+        (forget_the_commit, "step 0 has not committed"),
+        (commit_outside_the_block, "belong inside the block"),
+        (go_on_after_a_broken_commit, "may be half changed"),
+        (call_it_again, "only once"),
+        (lose_a_peer, "closed by peer"),
+    ],
+)
+@isolated(120)
+def test_a_mistake_in_the_loop_is_an_error(body, message):
+    with pytest.raises(RuntimeError, match=message):
+        list(map(body, alone()))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "message"),
+    [
+        ([torch.nn.Identity()], {}, "must be a dictionary"),
+        ([{"step": 3}], {}, "'step' needs the methods state_dict and load_state_dict"),
+        ([], {"model": torch.nn.Identity()}, "pass the state as a dictionary"),
+        ([], {"rank": 0}, "takes no rank"),
+    ],
+)
+def test_a_wrong_argument_is_an_error(arguments, options, message):
+    with pytest.raises(TypeError, match=message):
+        next(rounds(*arguments, **options))
+
+
+class Box:
+    def __init__(self, content=None):
+        self.content = content
+
+    def state_dict(self):
+        return self.content
+
+    def load_state_dict(self, content):
+        self.content = content
+
+
+@isolated(120)
+def test_a_sharded_state_is_refused_at_the_first_commit():
+    from torch.distributed.tensor import distribute_tensor, init_device_mesh
+
+    for round in alone({"model": (box := Box())}):
+        box.content = distribute_tensor(torch.ones(2), init_device_mesh("cpu", (1,)))
+        with round, pytest.raises(TypeError, match="is sharded"), round.commit():
+            pass
+
+
+def test_a_copy_has_the_values_types_and_memory_formats_of_the_source(monkeypatch):
+    wire, cpu, tied = [], torch.device("cpu"), torch.randn(3, 4)
+    tensors = [tied, tied.detach(), tied.t(), tied[:, ::2], torch.tensor(3), torch.empty(0, 2), tied > 0]
+    tensors += [tied.bfloat16(), torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last), tied.to_sparse()]
+    monkeypatch.setattr(dist, "get_rank", lambda: 0)
+    monkeypatch.setattr(dist, "broadcast_object_list", lambda objects, *_, **__: wire.append(objects))
+    monkeypatch.setattr(dist, "broadcast", lambda tensor, _: wire.append(tensor.clone()))
+    transfer.send(transfer.take_snapshot({"box": Box({"tensors": tensors, "rate": 0.1})}), cpu)
+
+    monkeypatch.setattr(dist, "broadcast_object_list", lambda objects, *_, **__: objects.__init__(wire.pop(0)))
+    monkeypatch.setattr(dist, "broadcast", lambda tensor, _: tensor.copy_(wire.pop(0)))
+    transfer.receive(0, cpu, is_needed=True).load_into({"box": (box := Box())})
+    torch.testing.assert_close(box.content, {"tensors": tensors, "rate": 0.1}, rtol=0, atol=0)
+    assert box.content["tensors"][0] is box.content["tensors"][1]
+    assert box.content["tensors"][8].is_contiguous(memory_format=torch.channels_last)

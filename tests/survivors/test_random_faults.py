@@ -1,0 +1,62 @@
+"""Real jobs with drawn faults: each round begins with the weights of an undisturbed run, and no step is repeated."""
+
+import signal
+import string
+from functools import partial
+
+import pytest
+from hypothesis import Phase, example, given, settings
+from hypothesis import strategies as st
+from surviving_jobs import KILL_NODE, KILL_WORKER, RAISE, SILENCE_NODE, SurvivingJob
+
+from rallypoint.live.processes.network import isolated
+
+pytestmark = pytest.mark.slow
+FAULTS = st.tuples(
+    st.sampled_from(["copy", "step", "vote", "commit"]),
+    st.sampled_from([KILL_NODE, SILENCE_NODE, KILL_WORKER, RAISE]),
+    st.integers(0, 2),
+)
+SIGNALS = st.tuples(st.just("signal"), st.just(""), st.integers(0, 2))
+
+
+@isolated(900)
+def play(faults):
+    """A fault hits one of at least two holders of the state, or the node that is getting it."""
+    job, names, members = SurvivingJob("rallypoint-etcd3", "1:3"), iter(string.ascii_uppercase), []
+
+    def add_node():
+        members.append(next(names))
+        job.start(members[-1])
+
+    for place, fault, choice in faults:
+        while len(members) < 2:
+            add_node()
+        job.trains(members)
+        number, obeyed = job.last_round(), len(job.said("obeys"))
+        if place == "copy" and len(members) == 3:
+            job.goes_on(members[1:], partial(job.kill, members.pop(0)))
+            number = job.last_round()
+        if place == "copy":
+            members.append(next(names))
+        victim = members[choice % len(members)]
+        if place == "signal":
+            job.send_signal(victim, signal.SIGTERM)
+        else:
+            job.order(victim, place, fault)
+            if place == "copy":
+                job.start(members[-1])
+            job.hears("obeys", obeyed + 1)
+        if fault not in (KILL_WORKER, RAISE):
+            members.remove(victim)
+        job.trains(members, after=number)
+    job.finishes(members)
+    replaced = sum(fault in (KILL_WORKER, RAISE) for _, fault, _ in faults)
+    assert len(job.said("built")) == len(job.agents) + replaced, job.logs()
+
+
+@settings(max_examples=max(1, settings().max_examples // 30), phases=[Phase.explicit, Phase.generate])
+@example([("copy", KILL_WORKER, 0), ("commit", SILENCE_NODE, 1)])
+@given(st.lists(FAULTS | SIGNALS, min_size=2, max_size=3))
+def test_no_fault_costs_a_committed_step_or_a_survivors_process(faults):
+    play(faults)
