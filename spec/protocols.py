@@ -108,6 +108,14 @@ def _load_lifetime() -> Parts[Any, Any]:
     return Parts[system.Config, system.State](system, lifetime, twin_lifetime)
 
 
+def _load_handover() -> Parts[Any, Any]:
+    from rallypoint.model.handover import system
+    from rallypoint.spec import handover
+    from rallypoint.tla.tools import twin_handover
+
+    return Parts[system.Config, system.State](system, handover, twin_handover)
+
+
 @dataclass(frozen=True)
 class Protocol:
     """``module`` is its TLA+ module, whose name the modules that build on it begin with. ``title`` is for people."""
@@ -141,7 +149,9 @@ JOB = Protocol("job", "Job", "job", _load_job)
 """The job that runs above any of the protocols."""
 LIFETIME = Protocol("lifetime", "Lifetime", "workers' lifetime", _load_lifetime)
 """The lease on a member's workers, with the clocks that the job's model leaves out."""
-MODELLED = (*PROTOCOLS, REGISTER, JOB, LIFETIME)
+HANDOVER = Protocol("handover", "Handover", "state's hand-over", _load_handover)
+"""How workers that keep their process carry the training's state into the next round."""
+MODELLED = (*PROTOCOLS, REGISTER, JOB, LIFETIME, HANDOVER)
 
 
 def of_module(module: str) -> Protocol:

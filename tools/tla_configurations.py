@@ -29,6 +29,7 @@ INTRODUCTION = """\
 | `v3-x` | the protocol for etcd v3 |
 | `job-x` | the job above the rendezvous |
 | `lifetime-x` | the workers' lifetime, with clocks |
+| `handover-x` | the hand-over of the state between workers that keep their process |
 | `register-x` | the compare-and-set register of the backend `etcd-v2` |
 | no such prefix | the protocol for etcd v2 |
 | `x-upstream` | `x` with PyTorch's own handler |

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from rallypoint.cli.protocols import ModelText, dynamic, etcd, etcd3, job, lifetime, register
+from rallypoint.cli.protocols import ModelText, dynamic, etcd, etcd3, handover, job, lifetime, register
 from rallypoint.cli.protocols import Protocol as RunText
 from rallypoint.spec.protocols import Protocol
 
 _RUN_TEXTS: dict[str, RunText] = {"etcd": etcd, "etcd3": etcd3, "dynamic": dynamic}
-_MODEL_TEXTS: dict[str, ModelText] = {**_RUN_TEXTS, "register": register, "job": job, "lifetime": lifetime}
+_MODEL_TEXTS: dict[str, ModelText] = {
+    **_RUN_TEXTS,
+    "register": register,
+    "job": job,
+    "lifetime": lifetime,
+    "handover": handover,
+}
 
 
 def model_text(protocol: Protocol) -> ModelText:

@@ -1,0 +1,168 @@
+"""Workers that hand over their state, as a labelled transition relation. ``tla/Handover.tla`` explains each step.
+
+This module supplies only the states, the rounds and the faults. Each plan, each version and each decision to park comes
+from the functions that a real worker calls. A collective changes several workers at once, so all are in the ``World``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from typing import NamedTuple
+
+from rallypoint.model.relation import Event, Move
+from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.handover import FRESH, Claim, HandoverPlan, Version, commit, plan_handover
+from rallypoint.model.workers.parking import may_park
+
+Contents = tuple[int, ...]
+"""A state: the negated number of the worker that built it, and then the round of each commit."""
+HALF_DONE = 0
+NO_PLAN = HandoverPlan(0, FRESH, frozenset(), 0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    rounds: int = 0
+    commits: int = 0
+    crashes: int = 0
+    store_losses: int = 0
+
+
+@dataclass(frozen=True)
+class Config:
+    """One system to explore."""
+
+    workers: int
+    budget: Budget
+    mistake: str = ""
+    """A wrong design, as the constant ``Mistake`` lists them."""
+
+    @property
+    def rules(self) -> Config:
+        """The explorer hands only the rules to ``environment``."""
+        return self
+
+
+class Worker(NamedTuple):
+    state: Contents
+    version: Version = FRESH
+    pc: str = "parked"
+    round: int = 0
+    plan: HandoverPlan = NO_PLAN
+    source_state: Contents = ()
+
+
+class World(NamedTuple):
+    workers: tuple[Worker, ...]
+    latest: int = 0
+    """How many rounds have begun, which names the last one."""
+    number: int = 0
+    """The number that the job has given to that round."""
+    members: tuple[int, ...] = ()
+    floor: int = 0
+    """The ``age`` of the newest state that one of them has brought along."""
+    committed: frozenset[Contents] = frozenset()
+
+    @property
+    def is_whole(self) -> bool:
+        return bool(self.members) and all(self.workers[slot].round == self.latest for slot in self.members)
+
+    def with_worker(self, slot: int, worker: Worker) -> World:
+        return self._replace(workers=(*self.workers[:slot], worker, *self.workers[slot + 1 :]))
+
+
+class Node(NamedTuple):
+    """The explorer's handle for the worker in one slot."""
+
+    id: str
+    pc: str = ""
+
+
+class State(NamedTuple):
+    store: World
+    workers: tuple[Node, ...]
+    left: Budget
+    history: None = None
+
+
+def age(state: Contents) -> int:
+    return 0 if len(state) == 1 else 10 * state[-1] + len(state)
+
+
+def _new_process(slot: int) -> Worker:
+    return Worker((-1 - slot,))
+
+
+def initial(config: Config) -> State:
+    slots = range(config.workers)
+    return State(World(tuple(map(_new_process, slots))), tuple(Node(str(slot)) for slot in slots), config.budget)
+
+
+def moves(config: Config, world: World, node: Node) -> Iterator[Move]:
+    """Yield all steps that one worker takes by itself."""
+    slot = int(node.id)
+    for action, worker in _change_worker(config.mistake, world, world.workers[slot]):
+        yield Move(action, world.with_worker(slot, worker), node)
+    yield Move("Crash", world.with_worker(slot, _new_process(slot)), node, "crashes")
+
+
+def _change_worker(mistake: str, world: World, me: Worker) -> Iterator[tuple[str, Worker]]:
+    if me.pc == "copying":
+        yield "Load", me._replace(pc="ready", state=me.source_state, version=me.plan.version)
+    is_round_broken = not (world.is_whole and me.round == world.latest)
+    if me.pc == "voted" or (mistake == "no vote" and me.pc == "ready" and is_round_broken):
+        yield "Change", me._replace(pc="changing", state=(*me.state, HALF_DONE))
+    if me.pc == "changing":
+        version = commit(me.version, me.plan, me.version.step + 1)
+        yield "Commit", me._replace(pc="ready", state=(*me.state[:-1], me.round), version=version)
+    is_torn = me.pc == "changing" and mistake != "parks torn"
+    if me.pc != "parked" and may_park(Symptom.PEER_LOST, was_told_to_leave=False, is_state_torn=is_torn):
+        is_half_copied = mistake == "copies in place" and me.pc == "copying"
+        yield "Park", Worker((*me.state, HALF_DONE) if is_half_copied else me.state, me.version)
+
+
+def environment(config: Config, world: World, held: frozenset[str]) -> Iterator[Event]:
+    """Yield the collectives, and the loss of the store."""
+    parked = [slot for slot, worker in enumerate(world.workers) if worker.pc == "parked"]
+    for size in () if world.is_whole else range(len(parked)):
+        for group in combinations(parked, size + 1):
+            yield Event("Begin", _begin(config.mistake, world, group), "rounds")
+    if world.is_whole and all(world.workers[slot].pc == "ready" for slot in world.members):
+        yield Event("Vote", _vote(world), "commits")
+    yield Event("LoseStore", world._replace(number=0), "store_losses")
+
+
+def _begin(mistake: str, world: World, group: tuple[int, ...]) -> World:
+    workers, latest, number = [world.workers[slot] for slot in group], world.latest + 1, world.number + 1
+    nonce = 0 if mistake == "no token" else 10 - latest
+    plan = _plan(mistake, [Claim(each.version, number, nonce) for each in workers])
+    common = plan._replace(source=0, receivers=frozenset())  # These two are of no use afterwards.
+    for rank, (slot, worker) in enumerate(zip(group, workers, strict=True)):
+        pc, source_state = "copying" if rank in plan.receivers else "ready", workers[plan.source].state
+        world = world.with_worker(slot, worker._replace(pc=pc, round=latest, plan=common, source_state=source_state))
+    return world._replace(latest=latest, number=number, members=group, floor=max(age(each.state) for each in workers))
+
+
+def _plan(mistake: str, claims: Sequence[Claim]) -> HandoverPlan:
+    if mistake == "most steps":
+        most = max(claim.version.step for claim in claims)
+        claims = [claim if claim.version.step == most else claim._replace(version=FRESH) for claim in claims]
+    return plan_handover(claims)
+
+
+def _vote(world: World) -> World:
+    allowed = {(*world.workers[slot].state, world.latest) for slot in world.members}
+    for slot in world.members:
+        world = world.with_worker(slot, world.workers[slot]._replace(pc="voted"))
+    return world._replace(committed=world.committed | allowed)
+
+
+def leased(config: Config, node: Node) -> tuple[str, ...]:
+    """No worker keeps a key alive."""
+    return ()
+
+
+def remember(config: Config, history: None, before: World, after: World) -> None:
+    """The ``World`` has all the history that the invariants need."""

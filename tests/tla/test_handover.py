@@ -1,0 +1,58 @@
+"""Members agree on a committed state of the latest round, in Handover.tla and with the workers' own functions."""
+
+import inspect
+import sys
+from dataclasses import replace
+
+import pytest
+from samples import slow_except
+
+from rallypoint.cli.check.formal import check_tla
+from rallypoint.cli.shared import spaces
+from rallypoint.model.workers.handover import commit, plan_handover
+from rallypoint.model.workers.parking import may_park
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.manifest import Expected, load_manifest
+from rallypoint.tla.tools.tlc import run
+
+pytestmark = pytest.mark.ci
+CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_handover.toml")}
+
+
+@pytest.mark.parametrize("name", CONFIGS)
+def test_the_model_has_the_verdicts_of_the_manifest(name):
+    assert spaces.explore(CONFIGS[name]).surprises() == []
+
+
+@pytest.mark.parametrize("name", slow_except(CONFIGS, "handover-most-steps"))
+def test_tlc_has_the_verdicts_of_the_manifest(name):
+    assert CONFIGS[name].surprises(run(replace(CONFIGS[name].job(), coverage=False))) == []
+
+
+@pytest.mark.parametrize("name", slow_except(["handover-two-rounds", "handover-crash"], "handover-two-rounds"))
+def test_tlc_and_the_model_have_the_same_graph(name):
+    rows = check_tla([CONFIGS[name]]).rows
+    assert [(row.part, row.verdict, row.detail) for row in rows] == [("TLC", "holds", ""), ("TLC = model", "holds", "")]
+
+
+# Each mistake has a function of the worker, a text in it, the replacement, and the invariant that it breaks.
+MISTAKES = {
+    "the most steps": (plan_handover, "max(versions)", "max(versions, key=lambda it: it.step)", "LatestStateWins"),
+    "always rank 0": (plan_handover, "max(versions)", "versions[0]", "LatestStateWins"),
+    "no copy of a fresh state": (plan_handover, "{source} if newest == FRESH else ", "", "MembersAgree"),
+    "no copy at the same step": (plan_handover, "version == newest", "version.step == newest.step", "MembersAgree"),
+    "no number from the agent": (plan_handover, "claim.round for", "0 for", "LatestStateWins"),
+    "a commit in the old round": (commit, "Version(handover.round,", "Version(version.round,", "LatestStateWins"),
+    "a torn state is kept": (may_park, " and not is_state_torn", "", "StateWasCommitted"),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_in_the_workers_decisions_breaks_an_invariant(mistake, monkeypatch):
+    function, old, new, invariant = MISTAKES[mistake]
+    source, defined = inspect.getsource(function), {}
+    assert old in source
+    exec(source.replace(old, new), vars(sys.modules[function.__module__]), defined)
+    monkeypatch.setattr(function, "__code__", defined[function.__name__].__code__)
+    config = replace(CONFIGS["handover-crash"], invariants=(invariant,), expected=Expected("violated", invariant))
+    assert spaces.explore(config).surprises() == []

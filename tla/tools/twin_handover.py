@@ -1,0 +1,37 @@
+"""Translates between ``Handover.tla`` and its model, ``model/handover/system.py``."""
+
+from __future__ import annotations
+
+from rallypoint.model.handover.system import Budget, Config, State, Worker
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.twin import budget, record_of
+
+
+def model_config(config: manifest.Config) -> Config:
+    """Return the model's configuration for an entry of the manifest."""
+    constants = config.constants
+    return Config(constants["N"], budget(Budget, constants), constants["Mistake"])
+
+
+def tla_state(config: Config, state: State) -> tla.State:
+    """Return a state of the model as TLC prints it."""
+    world = state.store
+    return tla.State(
+        {
+            "w": tla.canonical([_describe(worker) for worker in world.workers]),
+            "latest": world.latest,
+            "number": world.number,
+            "members": frozenset(slot + 1 for slot in world.members),
+            "floor": world.floor,
+            "committed": tla.canonical(world.committed),
+            "left": record_of(state.left),
+        }
+    )
+
+
+def _describe(worker: Worker) -> dict[str, object]:
+    plan = worker.plan
+    common = {"round": plan.round, "token": plan.token, "version": plan.version._asdict(), "state": worker.source_state}
+    own = {"pc": worker.pc, "round": worker.round, "state": worker.state, "version": worker.version._asdict()}
+    return {**own, "plan": common}
