@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from typing import Any
 
 from rallypoint.model.job.events import Event
 from rallypoint.model.workers.failures import SHELL_SIGNAL_BASE
@@ -114,7 +115,7 @@ class Training:
 
     def form_group(self, group: list[WorkerProcess]) -> None:
         """Connect workers that have found each other in a store."""
-        if not self._is_connected(group):
+        if not self.is_connected(group):
             if any(worker.record.is_running for worker in group):
                 self.world.call_later(RETRY_S, self.form_group, group)
         elif not all(worker.record.is_running for worker in group):
@@ -127,6 +128,8 @@ class Training:
                 worker.record.token, worker.record.connected_at = str(group[0].record.pid), self.world.now
             self.world.write_log("", f"workers train: {' '.join(worker.record.node for worker in group)}")
             self._groups.append(group)
+            for worker in group:
+                worker.begin_training()
             if self.device_spec is not None:
                 for worker in group:
                     worker.device = devices.Device(self.device_spec, worker.record.rank, worker)
@@ -144,14 +147,14 @@ class Training:
     def _finish_group(self, group: list[WorkerProcess]) -> None:
         if any(worker.is_hung or worker.is_stopping or not worker.record.is_running for worker in group):
             return
-        if not self._is_connected(group):
+        if not self.is_connected(group):
             self.world.call_later(RETRY_S, self._finish_group, group)
             return
         for worker in group:
             worker.group = []
             self.call_after(FINISH_S, worker.agent.spec.finish_s, worker.finish)
 
-    def _is_connected(self, group: list[WorkerProcess]) -> bool:
+    def is_connected(self, group: list[WorkerProcess]) -> bool:
         addresses = {worker.agent.address for worker in group} if self.network.cuts or self.network.firewalls else ()
         return all(self.network.connects(one, other) for one in addresses for other in addresses if one < other)
 
@@ -161,6 +164,8 @@ class Agent(Launcher):
 
     run_script: Callable[[Sequence[str]], None]
     """It runs a file of the agent's program."""
+    keeper: Any
+    """With ``keep_workers``, the agent's ``Keeper``."""
 
     def __init__(self, training: Training, name: str, address: str, spec: NodeSpec) -> None:
         super().__init__(training.network, name, address)
@@ -168,6 +173,7 @@ class Agent(Launcher):
         self.spec = spec
         self.workers: list[WorkerProcess] = []
         self.table = training.tables[address]
+        self.channels: list[Any] = []
         self.traffic_at_last_poll = 0
         self.signalled_at: list[float] = []
         """When it has got a signal from outside."""
@@ -277,6 +283,9 @@ class WorkerProcess(Child):
     def _has_save_under_way(self) -> bool:
         return any(each.habit is None and self.agent.world.now < each.ends_at for each in self._activities)
 
+    def begin_training(self) -> None:
+        """Its group has formed. Only a worker that keeps its process has a state to hand over."""
+
     def save(self, seconds: float) -> None:
         self._activities.append(self._begin(None, seconds))
 
@@ -316,14 +325,18 @@ class WorkerProcess(Child):
         if self.agent.world.is_closed or not self.record.is_running:
             return
         self._error = error or ERRORS.get(outcome, "")
-        self.was_killed, self.record.outcome, self.record.ended_at = exit_code < 0, outcome, self.agent.world.now
+        self.was_killed = exit_code < 0
         self.gone_at = self.agent.world.now + self.agent.world.random.uniform(*EXIT_S)
         self.agent.world.call_later(self.gone_at - self.agent.world.now, self.exit, exit_code)
+        self._end_work(outcome, leaves_child=outcome is not Outcome.FINISHED)
+
+    def _end_work(self, outcome: Outcome, *, leaves_child: bool = False) -> None:
+        self.record.outcome, self.record.ended_at = outcome, self.agent.world.now
         self.agent.world.write_log(self.agent.name, f"worker with rank {self.record.rank}: {outcome.value}")
         self.agent.workers.remove(self)
         for activity in self._activities:
             activity.cut_short(self.agent.world.now)
-        if self.habit in (Habit.BUSY_CHILD, Habit.IDLE_CHILD) and outcome is not Outcome.FINISHED:
+        if self.habit in (Habit.BUSY_CHILD, Habit.IDLE_CHILD) and leaves_child:
             seconds = self.agent.spec.stop_s if self.habit is Habit.BUSY_CHILD else math.inf
             Leftover(self, self._begin(self.habit, seconds))
         if not self._training.collectives_hang and self.device is None:

@@ -19,6 +19,7 @@ from rallypoint.model.workers.saves import WrittenFile
 from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 from rallypoint.testing.simulation import linux, network, polling
 from rallypoint.testing.simulation.kernel import WaitQueue, current_process, current_task, wall_time
+from rallypoint.testing.simulation.survivors import start_worker
 from rallypoint.testing.simulation.training import FORK_S, Leftover, WorkerProcess, current_agent
 
 
@@ -53,7 +54,9 @@ class WorkerContext:
         for name in agent.environment.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(","):
             if not callable(agent.signal_handlers.get(number := signal.Signals[name.strip()])):
                 agent.signal_handlers[number] = _raise_signal_exception
-        self.workers = {rank: WorkerProcess(agent, environment) for rank, environment in envs.items()}
+        self.workers = {rank: start_worker(agent, rank, environment) for rank, environment in envs.items()}
+        self.taken: set[int] = set()
+        """The local ranks whose processes the agent keeps. They count as having exited with 0."""
         self.error_files = dict.fromkeys(envs, "")
         self._exits = WaitQueue()
         for worker in self.workers.values():
@@ -76,7 +79,7 @@ class WorkerContext:
             return RunProcsResult(return_values=dict.fromkeys(self.workers)) if is_done else None
         self.close()
         failures = {}
-        for rank, worker in self.workers.items():
+        for rank, worker in self._own_workers().items():
             if worker.exit_code:
                 failures[rank] = ProcessFailure(rank, worker.pid, worker.exit_code, "")
                 failures[rank].timestamp = int(wall_time())
@@ -84,15 +87,18 @@ class WorkerContext:
 
     def close(self, death_sig: int | None = None, timeout: float = 30) -> None:
         for number, limit_s in (death_sig or signal.SIGTERM, timeout), (signal.SIGKILL, None):
-            for worker in self.workers.values():
+            for worker in self._own_workers().values():
                 worker.send_signal(number)
             if not current_process().is_dead:
                 self._exits.wait_until(lambda: len(self._reap()) == len(self.workers), limit_s)
 
+    def _own_workers(self) -> dict[int, WorkerProcess]:
+        return {rank: worker for rank, worker in self.workers.items() if rank not in self.taken}
+
     def _reap(self) -> list[int]:
         """Return the exit codes so far."""
-        codes = []
-        for worker in self.workers.values():
+        codes = [0] * len(self.taken)
+        for worker in self._own_workers().values():
             if worker.exit_code is not None:
                 worker.reap()
                 codes.append(worker.exit_code)
