@@ -80,6 +80,7 @@ matrix: environment
 figures: environment frameworks
 	@$(PIP) -q matplotlib
 	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/run.py $(ARGS)
+	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/time_lost.py
 	$(BIN)/python benchmarks/report.py
 
 clean:

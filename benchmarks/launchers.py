@@ -107,6 +107,7 @@ OUR_C10D = Launcher("rallypoint-c10d", "rallypoint-c10d")
 OUR_ETCD3 = Launcher("rallypoint-etcd3", "rallypoint-etcd3")
 OURS = (OUR_C10D, OUR_ETCD3)
 OUR_PRELOAD = replace(OUR_C10D, name="rallypoint-c10d, preload", conf="preload=true")
+OUR_KEEP_WORKERS = replace(OUR_C10D, name="rallypoint-c10d, keep_workers", conf="keep_workers=true")
 
 # These notice a silent node or a hung worker after the same time as C10D_TUNED notices a silent node.
 TIMEOUT_S = 3

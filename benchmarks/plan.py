@@ -1,4 +1,4 @@
-"""What ``run.py`` measures and ``report.py`` shows."""
+"""What ``run.py`` and ``time_lost.py`` measure and ``report.py`` shows."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from launchers import (
     OUR_C10D,
     OUR_HANG_TIMEOUT,
     OUR_HEARTBEATS,
+    OUR_KEEP_WORKERS,
     OUR_PRELOAD,
     OURS,
     Launcher,
@@ -32,6 +33,8 @@ TRAININGS: dict[str, tuple[Launcher | None, ...]] = {
 }
 """The launchers of each training, in the order of the README's columns."""
 AT_SCALE = (C10D, FT, *OURS)
+REAL_MODEL, MODEL_NAME, CHECKPOINT_STEPS = "real-model", "distilbert/distilgpt2", 20
+ON_REAL_MODEL = (C10D_TUNED, FT, OUR_PRELOAD, OUR_KEEP_WORKERS)
 
 
 class Run(NamedTuple):

@@ -1,6 +1,7 @@
 """Trains a language model with DDP and AdamW, for ``time_lost.py``. It notes each step in the file ``steps``.
 
 Arguments: MODEL CHECKPOINT-STEPS FORM. The form "plain" is an ordinary loop, and "rounds" is the same in ``rounds``.
+That form also notes in the file ``commits`` how long each step has waited for its commit.
 """
 
 import os
@@ -62,6 +63,10 @@ else:
             parallel = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)
             for step in round.steps(sys.maxsize):
                 compute_gradients(parallel, step)
+                began = time.monotonic()
                 with round.commit():
+                    waited_s = time.monotonic() - began
                     optimizer.step()
+                with open("commits", "a") as file:
+                    file.write(f"{waited_s}\n")
                 finish_step(step + 1)

@@ -15,9 +15,9 @@ import machine
 import plan
 import restart_traffic
 from agents import RECOVERY_TIMEOUT_S
-from launchers import FT, OUR_PRELOAD, TIMEOUT_S, Launcher
+from launchers import FT, OUR_KEEP_WORKERS, OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
-from results import RESULTS, ROOT, Results
+from results import RESULTS, ROOT, TIME_LOST_RESULTS, Results, Values
 
 from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
 
@@ -27,6 +27,8 @@ TEMPLATE = Path(__file__).with_name("page.md.in")
 README_BLOCK = re.compile(r"(?<=<!-- figures: python benchmarks/report.py -->\n).*?(?=<!-- end of figures -->)", re.S)
 DEFAULT_TIMEOUT_S = HEARTBEAT_INTERVAL_S * MAX_MISSED_HEARTBEATS
 COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d`", "with `preload`")
+REAL_MODEL_COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d` with `preload`", "with `keep_workers`")
+REAL_MODEL_ROWS = {"lost_s": "seconds lost", "repeated_steps": "steps repeated", "step_s": "seconds for a step"}
 HEADLINES = {
     TRAINER: "Trainer: a node is killed",
     KILL: "a node is killed",
@@ -34,20 +36,25 @@ HEADLINES = {
     HANG: "a worker hangs",
 }
 ENGLISH = {
+    "real model": "This is the time that a killed node costs distilgpt2, halfway between two checkpoints that are "
+    "{steps} steps apart. The job has 2 nodes and a standby (one fault; `make figures` on {cores} cores of {cpu}). "
+    "`keep_workers` needs [a few changed lines in the script](docs/guides/survivors.md).",
     "head": "These are the seconds from a fault to the next step, for "
     "[Hugging Face's Trainer](examples/train_trainer.py) and [a plain script](examples/train.py) on 2 nodes with a "
-    "standby (median of {faults} faults; `make figures` on {cores} cores of {cpu}). "
-    "Both models have one layer of width 16, so a real one adds its own time to load and to make a step.",
+    "standby (median of {faults} faults). Both models are tiny, with one layer of width 16, so the table shows only "
+    "what the launcher costs.",
     "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. In the last two rows rallypoint is tuned, too, "
     "and all timeouts are {timeout_s} s. By default, it waits {default_timeout_s} s for a silent node and does not "
     "look for hangs. `preload` costs {mib} MiB per Trainer worker. "
     "[The benchmarks](docs/reference/benchmarks.md) have the settings, the ranges, and up to 1,024 nodes.",
 }
 CHINESE = {
+    "real model": "下表是一个节点被杀死使 distilgpt2 的训练损失的时间。每 {steps} 步保存一次 checkpoint，"
+    "故障发生在两次保存的正中间。作业有 2 个节点，另有一个备用节点（1 次故障；在 {cores} 核的 {cpu} 上运行 "
+    "`make figures`）。`keep_workers` 需要[修改脚本中的几行](docs/guides/survivors.md)。",
     "head": "下表是从故障发生到完成下一步训练所需的秒数，分别使用 [Hugging Face Trainer](examples/train_trainer.py) 和"
-    "[普通脚本](examples/train.py)，共 2 个节点，另有一个备用节点（{faults} 次故障的中位数；"
-    "在 {cores} 核的 {cpu} 上运行 `make figures`）。"
-    "两个模型都只有一层，宽度为 16，因此真实模型还要加上其加载和训练一步的时间。",
+    "[普通脚本](examples/train.py)，共 2 个节点，另有一个备用节点（{faults} 次故障的中位数）。"
+    "两个模型都极小，只有一层，宽度为 16，因此表中只反映启动器本身的开销。",
     "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。最后两行中 rallypoint 也已调优，"
     "超时均为 {timeout_s} 秒。默认情况下，它对无响应的节点等待 {default_timeout_s} 秒，且不检测 worker 是否卡住。"
     "`preload` 为每个 Trainer worker 多占用 {mib} MiB 内存。"
@@ -57,6 +64,11 @@ CHINESE = {
     HEADLINES[SILENT]: "节点无响应",
     HEADLINES[HANG]: "worker 卡住",
     "with `preload`": "使用 `preload`",
+    "`rallypoint-c10d` with `preload`": "`rallypoint-c10d`，使用 `preload`",
+    "with `keep_workers`": "使用 `keep_workers`",
+    "seconds lost": "损失的秒数",
+    "steps repeated": "重复的步数",
+    "seconds for a step": "每步的秒数",
     "not noticed": "无法察觉",
     "not measured": "未测量",
     "the job fails": "作业失败",
@@ -133,7 +145,28 @@ def _traffic_table() -> str:
     return table(["", "nodes", "requests", "of the busiest node", "MB", "kB of a typical node"], rows)
 
 
+def _translated_table(lines: Iterable[Sequence[str]], words: dict[str, str]) -> str:
+    titles, *rows = ([words.get(text, text) for text in line] for line in lines)
+    return table(titles, rows)
+
+
+def _real_model_values(results: Results, launcher: Launcher) -> Values:
+    records = results.runs(plan.REAL_MODEL, launcher.name, TRAINING_NODES)
+    return records[0].values if records else {}
+
+
+def _real_model_table(results: Results, words: dict[str, str]) -> str:
+    def show(name: str, launcher: Launcher) -> str:
+        value = _real_model_values(results, launcher).get(name)
+        return "not measured" if value is None else str(value) if isinstance(value, int) else digits(value)
+
+    rows = [[title, *(show(name, one) for one in plan.ON_REAL_MODEL)] for name, title in REAL_MODEL_ROWS.items()]
+    return _translated_table([["", *REAL_MODEL_COLUMNS], *rows], words)
+
+
 def page(results: Results) -> str:
+    real_model = Results.load(TIME_LOST_RESULTS)
+    kept = _real_model_values(real_model, OUR_KEEP_WORKERS)
     scripts = [f"`train_{recipe}.py`" for recipe in RECIPES]
     recipes = [
         [label(one), *(cell(results, planned(part, one)) for part in RECIPES)] for one in TRAININGS[TRAINER] if one
@@ -142,7 +175,8 @@ def page(results: Results) -> str:
         [title, *(cell(results, planned(part, OUR_PRELOAD), name, brief=True) for part in RECIPES)]
         for name, title in {"worker_mib": "a worker", "warm_mib": "a warm interpreter"}.items()
     ]
-    settings = {label(run.launcher): " ".join(f"`{word}`" for word in run.launcher.settings) for run in PLAN}
+    launchers = [*(run.launcher for run in PLAN), *plan.ON_REAL_MODEL]
+    settings = {label(one): " ".join(f"`{word}`" for word in one.settings) for one in launchers}
     return TEMPLATE.read_text(encoding="utf-8").format(
         date=results.date,
         origin=results.origin(),
@@ -154,6 +188,11 @@ def page(results: Results) -> str:
         idle_s=machine.IDLE_S,
         timeout_s=TIMEOUT_S,
         default_timeout_s=DEFAULT_TIMEOUT_S,
+        checkpoint_steps=plan.CHECKPOINT_STEPS,
+        real_model_date=real_model.date,
+        real_model=_real_model_table(real_model, ENGLISH),
+        commit_ms=digits(1000 * kept["commit_s"]),
+        commit_percent=digits(100 * kept["commit_s"] / kept["step_s"]),
         killed=_training_table(results, KILL, lost_s="time lost"),
         silent=_training_table(results, SILENT),
         hung=_training_table(results, HANG),
@@ -173,8 +212,9 @@ def summary(results: Results, words: dict[str, str]) -> str:
     cells = {part: [cell(results, planned(part, one), brief=True) for one in TRAININGS[part]] for part in HEADLINES}
     cells[HANG][0] = "not noticed"
     lines = [["", *COLUMNS], *([title, *cells[part]] for part, title in HEADLINES.items())]
-    titles, *rows = ([words.get(text, text) for text in line] for line in lines)
-    head = words["head"].format(faults=plan.FAULTS, cores=results.machine["cores"], cpu=results.origin().cpu)
+    real = Results.load(TIME_LOST_RESULTS)
+    top = words["real model"].format(steps=plan.CHECKPOINT_STEPS, cores=real.machine["cores"], cpu=real.origin().cpu)
+    head = words["head"].format(faults=plan.FAULTS)
     foot = words["foot"].format(
         torch=str(results.versions.get("torch")).partition("+")[0],
         ft=results.versions.get(FT.name, ""),
@@ -182,7 +222,7 @@ def summary(results: Results, words: dict[str, str]) -> str:
         default_timeout_s=DEFAULT_TIMEOUT_S,
         mib=cell(results, planned(TRAINER, OUR_PRELOAD), "warm_mib", brief=True),
     )
-    return f"{head}\n\n{table(titles, rows)}\n\n{foot}\n"
+    return "\n\n".join([top, _real_model_table(real, words), head, _translated_table(lines, words), foot]) + "\n"
 
 
 def _median(results: Results, run: Run | None, name: str) -> float:

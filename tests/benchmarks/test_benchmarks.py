@@ -109,6 +109,19 @@ def test_the_time_lost_counts_the_pause_and_repeated_and_slow_steps() -> None:
     assert lost((11, 11), (12, 12), (15, 13), (16, 14)) == 2
 
 
+def test_on_a_real_model_the_time_lost_counts_the_steps_since_the_checkpoint() -> None:
+    with mock.patch.dict(os.environ):  # The import sets variables for torch.
+        import time_lost
+
+    def loss(*steps: tuple[float, int]) -> tuple[float, ...]:
+        notes = [training.Note("A", 1, *step) for step in [*((2 * step, step) for step in range(1, 31)), *steps]]
+        return tuple(time_lost.compute_loss(notes, killed_at=61).values())
+
+    assert loss((62, 31), (64, 32)) == (0, 2, 0)
+    assert loss((65, 31), (67, 32)) == (3, 2, 0)
+    assert loss(*((2 * step + 25, step) for step in range(21, 33))) == (25, 2, 10)
+
+
 def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
     def cell(*records: Record) -> str:
         return report.cell(Results({}, {}, records=list(records)), report.planned(KILL, OUR_C10D))
