@@ -41,7 +41,7 @@ ENGLISH = {
     "`keep_workers` needs [a few changed lines in the script](docs/guides/survivors.md).",
     "head": "These are the seconds from a fault to the next step, for "
     "[Hugging Face's Trainer](examples/train_trainer.py) and [a plain script](examples/train.py) on 2 nodes with a "
-    "standby (median of {faults} faults). Both models are tiny, with one layer of width 16, so the table shows only "
+    "standby (median of {faults} faults). Both networks are tiny, with one layer of width 16, so the table shows only "
     "what the launcher costs.",
     "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. In the last two rows rallypoint is tuned, too, "
     "and all timeouts are {timeout_s} s. By default, it waits {default_timeout_s} s for a silent node and does not "

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from rallypoint.impl.rounds.member import Member
     from rallypoint.impl.rounds.transfer import Stateful
+    from rallypoint.model.workers.handover import Version
 
 __all__ = ["Round", "long_phase", "rounds", "saving"]
 
@@ -29,11 +30,14 @@ def rounds(state: Mapping[str, Stateful] | None = None, /, **options: Any) -> It
     _check_arguments(state, options)
     from rallypoint.impl.rounds.member import Member
 
-    _members.append(member := Member(dict(state or {}), options))
+    _members.append(member := Member(dict(state or {}), options, sys._getframe(1)))
     try:
         while True:
-            member.enter_round()
-            yield (round := Round(member))
+            with ExitStack() as start_up:
+                if state:  # hang_timeout would take the collectives of the hand-over for the first steps.
+                    start_up.enter_context(long_phase())
+                member.enter_round()
+                yield (round := Round(member, start_up.close))
             if not round._is_over:
                 raise RuntimeError("the body of `for round in rounds(...)` must be a block `with round:`")
             if member.finish():
@@ -45,9 +49,11 @@ def rounds(state: Mapping[str, Stateful] | None = None, /, **options: Any) -> It
 class Round:
     """One set of workers. As a context manager, it ends its block when a peer is lost or the job's nodes change."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: Member, end_start_up: Callable[[], None]) -> None:
         self._member = member
+        self._end_start_up = end_start_up
         self._is_entered = self._is_over = False
+        self._version_before_step: Version | None = None
         self._rank, self._world_size = member.place
 
     @property
@@ -64,12 +70,15 @@ class Round:
         return self._member.version.step
 
     def steps(self, total: int) -> Iterator[int]:
-        """Yield ``step`` until it reaches ``total``. Each step must commit. Planned changes fall between steps."""
+        """Yield ``step`` until it reaches ``total``. Each step must commit once. Planned changes fall between steps."""
         while self.step < total:
             self._check_is_open()
             self._member.begin_step()
-            before = self._member.version
-            yield self.step
+            before = self._version_before_step = self._member.version
+            try:
+                yield self.step
+            finally:
+                self._version_before_step = None
             if self._member.version == before:
                 raise RuntimeError(
                     f"step {self.step} has not committed: put optimizer.step() in `with round.commit():`"
@@ -84,8 +93,15 @@ class Round:
         self._check_is_open()
         if step is not None and (not isinstance(step, int) or step < 0):
             raise ValueError(f"step={step!r}: it must be a whole number from 0 on")
+        if self._version_before_step not in (None, self._member.version):
+            raise RuntimeError(
+                "a step can commit only once, because a round can end between two commits. "
+                "Put both changes into one commit, or make them two steps"
+            )
         with self._member.commit(self.step + 1 if step is None else step):
             yield
+        if step is None:
+            self._end_start_up()
 
     def __enter__(self) -> Round:
         if self._is_entered:

@@ -56,9 +56,9 @@ def advance_commands(spec: Any, handler: AnyHandler, select_device: Callable[...
     if problem := why_no_spares(spec):
         tell(f"the workers do not start in advance: {problem}")
         return []
-    hook = {"PYTHONPATH": startup_path()} if handler.options.hook or handler.options.preload else {}
+    startup = {"PYTHONPATH": startup_path()}
     commands = _list_commands(spec, handler, select_device)
-    return [command._replace(variables={**command.variables, **hook}) for command in commands]
+    return [command._replace(variables={**command.variables, **startup}) for command in commands]
 
 
 def _list_commands(spec: Any, handler: AnyHandler, select_device: Callable[..., None] | None) -> list[Command]:

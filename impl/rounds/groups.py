@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+import traceback
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any
@@ -19,8 +19,8 @@ from torch.distributed.constants import default_pg_timeout
 
 from rallypoint.impl.rounds.sockets import RoundSockets
 
-CONNECT_TIMEOUT_S = 1.0
-CONNECT_PAUSE_S = 0.05
+COMMUNICATING_FILES = ("/torch/distributed/checkpoint/", "/torch/distributed/distributed_c10d.py")
+THREAD_POLL_S = 0.05
 DTENSOR_CACHES = (
     "_C._clear_DTensor_sharding_propagator_cache",
     "distributed.tensor.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear",
@@ -41,18 +41,6 @@ class Groups:
         self._excepthook = sys.excepthook
         self._is_interrupted = False
         self._abort_lock = threading.Lock()
-
-    def await_store(self, options: Mapping[str, Any], must_leave: Callable[[], bool]) -> None:
-        """PyTorch would try to reach a lost store until its timeout, and nothing could interrupt that."""
-        if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
-            return
-        address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-        deadline = time.monotonic() + (options.get("timeout") or default_pg_timeout).total_seconds()
-        while not must_leave() and time.monotonic() < deadline:
-            with suppress(OSError), socket.create_connection(address, CONNECT_TIMEOUT_S):
-                return
-            time.sleep(CONNECT_PAUSE_S)
-        raise dist.DistNetworkError(f"the workers' store at {address[0]}:{address[1]} has not answered")
 
     def create(self, options: Mapping[str, Any]) -> None:
         dist.init_process_group(**options)
@@ -91,12 +79,12 @@ class Groups:
 
     def destroy(self) -> None:
         """Leave nothing that could communicate, or disturb the next round. Raises if the device is broken."""
+        _await_other_threads()
         if dist.is_initialized():
             dist.destroy_process_group()
         self._sockets.shut_down()  # The script may still refer to a group, as its DistributedDataParallel does.
-        distributed_c10d._world.group_count = (
-            0  # Groups find each other by this count, which a failed start has raised.
-        )
+        # Groups find each other by this count, which a failed start has raised.
+        distributed_c10d._world.group_count = 0
         if getattr(sys.excepthook, "__module__", "") == distributed_c10d.__name__:
             sys.excepthook = self._excepthook  # Each start wraps it once more.
         _forget_device_meshes()
@@ -106,6 +94,21 @@ class Groups:
     def _check(self, *, is_complete: bool = True) -> None:
         if self._is_interrupted or not is_complete:
             raise dist.DistNetworkError("a collective was aborted, so its result is void")
+
+
+def _await_other_threads() -> None:
+    """An asynchronous save would otherwise be cut short, or make its next collective in the next round's group."""
+    deadline = time.monotonic() + default_pg_timeout.total_seconds()
+    while _is_another_thread_communicating():
+        if time.monotonic() > deadline:
+            raise TimeoutError("a thread still saves or communicates, so this worker cannot leave its round")
+        time.sleep(THREAD_POLL_S)
+
+
+def _is_another_thread_communicating() -> bool:
+    tops = (top for thread, top in sys._current_frames().items() if thread != threading.get_ident())
+    files = {frame.f_code.co_filename for top in tops for frame, _ in traceback.walk_stack(top)}
+    return any(part in file for file in files for part in COMMUNICATING_FILES)
 
 
 def _forget_device_meshes() -> None:

@@ -11,12 +11,46 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
-from rallypoint.impl.workers.channels import MAX_MESSAGE_BYTES
+from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
+from rallypoint.impl.workers.hooks import CREDENTIALS
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
 
 OUTPUTS = (1, 2)
+ROUND_VARIABLE = "RALLYPOINT_ROUND"
+_links: list[AgentLink] = []
+_connecting = threading.RLock()
+
+
+def tell(line: str) -> None:
+    print(f"rallypoint: {line}", file=sys.stderr, flush=True)
+
+
+def connect() -> AgentLink | None:
+    """Return this process's link once it has its first round, or None if it cannot be kept."""
+    with _connecting:
+        if not _links and (connection := _open_channel()):
+            _links.append(AgentLink(connection))
+            if ROUND_VARIABLE not in os.environ:
+                _links[0].await_first_round()
+    return _links[0] if _links else None
+
+
+def _open_channel() -> socket.socket | None:
+    if not (address := os.environ.pop(CHANNEL_VARIABLE, "")):
+        if ROUND_VARIABLE in os.environ and os.environ.get("RANK") == "0":
+            tell("the script uses rounds, but its workers are kept only with --rdzv-conf=keep_workers=on")
+        return None
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection.settimeout(None)  # The script may have set a default.
+    connection.connect(f"\0{address}")
+    agent, _, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
+    if agent == os.getppid():
+        return connection
+    connection.close()
+    tell("this worker is not kept, because its wrapper would keep its first RANK: start Python with `exec`")
+    return None
 
 
 class _NextRound(NamedTuple):
@@ -26,18 +60,18 @@ class _NextRound(NamedTuple):
 
 
 class AgentLink:
-    """A thread takes the agent's orders, because the script may be blocked in a collective. It calls ``interrupt``."""
+    """A thread takes the agent's orders, because the script may be blocked in a collective."""
 
-    def __init__(self, address: str, interrupt: Callable[[], None]) -> None:
+    def __init__(self, connection: socket.socket) -> None:
         self.is_asked_to_leave = self.is_interrupted = False
         self.has_begun = False
         """Whether the script has got its round."""
-        self._interrupt = interrupt
+        self._interrupt: Callable[[], None] = lambda: None
+        self.first_environment: dict[str, str] | None = None
+        """That of its first round while this lasts, if the process was started in advance."""
         self._is_closed = False
         self._answers: queue.SimpleQueue[_NextRound | None] = queue.SimpleQueue()
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(None)  # The script may have set a default.
-        self._socket.connect(f"\0{address}")
+        self._socket = connection
         os.register_at_fork(after_in_child=self._socket.close)
         self._thread = threading.Thread(target=self._listen, name="rallypoint-rounds", daemon=True)
         self._thread.start()
@@ -47,17 +81,27 @@ class AgentLink:
         mtimes = {path: _read_mtime(path) for path in _list_module_files()}
         if (round := self._answers.get()) is None:
             os._exit(1)
-        if changed := next((path for path, mtime in mtimes.items() if _read_mtime(path) != mtime), ""):
-            line = f"rallypoint: rank {round.environment['RANK']} starts anew: {changed} has changed"
-            print(line, file=sys.stderr, flush=True)
-            _redirect_outputs(round.outputs)
-            os.execve(sys.executable, sys.orig_argv, round.environment)
+        self.first_environment = round.environment
         _enter(round)
+        if changed := next((path for path, mtime in mtimes.items() if _read_mtime(path) != mtime), ""):
+            self.start_anew(f"{changed} has changed")
+
+    def start_anew(self, reason: str) -> NoReturn:
+        """Replace a process that was started in advance, and is still in its first round."""
+        assert self.first_environment is not None
+        tell(f"rank {self.first_environment['RANK']} starts anew: {reason}")
+        os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
+        os.execve(sys.executable, sys.orig_argv, self.first_environment)
+
+    def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
+        """Orders come only after this. The thread calls ``interrupt`` to break the round."""
+        self._interrupt = interrupt
+        self._say(word)
 
     def park(self, word: Word) -> bool:
         """Wait for the next round, and take its variables. Return False if the agent dismisses this worker."""
-        with suppress(OSError):
-            self._socket.send(json.dumps(word).encode(), socket.MSG_NOSIGNAL)
+        self._say(word)
+        self.first_environment = None
         if (round := self._answers.get()) is not None:
             _enter(round)
         return round is not None
@@ -69,6 +113,10 @@ class AgentLink:
         self._thread.join()
         self._socket.close()
 
+    def _say(self, word: Word) -> None:
+        with suppress(OSError):
+            self._socket.send(json.dumps(word).encode(), socket.MSG_NOSIGNAL)
+
     def _listen(self) -> None:
         """The connection ends only with the loop of rounds, or with the agent."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They must interrupt the main thread.
@@ -76,7 +124,7 @@ class AgentLink:
             while (received := socket.recv_fds(self._socket, MAX_MESSAGE_BYTES, len(OUTPUTS)))[0]:
                 self._obey(json.loads(received[0]), received[1])
         except Exception as error:
-            print(f"rallypoint: this worker can take no more orders, so it ends: {error!r}", file=sys.stderr)
+            tell(f"this worker can take no more orders, so it ends: {error!r}")
         finally:
             if not self._is_closed:  # No handler or ``finally`` block of the script may save an outdated state.
                 os.kill(os.getpid(), signal.SIGKILL)

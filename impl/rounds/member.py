@@ -8,26 +8,40 @@ from __future__ import annotations
 import atexit
 import gc
 import os
+import re
 import secrets
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from types import FrameType
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import transfer
+from rallypoint.impl.rounds import link, transfer
 from rallypoint.impl.rounds.groups import Groups
-from rallypoint.impl.rounds.link import AgentLink
-from rallypoint.impl.workers.channels import CHANNEL_VARIABLE
+from rallypoint.impl.rounds.meeting import Meeting
+from rallypoint.impl.rounds.mistakes import ScriptCheck
 from rallypoint.impl.workers.failures import read_symptom
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH
 from rallypoint.model.workers.failures import Symptom
-from rallypoint.model.workers.handover import FRESH, Claim, HandoverPlan, Version, commit, plan_handover
+from rallypoint.model.workers.handover import (
+    FRESH,
+    Claim,
+    HandoverPlan,
+    Version,
+    commit,
+    must_build_again,
+    plan_handover,
+)
 from rallypoint.model.workers.parking import Word, may_park
 
-ROUND_VARIABLE = "RALLYPOINT_ROUND"
 MAX_CAUSES = 5
+PEER_PORT = re.compile(r"\]:\d+")  # gloo names the broken connection, and each round has other ports.
+UNFINISHED = (
+    "the script has left `for round in rounds(...)` after a broken round, so its training is not finished. "
+    "Do not leave that loop with break or return"
+)
 
 
 class RoundOver(SystemExit):
@@ -41,23 +55,27 @@ class RoundOver(SystemExit):
 
 
 class Member:
-    """``options`` are the arguments of ``init_process_group``."""
+    """``options`` are the arguments of ``init_process_group``, and ``script`` is the frame that runs the loop."""
 
     _handover: HandoverPlan
+    _meeting: Meeting
 
-    def __init__(self, state: Mapping[str, transfer.Stateful], options: Mapping[str, Any]) -> None:
+    def __init__(self, state: Mapping[str, transfer.Stateful], options: Mapping[str, Any], script: FrameType) -> None:
         self.version = FRESH
+        self._check: ScriptCheck | None = ScriptCheck(state, script)
         self._state = state
         self._options = options
         self._groups: Groups | None = None
-        self._is_state_torn = self._is_round_over = self._has_committed = self._has_garbage = False
+        self._is_state_torn = self._is_round_over = self._has_garbage = False
+        self._last_error = ""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
-        self._agent = None
-        if address := os.environ.pop(CHANNEL_VARIABLE, ""):
-            self._agent = AgentLink(address, self._interrupt)
-            if ROUND_VARIABLE not in os.environ:
-                self._agent.await_first_round()
+        models = [each for each in state.values() if isinstance(each, torch.nn.Module)]
+        self._modes = [(module, module.training) for model in models for module in model.modules()]
+        self._agent = link.connect()
+        if self._agent is not None:
+            self._agent.offer_to_park(Word(is_listening=True, lacks_state=not state), self._interrupt)
+            atexit.register(self._fail_if_unfinished, os.getpid())
 
     @property
     def place(self) -> tuple[int, int]:
@@ -69,8 +87,7 @@ class Member:
         while True:
             self._is_round_over, self._owes_round, self._groups = False, False, Groups()
             try:
-                if agent := self._agent:
-                    self._groups.await_store(self._options, lambda: agent.is_interrupted)
+                self._meet_peers()
                 self._groups.create(self._options)
                 self._take_over_state(self._groups)
                 if self._agent is not None:
@@ -91,9 +108,9 @@ class Member:
     def commit(self, step: int) -> Iterator[None]:
         if self._is_state_torn:
             raise RuntimeError("an earlier commit has not ended, so the state may be half changed")
-        if not self._has_committed:  # A state that cannot be handed over must not wait for the first fault to show it.
-            self._has_committed = True
-            transfer.take_snapshot(self._state)
+        if (check := self._check) is not None:
+            self._check = None
+            check.run()
         self._vote()
         self._is_state_torn = True
         yield
@@ -103,7 +120,11 @@ class Member:
         """Return whether the training is over. No worker takes its state away before all have done their work."""
         if self._groups is None:  # This worker has parked, and has got another round.
             return False
+        if not dist.is_initialized():
+            raise RuntimeError("the script has destroyed the round's process group: leave that to rounds")
         try:
+            if not self._is_round_over:
+                self._meeting.await_all("finished")
             self._vote()
             if self._is_round_over:
                 raise RoundOver
@@ -122,10 +143,11 @@ class Member:
             return False
         texts = [] if is_agreed else _describe_causes(error)
         symptom = read_symptom(texts)
-        if not may_park(
-            symptom, was_told_to_leave=is_agreed or agent.is_interrupted, is_state_torn=self._is_state_torn
-        ):
+        line = texts[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if texts else ""
+        was_told, is_old = is_agreed or agent.is_interrupted, line == self._last_error and bool(PEER_PORT.search(line))
+        if not may_park(symptom, was_told_to_leave=was_told, is_state_torn=self._is_state_torn, is_error_old=is_old):
             return False
+        self._last_error = line
         if not is_agreed:
             groups.interrupt()
         groups.destroy()
@@ -133,10 +155,12 @@ class Member:
         for each in self._state.values():
             if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
                 each.zero_grad()
+        for module, is_training in self._modes:  # The round may have broken during an evaluation.
+            module.training = is_training
         if not self._state:  # What the script has built inside the round is gone, so it needs its checkpoint.
             self.version = FRESH
-        line = texts[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if texts else ""
-        self._owes_round = agent.park(Word(True, True, line, symptom is Symptom.COLLECTIVE_TIMEOUT))
+        has_timed_out = symptom is Symptom.COLLECTIVE_TIMEOUT
+        self._owes_round = agent.park(Word(True, True, line, has_timed_out, lacks_state=not self._state))
         return self._owes_round
 
     def close(self) -> None:
@@ -144,8 +168,12 @@ class Member:
         if (agent := self._agent) is not None:
             self._agent = None
             agent.close()
-        if self._owes_round:
-            atexit.register(_fail_unfinished_training)
+
+    def _fail_if_unfinished(self, pid: int) -> None:
+        """The script would otherwise exit with 0. A generator that is being closed cannot raise."""
+        if self._owes_round and os.getpid() == pid:
+            link.tell(UNFINISHED)
+            os._exit(1)
 
     def _interrupt(self) -> None:
         if (groups := self._groups) is not None:
@@ -157,8 +185,18 @@ class Member:
             raise RoundOver
         self._is_round_over = self._groups.vote(wants_to_leave=bool(self._agent and self._agent.is_asked_to_leave))
 
+    def _meet_peers(self) -> None:
+        agent = self._agent
+        self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
+        is_held = self._meeting.arrive(holds_state=self.version != FRESH)
+        if agent is not None and self._state:
+            is_early = agent.first_environment is not None
+            if must_build_again(_read_round(), was_started_in_advance=is_early, does_anybody_hold_state=is_held):
+                agent.start_anew("no worker holds a state, and this one has built its own before the round")
+        self._meeting.await_all("ready")
+
     def _take_over_state(self, groups: Groups) -> None:
-        rows = groups.gather([*self.version, int(os.environ.get(ROUND_VARIABLE, "0")), secrets.randbits(63)])
+        rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])
         self._handover = handover = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
         rank = dist.get_rank()
         if handover.receivers:
@@ -171,15 +209,13 @@ class Member:
                 self._is_state_torn = True
                 snapshot.load_into(self._state)
                 self.version, self._is_state_torn = handover.version, False
-        if rank == 0 and self._state and self._agent and os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG"):
-            print(f"rallypoint: {_describe_handover(handover)}", file=sys.stderr, flush=True)
+        is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
+        if rank == 0 and self._state and _read_round() > 1 and is_verbose:
+            link.tell(_describe_handover(handover))
 
 
-def _fail_unfinished_training() -> None:
-    """The script would otherwise exit with 0. A generator that is being closed cannot raise."""
-    line = "the script has left `for round in rounds(...)` after a broken round, so its training is not finished"
-    print(f"rallypoint: {line}. Put no break or return behind the block `with round:`", file=sys.stderr, flush=True)
-    os._exit(1)
+def _read_round() -> int:
+    return int(os.environ.get(link.ROUND_VARIABLE, "0"))
 
 
 def _describe_causes(error: BaseException) -> list[str]:
@@ -194,6 +230,6 @@ def _describe_causes(error: BaseException) -> list[str]:
 
 def _describe_handover(handover: HandoverPlan) -> str:
     if handover.version == FRESH:
-        return "no worker holds a state, so the script starts from its checkpoint or from the beginning"
+        return "no worker holds a state, so the training goes back to its checkpoint or to its beginning"
     origin = f"rank {handover.source} has sent its state" if handover.receivers else "all workers have kept their state"
     return f"the training goes on from step {handover.version.step}: {origin}"

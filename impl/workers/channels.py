@@ -1,7 +1,8 @@
 """The agent's end of the connection to a worker that runs ``rounds``. ``impl/rounds/link.py`` is the other end.
 
 Each message is one packet of JSON. The agent sends the value of a ``Fate``, or the next round's variables together
-with the descriptors for standard output and standard error. The worker only sends its ``Word`` when it parks.
+with the descriptors for standard output and standard error. The worker sends its ``Word`` when its script calls
+``rounds``, and when it parks.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ class Channel:
             return
         try:
             self._send_round(self._connection)
-            self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
+            while True:
+                self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
         except BlockingIOError:
             pass
         except (OSError, ValueError, TypeError):  # The end of the connection is an empty message.
@@ -61,7 +63,7 @@ class Channel:
         self, environment: Mapping[str, str], changes: Mapping[str, str | None], outputs: Sequence[int]
     ) -> None:
         """A process that has not reached ``rounds`` yet gets its round in a later ``receive``."""
-        self.word = Word(self.word.is_listening)
+        self.word = Word(self.word.is_listening, lacks_state=self.word.lacks_state)
         self._unsent_round = json.dumps([dict(environment), dict(changes)]).encode(), list(map(os.dup, outputs))
         self.receive()
 
@@ -83,7 +85,7 @@ class Channel:
             credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
             if CREDENTIALS.unpack(credentials)[1] == os.geteuid():
                 connection.setblocking(False)
-                self._connection, self.word = connection, Word(is_listening=True)
+                self._connection = connection
             else:
                 connection.close()
 

@@ -118,7 +118,9 @@ def _change_worker(mistake: str, world: World, me: Worker) -> Iterator[tuple[str
         version = commit(me.version, me.plan, me.version.step + 1)
         yield "Commit", me._replace(pc="ready", state=(*me.state[:-1], me.round), version=version)
     is_torn = me.pc == "changing" and mistake != "parks torn"
-    if me.pc != "parked" and may_park(Symptom.PEER_LOST, was_told_to_leave=False, is_state_torn=is_torn):
+    if me.pc != "parked" and may_park(
+        Symptom.PEER_LOST, was_told_to_leave=False, is_state_torn=is_torn, is_error_old=False
+    ):
         is_half_copied = mistake == "copies in place" and me.pc == "copying"
         yield "Park", Worker((*me.state, HALF_DONE) if is_half_copied else me.state, me.version)
 

@@ -54,6 +54,11 @@ def plan_handover(claims: Sequence[Claim]) -> HandoverPlan:
     return HandoverPlan(source, newest, frozenset(range(len(claims))) - holders, number, claims[0].nonce)
 
 
+def must_build_again(round: int, *, was_started_in_advance: bool, does_anybody_hold_state: bool) -> bool:
+    """Without a holder, a fresh state wins. One that was built in advance may have loaded an outdated checkpoint."""
+    return was_started_in_advance and round > 1 and not does_anybody_hold_state
+
+
 def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
     """Return the version of a state after one more commit in the round that began with this handover.
 

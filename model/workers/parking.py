@@ -30,6 +30,8 @@ class Word(NamedTuple):
     """The first line of the exception that has ended its round. It is empty if the round ended between two steps."""
     has_timed_out: bool = False
     """Whether that was the timeout of a collective."""
+    lacks_state: bool = False
+    """Whether its script has passed no state to ``rounds``, so that only a checkpoint saves its steps."""
 
 
 class Candidate(NamedTuple):
@@ -59,14 +61,15 @@ class Fate(Enum):
         return self in (Fate.FINISH_STEP, Fate.INTERRUPT)
 
 
-def may_park(symptom: Symptom, *, was_told_to_leave: bool, is_state_torn: bool) -> bool:
+def may_park(symptom: Symptom, *, was_told_to_leave: bool, is_state_torn: bool, is_error_old: bool) -> bool:
     """The worker's own decision, when an exception ends its round. Any failure of its own ends its process.
 
     The state is torn if the exception has interrupted a commit. No version describes it then, not even that of a new
-    process.
+    process. An old error shows that the script still uses something of an earlier round, so it would come back.
     """
     is_victim = symptom in (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
-    return (is_victim or was_told_to_leave) and not is_state_torn
+    has_obeyed = was_told_to_leave and symptom is not Symptom.OTHER
+    return (is_victim or has_obeyed) and not (is_state_torn or is_error_old)
 
 
 def must_leave_at_once(order: Fate, *, has_begun: bool) -> bool:
@@ -95,7 +98,8 @@ def choose_fate(worker: Candidate, stop: Stop, root_cause: Failure | None, elaps
     is_wanted = not (stop.is_final or stop.needs_new_processes)
     if worker.word.is_parked:
         return Fate.KEEP if is_wanted and not is_unfit else Fate.DISMISS
-    if is_unfit or not worker.word.is_listening:
+    needs_signal_to_save = worker.has_handler and worker.word.lacks_state
+    if is_unfit or needs_signal_to_save or not worker.word.is_listening:
         return Fate.STOP
     can_finish_step = not stop.has_anything_failed and elapsed_s < STEP_SHARE * stop.timeout_s
     if not is_wanted:  # It finishes its step for the sake of the other nodes, unless its handler is waiting to save.

@@ -164,7 +164,7 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     cleaning_up = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
     writing = {worker.local_rank for worker in survey.workers if now < state.began_at + _time_to_write_s(worker, stop)}
     unknown = {worker.local_rank for worker in survey.workers if _is_answer_awaited(worker, state, now)}
-    parking = {worker.local_rank for worker in survey.workers if worker.may_still_park}
+    parking = {worker.local_rank for worker in survey.workers if not is_late and worker.may_still_park}
     if due := running - cleaning_up - writing - unknown - parking - state.signalled:
         exiting = {worker.local_rank for worker in survey.workers if worker.is_victim and worker.status.is_exiting}
         if hurried := frozenset() if stop.is_forwarded else due & exiting:

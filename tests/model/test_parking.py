@@ -59,8 +59,19 @@ def test_a_handler_on_a_node_that_leaves_gets_its_signal_at_once():
     assert fates(Candidate(1, LISTENING), leaving)[0] is Fate.FINISH_STEP
 
 
+def test_a_handler_gets_its_signal_if_only_a_checkpoint_can_save_the_steps():
+    stateless = LISTENING._replace(lacks_state=True)
+    assert set(fates(Candidate(1, stateless, has_handler=True), PLANNED)) == {Fate.STOP}
+    assert fates(Candidate(1, stateless), PLANNED)[0] is Fate.FINISH_STEP
+
+
 @pytest.mark.parametrize("symptom", Symptom)
 def test_only_a_victim_with_a_whole_state_parks_unasked(symptom):
     is_victim = symptom in (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
-    assert may_park(symptom, was_told_to_leave=False, is_state_torn=False) == is_victim
-    assert not may_park(symptom, was_told_to_leave=True, is_state_torn=True)
+    assert may_park(symptom, was_told_to_leave=False, is_state_torn=False, is_error_old=False) == is_victim
+    assert not may_park(symptom, was_told_to_leave=True, is_state_torn=True, is_error_old=False)
+    assert not may_park(symptom, was_told_to_leave=True, is_state_torn=False, is_error_old=True)
+
+
+def test_an_error_of_its_own_ends_a_worker_also_while_it_is_told_to_leave():
+    assert not may_park(Symptom.OTHER, was_told_to_leave=True, is_state_torn=False, is_error_old=False)

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -25,7 +26,8 @@ MAY_IMPORT = {
     "impl/core": BASE,
     "impl/agent": (*BASE, "model.workers", "impl.job", "impl.workers"),
     "impl/job": (*BASE, "impl.workers.guard"),  # The guard and the agent say their last word in the same way.
-    "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore"),  # Workers have a TCPStore on every backend.
+    # Workers have a TCPStore on every backend, and one that starts in advance waits for its round.
+    "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore", "impl.rounds.advance"),
     "impl/rounds": (*BASE, "model.workers", "impl.workers"),
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
@@ -105,3 +107,9 @@ def test_mypy_rejects_a_protocol_with_a_missing_part(tmp_path):
         "Machine",
         "Client",
     }
+
+
+def test_no_two_test_files_have_one_name():
+    """pytest could not import both, and the quick run would not notice if it leaves one of them out."""
+    names = Counter(file.name for file in (ROOT / "tests").rglob("test_*.py"))
+    assert [name for name, count in names.items() if count > 1] == []

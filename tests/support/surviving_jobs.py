@@ -46,7 +46,8 @@ from small_model import build, loss_of, weights_of
 
 NODE = os.environ["JOB_NODE"]
 def say(what, **details):
-    place = dict(rank=int(os.environ.get("RANK", -1)), round=int(os.environ.get("RALLYPOINT_ROUND", 0)))
+    known = dict(os.environ)  # Asking for RANK would wait for the first round.
+    place = dict(rank=int(known.get("RANK", -1)), round=int(known.get("RALLYPOINT_ROUND", 0)))
     with open("said", "a") as file:
         file.write(json.dumps(dict(what=what, node=NODE, pid=os.getpid(), **place, **details)) + "\\n")
 

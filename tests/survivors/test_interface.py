@@ -1,8 +1,11 @@
 """``rounds`` in a single process without an agent, and the copy of a state."""
 
+import io
 import os
 import subprocess
 import sys
+import weakref
+from contextlib import redirect_stderr
 
 import pytest
 import torch
@@ -63,6 +66,19 @@ def go_on_after_a_broken_commit(round):
             pass
 
 
+def commit_twice(round):
+    with round:
+        for _ in round.steps(2):
+            for _ in "discriminator", "generator":
+                with round.commit():
+                    pass
+
+
+def destroy_the_group(round):
+    with round:
+        dist.destroy_process_group()
+
+
 def call_it_again(round):
     next(alone())
 
@@ -79,6 +95,8 @@ def lose_a_peer(round):
         (forget_the_commit, "step 0 has not committed"),
         (commit_outside_the_block, "belong inside the block"),
         (go_on_after_a_broken_commit, "may be half changed"),
+        (commit_twice, "can commit only once"),
+        (destroy_the_group, "leave that to rounds"),
         (call_it_again, "only once"),
         (lose_a_peer, "closed by peer"),
     ],
@@ -87,6 +105,36 @@ def lose_a_peer(round):
 def test_a_mistake_in_the_loop_is_an_error(body, message):
     with pytest.raises(RuntimeError, match=message):
         list(map(body, alone()))
+
+
+@isolated(120)
+def test_a_wrapper_in_the_place_of_the_model_is_refused_at_the_first_commit():
+    model = torch.nn.Linear(1, 1)
+    for round in alone({"model": model}):
+        model = torch.nn.parallel.DistributedDataParallel(model)
+        with round, pytest.raises(RuntimeError, match="a name of its own"), round.commit():
+            pass
+
+
+@isolated(120)
+def test_nothing_that_a_function_has_built_in_its_first_round_is_kept_alive():
+    for round in alone():
+        built = weakref.ref(parallel := Box())
+        with round, round.commit():
+            pass
+    del parallel
+    assert built() is None
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@isolated(120)
+def test_a_scheduler_that_is_missing_from_the_state_gets_a_warning(is_forgotten):
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    for round in alone({"optimizer": optimizer} | ({} if is_forgotten else {"scheduler": scheduler})):
+        with round, redirect_stderr(io.StringIO()) as log, round.commit():
+            pass
+    assert ("scheduler that is not in the state" in log.getvalue()) == is_forgotten
 
 
 @pytest.mark.parametrize(

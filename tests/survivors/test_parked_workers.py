@@ -92,10 +92,10 @@ def test_an_ordered_restart_runs_changed_code_also_on_a_standby():
     job.start("A")
     job.trains("A")
     job.add_standby("B")
-    job.write("small_model.py", (job.path / "small_model.py").read_text() + "\nprint('the code has changed')")
-    with redirect_stdout(io.StringIO()), patch("signal.signal"):
-        job.goes_on("A", lambda: main(["restart", "--endpoint", job.endpoint]))
-        job.goes_on("B", lambda: main(["drain", "127.0.0.1", "--endpoint", job.endpoint]))
+    for node, command in {"A": ["restart"], "B": ["drain", "127.0.0.1"]}.items():
+        job.write("small_model.py", (job.path / "small_model.py").read_text() + "\nprint('the code has changed')")
+        with redirect_stdout(io.StringIO()), patch("signal.signal"):
+            job.goes_on(node, partial(main, [*command, "--endpoint", job.endpoint]))
     assert "small_model.py has changed" in job.log("B")
     assert all("the code has changed" in job.log(node) for node in "AB")
 

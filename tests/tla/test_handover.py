@@ -43,7 +43,7 @@ MISTAKES = {
     "no copy at the same step": (plan_handover, "version == newest", "version.step == newest.step", "MembersAgree"),
     "no number from the agent": (plan_handover, "claim.round for", "0 for", "LatestStateWins"),
     "a commit in the old round": (commit, "Version(handover.round,", "Version(version.round,", "LatestStateWins"),
-    "a torn state is kept": (may_park, " and not is_state_torn", "", "StateWasCommitted"),
+    "a torn state is kept": (may_park, "is_state_torn or ", "", "StateWasCommitted"),
 }
 
 

@@ -26,3 +26,7 @@ if __name__ == "sitecustomize":
         sys.modules.setdefault(__name__, _this)
         if _spare and _hook:
             _hook.start(_spare.start)
+            if "RALLYPOINT_CHANNEL" in os.environ and "RALLYPOINT_ROUND" not in os.environ:
+                from rallypoint.impl.rounds.advance import make_readers_wait as _make_readers_wait
+
+                _make_readers_wait()

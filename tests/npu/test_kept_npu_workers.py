@@ -20,7 +20,8 @@ from rallypoint.worker import rounds
 import torch, torch_npu, torch.distributed as dist
 
 def say(what, **details):
-    place = dict(rank=int(os.environ.get("RANK", -1)), round=int(os.environ.get("RALLYPOINT_ROUND", 0)))
+    known = dict(os.environ)  # Asking for RANK would wait for the first round.
+    place = dict(rank=int(known.get("RANK", -1)), round=int(known.get("RALLYPOINT_ROUND", 0)))
     with open("said", "a") as file:
         file.write(json.dumps(dict(what=what, node=os.environ["JOB_NODE"], **place, **details)) + "\\n")
 

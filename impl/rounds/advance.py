@@ -1,0 +1,24 @@
+"""Runs first in a worker that is started before its node has a round.
+
+Such a worker has no rank yet. A script that looked for one and found none might train alone, or take itself for rank 0.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from rallypoint.impl.rounds import link
+from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
+
+
+def make_readers_wait() -> None:
+    """From now on, whoever reads a variable of the round from ``os.environ`` first waits for that round."""
+    plain, names, pid = type(os.environ), frozenset(ROUND_VARIABLES.split()), os.getpid()
+
+    def read(environment: Any, name: str) -> str:
+        if name in names and os.getpid() == pid:
+            link.connect()
+        return plain.__getitem__(environment, name)
+
+    os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})

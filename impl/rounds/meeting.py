@@ -1,0 +1,58 @@
+"""Where the workers of a round wait for each other outside their process group: in the workers' store.
+
+A new worker builds its model first, and one rank may upload the result. The script's timeout is not meant for either.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+
+import torch.distributed as dist
+from torch.distributed.constants import default_pg_timeout
+from torch.distributed.rendezvous import rendezvous
+
+CONNECT_TIMEOUT_S = 1.0
+CONNECT_PAUSE_S = 0.05
+PREFIX = "rallypoint/rounds"
+HOLDER_KEY = f"{PREFIX}/holder"
+
+
+class Meeting:
+    """``script_timeout`` is that of the process group, and counts only if it is longer than PyTorch's default."""
+
+    def __init__(self, script_timeout: timedelta | None, must_leave: Callable[[], bool] | None) -> None:
+        timeout = max(default_pg_timeout, script_timeout or default_pg_timeout)
+        if must_leave is not None:
+            _await_store(timeout, must_leave)
+        self._store, _, self._world_size = next(rendezvous("env://", timeout=timeout))
+
+    def arrive(self, *, holds_state: bool) -> bool:
+        """Wait for all workers, and return whether any holds a state. A rank may arrive again once all have."""
+        if holds_state:
+            self._store.set(HOLDER_KEY, "")
+        self.await_all("arrived")
+        return bool(self._store.check([HOLDER_KEY]))
+
+    def await_all(self, name: str) -> None:
+        key = f"{PREFIX}/{name}"
+        if self._store.add(f"{key}/count", 1) >= self._world_size:
+            self._store.set(key, "")
+        self._store.wait([key])
+
+
+def _await_store(timeout: timedelta, must_leave: Callable[[], bool]) -> None:
+    """PyTorch would try to reach a lost store until its timeout, and nothing could interrupt that."""
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
+        return
+    address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    deadline = time.monotonic() + timeout.total_seconds()
+    while not must_leave() and time.monotonic() < deadline:
+        with suppress(OSError), socket.create_connection(address, CONNECT_TIMEOUT_S):
+            return
+        time.sleep(CONNECT_PAUSE_S)
+    raise dist.DistNetworkError(f"the workers' store at {address[0]}:{address[1]} has not answered")

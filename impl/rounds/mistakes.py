@@ -1,0 +1,50 @@
+"""Finds the mistakes of a script that would otherwise show only after its first fault."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from types import FrameType
+
+import torch
+import torch.distributed as dist
+
+from rallypoint.impl.rounds import link, transfer
+
+NO_SCHEDULER = (
+    "an optimizer seems to have a scheduler that is not in the state of rounds. "
+    "A new worker would start it afresh, and then use another learning rate than its peers"
+)
+
+
+class ScriptCheck:
+    """``script`` is the frame that calls ``rounds``."""
+
+    def __init__(self, state: Mapping[str, transfer.Stateful], script: FrameType) -> None:
+        self._state, self._script = state, script
+        variables = _read_variables(script)
+        self._names = [name for name, value in variables.items() if any(value is each for each in state.values())]
+
+    def run(self) -> None:
+        """Call this in the first commit, when the script has built everything."""
+        transfer.take_snapshot(self._state)
+        groups = (group for each in self._state.values() for group in getattr(each, "param_groups", ()))
+        has_scheduler = any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in self._state.values())
+        if any("initial_lr" in group for group in groups) and not has_scheduler and dist.get_rank() == 0:
+            link.tell(NO_SCHEDULER)
+        variables = _read_variables(self._script)
+        for name in self._names:
+            if isinstance(variables.get(name), torch.nn.parallel.DistributedDataParallel):
+                raise RuntimeError(
+                    f"`{name}` has been replaced by a wrapper that works only in this round. "
+                    f"Give the wrapper a name of its own: `parallel = DistributedDataParallel({name})`"
+                )
+
+
+def _read_variables(frame: FrameType) -> dict[str, object]:
+    """Before Python 3.13, a function's frame stores a copy of them, which would keep this round's objects alive."""
+    stored = frame.f_locals
+    variables = dict(stored)
+    if frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(stored, dict):
+        stored.clear()
+    return variables

@@ -1,0 +1,212 @@
+"""What ordinary scripts do is no less safe with keep_workers than without it."""
+
+import signal
+import sys
+import textwrap
+
+import pytest
+from surviving_jobs import SurvivingJob
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+
+pytestmark = pytest.mark.slow
+TWO_WORKERS = "--nproc-per-node=2"
+HEAD = """
+import datetime, json, os, signal, time
+from rallypoint.worker import rounds
+import torch, torch.distributed as dist
+
+def say(what, rank=0, **details):
+    with open("said", "a") as file:
+        file.write(json.dumps(dict(what=what, node=os.environ["JOB_NODE"], rank=rank, **details)) + "\\n")
+
+def fail_once(round):
+    if round.rank == 1 and os.environ["RALLYPOINT_ROUND"] == "1":
+        raise ValueError("a fault of the test")
+
+model = torch.nn.Sequential(*(torch.nn.Linear(1, 1) for _ in range(8)))
+state = dict(model=model)
+"""
+
+
+def create_job(script, nodes, *options, backend=C10D, conf=""):
+    job = SurvivingJob(backend, nodes, *options, conf=conf)
+    job.write("train.py", HEAD + textwrap.dedent(script))
+    return job
+
+
+@pytest.mark.parametrize("conf", ["", "hook=off"])
+@isolated(400)
+def test_a_script_that_looks_for_its_rank_before_rounds_gets_it(conf):
+    script = """
+    say("rank", rank=int(os.environ.get("RANK", -1)))
+    for round in rounds(state, backend="gloo"):
+        with round:
+            say("place", rank=round.rank)
+    """
+    job = create_job(script, "2", conf=conf)
+    job.start("A")
+    job.says("A", "rallypoint: waiting")
+    job.start("B")
+    job.ends(A=0, B=0)
+    for node in "AB":
+        assert job.said("rank", node=node)[0]["rank"] == job.said("place", node=node)[0]["rank"]
+
+
+@isolated(400)
+def test_the_timeout_of_the_process_group_limits_neither_a_build_nor_the_saving_of_the_result():
+    script = """
+    time.sleep(12)
+    for round in rounds(state, backend="gloo", timeout=datetime.timedelta(seconds=10)):
+        with round:
+            fail_once(round)
+            time.sleep(12 * (round.rank == 0 and os.environ["RALLYPOINT_ROUND"] == "2"))
+    """
+    job = create_job(script, "1", TWO_WORKERS, "--max-restarts=1")
+    job.start("A")
+    job.ends(A=0)
+
+
+@isolated(400)
+def test_the_hand_over_does_not_end_the_start_up_for_hang_timeout():
+    script = """
+    for round in rounds(state, backend="gloo"):
+        with round:
+            time.sleep(8 * (round.rank == 0))
+            dist.barrier()
+    """
+    job = create_job(script, "1", TWO_WORKERS, "--max-restarts=0", conf="hang_timeout=3")
+    job.start("A")
+    job.ends(A=0)
+
+
+@isolated(400)
+def test_a_round_that_breaks_during_an_evaluation_leaves_no_model_in_that_mode():
+    script = """
+    model[0].eval()
+    for round in rounds(state, backend="gloo"):
+        with round:
+            say("modes", modes=[layer.training for layer in model[:2]])
+            model.eval()
+            dist.barrier()
+            fail_once(round)
+            dist.barrier()
+    """
+    job = create_job(script, "1", TWO_WORKERS)
+    job.start("A")
+    job.ends(A=0)
+    assert "keeping rank 0" in job.log("A")
+    assert [line["modes"] for line in job.said("modes")] == [[False, True]] * 4
+
+
+@isolated(400)
+def test_a_script_that_holds_its_loop_in_a_variable_and_leaves_it_too_early_does_not_succeed():
+    script = """
+    all_rounds = rounds(state, backend="gloo")
+    with next(all_rounds):
+        raise RuntimeError("gloo: Connection closed by peer")
+    """
+    job = create_job(script, "1", "--max-restarts=1")
+    job.start("A")
+    job.ends(A=1)
+    assert "its training is not finished" in job.log("A")
+
+
+@isolated(400)
+def test_a_script_without_a_state_gets_the_signal_on_which_it_saves():
+    script = """
+    signal.signal(signal.SIGTERM, lambda *_: (say("saved"), os._exit(1)))
+    for round in rounds(backend="gloo"):
+        with round:
+            say("begins")
+            for step in round.steps(10**9 * (round.world_size == 1)):
+                with round.commit():
+                    time.sleep(0.05)
+    """
+    job = create_job(script, "1:2")
+    job.start("A")
+    job.hears("begins")
+    job.start("B")
+    job.ends(A=0, B=0)
+    assert job.said("saved", node="A")
+
+
+@isolated(400)
+def test_a_standby_does_not_begin_with_a_checkpoint_that_it_has_loaded_in_advance():
+    script = """
+    loaded = os.path.exists("checkpoint")
+    say("built")
+    for round in rounds(state, backend="gloo"):
+        with round:
+            say("begins", has_loaded=loaded)
+            time.sleep(1000 * (os.environ["JOB_NODE"] == "A"))
+    """
+    job = create_job(script, "1", "--shutdown-timeout=3", backend="rallypoint-etcd3")
+    job.start("A")
+    job.hears("begins")
+    job.add_standby("B")
+    job.touch("checkpoint")
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(B=0)
+    assert [line["has_loaded"] for line in job.said("begins")] == [False, True]
+
+
+@isolated(400)
+def test_a_worker_that_raises_the_error_of_an_earlier_round_again_is_replaced():
+    """That is what the future of an asynchronous save does, if the script keeps it."""
+    script = """
+    error = RuntimeError("gloo: Connection closed by peer [127.0.0.1]:40072")
+    pending = None
+    for round in rounds(state, backend="gloo"):
+        with round:
+            if pending or os.environ["RALLYPOINT_ROUND"] == "1":
+                raise (pending := error)
+    """
+    job = create_job(script, "1", "--max-restarts=2")
+    job.start("A")
+    job.ends(A=0)
+
+
+@isolated(400)
+def test_a_worker_that_a_wrapper_has_started_is_not_kept():
+    """The wrapper would still have the variables of the first round."""
+    script = """
+    for round in rounds(state, backend="gloo"):
+        with round:
+            fail_once(round)
+    """
+    job = create_job(script, "1", TWO_WORKERS)
+    job.command = ["sh", "-c", f"{sys.executable} train.py && echo the wrapper ends in round $RALLYPOINT_ROUND"]
+    job.start("A")
+    job.ends(A=0)
+    assert job.log("A").count("the wrapper ends in round 2") == 2
+    assert "start Python with `exec`" in job.log("A")
+
+
+@isolated(400)
+def test_an_asynchronous_save_does_not_reach_into_the_next_round():
+    script = """
+    import threading, torch.distributed.checkpoint as dcp
+    is_writing = threading.Event()
+    class SlowWriter(dcp.FileSystemWriter):
+        def write_data(self, *arguments):
+            is_writing.set()
+            time.sleep(5)
+            say("written", round=os.environ["RALLYPOINT_ROUND"])
+            return super().write_data(*arguments)
+
+    for round in rounds(state, backend="gloo"):
+        with round:
+            if os.environ["RALLYPOINT_ROUND"] == "1":
+                dcp.async_save(model.state_dict(), storage_writer=SlowWriter("checkpoint"))
+                is_writing.wait()
+                if round.rank == 1:
+                    os.kill(os.getpid(), signal.SIGKILL)
+            dist.barrier()
+    """
+    job = create_job(script, "1", TWO_WORKERS, "--max-restarts=1")
+    job.start("A")
+    job.ends(A=0)
+    assert "keeping rank 0" in job.log("A")
+    assert [line["round"] for line in job.said("written")] == ["1"]
