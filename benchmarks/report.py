@@ -41,8 +41,8 @@ ENGLISH = {
     "`keep_workers` needs [a few changed lines in the script](docs/guides/survivors.md).",
     "head": "These are the seconds from a fault to the next step, for "
     "[Hugging Face's Trainer](examples/train_trainer.py) and [a plain script](examples/train.py) on 2 nodes with a "
-    "standby (median of {faults} faults). Both networks are tiny, with one layer of width 16, so the table shows only "
-    "what the launcher costs.",
+    "standby (median of {faults} faults; `make figures` on {cores} cores of {cpu}). "
+    "Both networks are tiny, with one layer of width 16, so the table shows only what the launcher costs.",
     "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. In the last two rows rallypoint is tuned, too, "
     "and all timeouts are {timeout_s} s. By default, it waits {default_timeout_s} s for a silent node and does not "
     "look for hangs. `preload` costs {mib} MiB per Trainer worker. "
@@ -53,7 +53,8 @@ CHINESE = {
     "故障发生在两次保存的正中间。作业有 2 个节点，另有一个备用节点（1 次故障；在 {cores} 核的 {cpu} 上运行 "
     "`make figures`）。`keep_workers` 需要[修改脚本中的几行](docs/guides/survivors.md)。",
     "head": "下表是从故障发生到完成下一步训练所需的秒数，分别使用 [Hugging Face Trainer](examples/train_trainer.py) 和"
-    "[普通脚本](examples/train.py)，共 2 个节点，另有一个备用节点（{faults} 次故障的中位数）。"
+    "[普通脚本](examples/train.py)，共 2 个节点，另有一个备用节点（{faults} 次故障的中位数；"
+    "在 {cores} 核的 {cpu} 上运行 `make figures`）。"
     "两个模型都极小，只有一层，宽度为 16，因此表中只反映启动器本身的开销。",
     "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。最后两行中 rallypoint 也已调优，"
     "超时均为 {timeout_s} 秒。默认情况下，它对无响应的节点等待 {default_timeout_s} 秒，且不检测 worker 是否卡住。"
@@ -190,6 +191,7 @@ def page(results: Results) -> str:
         default_timeout_s=DEFAULT_TIMEOUT_S,
         checkpoint_steps=plan.CHECKPOINT_STEPS,
         real_model_date=real_model.date,
+        real_model_cpu=real_model.origin().cpu,
         real_model=_real_model_table(real_model, ENGLISH),
         commit_ms=digits(1000 * kept["commit_s"]),
         commit_percent=digits(100 * kept["commit_s"] / kept["step_s"]),
@@ -214,7 +216,7 @@ def summary(results: Results, words: dict[str, str]) -> str:
     lines = [["", *COLUMNS], *([title, *cells[part]] for part, title in HEADLINES.items())]
     real = Results.load(TIME_LOST_RESULTS)
     top = words["real model"].format(steps=plan.CHECKPOINT_STEPS, cores=real.machine["cores"], cpu=real.origin().cpu)
-    head = words["head"].format(faults=plan.FAULTS)
+    head = words["head"].format(faults=plan.FAULTS, cores=results.machine["cores"], cpu=results.origin().cpu)
     foot = words["foot"].format(
         torch=str(results.versions.get("torch")).partition("+")[0],
         ft=results.versions.get(FT.name, ""),
