@@ -107,7 +107,8 @@ def a_worker_gets_one_signal_and_those_that_are_forwarded(stop: Stop, surveys: S
         sent, forwarded = sent + len(numbers), forwarded + len(survey.signals)
         assert sent <= 1 + forwarded
         if survey.workers:
-            assert sent or not (stop.is_forwarded or now >= 0.9 * stop.timeout_s)
+            is_due_at_once = stop.is_forwarded and not survey.workers[0].may_still_park
+            assert sent or not (is_due_at_once or now >= 0.9 * stop.timeout_s)
             assert stopping.SIGTERM in numbers or stopping.SIGTERM not in survey.signals
 
 
