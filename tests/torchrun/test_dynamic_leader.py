@@ -209,7 +209,9 @@ def test_nodes_take_over_from_a_dead_writer_long_before_its_window_ends(waits_fa
 @pytest.mark.parametrize("late", ["_collect", "_wait_for_writer"])
 @isolated(200)
 def test_a_late_reply_neither_lists_a_node_twice_nor_lets_it_write_by_itself(late):
+    """A node may come back when its batch has been written and the list is empty, so the entries are not counted."""
     size, proceed, failed = batch.MIN_NODES, getattr(Batcher, late), set()
+    append, repeated = TcpStore.append_and_count, []
     batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = batch.MAX_WINDOW_S = LONG
 
     def fails_once(batcher, *rest):
@@ -218,13 +220,18 @@ def test_a_late_reply_neither_lists_a_node_twice_nor_lets_it_write_by_itself(lat
             raise DistNetworkError("the store has not answered")
         return proceed(batcher, *rest)
 
-    append = mock.patch.object(TcpStore, "append_and_count", autospec=True, side_effect=TcpStore.append_and_count)
+    def notes_repetition(store, names, line, count):
+        if line.removeprefix("+").encode() in (store.read_many([names])[0] or b""):
+            repeated.append(line)
+        return append(store, names, line, count)
+
+    listing = mock.patch.object(TcpStore, "append_and_count", notes_repetition)
     with stage(C10D) as run, ThreadPoolExecutor(size) as pool:
         nodes = [run.make(nodes=(size, size), keep_alive_max_attempt=LONG) for _ in range(size)]
-        with mock.patch.object(Batcher, late, fails_once), append as listed:
+        with mock.patch.object(Batcher, late, fails_once), listing:
             assert sorted(pool.map(lambda node: node.next_rendezvous().rank, nodes)) == list(range(size))
         assert failed
-        assert (listed.call_count, changes_of_state(run)) == (size, 1)
+        assert (repeated, changes_of_state(run)) == ([], 1)
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
