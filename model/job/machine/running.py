@@ -239,6 +239,7 @@ def _take_news(phase: Running, news: News, node: NodeState, now: float) -> Ready
         phase = _with_timers(_with_me(phase, workers=SUCCEEDED), finished=now)
         return perform(phase, node, EnterExitBarrier(), reason="its workers have succeeded")
     if news.sign is not None:
+        phase = replace(phase, false_alarms=phase.false_alarms + news.may_have_changed)
         return enter(Evicting(phase, news.sign, now), node, "the neighbour's socket is gone")
     if news.may_have_changed:
         return _look(phase, node, alarms=1)

@@ -125,6 +125,8 @@ class NetworkProcess(Process):
         super().__init__(network.world, name, address)
         self.network = network
         self.request_times: list[float] = []
+        self.connect_times: list[float] = []
+        """When it has tried to open a connection."""
         self.inputs = 0
         """How often one of its sockets has had news for a thread."""
         self.input_waiters = WaitQueue()
@@ -449,6 +451,7 @@ def create_connection(address: tuple[str, int], timeout: float | None = None) ->
     if target == LOOPBACK:
         target = process.address
     deadline = world.now + (120 if timeout is None else timeout)
+    process.connect_times.append(world.now)
     task.sleep(LATENCY_S)
     while not network.carries(process.address, target, port):
         task.sleep(max(0.0, min(SYN_INTERVAL_S, deadline - world.now)))

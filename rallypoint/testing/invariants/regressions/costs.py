@@ -148,10 +148,12 @@ def nobody_spins(history: History, name: str) -> Iterator[str]:
     agent = simulation_of(history).agents[name]
     if agent.busy_loop_s > MAX_BUSY_LOOP_S:
         yield f"{name} has spent {agent.busy_loop_s:.1f} s in a busy loop"
-    times = agent.request_times if len(history.nodes) <= FEW_NODES else []
-    for first, last in zip(times, times[MAX_REQUESTS_PER_SECOND:], strict=False):
-        if last - first < 1:
-            yield f"{name} has sent {MAX_REQUESTS_PER_SECOND} requests within a second from {first:.1f} s on"
+    if len(history.nodes) > FEW_NODES:
+        return
+    for what, times in ("requests", agent.request_times), ("attempts to connect", agent.connect_times):
+        for first, last in zip(times, times[MAX_REQUESTS_PER_SECOND:], strict=False):
+            if last - first < 1:
+                yield f"{name} has made {MAX_REQUESTS_PER_SECOND} {what} within a second from {first:.1f} s on"
 
 
 class Milestone(NamedTuple):
