@@ -141,6 +141,17 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """``rallypoint-etcd-v2`` has the protocol of ``rallypoint-c10d`` and the store of ``rallypoint-etcd``.
+
+    So CI plays the agent's scenarios on those two, and runs only the generated and stored jobs on this backend.
+    """
+    parameters = getattr(item, "callspec", None)
+    is_scenario = item.path.parent.name in ("simulation", "agent")
+    if is_scenario and parameters and parameters.params.get("backend") == "rallypoint-etcd-v2":
+        item.add_marker(pytest.mark.slow)
+
+
 @pytest.hookimpl(trylast=True)  # after -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.xmlpath:  # `rallypoint review` counts a result only for the sources that it was made from.

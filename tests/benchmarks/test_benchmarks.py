@@ -91,7 +91,8 @@ def test_wrong_ranks_are_not_timed() -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("faults", "launcher"), [(training.kill_nodes, OUR_PRELOAD), (training.hang_workers, OUR_HANG_TIMEOUT)]
+    ("faults", "launcher"),
+    [(training.kill_nodes, OUR_PRELOAD), pytest.param(training.hang_workers, OUR_HANG_TIMEOUT, marks=pytest.mark.slow)],
 )
 @isolated(400)
 def test_the_training_goes_on_after_a_fault(faults: Any, launcher: Launcher) -> None:

@@ -62,7 +62,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     assert code == 0
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_bug_in_the_model_alone_is_found(clone):
     code, report, markdown = review(
         clone, ("model/register/operation.py", "client.unsure and rules.read_back", "False")
@@ -95,7 +95,7 @@ def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
     assert (code, verdicts(report, "tests")) == (1, {"not checked"})
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_change_of_a_driver_runs_the_tests_of_its_clause(clone):
     code, report, _ = review(clone, ("impl/etcd_rendezvous_backend.py", 'return "etcd-v2"', 'return "other"'))
     assert "B-NAME" in report["changes"][0]["clauses"]

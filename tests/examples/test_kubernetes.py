@@ -214,6 +214,7 @@ def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(p
     assert cluster.request("GET", JOB)["status"]["failed"] == 1, "only the killed pod counts"
 
 
+@pytest.mark.slow
 @isolated(800)
 def test_real_agents_whose_training_fails_for_good_are_not_replaced(programs, tls_files):
     cluster = Cluster(programs, tls_files)

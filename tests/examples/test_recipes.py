@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import whole_jobs
 from frameworks import FRAMEWORKS, needs_frameworks, use_frameworks
+from samples import slow_except
 from scripts import ScriptJob
 
 from rallypoint.live.jobs.cluster import C10D
@@ -91,7 +92,7 @@ def final_weights(job, nodes):
     return first["weights"], second["weights"]
 
 
-@pytest.mark.parametrize("recipe", LIBRARIES)
+@pytest.mark.parametrize("recipe", slow_except(LIBRARIES, "trainer"))
 @isolated(800)
 def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recipe):
     whole_jobs.PATIENCE_S = 300

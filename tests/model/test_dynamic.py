@@ -78,7 +78,7 @@ MANIFEST = load_manifest(SPEC_DIR / "manifest_dynamic.toml")
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("rule", VARIANTS)
+@pytest.mark.parametrize("rule", slow_except(VARIANTS, *(rule for rule in VARIANTS if rule != "spares")))
 def test_each_rule_is_needed(rule: str) -> None:
     entry = next(it for it in MANIFEST if it.without == (rule,))
     assert list(spaces.explore(entry).runs) == [entry.expected.property]

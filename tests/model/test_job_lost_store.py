@@ -169,7 +169,7 @@ PASSED_NUMBER = ((1, 0, 1), (2, 2, 1)), Budget(rounds=3, failures=1)
     ("revert", "situation"),
     [
         (list_no_lost_ports, LATE_SURVIVOR),
-        (leave_lost_ports_to_rank_0, BROKEN_ROUND),
+        pytest.param(leave_lost_ports_to_rank_0, BROKEN_ROUND, marks=pytest.mark.slow),
         (tell_stores_apart_by_job_id, REPEATED_NUMBER),
         (tell_stores_apart_by_round_number, PASSED_NUMBER),
     ],

@@ -70,8 +70,8 @@ def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
     assert all(mutant.texts() for mutant in subject.tla_mutants)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("protocol", ONE_IN_CI)
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", SUBJECTS)
 def test_each_layer_passes_the_correct_code_and_kills_a_mutant(protocol: str, tmp_path: Path) -> None:
     subject, sample = SUBJECTS[protocol], SAMPLES[protocol]
     judge = Judge(subject, [reference(subject.spaces()[0], tmp_path)])

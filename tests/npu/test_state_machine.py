@@ -4,6 +4,7 @@ import re
 
 import pytest
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, with_bug
+from samples import slow_except
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.cli.check.stateful import check_machine
@@ -12,7 +13,7 @@ from rallypoint.testing.handlers.machine import MACHINES, EtcdMachine
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.parametrize("name", MACHINES)
+@pytest.mark.parametrize("name", slow_except(MACHINES, "rallypoint-etcd"))
 def test_the_machine_holds_with_npu_workers(cann, name):
     [row] = check_machine(name, 2, 0, find_devices("npu", cann.devices)).rows
     assert row.verdict == "holds", row.detail

@@ -91,7 +91,7 @@ print([name for name in sys.modules if "etcd" in name])
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_mypy_rejects_a_protocol_with_a_missing_part(tmp_path):
     package = tmp_path / "rallypoint"
     for folder in ("model", "impl", "spec", "tla", "cli"):

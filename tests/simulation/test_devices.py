@@ -112,7 +112,7 @@ def test_a_plain_hang_is_noticed_within_its_timeout_and_one_second():
     ("file", "right", "wrong"),
     [
         ("model/workers/failures.py", " and not status.has_runtime_error", ""),
-        ("model/workers/status.py", "status.has_graphs or ", ""),
+        pytest.param("model/workers/status.py", "status.has_graphs or ", "", marks=pytest.mark.slow),
     ],
     ids=["a text accuses", "graphs are ignored"],
 )

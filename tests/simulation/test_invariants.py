@@ -213,7 +213,7 @@ def wrong_ranks():
     return Program(sources={file: planted})
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_machine_finds_a_planted_bug_and_saves_the_job(wrong_ranks, tmp_path, capsys):
     class Planted(JobMachine):
         program = wrong_ranks

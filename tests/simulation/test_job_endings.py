@@ -1,6 +1,7 @@
 """A job keeps its identity and its store, whichever request a newcomer or a lost reply meets."""
 
 import pytest
+from samples import slow_except
 from scripted_jobs import (
     C10D,
     ETCD,
@@ -244,7 +245,7 @@ def test_a_node_that_was_blocked_does_not_give_up_on_the_store_for_one_lost_repl
         assert "the store is lost" not in log_of(cluster, "H")
 
 
-@pytest.mark.parametrize("pause_s", [32, 62, 92])
+@pytest.mark.parametrize("pause_s", slow_except([32, 62, 92], 62))
 def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
     with punctual_cluster(JobSpec(ETCD3, 2, 2, 3)) as cluster:
         start(cluster, "AB", B=NodeSpec(finish_s=200))

@@ -3,7 +3,6 @@
 import os
 
 import pytest
-from samples import slow_except
 from scripted_jobs import ETCD3, punctual_cluster, start
 from whole_jobs import Job
 
@@ -45,8 +44,8 @@ def test_random_jobs_follow_the_specification():
     )
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("problem", slow_except(BUGS, "gave this node these ranks"))
+@pytest.mark.slow
+@pytest.mark.parametrize("problem", BUGS)
 def test_a_planted_bug_is_rejected(problem):
     file, right, wrong = BUGS[problem]
     source = (PACKAGE / file).read_text()

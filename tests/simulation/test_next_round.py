@@ -1,6 +1,7 @@
 """The next round waits for every member that lives and acts, and for nobody else."""
 
 import pytest
+from samples import slow_except
 from scripted_jobs import (
     C10D,
     ETCD3,
@@ -287,7 +288,7 @@ def test_a_round_that_breaks_while_it_starts_keeps_its_places_for_its_members(mi
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D, ETCD3))
 @pytest.mark.parametrize("last_call", ["1", "30"])
 def test_a_newcomer_that_is_paused_on_its_way_to_the_bench_stops_no_workers(backend, last_call):
     conf = {"last_call_timeout": last_call, "node_unit": "2", "outage_timeout": "15"}

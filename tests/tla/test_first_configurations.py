@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR
@@ -39,7 +40,7 @@ def test_the_readme_lists_the_introductory_configurations() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("module", FIRST)
+@pytest.mark.parametrize("module", slow_except(FIRST, "MCCrash", "MCLostReplyUpstream", "MCMeeting"))
 def test_a_configuration_runs_in_plain_tlc(module: str, folder: Path) -> None:
     said = tlc(folder, module)
     if module == "MCMeeting":

@@ -19,8 +19,10 @@ pytestmark = pytest.mark.ci
 CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_handover.toml")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONFIGS)
 def test_the_model_has_the_verdicts_of_the_manifest(name):
+    """CI ends with ``rallypoint explore``, which makes the same comparison."""
     assert spaces.explore(CONFIGS[name]).surprises() == []
 
 

@@ -20,9 +20,10 @@ from rallypoint.tla.tools.tlc import run
 CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_lifetime.toml")}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONFIGS)
 def test_the_model_has_the_verdicts_of_the_manifest(name):
+    """CI ends with ``rallypoint explore``, which makes the same comparison."""
     assert spaces.explore(CONFIGS[name]).surprises() == []
 
 
@@ -56,7 +57,7 @@ MISTAKES = {
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize("mistake", slow_except(MISTAKES, "a wait from the first request"))
 def test_a_mistake_in_the_agents_arithmetic_lets_two_rounds_run(mistake, monkeypatch):
     function, old, new = MISTAKES[mistake]
     source = textwrap.dedent(inspect.getsource(function)).removeprefix("@property\n")

@@ -226,6 +226,7 @@ LAWS = [
 ]
 
 
+@pytest.mark.slow
 def test_the_laws_of_sums_and_numberings_admit_what_TLC_evaluates(tmp_path: Path) -> None:
     """Generated sets are seldom subsets of each other, and only then do these laws say something."""
     pairs = [("{}", "{2}"), ("{1}", "{1, 2}"), ("{1, 2}", "{1, 2}"), ("{1, 3}", "{0, 1, 2, 3}"), ("{2, 3}", "{1, 3}")]

@@ -4,7 +4,6 @@ import json
 import sys
 
 import pytest
-from samples import slow_except
 
 from rallypoint.cli.main import main
 
@@ -31,7 +30,8 @@ def test_both_solvers_prove_all_of_meeting(tmp_path, capsys):
     assert f"{found['proved_by_both']} of {found['need_a_solver']}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", slow_except([name for name in proof.PROOFS if name != "meeting"], "etcd3"))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in proof.PROOFS if name != "meeting"])
 def test_cvc5_confirms_most_of_a_proof_and_refutes_nothing(name, tmp_path):
     code, found = prove(tmp_path, name)
     assert (code, found["failures"]) == (0, [])

@@ -3,6 +3,7 @@
 import contextlib
 
 import pytest
+from samples import slow_except
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
@@ -46,7 +47,7 @@ def check_that_job_outlives(stray, job):
     assert job.let_go(90) == {"A": 0, "B": 0}
 
 
-@pytest.mark.parametrize("backend", ["c10d", "etcd", "etcd-v2"])
+@pytest.mark.parametrize("backend", slow_except(["c10d", "etcd", "etcd-v2"], "etcd"))
 @isolated(600)
 def test_a_node_of_pytorch_gets_the_error(backend):
     with endpoint_for(backend) as endpoint:

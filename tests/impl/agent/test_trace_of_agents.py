@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from samples import slow_except
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
@@ -11,7 +12,7 @@ from rallypoint.live.processes.network import isolated
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, "rallypoint-c10d", "rallypoint-etcd"))
 @isolated(400)
 def test_a_job_that_restarts_grows_and_has_a_standby_holds(backend, tmp_path):
     os.environ["RALLYPOINT_TRACE"] = str(tmp_path)

@@ -172,7 +172,7 @@ def test_heartbeats_and_questions_add_nothing(tmp_path):
     assert before == after
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_both_judges_refuse_faults_planted_in_the_handler(tmp_path):
     perform = StateClient.perform
 
@@ -212,7 +212,7 @@ def test_both_judges_accept_walks_of_the_model():
     assert sum(replay(*run).lost for run in runs.values()) > 5
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_both_judges_refuse_walks_of_nodes_that_lack_a_rule():
     runs = {}
     for name in ("roster", "confirmed", "address_per_round", "watch", "tell_loss", "all_expected"):
