@@ -364,8 +364,8 @@ MayClose(i) == Host = {} \/ i \in Host \/ ~w[i].memory.has_joined \/ w[i].memory
 \* In a store that is not its own, a node believes only the recorded success of the job that it has seen running.
 HasMissedJob(i, phase, job) == w[i].memory.home # Incarnation /\ ~(phase = "succeeded" /\ job = w[i].memory.job)
 
-\* Only a mixed job succeeds without a recorded end.  But it leaves the record that the node has read before.
-HasLostRecord(i, phase, job) == phase \notin Ended /\ w[i].memory.job \notin {0, job}
+\* A success that etcd does not record is that of a mixed job only if a round's store has PyTorch's exit barrier.
+IsMixedSuccess(hasExitBarrier) == hasExitBarrier
 
 \* An agent that has stopped acting is left behind like a lost one.
 KeepsHeartbeat(pc) == pc \in Alive
@@ -782,7 +782,6 @@ FollowJob(i) ==
 
 \* A node without a place hears of an end: from the closed run, from the record of the job that it has seen running,
 \* or from a plan.  In the last two cases it closes the run, unless it has never joined and so may have any store.
-\* Left out is a node that finds etcd closed and has seen no job running.  It cannot tell a lost record from a mixed job.
 HearOfEnd(i) ==
     /\ MayLoseStore /\ w[i].pc \in {"queuing", "joining"} /\ Free
     /\ \E source \in {"run", "record", "plan"} :
@@ -790,7 +789,6 @@ HearOfEnd(i) ==
               outcome == IF source = "run" THEN store.closed ELSE Record.phase
               closes == source # "run" /\ (Host = {} \/ i \in Host \/ m.has_joined)
           IN  /\ outcome \in Ended
-              /\ source = "run" /\ Host = {} => m.job # 0
               /\ source = "record" => m.job = JobOf(Record.round)
               /\ source = "plan" => i \in store.intact
               /\ StopAs(i, Without(store, i), [w[i] EXCEPT !.pc = "shut out", !.memory =
@@ -803,14 +801,14 @@ CloseRun(i) ==
               [w[i] EXCEPT !.memory.closes = FALSE])
 
 \* It reads the record unless it has that already, and then the roster, without which it believes no recorded success.
-\* A closed run without a recorded end may be a mixed one.
+\* A closed run without a recorded end may be a mixed one.  No round of this module has an exit barrier.
 IsNotNeeded(i) ==
     LET m == w[i].memory
         phase == IF m.source = "record" THEN m.outcome ELSE Record.phase
         job == IF m.source = "record" THEN m.job ELSE JobOf(Record.round)
         hasRoster == Record.phase \in Ended /\ job = JobOf(Record.round)
     IN  /\ m.outcome # "failed"
-        /\ IF Host = {} THEN ~HasLostRecord(i, phase, job) ELSE ~HasMissedJob(i, phase, job)
+        /\ IF Host = {} THEN phase \in Ended \/ IsMixedSuccess(FALSE) ELSE ~HasMissedJob(i, phase, job)
         /\ IF phase \in Ended THEN phase = "succeeded" /\ hasRoster /\ IsOwnJob(i)
            ELSE m.source = "run" /\ m.outcome = "succeeded" /\ w[i].workers # "failed"
 ReadOutcome(i) ==

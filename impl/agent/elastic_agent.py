@@ -39,6 +39,7 @@ from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import AnyHandler, Handler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.job.driver import Driver, NodeSpec
+from rallypoint.impl.job.requests import EXIT_BARRIER_KEY
 from rallypoint.impl.workers.failures import with_root_cause
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.hangs import WorkerWatch
@@ -90,8 +91,6 @@ from rallypoint.model.workers.parking import is_restart_ordered
 from rallypoint.model.workers.stopping import plan_stop
 
 logger = logging.getLogger(__name__)
-
-EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 
 
 class _AgentSelector(LocalElasticAgent):

@@ -284,6 +284,10 @@ class Rendezvous(ABC, Generic[W]):
         """Return the store of the keys that outlive rounds. Its requests time out within seconds."""
 
     @abstractmethod
+    def has_round_key(self, key: str) -> bool:
+        """Return whether the store of any round of this closed run has the key. It may cost a request per round."""
+
+    @abstractmethod
     def _joined_hosts(self, worker: W) -> list[str]:
         """Return the hosts of the nodes that are known to have joined the round for which this node waits."""
 

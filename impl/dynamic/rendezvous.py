@@ -28,7 +28,7 @@ from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.dynamic.batch import Batcher
-from rallypoint.impl.dynamic.client import StateClient, StoreLocation, job_key, round_key
+from rallypoint.impl.dynamic.client import StateClient, StoreLocation, job_key, round_key, unavailable_on_error
 from rallypoint.impl.dynamic.kv import JobKeys, RoundStore
 from rallypoint.impl.dynamic.leader import LeaderClient
 from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
@@ -305,6 +305,11 @@ class DynamicRendezvous(Rendezvous[Worker]):
 
     def job_store(self) -> Store:
         return JobKeys(job_key(self._run_id), self._place.rounds)
+
+    def has_round_key(self, key: str) -> bool:
+        with self._translated_errors(), unavailable_on_error():
+            numbers = range(self._driver.client.recent_view().document.round, -1, -1)
+            return any(self._place.rounds.check([f"{round_key(self._run_id, number)}/{key}"]) for number in numbers)
 
     def job_bell(self) -> Bell | None:
         store = self._place.rounds

@@ -31,7 +31,7 @@ from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezv
 from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
-from rallypoint.impl.etcd.kv import AgentKeyValue
+from rallypoint.impl.etcd.kv import AgentKeyValue, KeyValue
 from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
@@ -187,6 +187,23 @@ class EtcdRendezvous(Rendezvous[Worker]):
         name = f"{self._directory}/job"
         return EtcdStore(AgentKeyValue(self._http, name), name, timedelta(seconds=POLL_TIMEOUT_S))
 
+    def has_round_key(self, key: str) -> bool:
+        client = EtcdV2(self._http, "")  # These requests are not the protocol's, so they stay out of its trace.
+
+        def ask(request: requests.Request) -> requests.Reply | None:
+            with self._translated_errors():
+                return client.perform(request, self._deadline_after(POLL_TIMEOUT_S))
+
+        listing = ask(requests.List(self.rules.root))
+        entries = listing.keys if isinstance(listing, requests.Listing) else ()
+        versions = [int(number) for entry in entries if (number := entry.rpartition("/v_")[2]).isdecimal()]
+        stores = (KeyValue(self._http, self._store_directory(version)) for version in sorted(versions, reverse=True))
+        names = (name for store in stores for name in store.names(key.encode()))
+        return any(isinstance(ask(requests.Get(name)), requests.Done) for name in names)
+
+    def _store_directory(self, version: int) -> str:
+        return f"{machine.version_directory(self.rules, version)}/kv"
+
     def round_nodes(self) -> tuple[str, ...]:
         owners = None if self._seen is None else docs.parse(self._seen).owners
         return tuple(owner for _, owner in owners or ())
@@ -296,7 +313,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
 
     @pytorch_errors()
     def setup_kv_store(self, rdzv_version: str | int) -> EtcdStore:
-        name = f"{machine.version_directory(self.rules, int(rdzv_version))}/kv"
+        name = self._store_directory(int(rdzv_version))
         store = EtcdStore(self._http if self.policy is None else AgentKeyValue(self._http, name), name)
         if self.policy is not None:  # Our agent holds the store for as long as its round lasts.
             store.unpin()

@@ -28,6 +28,7 @@ from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.transport.connections import OK, Stream
 from rallypoint.impl.transport.etcd3_http import (
     NOT_FOUND,
+    OUT_OF_RANGE,
     PRECONDITION,
     Answer,
     Etcd3Http,
@@ -176,6 +177,18 @@ class EtcdV3:
     def list_keys(self, prefix: str, deadline: float) -> list[str]:
         """Read the names of the keys below the prefix, without a watch. Raises as ``perform``."""
         return [node_of(found).key for found in self._read(prefix, deadline, keys_only=True).found]
+
+    def list_keys_as_of(self, key: str, prefix: str, deadline: float) -> list[str]:
+        """Like ``list_keys``, at the last write of ``key``. There are none if that key or that revision is gone."""
+        if not (found := self._read(key, deadline).found):
+            return []
+        fields = {**prefix_range(prefix), "keys_only": True, "revision": found[0].modified}
+        answer = self.http.call("/kv/range", fields, deadline)
+        if not isinstance(answer, Refusal):
+            return [node_of(it).key for it in answer.found]
+        if answer.code == OUT_OF_RANGE:
+            return []
+        raise refusal_error(answer, self.http.endpoint)
 
     def drop_watch(self) -> None:
         """End the watch, which may have missed events. The next request starts a new one."""

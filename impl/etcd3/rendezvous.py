@@ -219,6 +219,18 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             EtcdV3(self._http).renew(machine.Lease(name, 0), self._deadline_after(POLL_TIMEOUT_S))
         return EtcdStore(self._job_keys, name, timedelta(seconds=POLL_TIMEOUT_S))
 
+    def has_round_key(self, key: str) -> bool:
+        """The stores of the rounds expire long before the closed marker. Then etcd's history tells what they held."""
+        deadline, prefix = self._deadline_after(POLL_TIMEOUT_S), f"{self._directory}/kv3/"
+
+        def is_among(names: list[str]) -> bool:
+            return any(name.endswith(f"/k/{key}") for name in names)
+
+        with self._translated_errors():
+            if is_among(self._client.list_keys(prefix, deadline)):
+                return True
+            return is_among(self._client.list_keys_as_of(machine.closed_key(self.rules), prefix, deadline))
+
     def refuses_value(self, size: int) -> bool:
         """Ask etcd, because its limit may have been raised."""
         with contextlib.suppress(EtcdUnavailable, UnusableError):

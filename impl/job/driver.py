@@ -59,7 +59,7 @@ from rallypoint.model.job.machine.background import (
     feeds_watchdog,
     step_key_wait,
 )
-from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, RecordRead, Woken
+from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
 from rallypoint.model.job.machine.obeying import respond_while_waiting
 from rallypoint.model.job.machine.phases import Phase
 from rallypoint.model.job.machine.state import Ready, Setup
@@ -127,7 +127,6 @@ class Driver:
         self._ready = life.begin(setup)
         self._key_wait = KeyWait()
         self._record_while_waiting = Record()
-        self._first_job_id = ""
         self.ordered_exit: Problem | None = None
         """Why this driver has interrupted its agent, if it has."""
         self.connections.standby.on_record = self._obey_while_waiting
@@ -138,8 +137,6 @@ class Driver:
         """Tell the machine of the event, and go on until it has an action for the caller."""
         is_inside_join = isinstance(event, Asked)
         while True:
-            if isinstance(event, RecordRead):
-                self._note_job(event.record)
             last, link, now = self._ready, self._read_link(), time.monotonic()
             self._ready = ready = life.advance(last, event, link, now)
             self._trace.record_step(last, event, now, ready)
@@ -229,13 +226,8 @@ class Driver:
         fatal_exit = self._agent.find_fatal_exit() if workers == FAILED else None
         return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit)
 
-    def _note_job(self, record: Record) -> None:
-        if record.job_id and not self._first_job_id:
-            self._first_job_id = record.job_id
-
     def _obey_while_waiting(self, record: Record, job: JobStore) -> None:
         """This runs in the standby's thread, because the machine is blocked in its rendezvous."""
-        self._note_job(record)
         if self.ordered_exit is not None:
             return
         last, self._record_while_waiting = self._record_while_waiting, record
@@ -264,7 +256,6 @@ class Driver:
             rendezvous.lists_every_node,
             rendezvous.former_members,
             self.history.tally,
-            self._first_job_id,
         )
 
     def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:

@@ -29,6 +29,7 @@ from rallypoint.model.job.machine.actions import (
     PostRefusal,
     ReadClosed,
     ReadEvidence,
+    ReadExitBarrier,
     ReadLastRound,
     ReadLiving,
     ReadMarks,
@@ -51,6 +52,7 @@ from rallypoint.model.job.machine.actions import (
 from rallypoint.model.job.machine.events import (
     ClosedRead,
     Event,
+    ExitBarrierRead,
     HandlerAnswered,
     LastRoundRead,
     LivingRead,
@@ -69,6 +71,9 @@ from rallypoint.model.job.machine.events import (
 )
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.roster import Roster
+
+EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
+EXIT_COUNT_KEY = f"{EXIT_BARRIER_KEY}/num_members"  # PyTorch's barrier counts the nodes that have reached it here.
 
 
 def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous) -> Event | None:
@@ -156,6 +161,8 @@ def perform_on_run(action: RunAction, handler: AnyHandler) -> Event | None:
             return LivingRead(rendezvous.living_nodes())
         case ReadClosed():
             return ClosedRead(rendezvous.is_closed())
+        case ReadExitBarrier():
+            return ExitBarrierRead(rendezvous.has_round_key(EXIT_COUNT_KEY))
         case Leave():
             rendezvous.leave()
         case Expire(rendezvous_id):

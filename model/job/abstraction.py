@@ -44,6 +44,7 @@ from rallypoint.model.job.machine.actions import (
     MarkDead,
     MarkStopped,
     OpenWorkerStore,
+    ReadExitBarrier,
     ReadMembership,
     ReadPorts,
     ReadRecord,
@@ -64,6 +65,7 @@ from rallypoint.model.job.machine.events import (
     Done,
     Entered,
     Event,
+    ExitBarrierRead,
     Failed,
     JoinAbandoned,
     LastRoundRead,
@@ -296,10 +298,10 @@ def is_not_needed(rules: Rules, record: Record, launch: Launch, roster: Roster) 
 
 
 def remembering(agent: Agent, job_id: str, *, has_joined: bool, is_stranger: bool = False) -> NodeState:
-    """Return the state of a node without a place that has last seen this job running, and remembers no earlier one."""
+    """Return the state of a node without a place that has last seen this job running."""
     setup = _node(agent.rules).setup._replace(launch=agent.launch, store_outlives_job=not agent.is_on_tcp_store)
     link = Link(hosts_store=agent.hosts_store, has_joined=has_joined or None, is_stranger=is_stranger)
-    return NodeState(setup, link._replace(first_job_id=job_id), job_id=job_id)
+    return NodeState(setup, link, job_id=job_id)
 
 
 def closes_run(node: NodeState, problem: Problem) -> bool:
@@ -310,6 +312,8 @@ def closes_run(node: NodeState, problem: Problem) -> bool:
 def exits_with_zero(node: NodeState, problem: Problem, record: Record, roster: Roster) -> bool:
     """Does a node that has heard of the end in this way exit with 0, if it then finds this record and roster?"""
     ready = _settle(_feed(ShutOut(problem), node, RoundRead(record, roster)))
+    if ReadExitBarrier() in map(unwrap, ready.actions):  # No round of the model is mixed.
+        ready = _feed(ready.phase, ready.node, ExitBarrierRead(was_reached=False))
     return ready.phase == Reporting(ReturnResult(was_needed=False))
 
 

@@ -5,8 +5,7 @@ run in a step of its own, and rank 0 chooses the port after the plan is written.
 
 ``system.py`` names a round by a serial number, which stands for its id. The machine also needs the round's job and the
 number that the nodes see, and gets both from ``Store.rounds``. No lifetime of a listed port runs out here. The restart
-count and the suspect are those of the present store, and no standby acts as a witness of the lost round. On etcd, only
-a node that has seen a job running finds the run closed, because any other cannot tell a lost record from a mixed job.
+count and the suspect are those of the present store, and no standby acts as a witness of the lost round.
 """
 
 from __future__ import annotations
@@ -120,7 +119,7 @@ def hear_of_end(agent: Agent, store: Store, worker: Worker) -> Iterator[Memory]:
         return
     memory, record = worker.memory, _real_record(store, store.record.round)
     sources = {
-        "run": store.closed if agent.is_on_tcp_store or memory.job else "",
+        "run": store.closed,
         "record": record.phase if admission.has_job_ended(record, _id(memory.job), "") else "",
         "plan": record.phase if worker.id in store.intact else "",
     }

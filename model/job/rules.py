@@ -165,6 +165,13 @@ class Rules:
             mine, launches, came_late=came_late, ran_before=ran_before, finished_before=finished_before
         )
 
+    def is_mixed_success(self, has_exit_barrier: bool) -> bool:
+        """A success that etcd does not record is that of a mixed job, or its record is lost.
+
+        Only the nodes of a mixed round enter PyTorch's exit barrier, and its keys are lost together with the record.
+        """
+        return has_exit_barrier
+
     def blames_address(self, *, has_had_workers: bool, has_waited: bool) -> bool:
         """An unreachable rank 0 is a wrong configuration only for a node that has never reached one."""
         return has_waited and not has_had_workers

@@ -27,6 +27,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "store_host_leaves": lambda rules, record: record,
     "runs_other_command": lambda *_, **__: False,
     "why_another_job": lambda *_, **__: "",
+    "is_mixed_success": lambda *_: True,
     "round_size": lambda rules, available: min(available, rules.max_nodes),
     "may_follow": lambda *_: True,
     "proves_stop": lambda *_: True,

@@ -66,6 +66,15 @@ def test_all_members_can_read_a_signal_before_it_is_due(nodes, is_notified):
     assert is_notified or lead_s == LIMITS.announce_s or lead_s > limits.poll_interval_s(nodes)
 
 
+def test_a_step_of_version_7_replays_although_its_link_has_one_more_field():
+    setup = make_node().setup
+    last = life.begin(setup)
+    ready = life.advance(last, events.Entered(), Link("id"), 0.0)
+    step = recording.describe_step(last, events.Entered(), 0.0, ready)
+    stored = step._replace(link={"Link": [*step.link["Link"], "the first job"]})
+    assert list(recording.replay(Began(7, recording.to_json(setup)), [(1, stored)])) == [(1, events.Entered(), ready)]
+
+
 @pytest.mark.parametrize("flaw", ["none", "reason", "phase", "checksum", "event"])
 @pytest.mark.parametrize("line", [0, 2])
 @pytest.mark.parametrize("is_reachable", [False, True])

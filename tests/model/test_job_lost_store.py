@@ -95,7 +95,7 @@ def test_a_node_with_another_command_does_not_exit_with_0_when_the_store_ends(ru
 def test_a_node_with_another_command_does_not_exit_with_0_when_etcd_loses_the_ended_job(monkeypatch):
     config = Config(Rules(1, 1), 2, Budget(rounds=2, finishes=2, store_losses=1), others=(1,), ports=2)
     assert search(config, idle_exit_is_earned) is None
-    monkeypatch.setattr(ending, "_has_lost_record", lambda *_: False)
+    monkeypatch.setattr(Rules, "is_mixed_success", lambda *_: True)
     assert "LoseStore" in [step.action for step in search(config, idle_exit_is_earned)]
 
 

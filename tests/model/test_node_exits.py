@@ -88,6 +88,7 @@ def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, dou
         had_workers_failed=doubt == "failed workers",
     )
     play = Play(phases.Joining(), node, record=record, roster=Roster(MEMBERS, (LAUNCH,)))
+    play.script.answers[do.ReadExitBarrier] = events.ExitBarrierRead(was_reached=True)
     play.run(event=events.Failed(Problem(kind)))
     if phase == RUNNING or doubt == "predecessor":
         succeeds = kind is Trouble.CLOSED_AS_SUCCESS and doubt in ("none", "predecessor", "other command")
@@ -97,12 +98,19 @@ def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, dou
     assert not play.did(do.CloseRun)
 
 
-@pytest.mark.parametrize("first_read", ["", RECORD.job_id, "a lost job"])
-@pytest.mark.parametrize("record", [Record(), RECORD._replace(phase=RUNNING)])
-def test_a_success_without_a_recorded_end_is_that_of_a_mixed_job_unless_a_record_was_lost(record, first_read):
-    node = make_node(link={"first_job_id": first_read})
-    play = Play(phases.ShutOut(Problem(Trouble.CLOSED_AS_SUCCESS)), node, record=record).run()
-    assert play.trouble is (None if first_read in ("", record.job_id) else Trouble.CLOSED)
+@pytest.mark.parametrize(
+    ("answer", "trouble"),
+    [
+        (events.ExitBarrierRead(was_reached=True), None),
+        (events.ExitBarrierRead(was_reached=False), Trouble.CLOSED),
+        (events.Failed(OUTAGE), Trouble.UNREACHABLE),
+    ],
+)
+@pytest.mark.parametrize("record", [Record(), RECORD._replace(phase=RUNNING), RECORD._replace(phase=FAILED)])
+def test_a_success_that_etcd_does_not_record_counts_only_with_the_exit_barrier_of_a_mixed_job(record, answer, trouble):
+    node = make_node()._replace(predecessor=record)
+    shut_out = phases.ShutOut(Problem(Trouble.CLOSED_AS_SUCCESS))
+    assert Play(shut_out, node, record=record, answers={do.ReadExitBarrier: answer}).run().trouble is trouble
 
 
 @pytest.mark.parametrize("read", [None, SUCCEEDED, FAILED])

@@ -137,6 +137,7 @@ def use_v3(module, endpoint, root):
                 ("/kv/put", put),
                 ("/kv/range", {"key": key}),
                 ("/kv/range", {**everything, "keys_only": True, "min_mod_revision": revision}),
+                ("/kv/range", {**everything, "revision": max(base, revision + draw.randint(-5, 2))}),
                 ("/lease/grant", {"ID": lease, "TTL": 600}),
                 ("/lease/keepalive", {"ID": lease}),
                 ("/lease/revoke", {"ID": lease}),

@@ -316,6 +316,11 @@ class ReadClosed(RunAction):
 
 
 @dataclass(frozen=True)
+class ReadExitBarrier(RunAction):
+    """Look for PyTorch's exit barrier in the stores of all rounds. It is answered by ``ExitBarrierRead``."""
+
+
+@dataclass(frozen=True)
 class CloseRun(RunAction):
     """Close the run, so that waiting nodes learn of the end.
 

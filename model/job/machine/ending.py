@@ -11,6 +11,7 @@ from rallypoint.model.job.machine.actions import (
     AwaitNews,
     Log,
     RaiseError,
+    ReadExitBarrier,
     ReadRecord,
     ReadRound,
     Retried,
@@ -23,6 +24,7 @@ from rallypoint.model.job.machine.events import (
     Done,
     Entered,
     Event,
+    ExitBarrierRead,
     Failed,
     News,
     RecordRead,
@@ -107,6 +109,10 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
             return read(ReadRound(record, living=not node.setup.store_outlives_job, fates=True))
         case RoundRead(record):
             return _explain_closed_run(phase.problem, reconsider_predecessor(node, record), event)
+        case ExitBarrierRead(was_reached) if node.rules.is_mixed_success(was_reached):
+            return _exit_as_not_needed(node)
+        case ExitBarrierRead():
+            return _reject(node, f": {messages.MISSED_ROSTER}", "the store has lost the record")
         case Failed(Problem(Trouble.UNREACHABLE)) if (
             node.final_record is not None and node.final_record.phase == FAILED
         ):
@@ -130,11 +136,6 @@ def _has_missed_job(node: NodeState, record: Record) -> bool:
     return node.link.is_stranger and not (record.phase == SUCCEEDED and record.job_id == node.job_id)
 
 
-def _has_lost_record(node: NodeState, record: Record) -> bool:
-    """Only a mixed job succeeds without a recorded end. But it leaves the record that this node has read before."""
-    return record.phase not in ENDED and node.link.first_job_id not in ("", record.job_id)
-
-
 def _knows_own_store(node: NodeState) -> bool:
     """A node that has never tried to join cannot tell its job's TCPStore from that of the next job."""
     return node.setup.store_outlives_job or node.link.hosts_store or node.link.has_joined is not None
@@ -142,11 +143,6 @@ def _knows_own_store(node: NodeState) -> bool:
 
 def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> Ready:
     """A node exits with 0 only if the job that has succeeded is its own."""
-
-    def reject(why: str, reason: str) -> Ready:
-        closed = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed{why}")
-        return enter(Reporting(RaiseError(closed)), node, reason)
-
     record = found.record
     is_stale = record.job_id == node.predecessor.job_id and not node.came_late
     outcome = record.phase if record.phase in ENDED and not is_stale else ""
@@ -156,20 +152,19 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     node = node._replace(is_end_final=is_final)
     if outcome == FAILED:
         advice = ". A new job needs its own --rdzv-id" if node.came_late else ""
-        return reject(f": {messages.describe_end(record, found.roster, found.fates)}{advice}", "the job has failed")
+        summary = messages.describe_end(record, found.roster, found.fates)
+        return _reject(node, f": {summary}{advice}", "the job has failed")
     if problem.outcome == FAILED or not (outcome or problem.kind is Trouble.CLOSED_AS_SUCCESS):
         return enter(Reporting(RaiseError(problem)), node, "it has heard of a failure, or of no success")
     # The next job may have replaced a TCPStore while this node was held up or cut off.
     if not node.setup.store_outlives_job and _has_missed_job(node, record):
-        return reject(f": {messages.MISSED_OUTCOME}", "the store may be that of the next job")
-    if node.setup.store_outlives_job and _has_lost_record(node, record):
-        return reject(f": {messages.MISSED_ROSTER}", "the store has lost the record")
+        return _reject(node, f": {messages.MISSED_OUTCOME}", "the store may be that of the next job")
     # A success that seemed to be over may be the one for which the run was closed while this node started.
     has_succeeded = record.phase == SUCCEEDED
     if has_succeeded and not found.roster.members:
-        return reject(f": {messages.MISSED_ROSTER}", "the roster has ended with the store")
+        return _reject(node, f": {messages.MISSED_ROSTER}", "the roster has ended with the store")
     if not outcome and node.had_workers_failed:
-        return reject(", and the workers of this node have failed", "its own workers have failed")
+        return _reject(node, ", and the workers of this node have failed", "its own workers have failed")
     why = node.rules.why_another_job(
         node.setup.launch,
         found.roster.launches if has_succeeded else (),
@@ -179,7 +174,19 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     )
     if why:
         advice = "Give this job its own --rdzv-id (run_id in a LaunchConfig)"
-        return reject(f": a job has succeeded under this id, but {why}. {advice}", "it belongs to another job")
+        return _reject(node, f": a job has succeeded under this id, but {why}. {advice}", "it belongs to another job")
+    if node.setup.store_outlives_job and not has_succeeded:
+        read = Retried(ReadExitBarrier(), node.limits.join_s)
+        return perform(ShutOut(problem), node, read, reason="the job was mixed, or its record is lost")
+    return _exit_as_not_needed(node)
+
+
+def _reject(node: NodeState, why: str, reason: str) -> Ready:
+    closed = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed{why}")
+    return enter(Reporting(RaiseError(closed)), node, reason)
+
+
+def _exit_as_not_needed(node: NodeState) -> Ready:
     line = "the job has succeeded; this node is not needed. A new job needs its own --rdzv-id"
     return enter(Reporting(ReturnResult(was_needed=False)), node, "its job has succeeded").after(Log(line, "WARNING"))
 

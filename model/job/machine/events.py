@@ -179,6 +179,11 @@ class ClosedRead(Event):
 
 
 @dataclass(frozen=True)
+class ExitBarrierRead(Event):
+    was_reached: bool
+
+
+@dataclass(frozen=True)
 class OutcomeRejected(Event):
     outcome: str
 

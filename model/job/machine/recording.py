@@ -15,8 +15,9 @@ from rallypoint.model.job.machine import actions, events, life, state, updates, 
 from rallypoint.model.job.machine.actions import AwaitNews, ReadMembership, Trace, unwrap
 from rallypoint.model.job.machine.events import Event
 from rallypoint.model.job.machine.state import Ready
+from rallypoint.model.job.machine.values import Link
 
-VERSION = 7
+VERSION = 8
 """Raise it when the machine decides otherwise than in the last release, so that a replay of its steps may differ."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -74,6 +75,11 @@ def describe_step(last: Ready, event: Event, now: float, ready: Ready) -> Steppe
     )
 
 
+def _read_link(recorded: Stepped) -> Link | None:
+    """A link of version 7 has one more field at its end, which no longer exists."""
+    return recorded.link and Link(*from_json(recorded.link["Link"][: len(Link._fields)]))
+
+
 class ReplayError(Exception):
     """The machine makes a recorded step differently."""
 
@@ -84,10 +90,10 @@ def replay(began: Began, steps: Iterable[tuple[int, Stepped]]) -> Iterator[tuple
     try:
         last = life.begin(from_json(began.setup))
         for number, recorded in steps:
-            event, link = from_json(recorded.event), from_json(recorded.link) or last.node.link
+            event, link = from_json(recorded.event), _read_link(recorded) or last.node.link
             ready = life.advance(last, event, link, recorded.time)
             expected = describe_step(last, event, recorded.time, ready)
-            if expected._replace(reason=recorded.reason) != recorded:
+            if expected._replace(reason=recorded.reason, link=recorded.link) != recorded:
                 step = f"{expected.phase}, {list(expected.actions)}"
                 raise ReplayError(f"line {number}: the node's machine makes another step: {step}")
             if not life.may_follow(last.phase, ready.phase):

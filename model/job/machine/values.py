@@ -134,8 +134,6 @@ class Link(NamedTuple):
     """The nodes of this node's last rendezvous, if the store has lost that."""
     time_lost: Tally = Tally()
     """It goes into offers and messages, and no decision reads it."""
-    first_job_id: str = ""
-    """The first job whose record this node has read, in any of its threads."""
 
 
 class SaveStatus(Enum):

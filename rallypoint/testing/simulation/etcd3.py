@@ -21,6 +21,7 @@ MAX_TXN_OPS = 128
 _NO_LEASE = 404, 5, "etcdserver: requested lease not found"
 _LEASE_EXISTS = 400, 9, "etcdserver: lease already exists"
 _TOO_MANY_OPERATIONS = 400, 3, "etcdserver: too many operations in txn request"
+_FUTURE_REVISION = 400, 11, "etcdserver: mvcc: required revision is a future revision"
 _NO_SPACE = 429, 8, "etcdserver: mvcc: database space exceeded"
 
 
@@ -108,7 +109,7 @@ class V3Api:
         return {}
 
     def _read(self, fields: Fields) -> Fields:
-        nodes = self._nodes_in(fields)
+        nodes = self._past_nodes_in(fields) if fields.get("revision") else self._nodes_in(fields)
         shown = [node for node in nodes if node.modified >= int(fields.get("min_mod_revision", 0))]
         if fields.get("keys_only"):
             shown = [node._replace(value="") for node in shown]
@@ -118,6 +119,16 @@ class V3Api:
         low, high = _key_range(fields)
         nodes = self.store.nodes
         return nodes[bisect_left(nodes, (low,)) : bisect_left(nodes, (high,))]
+
+    def _past_nodes_in(self, fields: Fields) -> Sequence[model.Node]:
+        (low, high), revision = _key_range(fields), int(fields["revision"])
+        if revision > self.store.revision:
+            raise _RefusedError(*_FUTURE_REVISION)
+        last = {key: event for written, key, event in self._history if written <= revision and low <= key < high}
+        present = ((key, event["kv"]) for key, event in sorted(last.items()) if "type" not in event)
+        return [
+            model.Node(key, it["value"], it["create_revision"], it["mod_revision"], it["lease"]) for key, it in present
+        ]
 
     def _transact(self, fields: Fields) -> Fields:
         """Reads see all writes of their transaction. The product puts them last."""
