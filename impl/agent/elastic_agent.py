@@ -229,8 +229,7 @@ class RallypointAgent(_AgentSelector):
         group, self._handover = self.get_worker_group(), None
         if self._keeper.is_enabled:
             select_device = getattr(self, "_set_local_rank_env", None)
-            with self._signals.deferred():
-                self._keeper.start_in_advance(advance_commands(group.spec, self._handler, select_device))
+            self._keeper.allow_start_in_advance(advance_commands(group.spec, self._handler, select_device))
         self._initialize_workers(group)
         while not isinstance(self._handover, ReturnResult | RaiseError):
             if isinstance(self._handover, RestartWorkers):
@@ -291,6 +290,9 @@ class RallypointAgent(_AgentSelector):
                 barrier(info.store, info.world_size, EXIT_BARRIER_KEY, self._exit_barrier_timeout)
         return None
 
+    def start_workers_in_advance(self) -> None:
+        self._keeper.start_in_advance()
+
     def has_guard_struck(self) -> bool:
         return (workers := self._workers) is not None and workers.processes.has_expired
 
@@ -343,6 +345,7 @@ class RallypointAgent(_AgentSelector):
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         spec, hang_timeout = worker_group.spec, self._handler.options.hang_timeout
+        self._keeper.forbid_start_in_advance()
         self._signals.check()
         with self._signals.deferred(), ExitStack() as replacements:
             processes = WorkerProcesses(self._guard)

@@ -57,6 +57,7 @@ from rallypoint.model.job.machine.background import (
     KeyWait,
     decide_on_heartbeat,
     feeds_watchdog,
+    starts_workers_in_advance,
     step_key_wait,
 )
 from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
@@ -91,6 +92,9 @@ class Agent(Protocol):
 
     def wait_for_workers(self, seconds: float, alarms: Sequence[int], *, is_job_ending: bool) -> str:
         """Wait until a worker ends or a descriptor is readable, and return RUNNING, SUCCEEDED or FAILED."""
+
+    def start_workers_in_advance(self) -> None:
+        """Do so if the node keeps its workers, and has had none yet. The standby's thread calls this."""
 
     def has_guard_struck(self) -> bool: ...
 
@@ -232,6 +236,8 @@ class Driver:
             return
         last, self._record_while_waiting = self._record_while_waiting, record
         node = self._ready.node._replace(link=self._read_link())
+        if starts_workers_in_advance(record):
+            self._agent.start_workers_in_advance()
         answer, problem = respond_while_waiting(node, last, record, is_interruptible=self._agent.is_interruptible())
         if answer is not None:
             with suppress(*EXPECTED_ERRORS):

@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
 from rallypoint.impl.workers.hooks import CREDENTIALS
@@ -54,6 +54,7 @@ def _open_channel() -> socket.socket | None:
 
 
 class _NextRound(NamedTuple):
+    command: list[str]
     environment: dict[str, str]
     changes: dict[str, str | None]
     outputs: list[int]
@@ -67,8 +68,8 @@ class AgentLink:
         self.has_begun = False
         """Whether the script has got its round."""
         self._interrupt: Callable[[], None] = lambda: None
-        self.first_environment: dict[str, str] | None = None
-        """That of its first round while this lasts, if the process was started in advance."""
+        self._round: _NextRound | None = None
+        """Its present round, unless the process was started for that round."""
         self._is_closed = False
         self._answers: queue.SimpleQueue[_NextRound | None] = queue.SimpleQueue()
         self._socket = connection
@@ -76,22 +77,25 @@ class AgentLink:
         self._thread = threading.Thread(target=self._listen, name="rallypoint-rounds", daemon=True)
         self._thread.start()
 
+    @property
+    def was_started_before_round(self) -> bool:
+        return self._round is not None
+
     def await_first_round(self) -> None:
         """A process that was started in advance may have waited for days. If its code has changed, it starts again."""
         mtimes = {path: _read_mtime(path) for path in _list_module_files()}
-        if (round := self._answers.get()) is None:
+        if not self._await_round():
             os._exit(1)
-        self.first_environment = round.environment
-        _enter(round)
         if changed := next((path for path, mtime in mtimes.items() if _read_mtime(path) != mtime), ""):
             self.start_anew(f"{changed} has changed")
 
     def start_anew(self, reason: str) -> NoReturn:
-        """Replace a process that was started in advance, and is still in its first round."""
-        assert self.first_environment is not None
-        tell(f"rank {self.first_environment['RANK']} starts anew: {reason}")
+        """Replace a process that was started before its round by what the agent would have started for it."""
+        assert self._round is not None
+        command, environment = self._round.command, self._round.environment
+        tell(f"rank {environment['RANK']} starts anew: {reason}")
         os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
-        os.execve(sys.executable, sys.orig_argv, self.first_environment)
+        os.execvpe(command[0], command, environment)
 
     def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
         """Orders come only after this. The thread calls ``interrupt`` to break the round."""
@@ -101,10 +105,7 @@ class AgentLink:
     def park(self, word: Word) -> bool:
         """Wait for the next round, and take its variables. Return False if the agent dismisses this worker."""
         self._say(word)
-        self.first_environment = None
-        if (round := self._answers.get()) is not None:
-            _enter(round)
-        return round is not None
+        return self._await_round()
 
     def close(self) -> None:
         self._is_closed = True
@@ -112,6 +113,12 @@ class AgentLink:
             self._socket.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         self._socket.close()
+
+    def _await_round(self) -> bool:
+        self._round = self._answers.get()
+        if self._round is not None:
+            _enter(self._round)
+        return self._round is not None
 
     def _say(self, word: Word) -> None:
         with suppress(OSError):
@@ -129,11 +136,12 @@ class AgentLink:
             if not self._is_closed:  # No handler or ``finally`` block of the script may save an outdated state.
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    def _obey(self, message: str | list[dict[str, str]], outputs: list[int]) -> None:
+    def _obey(self, message: str | list[Any], outputs: list[int]) -> None:
         """Orders of the last round cannot reach the next one, because this thread takes both in turn."""
         if isinstance(message, list):
             self.is_asked_to_leave = self.is_interrupted = self.has_begun = False
-            self._answers.put(_NextRound(message[0], {**message[1]}, outputs))
+            command, environment, changes = message
+            self._answers.put(_NextRound(command, environment, changes, outputs))
         elif Fate(message) is Fate.DISMISS:
             self._answers.put(None)
         else:

@@ -190,8 +190,8 @@ class Member:
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
         is_held = self._meeting.arrive(holds_state=self.version != FRESH)
         if agent is not None and self._state:
-            is_early = agent.first_environment is not None
-            if must_build_again(_read_round(), was_started_in_advance=is_early, does_anybody_hold_state=is_held):
+            is_early = agent.was_started_before_round
+            if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_held):
                 agent.start_anew("no worker holds a state, and this one has built its own before the round")
         self._meeting.await_all("ready")
 

@@ -1,8 +1,8 @@
 """The agent's end of the connection to a worker that runs ``rounds``. ``impl/rounds/link.py`` is the other end.
 
-Each message is one packet of JSON. The agent sends the value of a ``Fate``, or the next round's variables together
-with the descriptors for standard output and standard error. The worker sends its ``Word`` when its script calls
-``rounds``, and when it parks.
+Each message is one packet of JSON. The agent sends the value of a ``Fate``, or the next round's command and variables
+together with the descriptors for standard output and standard error. The worker sends its ``Word`` when its script
+calls ``rounds``, and when it parks.
 """
 
 from __future__ import annotations
@@ -60,11 +60,16 @@ class Channel:
                 self._connection.send(json.dumps(fate.value).encode(), socket.MSG_NOSIGNAL)
 
     def begin_round(
-        self, environment: Mapping[str, str], changes: Mapping[str, str | None], outputs: Sequence[int]
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        changes: Mapping[str, str | None],
+        outputs: Sequence[int],
     ) -> None:
         """A process that has not reached ``rounds`` yet gets its round in a later ``receive``."""
         self.word = Word(self.word.is_listening, lacks_state=self.word.lacks_state)
-        self._unsent_round = json.dumps([dict(environment), dict(changes)]).encode(), list(map(os.dup, outputs))
+        message = json.dumps([list(map(str, command)), dict(environment), dict(changes)])
+        self._unsent_round = message.encode(), list(map(os.dup, outputs))
         self.receive()
 
     def forget_process(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import subprocess
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -31,6 +32,8 @@ class Keeper:
         self._parked: dict[int, _Parked] = {}
         self._environments: dict[int, Mapping[str, str]] = {}
         """What each local rank's process was last given."""
+        self._advance_commands: Sequence[Command] = ()
+        self._advance_lock = threading.Lock()
 
     @property
     def is_enabled(self) -> bool:
@@ -39,11 +42,24 @@ class Keeper:
     def environment(self, local_rank: int) -> dict[str, str]:
         return {CHANNEL_VARIABLE: self.channels[local_rank].address} if self.is_enabled else {}
 
-    def start_in_advance(self, commands: Sequence[Command]) -> None:
-        """Let the script run up to ``rounds`` before this node's first round.
+    def allow_start_in_advance(self, commands: Sequence[Command]) -> None:
+        self._advance_commands = commands
 
-        A script that never calls it would train without a rank, so its source must show that it does.
-        """
+    def start_in_advance(self) -> None:
+        """If that is still allowed, let the script run up to ``rounds``. Any thread may call this."""
+        if self._advance_commands:
+            with self._advance_lock:
+                self._start(self._advance_commands)
+                self._advance_commands = ()
+
+    def forbid_start_in_advance(self) -> None:
+        """After this, no other thread starts a process or gives the guard an order."""
+        if self._advance_commands:
+            with self._advance_lock:
+                self._advance_commands = ()
+
+    def _start(self, commands: Sequence[Command]) -> None:
+        """A script that never calls ``rounds`` would train without a rank, so its source must show that it does."""
         inherited = {name: value for name, value in os.environ.items() if name not in ROUND_VARIABLES.split()}
         for local_rank, command in enumerate(commands):
             environment = {**inherited, **command.variables, **self.environment(local_rank)}
@@ -79,7 +95,7 @@ class Keeper:
             if os.waitid(os.P_PID, parked.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
                 guard.mark_by_environment(parked.process.pid, environment)
                 parked.kernel_kill.cancel()
-                channel.begin_round(environment, find_changes(before, environment), outputs)
+                channel.begin_round(words, environment, find_changes(before, environment), outputs)
                 return parked.process
             _end(parked)
             problem = f"its process has ended with exit code {parked.process.returncode} while it waited for a round"
@@ -89,6 +105,7 @@ class Keeper:
 
     def close(self) -> None:
         """A parked worker gets SIGKILL, because a handler or a ``finally`` block might save its outdated state."""
+        self.forbid_start_in_advance()
         if self._parked:
             self._guard.tell("round", 0)  # Other processes may get these ids.
         while self._parked:

@@ -54,9 +54,13 @@ def plan_handover(claims: Sequence[Claim]) -> HandoverPlan:
     return HandoverPlan(source, newest, frozenset(range(len(claims))) - holders, number, claims[0].nonce)
 
 
-def must_build_again(round: int, *, was_started_in_advance: bool, does_anybody_hold_state: bool) -> bool:
-    """Without a holder, a fresh state wins. One that was built in advance may have loaded an outdated checkpoint."""
-    return was_started_in_advance and round > 1 and not does_anybody_hold_state
+def must_build_again(*, was_started_before_round: bool, does_anybody_hold_state: bool) -> bool:
+    """Without a holder, a fresh state wins, and it may come from a checkpoint.
+
+    While a process waited for this round, others may have trained and written a newer one. Nothing can rule that out:
+    the store may have lost their rounds, and another job may have used the same checkpoints.
+    """
+    return was_started_before_round and not does_anybody_hold_state
 
 
 def commit(version: Version, handover: HandoverPlan, step: int) -> Version:

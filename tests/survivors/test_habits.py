@@ -38,20 +38,22 @@ def create_job(script, nodes, *options, backend=C10D, conf=""):
 
 @pytest.mark.parametrize("conf", ["", "hook=off"])
 @isolated(400)
-def test_a_script_that_looks_for_its_rank_before_rounds_gets_it(conf):
+def test_a_standby_that_looks_for_its_rank_before_rounds_gets_it(conf):
     script = """
+    say("built")
     say("rank", rank=int(os.environ.get("RANK", -1)))
-    for round in rounds(state, backend="gloo"):
+    for round in rounds(backend="gloo"):
         with round:
-            say("place", rank=round.rank)
+            say("begins")
+            time.sleep(1000 * (os.environ["JOB_NODE"] == "A"))
     """
-    job = create_job(script, "2", conf=conf)
+    job = create_job(script, "1", "--shutdown-timeout=3", backend="rallypoint-etcd3", conf=conf)
     job.start("A")
-    job.says("A", "rallypoint: waiting")
-    job.start("B")
-    job.ends(A=0, B=0)
-    for node in "AB":
-        assert job.said("rank", node=node)[0]["rank"] == job.said("place", node=node)[0]["rank"]
+    job.hears("begins")
+    job.add_standby("B")
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(B=0)
+    assert {line["rank"] for line in job.said("rank", node="B")} == {0}
 
 
 @isolated(400)
@@ -88,6 +90,8 @@ def test_a_round_that_breaks_during_an_evaluation_leaves_no_model_in_that_mode()
     for round in rounds(state, backend="gloo"):
         with round:
             say("modes", modes=[layer.training for layer in model[:2]])
+            with round.commit():  # A worker without a commit would start anew.
+                pass
             model.eval()
             dist.barrier()
             fail_once(round)
@@ -133,26 +137,6 @@ def test_a_script_without_a_state_gets_the_signal_on_which_it_saves():
 
 
 @isolated(400)
-def test_a_standby_does_not_begin_with_a_checkpoint_that_it_has_loaded_in_advance():
-    script = """
-    loaded = os.path.exists("checkpoint")
-    say("built")
-    for round in rounds(state, backend="gloo"):
-        with round:
-            say("begins", has_loaded=loaded)
-            time.sleep(1000 * (os.environ["JOB_NODE"] == "A"))
-    """
-    job = create_job(script, "1", "--shutdown-timeout=3", backend="rallypoint-etcd3")
-    job.start("A")
-    job.hears("begins")
-    job.add_standby("B")
-    job.touch("checkpoint")
-    job.send_signal("A", signal.SIGTERM)
-    job.ends(B=0)
-    assert [line["has_loaded"] for line in job.said("begins")] == [False, True]
-
-
-@isolated(400)
 def test_a_worker_that_raises_the_error_of_an_earlier_round_again_is_replaced():
     """That is what the future of an asynchronous save does, if the script keeps it."""
     script = """
@@ -160,6 +144,8 @@ def test_a_worker_that_raises_the_error_of_an_earlier_round_again_is_replaced():
     pending = None
     for round in rounds(state, backend="gloo"):
         with round:
+            with round.commit():  # A worker without a commit would start anew.
+                pass
             if pending or os.environ["RALLYPOINT_ROUND"] == "1":
                 raise (pending := error)
     """
@@ -198,6 +184,8 @@ def test_an_asynchronous_save_does_not_reach_into_the_next_round():
 
     for round in rounds(state, backend="gloo"):
         with round:
+            with round.commit():  # A worker without a commit would start anew.
+                pass
             if os.environ["RALLYPOINT_ROUND"] == "1":
                 dcp.async_save(model.state_dict(), storage_writer=SlowWriter("checkpoint"))
                 is_writing.wait()

@@ -17,7 +17,7 @@ from rallypoint.model.job.machine.actions import Action, DismissSign, MarkDead, 
 from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRead
 from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Phase, StandingAside, Starting
 from rallypoint.model.job.machine.values import Link, Witness
-from rallypoint.model.job.record import ACTIVE
+from rallypoint.model.job.record import ACTIVE, ENDED, Record
 from rallypoint.model.job.rules import Rules
 
 
@@ -47,6 +47,11 @@ def step_standby(state: StandbyState, event: Event, now: float) -> tuple[Standby
                 neighbour = Neighbour(members.index(member), member, member.host, member.liveness_port)
                 return state, (WatchNeighbour(neighbour),)
     return state, ()
+
+
+def starts_workers_in_advance(record: Record) -> bool:
+    """That pays only in a running job. If no worker can hand them its state, they have to build theirs again."""
+    return bool(record.round_id) and record.phase not in ENDED
 
 
 def feeds_watchdog(phase: Phase, *, is_inside_join: bool) -> bool:
