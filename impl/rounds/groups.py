@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import threading
@@ -19,7 +20,8 @@ from torch.distributed.constants import default_pg_timeout
 
 from rallypoint.impl.rounds.sockets import RoundSockets
 
-COMMUNICATING_FILES = ("/torch/distributed/checkpoint/", "/torch/distributed/distributed_c10d.py")
+SAVING_FILES = ("/torch/distributed/checkpoint/",)
+COMMUNICATING_FILES = (*SAVING_FILES, "/torch/distributed/distributed_c10d.py")
 THREAD_POLL_S = 0.05
 DTENSOR_CACHES = (
     "_C._clear_DTensor_sharding_propagator_cache",
@@ -79,7 +81,7 @@ class Groups:
 
     def destroy(self) -> None:
         """Leave nothing that could communicate, or disturb the next round. Raises if the device is broken."""
-        _await_other_threads()
+        _await_other_threads(COMMUNICATING_FILES)
         if dist.is_initialized():
             dist.destroy_process_group()
         self._sockets.shut_down()  # The script may still refer to a group, as its DistributedDataParallel does.
@@ -96,19 +98,29 @@ class Groups:
             raise dist.DistNetworkError("a collective was aborted, so its result is void")
 
 
-def _await_other_threads() -> None:
+def await_saves() -> None:
+    """An asynchronous save ends with collectives, so its checkpoint would stay incomplete without the groups."""
+    _await_other_threads(SAVING_FILES)
+
+
+def _await_other_threads(files: Sequence[str]) -> None:
     """An asynchronous save would otherwise be cut short, or make its next collective in the next round's group."""
     deadline = time.monotonic() + default_pg_timeout.total_seconds()
-    while _is_another_thread_communicating():
+    while any(part in file for file in _list_files_of_other_threads() for part in files):
         if time.monotonic() > deadline:
             raise TimeoutError("a thread still saves or communicates, so this worker cannot leave its round")
         time.sleep(THREAD_POLL_S)
 
 
-def _is_another_thread_communicating() -> bool:
-    tops = (top for thread, top in sys._current_frames().items() if thread != threading.get_ident())
-    files = {frame.f_code.co_filename for top in tops for frame, _ in traceback.walk_stack(top)}
-    return any(part in file for file in files for part in COMMUNICATING_FILES)
+def _list_files_of_other_threads() -> set[str]:
+    if was_enabled := gc.isenabled():  # CPython 3.11 can deadlock if it collects garbage while it lists the frames.
+        gc.disable()
+    try:
+        tops = [top for thread, top in sys._current_frames().items() if thread != threading.get_ident()]
+    finally:
+        if was_enabled:
+            gc.enable()
+    return {frame.f_code.co_filename for top in tops for frame, _ in traceback.walk_stack(top)}
 
 
 def _forget_device_meshes() -> None:

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from rallypoint.impl.rounds import link, transfer
-from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.groups import Groups, await_saves
 from rallypoint.impl.rounds.meeting import Meeting
 from rallypoint.impl.rounds.mistakes import ScriptCheck
 from rallypoint.impl.workers.failures import read_symptom
@@ -124,6 +124,7 @@ class Member:
             raise RuntimeError("the script has destroyed the round's process group: leave that to rounds")
         try:
             if not self._is_round_over:
+                await_saves()
                 self._meeting.await_all("finished")
             self._vote()
             if self._is_round_over:

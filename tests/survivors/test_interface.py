@@ -1,9 +1,12 @@
 """``rounds`` in a single process without an agent, and the copy of a state."""
 
+import gc
 import io
 import os
 import subprocess
 import sys
+import threading
+import time
 import weakref
 from contextlib import redirect_stderr
 
@@ -12,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from rallypoint.impl.rounds import transfer
+from rallypoint.impl.rounds.groups import Groups
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds
 
@@ -41,6 +45,38 @@ def test_without_an_agent_there_is_one_round_which_can_resume_from_a_checkpoint(
                     steps.append(step)
     assert (steps, round.step) == ([7, 8, 9], 10)
     assert not dist.is_initialized()
+
+
+@isolated(120)
+def test_the_end_of_the_loop_does_not_cut_an_asynchronous_save_short(tmp_path):
+    import torch.distributed.checkpoint as dcp
+
+    is_writing = threading.Event()
+
+    class SlowWriter(dcp.FileSystemWriter):
+        def write_data(self, *arguments):
+            is_writing.set()
+            time.sleep(1)
+            return super().write_data(*arguments)
+
+    for round in alone():
+        with round:
+            save = dcp.async_save({"weights": torch.ones(1)}, storage_writer=SlowWriter(tmp_path))
+            is_writing.wait()
+    assert save.exception() is None
+    assert (tmp_path / ".metadata").exists()
+
+
+@isolated(120)
+def test_a_collection_of_garbage_does_not_block_a_worker_that_leaves_its_round():
+    """CPython 3.11 holds a lock while it lists the frames of the threads, and needs it to free a thread's data."""
+    for _ in range(8):
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+    groups = Groups()
+    gc.callbacks.append(lambda *_: threading.local() and None)
+    gc.set_threshold(1, 10**9)
+    groups.destroy()
+    assert gc.isenabled()
 
 
 def forget_the_block(round):
