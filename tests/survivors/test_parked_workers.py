@@ -32,7 +32,8 @@ def test_a_worker_that_has_parked_fails_with_its_own_error_if_no_restart_is_left
     job.order("A", "step", LOSE_PEER)
     job.ends(A=1)
     assert job.processes("A") == 1
-    assert "rank 0 has failed with exit code 1: RuntimeError: gloo: Connection closed by peer" in job.log("A")
+    report = job.log("A").partition("rank 0 has failed with exit code 1")[2].partition("rallypoint: ")[0]
+    assert "RuntimeError: gloo: Connection closed by peer" in report, job.log("A")
     assert not job.said("done")
 
 
