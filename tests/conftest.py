@@ -144,10 +144,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """``rallypoint-etcd-v2`` has the protocol of ``rallypoint-c10d`` and the store of ``rallypoint-etcd``.
 
-    So CI plays the agent's scenarios on those two, and runs only the generated and stored jobs on this backend.
+    So CI plays the agent's scenarios on those two, and only those that reach code of its own on this backend.
     """
     parameters = getattr(item, "callspec", None)
-    is_scenario = item.path.parent.name in ("simulation", "agent")
+    has_own_code = item.path.name == "test_lost_etcd_data.py"
+    is_scenario = item.path.parent.name in ("simulation", "agent") and not has_own_code
     if is_scenario and parameters and parameters.params.get("backend") == "rallypoint-etcd-v2":
         item.add_marker(pytest.mark.slow)
 

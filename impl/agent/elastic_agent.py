@@ -36,10 +36,9 @@ from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, re
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.version import VERSION
 from rallypoint.impl.core.errors import UnhealthyNodeError
-from rallypoint.impl.core.handler import AnyHandler, Handler
+from rallypoint.impl.core.handler import EXIT_BARRIER_KEY, AnyHandler, Handler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.job.driver import Driver, NodeSpec
-from rallypoint.impl.job.requests import EXIT_BARRIER_KEY
 from rallypoint.impl.workers.failures import with_root_cause
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.hangs import WorkerWatch

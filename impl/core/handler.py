@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Generic, TypeAlias, TypeVar
 
+from torch._C._distributed_c10d import Store
+from torch.distributed import DistError
 from torch.distributed.elastic.events import construct_and_record_rdzv_event
 from torch.distributed.elastic.events.api import NodeState
 from torch.distributed.elastic.rendezvous import (
@@ -24,9 +26,12 @@ from rallypoint.impl.core.options import DEFAULTS, Options
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.rendezvous import AnyRendezvous
-from rallypoint.model.job import MembershipStatus
+from rallypoint.model.job import SUCCEEDED, MembershipStatus
 
 logger = logging.getLogger(__name__)
+
+EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
+EXIT_COUNT_KEY = f"{EXIT_BARRIER_KEY}/num_members"  # PyTorch's barrier counts the nodes that have reached it here.
 
 _Rendezvous_co = TypeVar("_Rendezvous_co", bound=AnyRendezvous, covariant=True)
 
@@ -55,6 +60,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self.options = options
         self.has_joined: bool | None = None
         """Whether the last attempt to join has succeeded. It is None before the first one."""
+        self._round_store: Store | None = None
+        """That of the last round, unless our agent is attached."""
         self._backend = backend
         self._agent_store = agent_store
         self._outage = OutageTolerance(rdzv_impl.timeout, rdzv_impl.where)
@@ -105,6 +112,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     def end_job(self, outcome: str) -> bool:
         """Close the run as "succeeded" or "failed". Return False if the job goes on without this member."""
         with self._failures_recorded("set_closed"):
+            if outcome == SUCCEEDED:
+                self._mark_success()
             if closed := self.rendezvous.close_run(outcome):
                 self._record_event("set_closed", f"closed run {self.run_id!r}", NodeState.SUCCEEDED)
         return closed
@@ -150,6 +159,14 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     def _has_agent(self) -> bool:
         return self.rendezvous.policy is not None
 
+    def _mark_success(self) -> None:
+        """Without our agent the job has no record, so a standby believes its success only if it finds this key."""
+        if self._round_store is not None and not self.rendezvous.is_closed():
+            try:
+                self._round_store.add(EXIT_COUNT_KEY, 0)
+            except DistError as error:
+                raise RendezvousConnectionError(f"run {self.run_id!r}: could not be closed: {error}") from error
+
     def _close_without_agent(self, outcome: str) -> None:
         if self.has_joined is None:
             self.set_closed()
@@ -178,6 +195,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
                     self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
                     version, rank, world_size = self.rendezvous.join_by_deadline()
         self._logged_reason, self.has_joined = "", True
+        self._round_store = None if self._has_agent else store
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
         if (trace := self.rendezvous.trace) is not None:
             trace.record_joined(version, rank, world_size, address)

@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import Sequence
 
-from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.handler import EXIT_COUNT_KEY, AnyHandler
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.impl.job.record import JobStore
 from rallypoint.model.job.assignments import LastRound, find_absent, needs_roll_call
@@ -71,9 +71,6 @@ from rallypoint.model.job.machine.events import (
 )
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.roster import Roster
-
-EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
-EXIT_COUNT_KEY = f"{EXIT_BARRIER_KEY}/num_members"  # PyTorch's barrier counts the nodes that have reached it here.
 
 
 def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous) -> Event | None:

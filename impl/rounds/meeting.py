@@ -45,9 +45,14 @@ class Meeting:
         self._store.wait([key])
 
 
+def serves_store() -> bool:
+    """Rank 0 serves the workers' store, unless its agent does."""
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0"
+
+
 def _await_store(timeout: timedelta, must_leave: Callable[[], bool]) -> None:
     """PyTorch would try to reach a lost store until its timeout, and nothing could interrupt that."""
-    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
+    if serves_store():
         return
     address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     deadline = time.monotonic() + timeout.total_seconds()

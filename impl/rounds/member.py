@@ -20,7 +20,7 @@ import torch.distributed as dist
 
 from rallypoint.impl.rounds import link, transfer
 from rallypoint.impl.rounds.groups import Groups, await_saves
-from rallypoint.impl.rounds.meeting import Meeting
+from rallypoint.impl.rounds.meeting import Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
 from rallypoint.impl.workers.failures import read_symptom
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH
@@ -188,13 +188,17 @@ class Member:
 
     def _meet_peers(self) -> None:
         agent = self._agent
+        if serves_store():  # A later start would take the store from its peers, so it cannot ask them first.
+            self._build_again_if_needed(is_state_held=self.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
-        is_held = self._meeting.arrive(holds_state=self.version != FRESH)
-        if agent is not None and self._state:
-            is_early = agent.was_started_before_round
-            if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_held):
-                agent.start_anew("no worker holds a state, and this one has built its own before the round")
+        self._build_again_if_needed(is_state_held=self._meeting.arrive(holds_state=self.version != FRESH))
         self._meeting.await_all("ready")
+
+    def _build_again_if_needed(self, *, is_state_held: bool) -> None:
+        if (agent := self._agent) is not None and self._state:
+            is_early = agent.was_started_before_round
+            if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_state_held):
+                agent.start_anew("it knows of no committed state, and has built its own before the round")
 
     def _take_over_state(self, groups: Groups) -> None:
         rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])

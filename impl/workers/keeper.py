@@ -7,6 +7,7 @@ import os
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -34,6 +35,8 @@ class Keeper:
         """What each local rank's process was last given."""
         self._advance_commands: Sequence[Command] = ()
         self._advance_lock = threading.Lock()
+        self._parent_thread = ThreadPoolExecutor(1, "rallypoint-keeper")
+        """It outlives the workers that it starts. A script's PR_SET_PDEATHSIG fires when that thread ends."""
 
     @property
     def is_enabled(self) -> bool:
@@ -49,7 +52,7 @@ class Keeper:
         """If that is still allowed, let the script run up to ``rounds``. Any thread may call this."""
         if self._advance_commands:
             with self._advance_lock:
-                self._start(self._advance_commands)
+                self._parent_thread.submit(self._start, self._advance_commands).result()
                 self._advance_commands = ()
 
     def forbid_start_in_advance(self) -> None:
@@ -112,6 +115,7 @@ class Keeper:
             _end(self._parked.popitem()[1])
         for channel in self.channels.values():
             channel.close()
+        self._parent_thread.shutdown()
 
 
 def _end(parked: _Parked) -> None:

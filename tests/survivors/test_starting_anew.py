@@ -74,7 +74,7 @@ def test_a_standby_does_not_bring_an_old_checkpoint_into_a_job_that_counts_its_r
     assert [(line["round"], line["has_loaded"]) for line in job.said("begins")] == [(1, True)] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_worker_that_has_parked_without_a_commit_builds_again_behind_its_wrapper():
     """The checkpoint stands for what other nodes train while this worker is parked."""
@@ -97,6 +97,35 @@ def test_the_first_nodes_of_a_job_build_once_and_load_what_was_saved_while_they_
     job.ends(A=0, B=0)
     assert [job.processes(node) for node in "AB"] == [1, 1]
     assert [line["has_loaded"] for line in job.said("begins")] == [True, True]
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_worker_that_serves_the_store_builds_again_without_failing_its_peers():
+    os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+    kill_rank_1 = "if (number, round.rank) == (1, 1): os.kill(os.getpid(), 9)\n        with round.commit(): pass"
+    job = create_job(C10D, "1", "--nproc-per-node=2", "--max-restarts=1", inside=kill_rank_1)
+    job.start("A")
+    job.ends(A=0)
+
+
+DIES_WITH_ITS_PARENT = f"""
+import ctypes
+ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
+if NODE == "A": {TRAIN_FOR_GOOD}
+"""
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_standbys_worker_that_asks_to_die_with_its_parent_gets_its_round():
+    job = create_job("rallypoint-etcd3", "1", "--max-restarts=0", before=DIES_WITH_ITS_PARENT)
+    job.start("A")
+    job.hears("trains")
+    job.add_standby("B")
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(B=0)
+    assert "while it waited for a round" not in job.log("B")
 
 
 LEAVES_ITS_FOLDER = """

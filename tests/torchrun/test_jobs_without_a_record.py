@@ -1,11 +1,17 @@
-"""A job of an early release leaves no record, and no mark that today's nodes could have asked for."""
+"""A standby succeeds with a job that leaves no record: that of an early release, or of a program's own agent."""
+
+from contextlib import closing
 
 import pytest
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.jobs.idle import Agents
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
+
+on_etcd = pytest.mark.parametrize("backend", ["rallypoint-etcd3", "rallypoint-etcd", "rallypoint-etcd-v2"])
 
 
 @pytest.fixture
@@ -15,8 +21,23 @@ def release(unpack_release, tmp_path, monkeypatch):
     return unpack_release("1e64590")
 
 
+@pytest.mark.ci
+@on_etcd
+@isolated(600)
+def test_a_standby_succeeds_with_a_program_that_ends_the_job_through_its_handler(backend):
+    with EtcdServer() as server, closing(Agents(backend, "1", endpoint=server.get_endpoint())) as agents:
+        handler = get_rendezvous_handler(RendezvousParameters(backend, server.get_endpoint(), "job", 1, 1))
+        handler.next_rendezvous()
+        agents.start("S")
+        assert wait_until(lambda: "waiting" in agents.log("S"), 180), agents.log("S")
+        assert handler.end_job("succeeded")
+        handler.shutdown()
+        assert agents.let_go(90) == {"S": 0}, agents.log("S")
+        assert "this node is not needed" in agents.log("S")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["rallypoint-etcd3", "rallypoint-etcd", "rallypoint-etcd-v2"])
+@on_etcd
 @isolated(600)
 def test_a_standby_of_today_succeeds_with_a_job_of_1e64590(release, backend):
     with EtcdServer() as server:
