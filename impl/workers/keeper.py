@@ -7,7 +7,6 @@ import os
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -35,8 +34,8 @@ class Keeper:
         """What each local rank's process was last given."""
         self._advance_commands: Sequence[Command] = ()
         self._advance_lock = threading.Lock()
-        self._parent_thread = ThreadPoolExecutor(1, "rallypoint-keeper")
-        """It outlives the workers that it starts. A script's PR_SET_PDEATHSIG fires when that thread ends."""
+        self._parent_thread: threading.Thread | None = None
+        self._closed = threading.Event()
 
     @property
     def is_enabled(self) -> bool:
@@ -52,7 +51,13 @@ class Keeper:
         """If that is still allowed, let the script run up to ``rounds``. Any thread may call this."""
         if self._advance_commands:
             with self._advance_lock:
-                self._parent_thread.submit(self._start, self._advance_commands).result()
+                if commands := self._advance_commands:
+                    started = threading.Event()
+                    self._parent_thread = threading.Thread(
+                        target=self._start_and_stay, args=(commands, started), name="rallypoint-keeper", daemon=True
+                    )
+                    self._parent_thread.start()
+                    started.wait()
                 self._advance_commands = ()
 
     def forbid_start_in_advance(self) -> None:
@@ -60,6 +65,14 @@ class Keeper:
         if self._advance_commands:
             with self._advance_lock:
                 self._advance_commands = ()
+
+    def _start_and_stay(self, commands: Sequence[Command], started: threading.Event) -> None:
+        """This thread outlives the workers, because a script's PR_SET_PDEATHSIG fires when its parent thread ends."""
+        try:
+            self._start(commands)
+        finally:
+            started.set()
+        self._closed.wait()
 
     def _start(self, commands: Sequence[Command]) -> None:
         """A script that never calls ``rounds`` would train without a rank, so its source must show that it does."""
@@ -115,7 +128,9 @@ class Keeper:
             _end(self._parked.popitem()[1])
         for channel in self.channels.values():
             channel.close()
-        self._parent_thread.shutdown()
+        self._closed.set()
+        if self._parent_thread is not None:
+            self._parent_thread.join()
 
 
 def _end(parked: _Parked) -> None:

@@ -39,6 +39,7 @@ class SimulatedModule(ModuleType):
     """Stands for a module through which a program could reach the machine."""
 
     def __init__(self, name: str) -> None:
+        super().__init__(name)
         # As a method of the class, ``__getattr__`` would also slow down the look-up of every name that is there.
         vars(self).update(REPLACEMENTS.get(name, {}), __name__=name, __getattr__=self._find_missing)
 
