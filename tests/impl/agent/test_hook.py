@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager
+from importlib.metadata import version
 
 import pytest
 from scripts import ScriptJob
@@ -21,6 +22,8 @@ import torch.distributed as dist, torch.testing._internal.distributed.fake_pg
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 dist.new_group([0], backend="fake"), dist.barrier()
 """
+UNNAMED_GROUP = {"1": 0} if version("torch").startswith("2.7.") else {}
+"""In torch 2.7 the fake backend does not tell its name, so the hook has to report it as an unknown one."""
 SCRIPTS = {
     "exec": (
         f"os.execvp(sys.executable, [sys.executable, '-c', {'import os, ctypes; ' + READY!r}])",
@@ -32,7 +35,7 @@ SCRIPTS = {
         "class Work: wait = ctypes.CDLL(None).sleep\nos.write(1, b'!'); Work.wait(60)",
         {"may_call_wait": True},
     ),
-    "fake group": (GROUPS + READY, {"collectives": {"0": 1}}),
+    "fake group": (GROUPS + READY, {"collectives": {"0": 1, **UNNAMED_GROUP}}),
     "long phase": (
         f"from rallypoint.worker import long_phase\nwith long_phase(): {READY.replace('CDLL', 'PyDLL')}",
         {"in_long_phase": True, "is_silent": True},
