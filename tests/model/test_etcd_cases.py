@@ -82,6 +82,16 @@ def test_members_count_the_waiting_nodes_that_have_a_lease() -> None:
     assert machine.count_waiting(ONE_OR_TWO, document, dead) == 2
     assert machine.count_waiting(ONE_OR_TWO, document, ()) == 1
     assert machine.count_waiting(upstream(ONE_OR_TWO), document, ()) == 3
+    assert machine.count_waiting(upstream(ONE_OR_TWO), docs.Document("frozen", 1, (0,), ()), ()) == 0
+
+
+def test_a_leader_that_has_confirmed_is_not_woken_again_by_its_ready_followers() -> None:
+    """It would ask without a pause for as long as a node of PyTorch has not confirmed."""
+    rules, owners, leases = Rules(3, 3), ((0, "0.0"), (1, "1.0")), ("/v_1/alive_0.0", "/v_1/alive_1.0")
+    for confirmed, awaits_followers in ((), True), (leases, False):
+        frozen = docs.render(docs.Document("frozen", 1, (0, 1, 2), confirmed, owners=owners))
+        wait = requests.await_change(rules, Worker("0.0", "wait_final", frozen, 1, 0, lease=leases[0]))
+        assert (wait.crowd is not None) == awaits_followers
 
 
 # --- decisions that no invariant or graph covers ------------------------------------------------------------------

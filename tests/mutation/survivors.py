@@ -4,11 +4,13 @@ from __future__ import annotations
 
 _QUOTE = "It changes only how much of a broken text the error quotes."
 _PLACEHOLDER = "It stands in for a revision that no decision reads, so any fixed number will do."
+_MISSING_BOUNDS = "It stands in for missing bounds, which a mismatch never has."
 _NO_REPETITION = "A node of ours finds itself listed and does not write again: nothing repeats in these spaces."
 
 REASONS: dict[str, str] = {
     "etcd.document._version constant 1": _QUOTE,
-    "etcd.worker._describe_mismatch constant 2": "It stands in for missing bounds, which a mismatch never has.",
+    "etcd.worker._describe_mismatch constant 1": _MISSING_BOUNDS,
+    "etcd.worker._describe_mismatch constant 2": _MISSING_BOUNDS,
     "ConfirmedBy: repetitions count": _NO_REPETITION,
     "Announced: not once": _NO_REPETITION,
     "etcd3.document.parse constant 2": _QUOTE,

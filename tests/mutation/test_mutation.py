@@ -130,9 +130,9 @@ def test_the_documented_example_plants_something() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(2400)
+@pytest.mark.timeout(0)  # It needs a quarter of an hour of one processor, and has a deadline of its own.
 @pytest.mark.parametrize("protocol", [name for name, subject in SUBJECTS.items() if subject.needs_reasons])
 def test_every_survivor_has_a_reason(protocol: str, tmp_path: Path) -> None:
     command = [sys.executable, ROOT / "benchmarks" / "mutation.py", protocol, "--out", tmp_path / "mutation.json"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=2300, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=4 * 3600, check=False)
     assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr

@@ -23,7 +23,7 @@ SCRIPT = """
 import sys
 early = [name for name in ("warning", "opening") if name in sys.modules]
 import torch, torch_npu, warning, opening
-print(early, torch.npu.is_initialized())
+print(early, torch.ones(1, device="npu").device)
 """
 # It is written again when the warm interpreter starts again without the library that was refused.
 COUNT_IMPORTS = "\nwith open('imports', 'a') as file: file.write('.')"
@@ -60,5 +60,5 @@ def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(cann, tm
         worker = spares.take(0, words, {**os.environ, "RANK": "0", "PYTHONPATH": startup_path()}, [output.fileno()] * 2)
         assert worker.wait() == 0
     printed = (tmp_path / "output").read_text()
-    assert "['warning'] True" in printed
+    assert "['warning'] npu:0" in printed
     assert printed.count("FutureWarning: an old name") == 1
