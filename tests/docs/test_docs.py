@@ -387,7 +387,8 @@ def test_the_reference_gives_the_default_time_limits() -> None:
 def test_the_table_of_a_guide_gives_the_defaults_of_its_options(guide: str) -> None:
     quoted = re.findall(r"(`[\w-]+`) \((\d+) s\)", (ROOT / "docs/guides" / guide).read_text())
     assert quoted
-    assert [name for name, seconds in quoted if int(seconds) != SETTABLE_LIMITS[name]] == []
+    defaults = {**SETTABLE_LIMITS, "`keep_alive_ttl`": DEFAULTS.keep_alive_ttl}
+    assert [name for name, seconds in quoted if int(seconds) != defaults[name]] == []
 
 
 QUOTED_LIMITS = {
