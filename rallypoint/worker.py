@@ -98,9 +98,9 @@ class Round:
                 "a step can commit only once, because a round can end between two commits. "
                 "Put both changes into one commit, or make them two steps"
             )
-        with self._member.commit(self.step + 1 if step is None else step):
+        with self._member.commit(step):
             yield
-        if step is None:
+        if self._member.has_stepped:
             self._end_start_up()
 
     def __enter__(self) -> Round:

@@ -1,6 +1,7 @@
 """Runs first in a worker that is started before its node has a round.
 
 Such a worker has no rank yet. A script that looked for one and found none might train alone, or take itself for rank 0.
+Nor does it have the job's state, so it must not save its own.
 """
 
 from __future__ import annotations
@@ -8,11 +9,17 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from rallypoint.impl.rounds import link
+from rallypoint.impl.rounds import link, outdated
 from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
 
 
-def make_readers_wait() -> None:
+def prepare_to_wait() -> None:
+    outdated.suspend_handlers()
+    outdated.suspend_later_handlers()
+    _make_readers_wait()
+
+
+def _make_readers_wait() -> None:
     """From now on, whoever reads a variable of the round from ``os.environ`` first waits for that round."""
     plain, names, pid = type(os.environ), frozenset(ROUND_VARIABLES.split()), os.getpid()
 

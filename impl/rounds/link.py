@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
+from rallypoint.impl.rounds import outdated
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
 from rallypoint.impl.workers.hooks import CREDENTIALS
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
@@ -144,6 +145,8 @@ class AgentLink:
             self._answers.put(_NextRound(command, environment, changes, outputs))
         elif Fate(message) is Fate.DISMISS:
             self._answers.put(None)
+        elif Fate(message) is Fate.KEEP:
+            outdated.suspend_handlers()
         else:
             self.is_asked_to_leave = True
             if must_leave_at_once(Fate(message), has_begun=self.has_begun):

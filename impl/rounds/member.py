@@ -18,7 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import link, transfer
+from rallypoint.impl.rounds import link, outdated, transfer
 from rallypoint.impl.rounds.groups import Groups, await_saves
 from rallypoint.impl.rounds.meeting import Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
@@ -31,6 +31,7 @@ from rallypoint.model.workers.handover import (
     HandoverPlan,
     Version,
     commit,
+    is_training_step,
     must_build_again,
     plan_handover,
 )
@@ -62,6 +63,8 @@ class Member:
 
     def __init__(self, state: Mapping[str, transfer.Stateful], options: Mapping[str, Any], script: FrameType) -> None:
         self.version = FRESH
+        self.has_stepped = False
+        """Whether its last commit was a step of the training."""
         self._check: ScriptCheck | None = ScriptCheck(state, script)
         self._state = state
         self._options = options
@@ -92,10 +95,14 @@ class Member:
                 self._take_over_state(self._groups)
                 if self._agent is not None:
                     self._agent.has_begun = True
+                outdated.resume_handlers()
                 return
             except Exception as error:
-                if not self.park(error):
-                    raise
+                if self.park(error):
+                    continue
+                if self._agent is not None and self._agent.was_started_before_round:
+                    outdated.exit_without_saving(error)
+                raise
 
     def begin_step(self) -> None:
         if self._is_round_over:
@@ -105,7 +112,7 @@ class Member:
             gc.collect()
 
     @contextmanager
-    def commit(self, step: int) -> Iterator[None]:
+    def commit(self, step: int | None) -> Iterator[None]:
         if self._is_state_torn:
             raise RuntimeError("an earlier commit has not ended, so the state may be half changed")
         if (check := self._check) is not None:
@@ -114,7 +121,10 @@ class Member:
         self._vote()
         self._is_state_torn = True
         yield
-        self.version, self._is_state_torn = commit(self.version, self._handover, step), False
+        before = self.version
+        after = commit(before, self._handover, before.step + 1 if step is None else step)
+        self.version, self._is_state_torn = after, False
+        self.has_stepped = is_training_step(before, after, has_set_step=step is not None)
 
     def finish(self) -> bool:
         """Return whether the training is over. No worker takes its state away before all have done their work."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Mapping
 from types import FrameType
 
@@ -42,9 +43,14 @@ class ScriptCheck:
 
 
 def _read_variables(frame: FrameType) -> dict[str, object]:
-    """Before Python 3.13, a function's frame stores a copy of them, which would keep this round's objects alive."""
-    stored = frame.f_locals
-    variables = dict(stored)
-    if frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(stored, dict):
-        stored.clear()
+    """Before Python 3.13, a function's frame stores a copy of them, which would keep this round's objects alive.
+
+    ``locals()`` and ``vars()`` return that very copy, so a function that may use it is not looked at.
+    """
+    if sys.version_info >= (3, 13) or not frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        return dict(frame.f_locals)
+    if not {"locals", "vars"}.isdisjoint(frame.f_code.co_names):
+        return {}
+    variables = dict(stored := frame.f_locals)
+    stored.clear()
     return variables

@@ -202,11 +202,11 @@ class LocalWorkers:
             has_handler = self.processes.catches(local_rank, state.stop.number)
             worker = Candidate(self._first_rank + local_rank, channel.word, local_rank in self._signalled, has_handler)
             fate = choose_fate(worker, state.stop, root_cause, time.monotonic() - state.began_at)
+            if fate is not Fate.STOP:
+                channel.tell(fate)
             if fate is Fate.KEEP:
                 self.processes.keep(local_rank)
                 self.kept.add(local_rank)
-            elif fate is not Fate.STOP:
-                channel.tell(fate)
             if fate.delays_signal:
                 parking.add(local_rank)
             if fate.delays_signal or (channel.word.is_parked and not channel.word.error):

@@ -70,3 +70,8 @@ def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
     """
     commits = version.commits if version.round == handover.round else 0
     return Version(handover.round, commits + 1, handover.token, step)
+
+
+def is_training_step(before: Version, after: Version, *, has_set_step: bool) -> bool:
+    """A commit that sets the step may only have loaded a checkpoint, unless it advances on another of its round."""
+    return not has_set_step or (after.commits > 1 and after.step > before.step)

@@ -45,7 +45,7 @@ class Candidate(NamedTuple):
 
 
 class Fate(Enum):
-    """What happens to a worker now. The worker is told the values of the three that are orders."""
+    """What happens to a worker now. The worker is told each value but the last."""
 
     FINISH_STEP = "finish step"
     """It proposes in its next commit that this step be the round's last."""
@@ -54,6 +54,7 @@ class Fate(Enum):
     DISMISS = "dismiss"
     """It is parked, and ends with the exception that has ended its round."""
     KEEP = "keep"
+    """It is parked, and leaves the round. Others may train on, so it saves nothing until it has a round's state."""
     STOP = "stop"
 
     @property

@@ -84,6 +84,23 @@ def test_the_hand_over_does_not_end_the_start_up_for_hang_timeout():
 
 
 @isolated(400)
+def test_hang_timeout_watches_a_script_that_numbers_its_steps_itself_but_not_the_load_of_its_checkpoint():
+    script = """
+    for round in rounds(state, backend="gloo"):
+        with round:
+            for step in range(100, 200):
+                with round.commit(step=step):
+                    say("step", step=step)
+                time.sleep({100: 8, 120: 1000}.get(step, 0.1) * (round.rank == 0))
+    """
+    job = create_job(script, "1", TWO_WORKERS, "--max-restarts=0", conf="hang_timeout=3")
+    job.start("A")
+    job.ends(A=1)
+    assert "exceeds hang_timeout" in job.log("A")
+    assert job.said("step", step=120)
+
+
+@isolated(400)
 def test_a_round_that_breaks_during_an_evaluation_leaves_no_model_in_that_mode():
     script = """
     model[0].eval()

@@ -162,6 +162,20 @@ def test_nothing_that_a_function_has_built_in_its_first_round_is_kept_alive():
     assert built() is None
 
 
+@isolated(120)
+def test_what_a_function_has_taken_from_locals_stays_as_it_was():
+    def train(rate):
+        config = locals()
+        for round in alone():
+            with round, round.commit():
+                pass
+        return config
+
+    config = train(0.1)
+    assert config["rate"] == 0.1
+    assert "round" not in config
+
+
 @pytest.mark.parametrize("is_forgotten", [False, True])
 @isolated(120)
 def test_a_scheduler_that_is_missing_from_the_state_gets_a_warning(is_forgotten):

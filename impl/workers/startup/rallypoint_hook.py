@@ -190,7 +190,7 @@ class Hook:
             "in_long_phase": phases["in_long_phase"],
             "is_saving": phases["is_saving"] or _is_saving(stack, list(stacks.values())),
             "device": device,
-            "handlers": tuple(number for number in range(1, _signal.NSIG) if callable(_signal.getsignal(number))),
+            "handlers": _list_handlers(),
         }
 
     def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
@@ -384,6 +384,11 @@ def _read_message(error: BaseException) -> str:
 def _find(module: str, name: str) -> "Any":
     """Return a name of a module, or None. This imports nothing, and the module may be only half imported."""
     return getattr(sys.modules.get(module), "__dict__", {}).get(name)
+
+
+def _list_handlers() -> "tuple[int, ...]":
+    suspended = _find("rallypoint.impl.rounds.outdated", "suspended") or ()
+    return tuple(n for n in range(1, _signal.NSIG) if callable(_signal.getsignal(n)) and n not in suspended)
 
 
 def _marked_phases() -> "dict[str, bool]":

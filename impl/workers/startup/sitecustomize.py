@@ -27,6 +27,6 @@ if __name__ == "sitecustomize":
         if _spare and _hook:
             _hook.start(_spare.start)
             if "RALLYPOINT_CHANNEL" in os.environ and "RALLYPOINT_ROUND" not in os.environ:
-                from rallypoint.impl.rounds.advance import make_readers_wait as _make_readers_wait
+                from rallypoint.impl.rounds.advance import prepare_to_wait as _prepare_to_wait
 
-                _make_readers_wait()
+                _prepare_to_wait()

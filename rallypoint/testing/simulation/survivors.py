@@ -109,10 +109,10 @@ class KeptWorker(WorkerProcess):
     def obey(self, fate: Fate) -> None:
         if fate is Fate.DISMISS:
             self._training.call_after(EXIT_S, 0, self.exit, 1)
-            return
-        self.is_asked_to_leave = True
-        if must_leave_at_once(fate, has_begun=self.begun_with is not None) and not self._error:
-            self._leave(ERRORS[Outcome.LOST_PEER])
+        elif fate is not Fate.KEEP:
+            self.is_asked_to_leave = True
+            if must_leave_at_once(fate, has_begun=self.begun_with is not None) and not self._error:
+                self._leave(ERRORS[Outcome.LOST_PEER])
 
     def send_signal(self, number: int) -> None:
         if not self.has_parked:
