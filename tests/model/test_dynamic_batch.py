@@ -49,6 +49,16 @@ def test_one_write_ends_a_round_and_completes_the_next_with_its_members_first():
     assert (second.round, second.complete, docs.members_by_rank(second), second.spares) == (1, True, ("b", "c"), ("a",))
 
 
+@pytest.mark.parametrize("history", [["ab"], ["a", "b"], ["ab", "c"], ["abc", "abc"], ["abc", "a"], ["abc", "d", "ad"]])
+def test_a_trace_may_show_each_batch_but_no_other_change_as_one(history):
+    rules, before, after = Rules(2, 3), Document(), Document()
+    for nodes in history:
+        before, after = after, batch.apply_batch(rules, after, nodes)
+    assert batch.is_batch(rules, before, after)
+    assert not batch.is_batch(rules, after, after)
+    assert not batch.is_batch(rules, before, after._replace(round=after.round + 1))
+
+
 def test_the_batch_that_ends_a_round_includes_the_nodes_that_have_already_left():
     rules = Rules(2, 2)
     broken = batch.apply_batch(rules, batch.apply_batch(rules, Document(), "ab"), "a")

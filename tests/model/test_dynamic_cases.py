@@ -11,7 +11,7 @@ from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
-from rallypoint.model.dynamic.store import HUNG, Round, Store, Swap, View
+from rallypoint.model.dynamic.store import GONE, HUNG, Round, Store, Swap, View
 from rallypoint.model.dynamic.system import Budget, Config, History
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 
@@ -124,6 +124,15 @@ def test_a_node_that_waits_for_a_full_round_becomes_a_standby() -> None:
 def test_the_heartbeat_of_a_waiting_pytorch_node_removes_the_dead_nodes() -> None:
     view = View(round_of("ab", complete=False), ("b",))
     assert pytorch.decide(pytorch.Rules(2, 6), Worker("a", "sync", then="join"), view).pc == "keep"
+
+
+def test_the_timeout_of_a_pytorch_standby_starts_again_when_a_place_is_free() -> None:
+    view = View(round_of("b", spares=("a",)))
+    assert not pytorch.is_leaving(pytorch.decide(pytorch.Rules(2, 6), Worker("a", "sync", then="late"), view))
+
+
+def test_a_store_that_has_exited_neither_hangs_nor_loses_data() -> None:
+    assert system.environment(RULES, Store(away=GONE), frozenset("a")) == ()
 
 
 # --- batches and heartbeats, at their limits ----------------------------------------------------------------------

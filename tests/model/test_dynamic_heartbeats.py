@@ -94,3 +94,34 @@ def test_a_new_leader_gives_everyone_half_a_ttl_and_a_whole_one_after_an_outage(
 
 def test_a_heartbeat_that_does_not_change_keeps_its_date():
     assert heartbeats.date_heartbeat(Heard(b"1", 3), b"1", 0, 50, 49) == Heard(b"1", 3)
+
+
+def test_a_lease_may_lag_until_the_slowest_leader_has_read_and_ticked():
+    slowest = heartbeats.read_pause(10**6, 0, TTL) + TICK
+    assert heartbeats.may_lag(slowest - 0.01, TTL)
+    assert not heartbeats.may_lag(TTL, TTL)
+
+
+def lost_after(*silences, since_return=100.0):
+    """Return the indexes of the nodes that are lost after these silences. Another node has just been heard."""
+    now = 1000.0
+    heard = {str(index): Heard(b"", now - silence) for index, silence in enumerate((*silences, 0))}
+    allowed = heartbeats.allowed_silence(heard, now, TTL, now - since_return)
+    return sorted(map(int, heartbeats.silent_nodes(heard, now, allowed)))
+
+
+def test_a_node_that_falls_silent_alone_is_lost_after_one_ttl():
+    assert lost_after(TTL - 0.01) == []
+    assert lost_after(TTL) == [0]
+    assert lost_after(TTL, TTL / 2) == [0]
+
+
+@pytest.mark.parametrize("gap", [0.01, TICK, 2 * TICK])
+def test_nodes_that_are_cut_off_together_are_lost_together(gap):
+    assert lost_after(TTL, TTL - gap) == []
+    assert lost_after(TTL + gap, TTL) == [0, 1]
+
+
+def test_a_node_gets_time_to_come_back_when_another_one_has_just_done_so():
+    assert lost_after(TTL, since_return=1.9 * TICK) == []
+    assert lost_after(2 * TTL, since_return=0) == [0]

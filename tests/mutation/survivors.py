@@ -5,6 +5,8 @@ from __future__ import annotations
 _QUOTE = "It changes only how much of a broken text the error quotes."
 _PLACEHOLDER = "It stands in for a revision that no decision reads, so any fixed number will do."
 _MISSING_BOUNDS = "It stands in for missing bounds, which a mismatch never has."
+_TUNED_LIMIT = "It moves a limit that only saves reads, and only for the value at that very limit."
+_NEGATED_TWICE = "It negates a flag on both sides of a comparison."
 _NO_REPETITION = "A node of ours finds itself listed and does not write again: nothing repeats in these spaces."
 
 REASONS: dict[str, str] = {
@@ -16,10 +18,17 @@ REASONS: dict[str, str] = {
     "etcd3.document.parse constant 2": _QUOTE,
     "etcd3.participant._opened_at constant 1": "Callers pass a view without a document only if it is empty.",
     "etcd3.participant.other_candidates comparison 2": "Only the leader, who is left out, has that revision.",
+    "etcd3.store.Store.get constant 1": "It looks at one more entry, and compares the key of each.",
     "etcd3.system._normalize constant 3": _PLACEHOLDER,
     "etcd3.system._normalize constant 4": _PLACEHOLDER,
     "etcd3.system._normalize guard 1": "It only saves work: a store that has not changed is settled already.",
     "dynamic.agent.moves constant 1": "It stands in for a missing world size, and a member always has one.",
+    "dynamic.batch._place_of comparison 2": _NEGATED_TWICE,
+    "dynamic.batch._place_of comparison 3": _NEGATED_TWICE,
+    "dynamic.heartbeats.allowed_silence comparison 2": "It extends a patience by a single instant.",
+    "dynamic.heartbeats.is_large comparison 1": _TUNED_LIMIT,
+    "dynamic.heartbeats.may_lag comparison 1": _TUNED_LIMIT,
+    "dynamic.worker._want_confirm constant 2": "It stands in for rank 0, which confirms nothing.",
     "dynamic.system._batch_moves constant 2": "It asks for combinations of more nodes than there are, and gets none.",
     "job.codec.decode constant 1": _QUOTE,
     "job.identity._merge constant 1": "Both callers pass tuples of equal length, so zip's strict never matters.",
