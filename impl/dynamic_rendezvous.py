@@ -1,6 +1,6 @@
 """Our handler of PyTorch's dynamic rendezvous, from torchrun's parameters: on c10d's TCPStore, and on etcd.
 
-May live here: options and endpoints. Must not live here: the run itself (``dynamic/rendezvous.py``).
+This module reads the options and the endpoints. ``dynamic/rendezvous.py`` runs the rendezvous.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The shared state of a rendezvous as one compare-and-set register in etcd: drop-in for torch's module of this name.
 
 On the wire as upstream: ``PREFIX/RUN-ID`` holds the base64 of the state, with a TTL; the token is its modifiedIndex.
-Must not live here: what the state means. (Upstream's state is a pickle, and upstream's handler loads whatever it finds:
-who can write this key runs code in every agent, defect D-L. Give the key to nobody else: etcd users, a network of its
-own. Agents of ``--rdzv-backend=rallypoint-etcd-v2`` load only what ``dynamic/safe_pickle.py`` has checked.)
+Upstream's state is a pickle, and upstream's handler loads whatever it finds: who can write this key runs code in every
+agent, defect D-L. Give the key to nobody else: etcd users, a network of its own. Agents of
+``--rdzv-backend=rallypoint-etcd-v2`` load only what ``dynamic/safe_pickle.py`` has checked.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """``torch.distributed.Store`` on etcd: drop-in for ``torch.distributed.elastic.rendezvous.etcd_store``.
 
 Same keys and values in etcd as upstream's (see ``etcd/kv.py``), the whole of torch's Store interface, and one read per
-``get`` instead of a listing of the directory (defect S-I). May live here: what torch's interface asks for, and torch's
-exceptions. Must not live here: how etcd is talked to.
+``get`` instead of a listing of the directory (defect S-I).
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """A run as a sequence diagram in SVG: workers and store as lifelines, the document beside them, time downwards.
 
-May live here: drawing. Must not live here: where a run comes from (the model, a trace), or words for its parts.
-
 The picture carries its own background, and a dark variant for viewers that ask for one.
 """
 

@@ -1,6 +1,6 @@
 """The protocol as a state diagram in SVG: one box for each status of the document, an arrow for each way between two.
 
-May live here: where boxes and arrows go, for any table of transitions. Must not live here: a status or a step by name.
+It works for any table of transitions.
 
 The statuses stand in a column, in the order in which the table names them. A step to the next one goes straight down;
 steps that go further share one line for each target, on the left if they lead back, on the right if they lead ahead.

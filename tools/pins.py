@@ -1,8 +1,8 @@
 """After a change of the rules: ``python -m tools.pins [NAME...]`` writes the model's numbers into
 the manifests in ``tla/``.
 
-May live here: numbers of states, edges, depths and steps. Must not live here: verdicts. Those are claims, so a run
-that has another one than its entry is told, and nothing is written for it. TLC must find the same numbers by itself.
+It writes the numbers of states, edges, depths and steps, which TLC must then find by itself. A verdict is a claim, so a
+run with another verdict than its entry's is reported, and nothing is written for it.
 """
 
 from __future__ import annotations

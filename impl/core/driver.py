@@ -1,7 +1,6 @@
 """Runs a protocol's model on a real store: performs its requests, and tells it the replies and the time.
 
-May live here: clocks, pauses, and what the ``Driver`` of every protocol needs. Must not live here: any decision
-about the rendezvous; those are in ``worker.py`` of ``model/``'s protocols.
+It has the clocks and the pauses. Each decision about the rendezvous is in the protocol's ``worker.py`` in ``model/``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The id of a node in etcd's keys, which holds its host, process and join time, and the record of a round's members.
 
-May live here: writing and reading that name and that record. Must not live here: anything that decides by them; the
-times are the workers' own wall clocks, and for people only.
+The times come from the nodes' own wall clocks. They are for people, and no decision uses them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """One thread per process renews all leases and heartbeats of that process, also through outages.
 
-May live here: when a lease is renewed. Must not live here: what is leased, which the model says (``worker.leases``),
-or how etcd is asked (``EtcdV2.renew``, ``EtcdV3.renew``).
+The model says what is leased (``worker.leases``), and the transports send the requests.
 
 A lease is renewed three times per TTL; after a failure the keeper tries again at once and then every
 ``RENEWAL_RETRY_S`` seconds, for as long as it is held. It is lost only when the store says that the key is gone.

@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 class Watchdog:
     """Stops the heartbeat of an agent whose main thread is blocked, for example on a full log pipe.
 
-    Another thread sends the heartbeats, so the other nodes would wait for that agent for ever. The watchdog fires when
+    Another thread sends the heartbeats, so the other nodes would wait for that agent forever. The watchdog fires when
     it has not been fed for ``patience`` seconds, and ``must_fire`` says so for the time that has passed since.
     """
 

@@ -1,8 +1,7 @@
 """Records a node's requests and replies as JSON lines, if RALLYPOINT_TRACE names a directory.
 
-May live here: the lines and their file. Must not live here: judgement; ``rallypoint trace`` judges. The format is
-``spec/TRACE_FORMAT.md``. Off, there is nothing on the way of a request: ``open_trace`` is asked once per rendezvous
-object, and gives the classes that record only if they are wanted.
+``rallypoint trace`` validates these files. The format is ``spec/TRACE_FORMAT.md``. Without the variable, a request
+costs nothing more, because ``open_trace`` is called only once for each rendezvous object.
 """
 
 from __future__ import annotations

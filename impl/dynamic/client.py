@@ -1,7 +1,6 @@
 """Performs the requests of ``model/dynamic/store.py``: on the shared state of a run, and on the stores of its rounds.
 
 This is the way that PyTorch's handler understands, on any store: ``leader.py`` has a cheaper one for a TCPStore.
-May live here: polling, heartbeats and whose have stopped. Must not live here: what follows from them (``worker.py``).
 
 Nobody can wait for a change of the state, only for a new key. So who completes a round, or ends one, sets a key: its
 *bell*. A bell says nothing, it only cuts short the pause before the next look. PyTorch's handler rings none.

@@ -1,7 +1,5 @@
 """Translates between PyTorch's pickled rendezvous state and the model's document.
 
-May live here: names, times and marks, as they are written. Must not live here: who writes what when.
-
 A node is ``ADDRESS_PID_NUMBER`` in the model, with ``/plain`` behind it if it runs PyTorch's handler: ours have numbers
 from FIRST_RALLYPOINT_ID on. *Marks* are what only ours know: nodes without a heartbeat, which PyTorch's handler carries
 along unread.

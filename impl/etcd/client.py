@@ -1,7 +1,6 @@
 """The requests of ``rallypoint.model.etcd.store`` on a real etcd, over its v2 API.
 
-May live here: how a model request is written as an etcd v2 request, and its reply read back.
-Must not live here: retries, decisions, anything about rendezvous.
+Each request is translated and sent once. The caller repeats it if that is needed.
 """
 
 from __future__ import annotations

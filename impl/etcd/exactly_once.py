@@ -2,7 +2,6 @@
 
 A write is repeated only in a form that can take effect once: create-only, or on the modifiedIndex that was read. When a
 repetition is refused, etcd's own history (its last 1000 events) tells whether it was the first attempt that did it.
-Must not live here: torch, the meaning of keys and values.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Extra data: one JSON object per version, that its members add to and wait on, as upstream's handler has it.
-
-May live here: the object and its two operations. Must not live here: where it lies, or torch's way to say that etcd
-cannot be used; the caller knows both.
-"""
+"""Extra data: one JSON object per version, that its members add to and wait on, as upstream's handler has it."""
 
 from __future__ import annotations
 

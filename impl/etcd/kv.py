@@ -1,6 +1,6 @@
 """A key-value space under one directory of etcd: names, values, waiting, and updates that take effect once.
 
-The wire is upstream's EtcdStore: ``PREFIX/base64(key)`` holds ``base64(value)``. Must not live here: torch.
+The wire is upstream's EtcdStore: ``PREFIX/base64(key)`` holds ``base64(value)``. This module imports no torch.
 
 Names. Where base64(key) holds a slash, upstream's name is a path of several segments, without empty ones: the key
 ``ab?`` (``YWI/``) is at ``PREFIX/YWI``. That name is used unless it cannot be: because two keys would share it

@@ -1,12 +1,11 @@
 """The requests of ``rallypoint.model.etcd3.store`` on a real etcd, over its v3 API.
 
-May live here: how a model request is written for etcd, its reply read back, and what a watch has told since.
-Must not live here: retries, decisions, anything about rendezvous.
+Each request is translated and sent once. The caller repeats it if that is needed.
 
 An ``Await`` costs no request once there is a watch: the watch's events are applied to what was read, and this mirror
 answers. Whatever cuts the watch (a lost connection, a compaction, a member of the cluster without a leader) leads to a
 new watch and a new read, so no history is ever needed. So does any request that fails: the watch of an etcd that hangs
-just tells nothing, and it is the renewals of the lease that find out. A watch can also go silent alone, for ever and
+just tells nothing, and it is the renewals of the lease that find out. A watch can also go silent alone, forever and
 without an end, behind a proxy that has forgotten it: one that has told nothing for ``WATCH_CHECK_INTERVAL_S`` seconds
 is checked by a request that costs the same however many keys there are.
 

@@ -1,7 +1,7 @@
 """A key-value space under one prefix of etcd's v3 API, with the methods of ``etcd.kv.KeyValue``.
 
-Must not live here: torch. Keys and values are bytes in v3, so there is no encoding: ``PREFIX/k/KEY`` holds a value and
-``PREFIX/q/KEY`` a queue.
+This module imports no torch. Keys and values are bytes in v3, so there is no encoding: ``PREFIX/k/KEY`` holds a value
+and ``PREFIX/q/KEY`` a queue.
 
 Updates take effect once. Each writes a mark in the same transaction, a key of this writer alone at ``PREFIX/w/...``,
 and holds only if the mark is as the writer left it. So a repeated request does nothing if the first one was carried

@@ -94,7 +94,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
 class StoreLease:
     """The lease of one version's store: made by the first write, kept alive until its writers have left.
 
-    Nothing stays for ever, and who comes late to the last barrier still finds it.
+    Nothing stays forever, and who comes late to the last barrier still finds it.
     """
 
     def __init__(self, client: EtcdV3, name: str, ttl: float = STORE_TTL_S) -> None:

@@ -1,7 +1,6 @@
 """Keeps one program, what it starts, and one directory no longer than the process that asked for them. Run as a script.
 
-May live here: the standard library only, and little of it: this file is started with ``python -I -S`` and has to be up
-in some milliseconds. Must not live here: anything about etcd.
+It imports only a little of the standard library, because ``python -I -S`` must start it within milliseconds.
 
 Why a process of its own: an exit handler does not run when its process is killed, and Linux' parent-death signal
 follows the *thread* that started the child. This process is the parent of the program. It ends it when told, when the

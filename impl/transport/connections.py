@@ -1,7 +1,5 @@
 """HTTP/1 with one server: connections that stay open between requests, and waits that end by their deadlines.
 
-May live here: sockets, TLS, the framing of HTTP. Must not live here: retries, etcd's API.
-
 httptools reads the replies: the standard library took a third of a request's CPU for their headers. Its connections are
 not used either: their time-outs begin anew with every piece that arrives, and nobody can ask one whether there is more
 without waiting for it.

@@ -1,7 +1,6 @@
 """One attempt at one request of etcd's v3 API, and what came of it.
 
-May live here: endpoints, users, and telling replies from refusals from "nobody knows". Must not live here: retries (the
-caller decides), or anything about rendezvous.
+An attempt ends in a reply, a refusal or an unknown result. The caller decides whether to repeat it.
 
 The API is spoken over etcd's JSON gateway, which etcd serves unless it is started with --enable-grpc-gateway=false.
 docs/guides/etcd.md says why. Source: etcd documentation, "gRPC gateway" and "API reference".
@@ -37,7 +36,7 @@ REFUSED = frozenset({BAD_REQUEST, NOT_FOUND, PRECONDITION, OUT_OF_RANGE})
 
 # After a restart, and after any change of users or rights: as 3.5.1, and as 3.4.23 and 3.5.30 say it.
 OLD_TOKENS = ("invalid auth token", "revision in header is old", "revision of auth store is old")
-# Without a leader, a member would keep a watch for ever that tells nothing. Without Accept, who names no user has the
+# Without a leader, a member would keep a watch forever that tells nothing. Without Accept, who names no user has the
 # rights of the name in etcd's own certificate.
 HEADERS = {"Grpc-Metadata-hasleader": "true", "Accept": "application/json"}
 NAMELESS = "with users switched on, give a certificate without a common name (CN), and a user name and password"

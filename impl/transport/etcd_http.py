@@ -199,7 +199,7 @@ class EtcdHttp(Endpoints):
         return answer
 
     def _check_cluster(self, headers: Headers) -> None:
-        """Indices of one cluster mean nothing to another: a watch from one could wait for ever."""
+        """Indices of one cluster mean nothing to another: a watch from one could wait forever."""
         known, self._cluster = self._cluster, headers.get("x-etcd-cluster-id") or self._cluster
         if known not in {"", self._cluster}:
             self.index = 0

@@ -1,4 +1,4 @@
-"""What the key-value spaces on etcd's two APIs have in common. Must not live here: torch."""
+"""What the key-value spaces on etcd's two APIs have in common. This module imports no torch."""
 
 from __future__ import annotations
 

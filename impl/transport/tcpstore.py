@@ -3,8 +3,6 @@
 torch's own client has no deadline where the host of its store hangs, blocks all threads while one of them waits, never
 connects again, and prints stack traces for each of these. This one speaks the same protocol over a plain socket: every
 call ends in time, and the next one after a failure connects anew.
-
-May live here: bytes and connections. Must not live here: what the keys mean.
 """
 
 from __future__ import annotations
@@ -425,7 +423,7 @@ class TcpStore(Store):
         """Send a request, whose reply is to be read inside the block. With a ``proof``, the store must have that key.
 
         A late reply does not end the connection: the server looks up the name of every new client and serves nobody
-        meanwhile, so with a slow name server, connecting again would make all replies late for ever.
+        meanwhile, so with a slow name server, connecting again would make all replies late forever.
         """
         if self._pid != os.getpid():  # a fork would read its parent's answers
             self._pid, self._lock = os.getpid(), threading.Lock()

@@ -181,7 +181,7 @@ def describe_coverage(
     if now > complete_at + Limits.missing_hook_s:
         if is_importing:
             return Log("hang_timeout does not apply yet, because a warm interpreter is still importing")
-        return Log("hangs are not watched while a worker's hook is off (hook=false), not loaded or failing", "WARNING")
+        return Log("hangs are not watched while a worker's hook is off (hook=off), not loaded or failing", "WARNING")
     if tracks and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values()):
         return Log("hangs are not watched while no process group counts the workers' collectives", "WARNING")
     return None

@@ -1,4 +1,4 @@
-"""Real jobs with drawn faults: each round begins with the weights of an undisturbed run, and no step is repeated."""
+"""Real jobs with random faults: each round begins with the weights of an undisturbed run, and no step is repeated."""
 
 import signal
 import string

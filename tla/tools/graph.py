@@ -1,8 +1,5 @@
 """Labelled state graphs: read TLC's dump, and find the first place where two graphs differ.
 
-May live here: the graph, TLC's dot file, the comparison and its explanation.
-Must not live here: how either graph came about.
-
 What TLC 2.15 writes with ``-dump dot,actionlabels`` (tried):
 
 * one edge per *instance* of an action: two parameters, or two disjuncts, that lead to the same state give two lines.

@@ -1,8 +1,5 @@
 """The manifest: which configurations TLC checks, with the verdict and the counts that each must have.
 
-May live here: the manifest's format, the cfg text made from an entry, the comparison of a result with an entry.
-Must not live here: how TLC is run, what is printed.
-
 One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unknown keys are errors:
 
     name = "two-workers-lost-reply-upstream"

@@ -1,8 +1,5 @@
 """What TLC prints under ``-tool``, read message by message, and the verdict that it amounts to.
 
-May live here: message codes, what each proves, and the result of a run.
-Must not live here: processes, files, clocks.
-
 A verdict needs positive evidence. ``holds`` takes the success message, exit code 0, a state count above zero and an
 empty queue; ``violated`` takes one of the known messages, the exit code that belongs to it and a trace. Everything
 else, warnings of TLC about the specification included, is ``harness failed`` and carries a reason.

@@ -1,7 +1,6 @@
 """Run TLC, several runs side by side if asked, and never leave a process or a file behind.
 
-May live here: starting, watching and ending the JVM, and the directories it works in.
-Must not live here: what TLC's output means (``output``), which configurations exist (``manifest``).
+``output`` interprets what TLC prints, and ``manifest`` lists the configurations.
 """
 
 from __future__ import annotations

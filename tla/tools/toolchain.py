@@ -1,8 +1,4 @@
-"""Find the two outside parts that a TLC run needs: a Java runtime and ``tla2tools.jar``.
-
-May live here: the rules by which each is found, and the checks before either is used.
-Must not live here: how TLC is started and what it prints.
-"""
+"""Find the two outside parts that a TLC run needs: a Java runtime and ``tla2tools.jar``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Recorded runs as a generated module for TLC, which finds out whether their protocol's specification can do the same.
 
-May live here: what a recorded run is, how TLC is asked, and what its answer means. Must not live here: files of traces,
-what the model in Python thinks of them (``rallypoint.live``): the two judges share no judgement; or one protocol's
-values (``trace_PROTOCOL.py``).
+``trace_PROTOCOL.py`` has each protocol's values. ``rallypoint.live`` validates the same traces with the Python model,
+and the two checks share no rules.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The model and the spec side by side: one configuration for both, one form of a state for both.
 
-May live here: the translation of a manifest entry into a model configuration, and of a model state into TLA+ values.
-Must not live here: rules of the protocol.
+It translates manifest entries for the model, and the model's states into TLA+ values.
 """
 
 from __future__ import annotations

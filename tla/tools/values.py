@@ -1,8 +1,5 @@
 """TLA+ values as canonical, hashable Python values: what TLC prints and what the model holds become comparable.
 
-May live here: the canonical form, the reader of TLC's text, the writer, and the difference of two values.
-Must not live here: anything about TLC's messages, files or graphs.
-
 ==================================  ====================================================================
 TLA+                                canonical Python value
 ==================================  ====================================================================

@@ -1,4 +1,4 @@
-"""The stored kill matrix: mistakes that were planted into the model and the specification, and which checks told them.
+"""The stored kill matrix: the mutants of the model and the specification, and the checks that killed each.
 
 This module reads it, and tells whether it is still about this code. ``benchmarks/mutation.py`` writes it.
 """

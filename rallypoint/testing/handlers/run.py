@@ -383,7 +383,7 @@ class HandlerRun(JobRun):
             return "the members have not formed a group"
         if not len(members) == snapshot.live_members == len(self.monitor.joiners_of(snapshot.round)):
             return f"{len(members)} members live, and {snapshot.live_members} have their leases"
-        # Without a last call, MIN nodes at a time complete a round, and can leave the others out for ever.
+        # Without a last call, MIN nodes at a time complete a round, and can leave the others out forever.
         if float(cluster.protocol.conf["last_call_timeout"]) and len(members) < min(len(nodes), cluster.job.max_nodes):
             return f"only {len(members)} of {len(nodes)} nodes are members"
         return "" if all(node.has_renewed for node in members if node.is_ours) else NOT_RENEWED
