@@ -7,6 +7,7 @@ Nor does it have the job's state, so it must not save its own.
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 from rallypoint.impl.rounds import link, outdated
@@ -14,9 +15,15 @@ from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABL
 
 
 def prepare_to_wait() -> None:
-    outdated.suspend_handlers()
+    outdated.suspend(as_long_as=_has_no_process_group)
     outdated.suspend_later_handlers()
     _make_readers_wait()
+
+
+def _has_no_process_group() -> bool:
+    """A script that imports ``rounds`` may still choose to train without it. ``rounds`` suspends its saves anew."""
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    return world is None or world.default_pg is None
 
 
 def _make_readers_wait() -> None:

@@ -72,7 +72,7 @@ class AgentLink:
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
         self._is_closed = False
-        self._answers: queue.SimpleQueue[_NextRound | None] = queue.SimpleQueue()
+        self._answers: queue.SimpleQueue[_NextRound | Fate] = queue.SimpleQueue()
         self._socket = connection
         os.register_at_fork(after_in_child=self._socket.close)
         self._thread = threading.Thread(target=self._listen, name="rallypoint-rounds", daemon=True)
@@ -116,10 +116,13 @@ class AgentLink:
         self._socket.close()
 
     def _await_round(self) -> bool:
-        self._round = self._answers.get()
-        if self._round is not None:
-            _enter(self._round)
-        return self._round is not None
+        while (answer := self._answers.get()) is Fate.KEEP:
+            outdated.suspend()
+        if isinstance(answer, Fate):
+            return False
+        self._round = answer
+        _enter(answer)
+        return True
 
     def _say(self, word: Word) -> None:
         with suppress(OSError):
@@ -143,10 +146,8 @@ class AgentLink:
             self.is_asked_to_leave = self.is_interrupted = self.has_begun = False
             command, environment, changes = message
             self._answers.put(_NextRound(command, environment, changes, outputs))
-        elif Fate(message) is Fate.DISMISS:
-            self._answers.put(None)
-        elif Fate(message) is Fate.KEEP:
-            outdated.suspend_handlers()
+        elif Fate(message) in (Fate.DISMISS, Fate.KEEP):
+            self._answers.put(Fate(message))
         else:
             self.is_asked_to_leave = True
             if must_leave_at_once(Fate(message), has_begun=self.has_begun):

@@ -77,6 +77,8 @@ class Member:
         self._modes = [(module, module.training) for model in models for module in model.modules()]
         self._agent = link.connect()
         if self._agent is not None:
+            if self._agent.was_started_before_round:
+                outdated.suspend()
             self._agent.offer_to_park(Word(is_listening=True, lacks_state=not state), self._interrupt)
             atexit.register(self._fail_if_unfinished, os.getpid())
 
@@ -87,22 +89,13 @@ class Member:
 
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
-        while True:
-            self._is_round_over, self._owes_round, self._groups = False, False, Groups()
-            try:
-                self._meet_peers()
-                self._groups.create(self._options)
-                self._take_over_state(self._groups)
-                if self._agent is not None:
-                    self._agent.has_begun = True
-                outdated.resume_handlers()
-                return
-            except Exception as error:
-                if self.park(error):
-                    continue
-                if self._agent is not None and self._agent.was_started_before_round:
-                    outdated.exit_without_saving(error)
-                raise
+        try:
+            while not self._try_round():
+                pass
+        except BaseException as error:
+            if outdated.is_suspended():
+                outdated.exit_without_saving(error)
+            raise
 
     def begin_step(self) -> None:
         if self._is_round_over:
@@ -196,6 +189,21 @@ class Member:
             raise RoundOver
         self._is_round_over = self._groups.vote(wants_to_leave=bool(self._agent and self._agent.is_asked_to_leave))
 
+    def _try_round(self) -> bool:
+        """Return False if this round has broken, and the worker has got another one."""
+        self._is_round_over, self._owes_round, self._groups = False, False, Groups()
+        try:
+            self._meet_peers()
+            self._groups.create(self._options)
+            self._take_over_state(self._groups)
+        except Exception as error:
+            if self.park(error):
+                return False
+            raise
+        if self._agent is not None:
+            self._agent.has_begun = True
+        return True
+
     def _meet_peers(self) -> None:
         agent = self._agent
         if serves_store():  # A later start would take the store from its peers, so it cannot ask them first.
@@ -214,6 +222,8 @@ class Member:
         rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])
         self._handover = handover = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
         rank = dist.get_rank()
+        if rank not in handover.receivers:
+            outdated.resume()
         if handover.receivers:
             if rank == handover.source:
                 transfer.send(transfer.take_snapshot(self._state), groups.device)
@@ -224,6 +234,7 @@ class Member:
                 self._is_state_torn = True
                 snapshot.load_into(self._state)
                 self.version, self._is_state_torn = handover.version, False
+                outdated.resume()
         is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
         if rank == 0 and self._state and _read_round() > 1 and is_verbose:
             link.tell(_describe_handover(handover))

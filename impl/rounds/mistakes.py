@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 import sys
 from collections.abc import Mapping
+from itertools import pairwise
 from types import FrameType
 
 import torch
@@ -45,11 +47,12 @@ class ScriptCheck:
 def _read_variables(frame: FrameType) -> dict[str, object]:
     """Before Python 3.13, a function's frame stores a copy of them, which would keep this round's objects alive.
 
-    ``locals()`` and ``vars()`` return that very copy, so a function that may use it is not looked at.
+    ``locals()`` and ``vars()`` return that very copy, so a function that calls them is not looked at.
     """
     if sys.version_info >= (3, 13) or not frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         return dict(frame.f_locals)
-    if not {"locals", "vars"}.isdisjoint(frame.f_code.co_names):
+    instructions = pairwise(dis.get_instructions(frame.f_code))
+    if any(first.argval in ("locals", "vars") and "CALL" in second.opname for first, second in instructions):
         return {}
     variables = dict(stored := frame.f_locals)
     stored.clear()

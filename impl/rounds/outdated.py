@@ -1,7 +1,7 @@
 """Keeps a script from saving while its state may be older than the job's checkpoint.
 
 That is so in a process that waits for a round, until it has that round's state: others may have trained meanwhile. A
-script saves in a signal handler, in a ``finally`` block or at its exit, so such a process runs none of these.
+script saves in a signal handler, in a ``finally`` block or at its exit, so these are *suspended* in that time.
 """
 
 from __future__ import annotations
@@ -10,51 +10,67 @@ import ctypes
 import os
 import signal
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from types import FrameType
 from typing import Any, NoReturn
 
-from rallypoint.impl.workers.startup.rallypoint_hook import RELAYED_SIGNALS
+ENDING_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+"""They end the process. A handler that ran much later could end a healthy round with exit code 0."""
+DELAYED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+SIGACTION_BYTES = 256  # This is more than a ``struct sigaction`` has.
 
-SIGACTION_BYTES = 256  # This is more than a ``struct sigaction`` has. All zeros mean the default action.
-
-suspended: dict[int, ctypes.Array[ctypes.c_char]] = {}
-"""The actions that the kernel had for these signals. The hook does not report their handlers to the agent."""
-_suspended_pid: int | None = None
-_sigaction = ctypes.CDLL(None).sigaction
+_install = signal.signal
+_conditions: dict[int, Callable[[], bool]] = {}
+"""For the id of a suspended process, whether it still is. A fork has another id."""
+_delayed: set[int] = set()
 
 
-def suspend_handlers() -> None:
-    """Let a signal end the process, as it does before a script has installed its handlers.
+class _SuspendedHandler:
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self.handler = handler
 
-    Only the kernel is told, so any thread can call this, and ``signal.getsignal`` still returns the script's handlers.
-    """
-    global _suspended_pid  # noqa: PLW0603
-    if _suspended_pid is None:
-        _suspended_pid = os.getpid()
-        for number in RELAYED_SIGNALS:
-            _suspend(number)
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if not is_suspended():
+            self.handler(number, frame)
+        elif number in DELAYED_SIGNALS:
+            _delayed.add(number)
+        else:
+            _install(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+
+def is_suspended() -> bool:
+    """The hook asks this, too, so that the agent passes on no signal for a save."""
+    condition = _conditions.get(os.getpid())
+    return condition is not None and condition()
+
+
+def suspend(as_long_as: Callable[[], bool] = lambda: True) -> None:
+    _conditions[os.getpid()] = as_long_as
+    for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
+        if callable(handler := signal.getsignal(number)) and not isinstance(handler, _SuspendedHandler):
+            _replace_handler(number, _SuspendedHandler(handler))
 
 
 def suspend_later_handlers() -> None:
-    """A script that runs in advance installs its handlers while they are suspended."""
-    install = signal.signal
+    """A script that runs in advance installs its handlers while it is suspended."""
 
-    def install_and_suspend(signalnum: Any, handler: Any) -> Any:
-        previous = install(signalnum, handler)
-        suspended.pop(signalnum, None)
-        if _suspended_pid == os.getpid() and signalnum in RELAYED_SIGNALS:
-            _suspend(signalnum)
-        return previous
+    def install(signalnum: Any, handler: Any) -> Any:
+        is_affected = callable(handler) and signalnum in (*ENDING_SIGNALS, *DELAYED_SIGNALS) and is_suspended()
+        previous = _install(signalnum, _SuspendedHandler(handler) if is_affected else handler)
+        return previous.handler if isinstance(previous, _SuspendedHandler) else previous
 
-    signal.signal = install_and_suspend
+    signal.signal = install
 
 
-def resume_handlers() -> None:
-    global _suspended_pid  # noqa: PLW0603
-    _suspended_pid = None
-    while suspended:
-        number, action = suspended.popitem()
-        _sigaction(number, action, None)
+def resume() -> None:
+    if _conditions.pop(os.getpid(), None) is not None:
+        for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
+            if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
+                _replace_handler(number, wrapper.handler)
+        while _delayed:
+            signal.raise_signal(_delayed.pop())
 
 
 def exit_without_saving(error: BaseException) -> NoReturn:
@@ -71,7 +87,10 @@ def exit_without_saving(error: BaseException) -> NoReturn:
         os._exit(1)
 
 
-def _suspend(number: int) -> None:
-    if callable(signal.getsignal(number)):
-        suspended[number] = action = ctypes.create_string_buffer(SIGACTION_BYTES)
-        _sigaction(number, bytes(SIGACTION_BYTES), action)
+def _replace_handler(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
+    """The kernel's action stays, because a native handler, such as faulthandler's, may come before Python's."""
+    sigaction, action = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(SIGACTION_BYTES)
+    sigaction(number, None, action)
+    with suppress(ValueError):  # Only the main thread can do this.
+        _install(number, handler)
+        sigaction(number, action, None)

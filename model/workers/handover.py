@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+LOADING_COMMITS = 2  # A round may first load pretrained weights, and then a checkpoint.
+
 
 class Version(NamedTuple):
     """The last commit that a state has been through. A later version compares as greater."""
@@ -73,5 +75,5 @@ def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
 
 
 def is_training_step(before: Version, after: Version, *, has_set_step: bool) -> bool:
-    """A commit that sets the step may only have loaded a checkpoint, unless it advances on another of its round."""
-    return not has_set_step or (after.commits > 1 and after.step > before.step)
+    """A commit that sets the step may only have loaded something. It counts if it advances after such commits."""
+    return not has_set_step or (after.commits > LOADING_COMMITS and after.step > before.step)

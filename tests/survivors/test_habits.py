@@ -91,7 +91,7 @@ def test_hang_timeout_watches_a_script_that_numbers_its_steps_itself_but_not_the
             for step in range(100, 200):
                 with round.commit(step=step):
                     say("step", step=step)
-                time.sleep({100: 8, 120: 1000}.get(step, 0.1) * (round.rank == 0))
+                time.sleep({101: 8, 120: 1000}.get(step, 0.1) * (round.rank == 0))
     """
     job = create_job(script, "1", TWO_WORKERS, "--max-restarts=0", conf="hang_timeout=3")
     job.start("A")

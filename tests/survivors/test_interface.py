@@ -1,5 +1,6 @@
 """``rounds`` in a single process without an agent, and the copy of a state."""
 
+import argparse
 import gc
 import io
 import os
@@ -145,7 +146,7 @@ def test_a_mistake_in_the_loop_is_an_error(body, message):
 
 @isolated(120)
 def test_a_wrapper_in_the_place_of_the_model_is_refused_at_the_first_commit():
-    model = torch.nn.Linear(1, 1)
+    model = torch.nn.Linear(**vars(argparse.Namespace(in_features=1, out_features=1)))
     for round in alone({"model": model}):
         model = torch.nn.parallel.DistributedDataParallel(model)
         with round, pytest.raises(RuntimeError, match="a name of its own"), round.commit():

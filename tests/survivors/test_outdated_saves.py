@@ -4,7 +4,7 @@ import os
 import signal
 
 import pytest
-from surviving_jobs import RAISE, SurvivingJob, is_alive
+from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive
 
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
@@ -86,3 +86,70 @@ def test_a_standby_whose_hand_over_fails_reports_its_error_and_does_not_save():
     assert "failed with exit code 1: ValueError: a fault of the test" in job.log("C")
     assert "Traceback" in job.log("C")
     job.finishes("AC")
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_standby_does_not_save_when_the_job_fails_during_its_hand_over():
+    job = with_standby(SAVES_AT_EXIT, "--max-restarts=0")
+    job.order("A", "copy", KILL_WORKER)
+    job.send_signal("B", signal.SIGTERM)
+    job.ends(A=1, C=1)
+    assert not job.said("saved", node="C")
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_request_to_save_ends_no_worker_and_is_served_with_the_jobs_state():
+    save = "signal.signal(signal.SIGUSR1, lambda *_: say('saved', weights=weights_of(model)))"
+    job = with_standby(save, "--max-restarts=0")
+    for node in "AC":
+        job.order(node, "copy", "os.kill(os.getpid(), signal.SIGUSR1)")
+    workers = job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
+    job.finishes("AC")
+    assert [line["weights"] for line in job.said("saved")] == [line["weights"] for line in workers]
+
+
+NATIVE_HANDLER_AND_FORK = """
+import faulthandler
+signal.signal(signal.SIGUSR1, handler := lambda *_: say("handled"))
+faulthandler.register(signal.SIGUSR1, open(f"stacks-{NODE}", "w"), chain=True)
+if not os.fork():
+    signal.raise_signal(signal.SIGUSR1)
+    os._exit(0)
+os.wait()
+"""
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_standby_begins_its_round_with_the_handlers_that_it_has_installed():
+    job = with_standby(NATIVE_HANDLER_AND_FORK)
+    assert len(job.said("handled", node="C")) == 1  # That was its fork.
+    job.goes_on("AC", lambda: job.kill("B"))
+    job.order("C", "step", "assert signal.getsignal(signal.SIGUSR1) is handler; signal.raise_signal(signal.SIGUSR1)")
+    job.hears("handled", 2, node="C")
+    assert (job.path / "stacks-C").read_text().count("Current thread") == 2
+
+
+TRAINS_WITHOUT_ROUNDS = f"""
+{SAVES_ON_SIGNAL}
+say("built")
+dist.init_process_group("gloo")
+say("trains")
+while True:
+    time.sleep(0.1)
+"""
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_standby_that_imports_rounds_but_trains_without_it_saves_on_a_signal():
+    job = SurvivingJob(ETCD, "1", before=TRAINS_WITHOUT_ROUNDS)
+    job.start("A")
+    job.hears("trains")
+    job.add_standby("B")
+    job.send_signal("A", signal.SIGTERM)
+    job.hears("trains", node="B")
+    job.send_signal("B", signal.SIGTERM)
+    job.hears("saved", node="B")

@@ -387,8 +387,9 @@ def _find(module: str, name: str) -> "Any":
 
 
 def _list_handlers() -> "tuple[int, ...]":
-    suspended = _find("rallypoint.impl.rounds.outdated", "suspended") or ()
-    return tuple(n for n in range(1, _signal.NSIG) if callable(_signal.getsignal(n)) and n not in suspended)
+    if (is_suspended := _find("rallypoint.impl.rounds.outdated", "is_suspended")) and is_suspended():
+        return ()
+    return tuple(number for number in range(1, _signal.NSIG) if callable(_signal.getsignal(number)))
 
 
 def _marked_phases() -> "dict[str, bool]":
