@@ -144,7 +144,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """``rallypoint-etcd-v2`` has the protocol of ``rallypoint-c10d`` and the store of ``rallypoint-etcd``.
 
-    So CI plays the agent's scenarios on those two, and only those that reach code of its own on this backend.
+    So CI runs the agent's scenarios on those two. On this backend, it runs only those that reach code of its own.
     """
     parameters = getattr(item, "callspec", None)
     has_own_code = item.path.name == "test_lost_etcd_data.py"
@@ -179,7 +179,7 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """What was not checked, or not run at all, is said, whatever the verbosity."""
+    """Report what was not checked or not run, whatever the verbosity."""
     if (seed := terminalreporter.config.option.hypothesis_seed) is not None:
         terminalreporter.write_line(f"to draw the same examples again: --hypothesis-seed={seed}")
     ended = [report for outcome in ("passed", "failed") for report in terminalreporter.stats.get(outcome, [])]
@@ -222,7 +222,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_left_behind() -> Iterator[None]:
-    """Set up first, so torn down last: no etcd, no directory, no thread of ours may remain."""
+    """Check that no etcd, directory or thread of ours remains. This fixture is set up first, and so torn down last."""
     threads = set(threading.enumerate())
     yield
     directories = glob.glob(os.path.join(tempfile.gettempdir(), f"rallypoint_etcd_{os.getpid()}_*"))
@@ -270,7 +270,7 @@ def etcd_server() -> Iterator[EtcdServer]:
 
 @pytest.fixture(scope="session")
 def etcd3_server() -> Iterator[EtcdServer]:
-    """One without the v2 API for all tests of v3."""
+    """One etcd without the v2 API for all tests of the v3 API."""
     with EtcdServer(enable_v2=False) as server:
         yield server
 
@@ -297,7 +297,7 @@ def own_etcd(api: str) -> Iterator[EtcdServer]:
 
 @pytest.fixture
 def dead_ports() -> Iterator[tuple[int, int]]:
-    """Two ports of 127.0.0.1 on which nobody listens as long as the test runs: they are bound."""
+    """Two ports of 127.0.0.1 that stay bound during the test, so that nobody can listen on them."""
     with find_free_port() as one, find_free_port() as two:
         yield one.getsockname()[1], two.getsockname()[1]
 

@@ -32,7 +32,7 @@ def without_progress(stderr: str) -> str:
 
 
 class Shell:
-    """Runs the command; every process that comes of it inherits ``mark`` in its environment."""
+    """Runs the command. Every process that it starts inherits ``mark`` in its environment."""
 
     def __init__(self, folder: Path) -> None:
         self.mark = uuid.uuid4().hex
@@ -61,7 +61,7 @@ class Shell:
         return subprocess.CompletedProcess(process.args, process.returncode, out, without_progress(err))
 
     def left_behind(self) -> list[str]:
-        """Command lines of living processes that bear the mark, once none is about to end."""
+        """Return the command lines of the command's processes that still run after they have had time to end."""
         deadline = time.monotonic() + 10
         while (found := list(self._marked())) and time.monotonic() < deadline:
             # A process that was killed by its group leader may need a moment; it ends by itself or it is found.
@@ -87,7 +87,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 def refused(ran: subprocess.CompletedProcess[str]) -> str:
-    """The one line with which unusable input is refused."""
+    """Return the one line with which the command refuses unusable input."""
     assert ran.returncode == 2
     assert ran.stdout == ""
     assert ran.stderr.startswith("rallypoint: ")
@@ -151,7 +151,7 @@ def test_help_lists_every_command_without_loading_one(shell: Shell) -> None:
 
 
 def added_command(folder: Path, code: str) -> list[str]:
-    """How to call a sub-command whose module has the given code."""
+    """Add a sub-command whose module has the given code, and return how to call it."""
     (folder / "added_command.py").write_text(code + "\n")
     caller = (
         "import sys; from rallypoint.cli import main as cli;"
@@ -206,7 +206,7 @@ def test_an_interruption_is_not_lost(tmp_path: Path, code: str) -> None:
 
 
 @pytest.mark.parametrize("flush", [True, False])
-def test_a_reader_that_went_away_ends_it_quietly(tmp_path: Path, flush: bool) -> None:
+def test_a_closed_pipe_ends_the_command_quietly(tmp_path: Path, flush: bool) -> None:
     print_it = f"command = click.command()(lambda: print('nobody reads this', flush={flush}))"
     command = added_command(tmp_path, f"import click\n{print_it}")
     read, write = os.pipe()
@@ -265,7 +265,9 @@ def test_tlc_refuses_what_the_user_named_wrongly(shell: Shell, variable: str) ->
 @pytest.mark.parametrize(
     ("ending", "code", "said"), [(signal.SIGINT, 130, "rallypoint: interrupted"), (signal.SIGTERM, 143, "")]
 )
-def test_a_signal_ends_it_with_all_that_it_started(shell: Shell, ending: signal.Signals, code: int, said: str) -> None:
+def test_a_signal_ends_the_command_and_all_its_processes(
+    shell: Shell, ending: signal.Signals, code: int, said: str
+) -> None:
     fifo = shell.folder / "started"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
@@ -321,7 +323,7 @@ def test_doctor_on_a_server_asks_for_what_jobs_need(shell: Shell, etcd_server: E
 
 
 @pytest.mark.ci
-def test_doctor_tells_a_server_with_tls_and_one_that_hangs(
+def test_doctor_recognizes_a_server_with_tls_and_one_that_hangs(
     shell: Shell, tls_etcd: EtcdServer, own_etcd: EtcdServer
 ) -> None:
     code, found = doctor(shell, "--endpoint", tls_etcd.get_endpoint(), **without_torch(shell))

@@ -148,14 +148,14 @@ def test_the_record_tells_each_test_apart(
     assert said.count("etcd_mixed_test：环境问题：端口：无法绑定（test_never）") == 1, "one line for both sides"
 
 
-def test_a_difference_is_told_in_both_languages() -> None:
+def test_a_difference_is_described_in_both_languages() -> None:
     one = Difference("a.B.test", OURS, False, "ok", "error")
     assert Words("en").difference(one) == "a.B.test: ok on rallypoint's modules, error on PyTorch's"
     assert Words("zh").difference(one) == "a.B.test：在 rallypoint 的模块上通过，在 PyTorch 的模块上错误"
     assert Words("en").difference(one._replace(by_npu=True)).endswith("ok with torch_npu, error without")
 
 
-def test_a_file_that_cannot_be_imported_is_told_in_the_language_and_without_places() -> None:
+def test_an_import_error_is_described_in_the_chosen_language_and_without_paths() -> None:
     error = "ImportError: cannot import name '_x' from 'm' (/home/somebody/m.py)"
     odd = judged(EMPTY, [{"kind": "unloadable", "error": error, "causes": "", "trace": ""}], "").odd
     assert odd is not None
@@ -170,7 +170,7 @@ def test_a_torch_npu_that_stands_apart_is_in_the_record(tmp_path: Path, monkeypa
     assert facts()["torch-npu"] == "2.9.0"
 
 
-def test_a_checkout_or_its_folder(tmp_path: Path) -> None:
+def test_the_tests_are_found_from_a_checkout_or_from_their_folder(tmp_path: Path) -> None:
     folder = tmp_path / "test" / "distributed" / "elastic" / "rendezvous"
     folder.mkdir(parents=True)
     for name in ("etcd_server_test.py", "dynamic_rendezvous_test.py", "rendezvous_backend_test.py", "api_test.py"):
@@ -235,7 +235,7 @@ def failure(error: str, text: str = "", trace: str = "", causes: str = "") -> Fa
         (failure("AssertionError: 1 != 2"), API, "1 != 2"),
     ],
 )
-def test_the_reason_of_a_failure(failed: Failure, kind: str, said: str) -> None:
+def test_the_reason_of_a_failure_is_classified(failed: Failure, kind: str, said: str) -> None:
     reason = reason_of(failed)
     assert reason.kind == kind
     assert said in reason.text
@@ -268,13 +268,13 @@ def test_findings_that_break_off_are_no_pass() -> None:
         ([{**LOADED, "tests": []}, {"kind": "done"}], "no test"),
     ],
 )
-def test_findings_that_are_no_evidence(lines: list[dict[str, Any]], said: str) -> None:
+def test_findings_without_evidence_are_no_pass(lines: list[dict[str, Any]], said: str) -> None:
     result = judged(EMPTY, lines, "the process died of SIGSEGV")
     assert result.verdict == HARNESS_FAILED
     assert said in result.broken
 
 
-def test_only_what_ran_holds() -> None:
+def test_skipped_tests_are_no_pass() -> None:
     skipped = [{"kind": "ended", "test": test, "outcome": "skipped"} for test in LOADED["tests"]]
     assert judged(EMPTY, [LOADED, *skipped, {"kind": "done"}], "").verdict == NOT_CHECKED
     passed = [{**ENDED_A, "test": test} for test in LOADED["tests"]]
@@ -296,7 +296,7 @@ def test_a_child_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> Non
 @pytest.mark.ci
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_command_that_is_killed_leaves_nothing(number: int, folder: Path, tmp_path: Path) -> None:
-    """No process, and no folder: neither ours nor those of an etcd that PyTorch's server has started. At once."""
+    """All processes and folders go at once, including those of an etcd that PyTorch's server has started."""
     started = folder / "started"
     (folder / "etcd_mixed_test.py").write_text(
         "from torch.distributed.elastic.rendezvous.etcd_server import EtcdServer\n"
@@ -315,7 +315,7 @@ def test_a_command_that_is_killed_leaves_nothing(number: int, folder: Path, tmp_
 
 
 def _running(word: str) -> list[str]:
-    """The command lines that have the word."""
+    """Return the command lines that contain the word."""
     found = []
     for process in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
@@ -331,7 +331,7 @@ def test_a_torch_npu_that_cannot_be_loaded_is_not_checked(folder: Path) -> None:
     assert "no C compiler" in result.odd.text
 
 
-def test_what_was_patched_is_told_by_identity() -> None:
+def test_patches_are_detected_by_object_identity() -> None:
     same, before, after = object(), [1], [1]
     told = patches.changes({"m.a": same, "m.b": before, "m.c": 1}, {"m.a": same, "m.b": after, "m.d": 1})
     assert told == ["added m.d", "removed m.c", "replaced m.b"]

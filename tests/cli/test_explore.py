@@ -24,7 +24,9 @@ def explore(capsys: pytest.CaptureFixture[str], *arguments: str | Path, code: in
 
 
 @pytest.mark.parametrize(("name", "lane"), [(FAILING, "node 0"), (REGISTER, "client 0")])
-def test_a_counterexample_is_drawn(name: str, lane: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_diagram_shows_every_step_of_a_counterexample(
+    name: str, lane: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     report, picture = tmp_path / "report.json", tmp_path / "run.svg"
     explore(capsys, name, "--svg", picture, "--json", report)
     ((invariant, rows),) = json.loads(report.read_text())["configurations"][0]["violations"].items()
@@ -71,7 +73,7 @@ def test_the_graph_has_every_state_and_every_edge(capsys: pytest.CaptureFixture[
     ],
 )
 @pytest.mark.ci
-def test_what_cannot_be_drawn_is_one_line_and_no_file(
+def test_a_diagram_that_cannot_be_made_gets_a_one_line_error_and_no_file(
     arguments: list[str],
     said: str,
     tmp_path: Path,
@@ -132,7 +134,7 @@ def test_what_is_to_be_violated_is_shown_and_survives_other_numbers(
     assert f"{violated} violated in" in explore(capsys, name, "--set", "N=2", code=1)
 
 
-def test_a_fair_graph_is_drawn_with_fair_steps(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_the_diagram_of_a_fair_graph_has_the_fair_steps(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     report, graph = tmp_path / "report.json", tmp_path / "graph.dot"
     explore(capsys, "dead-participant", "--dot", graph, "--json", report)
     (found,) = json.loads(report.read_text())["configurations"]

@@ -36,7 +36,7 @@ runpy.run_module("rallypoint", run_name="__main__")
         ("exit", ["--help"], -signal.SIGINT, ""),
     ],
 )
-def test_ctrl_c_during_an_import_or_the_exit(moment, arguments, code, said):
+def test_ctrl_c_during_an_import_or_the_exit_shows_no_traceback(moment, arguments, code, said):
     command = [sys.executable, "-c", PROGRAM, moment, *arguments]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (ran.returncode, ran.stderr.strip()) == (code, said)

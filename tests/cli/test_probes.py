@@ -164,7 +164,7 @@ def test_a_urllib3_that_python_etcd_cannot_use_is_found(modules: Path) -> None:
     ],
 )
 @pytest.mark.ci
-def test_a_torch_that_cannot_be_used(modules: Path, code: str, verdict: Verdict, said: str) -> None:
+def test_an_unusable_torch_is_reported(modules: Path, code: str, verdict: Verdict, said: str) -> None:
     (modules / "torch.py").write_text(code + "\n")
     finding = run(probe("torch"))
     assert finding.verdict is verdict
@@ -172,7 +172,7 @@ def test_a_torch_that_cannot_be_used(modules: Path, code: str, verdict: Verdict,
 
 
 @pytest.mark.ci
-def test_torch_npu_without_cann(modules: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_torch_npu_without_cann_is_reported(modules: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refusal = "raise ImportError('libascendcl.so: cannot open shared object file')\n"
     (modules / "torch_npu.py").write_text(refusal)
     (modules / "torch.py").write_text(
@@ -199,14 +199,14 @@ def not_a_library(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", str(folder))
 
 
-def test_a_cann_library_that_cannot_be_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cann_library_that_cannot_be_loaded_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     not_a_library(tmp_path, monkeypatch)
     finding = run(probe("CANN"))
     assert finding.verdict is Verdict.BROKEN
     assert "libascendcl.so" in finding.found
 
 
-def test_a_temporary_directory_that_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unwritable_temporary_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "write_bytes", refuse_to_write)
     assert probes.temporary_directory().verdict is Verdict.BROKEN
 
@@ -215,7 +215,7 @@ def refuse_to_write(path: Path, data: bytes) -> int:
     raise OSError(28, "No space left on device")
 
 
-def test_a_localhost_that_cannot_be_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_localhost_that_cannot_be_bound_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     outside = [(2, 1, 6, "", ("192.0.2.1", 0))]
     monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: outside)
     finding = probes.localhost_port()
@@ -282,7 +282,7 @@ def fill(server: EtcdServer) -> None:
         post(server, "kv/put", key="YQ==", value=b64encode(bytes(9000)).decode())
 
 
-def test_a_full_etcd_is_told_what_to_do() -> None:
+def test_a_full_etcd_is_reported_with_its_remedy() -> None:
     with EtcdServer(extra_args=["--quota-backend-bytes=16384"]) as server:
         with pytest.raises(HTTPError):
             fill(server)

@@ -1,4 +1,4 @@
-"""``rallypoint replay``: a schedule file is played again with the same verdict, and a bad one is told in one line."""
+"""``rallypoint replay`` repeats a schedule with the same verdict, and refuses an invalid file in one line."""
 
 from __future__ import annotations
 

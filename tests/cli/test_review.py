@@ -1,4 +1,4 @@
-"""``rallypoint review``: every name of every clause leads somewhere, and what is missing is said."""
+"""``rallypoint review`` finds everything that the clauses name, and reports the evidence that is missing."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def run(*arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.ci
-def test_every_name_of_every_clause_leads_somewhere() -> None:
+def test_every_name_in_every_clause_exists() -> None:
     code, shown = run()
     assert code == 0, [line for line in shown.splitlines() if "not found" in line]
 
@@ -99,13 +99,13 @@ def test_a_clause_with_properties_must_name_their_model() -> None:
 
 
 @pytest.mark.ci
-def test_a_name_that_leads_nowhere_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_that_does_not_exist_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "clauses.toml"
     text = clauses.CLAUSES.read_text(encoding="utf-8")
     for planted in (
         ("model/etcd/worker.py:_become_member", "model/etcd/worker.py:_nett"),
         ('"RankUnique"', '"RankUnik"'),
-        ("::test_fixed_size", "::test_fixed_sice"),
+        ("_in_a_job_of_fixed_size", "_in_a_job_of_fixed_sice"),
         ('"L-W"', '"L-ZZ"'),
     ):
         assert planted[0] in text
@@ -246,7 +246,7 @@ def test_code_is_found_as_the_specification_spells_it(code: str) -> None:
     assert ("D-RESTARTS" in shown) == (code == "worker.reenter"), "only a path names the protocol"
 
 
-def test_each_source_of_a_clause_leads_somewhere() -> None:
+def test_each_source_of_a_clause_exists() -> None:
     named = {name for clause in clauses.load_clauses() for name in clause.sources}
     for name in named:
         known = name.startswith(("PyTorch: ", "torch-npu: ", "etcd: ", "upstream ")) or name in DEFECTS
@@ -254,7 +254,7 @@ def test_each_source_of_a_clause_leads_somewhere() -> None:
     assert "from: property 2: A version is final only when" in run("H-CONFIRMED")[1]
 
 
-def test_from_the_code_back_to_its_clauses(tmp_path: Path) -> None:
+def test_the_clauses_of_a_piece_of_code_are_found(tmp_path: Path) -> None:
     code, shown = run(
         "--code", "impl/etcd/rendezvous.py:EtcdRendezvous.leave", "--markdown", str(tmp_path / "matrix.md")
     )
@@ -279,7 +279,7 @@ def test_unusable_arguments_are_one_line(arguments: tuple[str, ...], what: str) 
 
 
 @pytest.mark.parametrize("text", ["", "<a", "<a/>"])
-def test_results_that_are_none(tmp_path: Path, text: str) -> None:
+def test_an_invalid_file_of_results_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "tests.xml").write_text(text)
     with pytest.raises(UnusableError, match="no results of tests"):
         run("--tests", str(tmp_path / "tests.xml"))
@@ -288,7 +288,7 @@ def test_results_that_are_none(tmp_path: Path, text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "clause = 1", '[[clause]]\nid = "X"', "[[clause]]\nid = 1", '[[clause]]\nid = "X"\nwhat = "?"', "\x00"]
 )
-def test_clauses_that_are_none(tmp_path: Path, text: str) -> None:
+def test_an_invalid_file_of_clauses_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "clauses.toml").write_text(text)
     with pytest.raises(UnusableError, match="no clauses"):
         clauses.load_clauses(tmp_path / "clauses.toml")

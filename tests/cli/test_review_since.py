@@ -110,7 +110,7 @@ def test_an_unknown_revision_is_one_line(revision, capsys):
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
-def test_it_says_that_it_needs_a_clone(monkeypatch, capsys):
+def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):
     monkeypatch.setattr(changes, "IS_CLONE", False)
     assert main(["review", "--since", "main"]) == 2
     assert "needs a clone" in capsys.readouterr().err

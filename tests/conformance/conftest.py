@@ -31,7 +31,7 @@ os.execv(sys.argv[1], sys.argv[1:])' '{etcd}' "$@"
 
 @pytest.fixture
 def binary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An etcd for both sides' servers; PyTorch's would outlive this process if it was killed, and its data, too."""
+    """Provide an etcd for both sides. PyTorch's server would leave it and its data behind if this process died."""
     path = tmp_path / "etcd"
     path.write_text(MORTAL.format(python=sys.executable, etcd=find_etcd().path))
     path.chmod(0o700)

@@ -31,7 +31,7 @@ def side_of(name: str) -> Side:
 
 @contextmanager
 def documented(side: Side, defect: str, shows: str) -> Iterator[None]:
-    """What follows holds on ours; upstream it fails by the defect of this id, and the failure says ``shows``."""
+    """Expect the block to pass on our side, and to fail on PyTorch's by this defect, with ``shows`` in the message."""
     if side.name == OURS:
         yield
         return

@@ -27,11 +27,11 @@ def parameters(endpoint: str, **config: Any) -> RendezvousParameters:
     return RendezvousParameters("etcd-v2", endpoint, run_id, 1, 1, **config)
 
 
-def test_the_name(backend: Any) -> None:
+def test_the_backend_is_named_etcd_v2(backend: Any) -> None:
     assert backend.name == "etcd-v2"
 
 
-def test_no_state_is_none(backend: Any) -> None:
+def test_get_state_returns_none_for_a_new_run(backend: Any) -> None:
     assert backend.get_state() is None
 
 
@@ -41,12 +41,12 @@ def test_a_first_state_is_set_without_a_token(backend: Any) -> None:
     assert token is not None
 
 
-def test_what_was_set_is_what_is_got(backend: Any) -> None:
+def test_get_state_returns_what_was_set(backend: Any) -> None:
     _, token, _ = backend.set_state(b"\x00first\xff")
     assert backend.get_state() == (b"\x00first\xff", token)
 
 
-def test_the_current_token_replaces(backend: Any) -> None:
+def test_the_current_token_replaces_the_state(backend: Any) -> None:
     _, first, _ = backend.set_state(b"first")
     state, second, has_set = backend.set_state(b"second", first)
     assert (state, has_set) == (b"second", True)
@@ -74,7 +74,7 @@ def test_a_state_that_nobody_can_have_written_is_an_error(backend: Any, etcd_ser
 
 
 @pytest.mark.parametrize("text", ["@@@@", ""])
-def test_neither_is_a_state_what_decodes_to_nothing(
+def test_a_value_that_decodes_to_nothing_is_an_error(
     side: Side, backend: Any, etcd_server: EtcdServer, prefix: str, text: str
 ) -> None:
     etcd_server.get_client().write(f"{prefix}/job", text)
@@ -82,7 +82,7 @@ def test_neither_is_a_state_what_decodes_to_nothing(
         backend.get_state()
 
 
-def test_a_token_never_creates(side: Side, backend: Any) -> None:
+def test_a_token_never_creates_the_state(side: Side, backend: Any) -> None:
     with documented(side, "B-B", r"AssertionError: assert \(b'first', \d+, True\) is None"):
         assert backend.set_state(b"first", 0) is None
         assert backend.get_state() is None
@@ -131,7 +131,7 @@ def test_a_protocol_other_than_http_is_refused(side: Side, endpoint: str) -> Non
 
 
 @pytest.mark.parametrize("seconds", ["0", "-10"])
-def test_a_read_timeout_that_is_none_is_refused(side: Side, endpoint: str, seconds: str) -> None:
+def test_a_read_timeout_that_is_not_positive_is_refused(side: Side, endpoint: str, seconds: str) -> None:
     with pytest.raises(ValueError, match="read timeout must be a positive integer"):
         side.backend.create_backend(parameters(endpoint, read_timeout=seconds))
 
@@ -140,7 +140,7 @@ def test_the_store_of_a_backend_waits_for_a_key(side: Side, endpoint: str) -> No
     params = parameters(endpoint)
     _, waiting = side.backend.create_backend(params)
     _, setting = side.backend.create_backend(params)
-    # The directory exists, and the key comes late: the wait that upstream can miss is another one (S-G).
+    # The directory exists, and the key comes late: the wait that PyTorch can miss is another one (S-G).
     setting.set(f"before-{params.run_id}", "x")
     got: list[bytes] = []
     reader = threading.Thread(target=lambda: got.append(waiting.get(f"late-{params.run_id}")), daemon=True)

@@ -1,4 +1,4 @@
-"""``model/dynamic/pytorch.py`` is PyTorch's handler: its own classes take each decision that a search meets."""
+"""PyTorch's own classes make the same decision as ``model/dynamic/pytorch.py`` in each state that a search visits."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Wrote(Exception):  # noqa: N818
 
 
 class Waited(Exception):  # noqa: N818
-    """It looks again later."""
+    """The handler waits, and reads the state again later."""
 
 
 class Backend:
@@ -95,7 +95,7 @@ def document_of(state: Any) -> Document:
 
 
 def by_pytorch(low: int, high: int, worker: Worker, view: View, over: bool) -> object:
-    """What PyTorch's operations make of the state that they find."""
+    """Return what PyTorch's operations decide in this state."""
     settings = theirs.RendezvousSettings("run", low, high, theirs.RendezvousTimeout(), INTERVAL, 3)
     backend: Any = Backend(pickle.dumps(real_state(view, over)))
     holder = theirs._BackendRendezvousStateHolder(backend, settings)
@@ -165,7 +165,7 @@ def differences(met: set[Decision]) -> list[object]:
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A poll is over where PyTorch's handler would sleep."""
+    """End a poll where PyTorch's handler would sleep."""
 
     def waited(**_: object) -> None:
         raise Waited

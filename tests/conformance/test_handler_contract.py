@@ -11,7 +11,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError, Rendezvo
 
 from rallypoint.impl.etcd_server import EtcdServer
 
-# Upstream's lease thread ends with an exception on every etcd 3.5 (L-A).
+# PyTorch's lease thread ends with an exception on every etcd 3.5 (L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 MORE = {"timeout": 60, "last_call_timeout": 30, "protocol": "http"}
 
@@ -30,7 +30,7 @@ def test_a_handler_knows_its_backend(side: Side, endpoint: str) -> None:
     assert side.handler.create_rdzv_handler(parameters(endpoint, **MORE)).get_backend() == "etcd"
 
 
-def test_one_node_meets_itself_and_closes(side: Side, endpoint: str) -> None:
+def test_one_node_forms_a_round_and_closes_the_run(side: Side, endpoint: str) -> None:
     params = parameters(endpoint, timeout=20, last_call_timeout=1)
     handler = side.handler.create_rdzv_handler(params)
     info = handler.next_rendezvous()
@@ -46,14 +46,14 @@ def test_one_node_meets_itself_and_closes(side: Side, endpoint: str) -> None:
         side.handler.create_rdzv_handler(params).next_rendezvous()
 
 
-def test_a_run_is_closed_before_anybody_met(side: Side, endpoint: str) -> None:
+def test_a_run_can_be_closed_before_any_node_has_joined(side: Side, endpoint: str) -> None:
     handler = side.handler.create_rdzv_handler(parameters(endpoint))
     with documented(side, "L-D", "AssertionError: assert False"):
         assert handler.shutdown()
         assert handler.is_closed()
 
 
-def test_a_prefix_without_a_slash_is_one(side: Side, etcd_server: EtcdServer) -> None:
+def test_a_prefix_needs_no_slash(side: Side, etcd_server: EtcdServer) -> None:
     rendezvous = side.handler.EtcdRendezvous(
         client=etcd_server.get_client(),
         prefix=f"conformance-{uuid.uuid4().hex}",

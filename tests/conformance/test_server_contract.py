@@ -11,7 +11,7 @@ import pytest
 from sides import Side, documented
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-# Upstream's lease thread ends with an exception on every etcd 3.5 (L-A).
+# PyTorch's lease thread ends with an exception on every etcd 3.5 (L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 
 
@@ -30,7 +30,7 @@ def test_a_server_starts_and_says_where_it_is(server: Any) -> None:
     assert server.get_client().version
 
 
-def test_a_rendezvous_on_it(side: Side, server: Any) -> None:
+def test_a_rendezvous_completes_on_the_server(side: Side, server: Any) -> None:
     params = RendezvousParameters(
         "etcd", server.get_endpoint(), uuid.uuid4().hex, 1, 1, timeout=20, last_call_timeout=1, local_addr="127.0.0.1"
     )
@@ -50,7 +50,7 @@ def test_a_server_that_was_stopped_is_gone(side: Side, binary: None) -> None:
 
 def test_a_wrong_binary_is_named(side: Side, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCHELASTIC_ETCD_BINARY_PATH", os.path.join(os.sep, "nonexistent", "etcd"))
-    # Upstream takes the etcd on PATH instead, and speaks of that one if there is none.
+    # PyTorch takes the etcd on PATH instead, and speaks of that one if there is none.
     with documented(side, "E-D", "DID NOT RAISE|No such file or directory: 'etcd'"):
         server = side.server.EtcdServer()
         with pytest.raises(Exception, match="TORCHELASTIC_ETCD_BINARY_PATH"):

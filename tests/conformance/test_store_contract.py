@@ -22,7 +22,7 @@ def store(side: Side, etcd_server: EtcdServer, prefix: str) -> Any:
 
 
 @pytest.mark.parametrize("value", ["v", b"v", b"\x00\xff", "", "x" * 5000])
-def test_what_was_set_is_what_is_got(store: Any, value: str | bytes) -> None:
+def test_get_returns_what_was_set(store: Any, value: str | bytes) -> None:
     store.set("k", value)
     assert store.get("k") == (value.encode() if isinstance(value, str) else value)
 
@@ -33,7 +33,7 @@ def test_the_last_value_counts(store: Any) -> None:
     assert store.get("k") == b"second"
 
 
-def test_add_counts_from_nothing(store: Any) -> None:
+def test_add_starts_at_zero(store: Any) -> None:
     assert [store.add("n", step) for step in (1, 5, -2)] == [1, 6, 4]
     assert store.get("n") == b"4"
 
@@ -48,7 +48,7 @@ def test_add_loses_nothing(side: Side, etcd_server: EtcdServer, prefix: str) -> 
     assert stores[0].add("n", 0) == 15
 
 
-def test_check_tells_what_is_there(store: Any) -> None:
+def test_check_says_whether_keys_exist(store: Any) -> None:
     store.set("a", "1")
     assert store.check(["a"])
     assert not store.check(["a", "b"])
@@ -64,7 +64,7 @@ def test_wait_returns_once_all_are_there(store: Any) -> None:
 
 
 @pytest.mark.parametrize("call", ["get", "wait"])
-def test_what_does_not_come_is_a_timeout(store: Any, call: str) -> None:
+def test_a_wait_for_a_missing_key_times_out(store: Any, call: str) -> None:
     store.set("a", "1")
     store.set_timeout(SHORT)
     began = time.monotonic()
@@ -86,14 +86,14 @@ def test_any_text_is_a_key(store: Any, key: str) -> None:
     assert store.get(key) == b"v"
 
 
-def test_neither_is_the_base64_of_a_key_one_of_its_kind(side: Side, store: Any) -> None:
+def test_a_key_with_a_slash_in_its_base64_is_found(side: Side, store: Any) -> None:
     store.set("ab?", "v")
     with documented(side, "S-F", r"AssertionError: assert False\n.*check\(\['ab\?'\]\)"):
         assert store.check(["ab?"])
 
 
 @pytest.mark.parametrize("call", ["compare_set", "delete_key", "num_keys"])
-def test_the_rest_of_the_interface(side: Side, store: Any, call: str) -> None:
+def test_compare_set_delete_key_and_num_keys_work(side: Side, store: Any, call: str) -> None:
     store.set("k", "old")
     with documented(side, "S-M", "RuntimeError: (fn INTERNAL ASSERT FAILED|Tried to call pure virtual function)"):
         if call == "compare_set":
@@ -104,7 +104,7 @@ def test_the_rest_of_the_interface(side: Side, store: Any, call: str) -> None:
             assert store.num_keys() == 1
 
 
-def test_a_directory_that_does_not_start_with_a_slash(side: Side, etcd_server: EtcdServer, prefix: str) -> None:
+def test_a_prefix_needs_no_leading_slash(side: Side, etcd_server: EtcdServer, prefix: str) -> None:
     store = side.store.EtcdStore(etcd_server.get_client(), prefix.lstrip("/"), timedelta(seconds=PROMPT))
     store.set("k", "v")
     with documented(side, "S-A", r"AssertionError: assert False\n.*check\(\['k'\]\)"):

@@ -1,15 +1,15 @@
-"""The track record as tests: ours holds, and PyTorch's own class does not."""
+"""Our classes pass the scenario of each defect, and PyTorch's own classes fail it."""
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from importlib.metadata import version
 from multiprocessing import Pipe
 from pathlib import Path
 
 import pytest
+from covered_ids import find_covered_ids
 
 from rallypoint.cli import defects
 from rallypoint.cli.main import main
@@ -36,7 +36,7 @@ def _marks(defect: Defect) -> list[pytest.MarkDecorator]:
 @pytest.mark.parametrize(
     "defect", [pytest.param(defect, id=defect.id, marks=_marks(defect)) for defect in DEFECTS.values()]
 )
-def test_ours_holds(defect: Defect, runner: Runner) -> None:
+def test_our_class_passes_the_scenario(defect: Defect, runner: Runner) -> None:
     outcome = runner.run(defect.id, OURS, defect.bound)
     assert outcome.ok is not None, outcome.seen
     assert outcome.ok, f"{defect.required}: {outcome.seen}"
@@ -44,13 +44,13 @@ def test_ours_holds(defect: Defect, runner: Runner) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", [pytest.param(defect, id=defect.id) for defect in DEFECTS.values()])
-def test_upstream_does_not(defect: Defect, runner: Runner) -> None:
+def test_pytorchs_class_fails_the_scenario_unless_it_was_repaired(defect: Defect, runner: Runner) -> None:
     outcome = runner.run(defect.id, UPSTREAM, defect.bound)
     assert outcome.ok is not None, outcome.seen
     assert outcome.ok == defect.repaired_in(version("torch")), f"upstream: {outcome.seen}"
 
 
-def test_the_register_is_whole() -> None:
+def test_the_list_of_defects_covers_all_areas_and_describes_each_scenario() -> None:
     assert len(DEFECTS) >= 25
     assert {defect.area for defect in DEFECTS.values()} == set(AREAS)
     assert all(defect.run.__doc__ and defect.same_as in ("", *DEFECTS) for defect in DEFECTS.values())
@@ -88,15 +88,13 @@ REPORTS = {
     "R85": "B-K",
     "R86": "R86",
 }
-"""The public reports about the backend, the store, the server, and etcd and its Python client -> the row that shows
-it beside upstream, or why there is none: upstream holds by now, or it is not about code of PyTorch that runs."""
+"""The public reports about the backend, the store, the server, etcd and python-etcd. Each maps to the defect whose
+scenario reproduces it, or to the reason why there is none."""
 
 
-def test_each_report_and_each_row_has_a_test_that_bears_its_id() -> None:
-    texts = [path.read_text(encoding="utf-8") for path in Path(__file__).parents[1].rglob("test_*.py")]
-    names = [f"_{name}_" for text in texts for name in re.findall(r"def test_(\w+)", text)]
+def test_each_report_and_each_defect_is_covered_by_a_test() -> None:
     rows = [defect.id for defect in DEFECTS.values() if defect.area in {"etcd-v2", "store", "server"}]
-    assert [one for one in (*REPORTS, *rows) if not any(f"_{one.replace('-', '_')}_" in name for name in names)] == []
+    assert {*REPORTS, *rows} - find_covered_ids() == set()
 
 
 def test_each_report_has_a_row_or_a_reason() -> None:
@@ -105,14 +103,14 @@ def test_each_report_has_a_row_or_a_reason() -> None:
         assert [one for one in defect.reports if REPORTS.get(one, defect.id) not in DEFECTS] == []
 
 
-def test_a_scenario_that_overstays_is_ended(runner: Runner) -> None:
+def test_a_scenario_is_ended_at_its_time_limit(runner: Runner) -> None:
     outcome = runner.run("L-A", OURS, 0.5)
     assert outcome.ok is None
     assert outcome.seconds < 7
 
 
 @pytest.mark.ci
-def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_gives_the_verdicts_of_both_sides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"
     assert main(["defects", "B-B", "--json", str(report)]) == 0
     assert "holds: no token created the state" in " ".join(capsys.readouterr().out.split())
@@ -121,7 +119,7 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
 
 
 @pytest.mark.ci
-def test_what_upstream_has_repaired_is_no_failure(
+def test_a_defect_that_pytorch_has_repaired_is_no_failure(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """E-K, with a scenario that holds on both sides as it does from torch 2.15 on."""
@@ -146,7 +144,7 @@ def test_without_a_network_of_its_own_a_row_is_not_checked(monkeypatch: pytest.M
     assert "allow user namespaces" in outcome.seen
 
 
-def test_the_list(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_list_shows_only_the_chosen_area(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["defects", "--list", "--area", "server"]) == 0
     out = capsys.readouterr().out
     assert "E-A" in out

@@ -29,7 +29,7 @@ COMMANDS = {
 }
 REASONS = ("success", "exception", "killed", "peer killed", "SIGTERM", "SIGINT", "SIGINT twice", "join", "node lost")
 LOST_IN_A_STEP = "node lost in a long step"
-"""It is not drawn, because the agents differ in it by design."""
+"""No random case has this reason, because the agents differ in it by design."""
 REMOTE_FAILURES = ("peer aborts", "both fail")
 """Rank 0 begins its last save after a success or an exception. Then the worker of the other node fails."""
 DESCENDANTS = ("child", "fork", "daemon", "forked daemon")

@@ -26,7 +26,7 @@ from rallypoint.testing.linearizability import Call, Result, is_linearizable
 
 CALLS = 8  # per client
 TIMEOUT = 1  # seconds for one call of the backend
-LATE = 1.3  # seconds: a request or reply that is this late meets nobody
+LATE = 1.3  # seconds: a request or reply that is this late arrives after its call has timed out
 PATIENCE = 60.0  # seconds until a history must be done
 
 FAULTS = st.lists(
@@ -41,7 +41,7 @@ SEEDS = st.integers(0, 1 << 30)
 
 
 class Player:
-    """One client: reads, writes with its last token, an older one, or none; notes what came of it."""
+    """A client that reads, writes with its latest token, an older one or none, and records each result."""
 
     def __init__(self, backend: EtcdRendezvousBackend, number: int, seed: int) -> None:
         self._backend = backend
@@ -75,7 +75,7 @@ class Player:
 
 
 def played(server: EtcdServer, clients: int, seed: int, faults: list[tuple], cuts: int) -> list[Call]:  # type: ignore[type-arg]
-    """All calls of some clients at once, on a register and a network of their own."""
+    """Run several clients at once on a register and a network of their own, and return all their calls."""
     run_id = uuid.uuid4().hex
     with FaultProxy(("127.0.0.1", server.get_port())) as proxy:
         for fault, when, nth in faults:
@@ -99,7 +99,7 @@ def played(server: EtcdServer, clients: int, seed: int, faults: list[tuple], cut
 
 @pytest.mark.ci
 @pytest.mark.timeout(3600)
-def test_concurrent_clients_on_a_bad_network(etcd_server: EtcdServer) -> None:
+def test_concurrent_calls_on_a_bad_network_are_linearizable(etcd_server: EtcdServer) -> None:
     seen: list[Call] = []
 
     @settings(max_examples=max(10, settings().max_examples // 5))
@@ -121,7 +121,7 @@ def test_concurrent_clients_on_a_bad_network(etcd_server: EtcdServer) -> None:
 def _believes_the_refusal(
     http: EtcdHttp, key: str, params: Mapping[str, str], was: tuple[int, int], deadline: float
 ) -> Answer | Refusal:
-    """B-A: what is refused when it is repeated was not written."""
+    """Plant defect B-A: a write counts as failed if its repetition is refused."""
     condition = {"prevIndex": str(was[0])} if was[0] else {"prevExist": "false"}
     return retry_until_answered(http, "PUT", key, {**params, **condition}, deadline).reply
 

@@ -206,7 +206,7 @@ def machine(request: pytest.FixtureRequest) -> Iterator[type[EtcdMachine]]:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.ci
-def test_same_replies_indices_and_keys(machine: type[EtcdMachine]) -> None:
+def test_the_model_and_etcd_have_the_same_replies_indices_and_keys(machine: type[EtcdMachine]) -> None:
     run_state_machine_as_test(machine, settings=settings(stateful_step_count=20))  # type: ignore[no-untyped-call,unused-ignore]
     seen = {name for name, how in machine.performed if how == "done"}
     assert seen == {kind.__name__ for kind in (*WRITING, model.Get, model.List, model.Await)}
@@ -215,7 +215,7 @@ def test_same_replies_indices_and_keys(machine: type[EtcdMachine]) -> None:
 
 
 @pytest.mark.timeout(3600)
-def test_expiry(machine: type[EtcdMachine]) -> None:
+def test_keys_expire_in_the_model_as_they_do_in_etcd(machine: type[EtcdMachine]) -> None:
     class OneEtcd(ExpiringMachine):
         http, version, performed = machine.http, machine.version, {}
 

@@ -232,7 +232,7 @@ CALLS = {
 
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.parametrize("reference", RELEASE_IS_SLOW, indirect=True)
-def test_each_odd_value_for_each_parameter(name, reference, server):
+def test_an_odd_value_for_any_parameter_raises_a_compatible_error(name, reference, server):
     call, right = CALLS[name]
     arguments = {parameter: find(values, lambda _: True) for parameter, values in right.items() if values is not OWN}
     for parameter, value in itertools.product(right, ODD_VALUES):
@@ -254,7 +254,7 @@ def test_a_call_with_right_arguments_or_one_wrong_one(name, reference, server, d
 
 @pytest.mark.parametrize("endpoint", [7, b"127.0.0.1:1", "127.0.0.1:port", "127.0.0.1:99999", "[::1]:-1"])
 @pytest.mark.parametrize("call", [create_backend, create_handler])
-def test_a_malformed_endpoint(call, endpoint, reference):
+def test_a_malformed_endpoint_raises_a_compatible_error(call, endpoint, reference):
     assert all(compare(call, reference, SimpleNamespace(get_endpoint=lambda: endpoint)))
 
 
@@ -286,17 +286,17 @@ REQUESTS = {
 
 @pytest.mark.parametrize("name", REQUESTS)
 @pytest.mark.parametrize("reference", RELEASE_IS_SLOW, indirect=True)
-def test_a_client_of_no_server(name, reference, dead_ports):
+def test_an_unreachable_server_raises_a_compatible_error(name, reference, dead_ports):
     assert all(compare(REQUESTS[name], reference, etcd.Client("127.0.0.1", dead_ports[0], read_timeout=SHORT_S)))
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_a_client_of_a_server_without_the_v2_api(name, reference, etcd3_server):
+def test_a_server_without_the_v2_api_raises_a_compatible_error(name, reference, etcd3_server):
     assert compare(REQUESTS[name], reference, etcd3_server.get_client())[1]
 
 
 @pytest.mark.parametrize("name", ["set", "get", "add", "wait", "check", "get_state", "set_state", "EtcdRendezvous"])
-def test_a_client_that_is_none(name, reference):
+def test_none_in_place_of_a_client_raises_a_compatible_error(name, reference):
     assert all(compare(REQUESTS[name], reference, None))
 
 
@@ -323,7 +323,7 @@ def test_a_client_that_is_none(name, reference):
 )
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # PyTorch's renewal of a lease.
 @pytest.mark.parametrize("reference", RELEASE_IS_SLOW, indirect=True)
-def test_a_server_that_has_gone(use, reference):
+def test_a_server_that_has_gone_raises_a_compatible_error(use, reference):
     def call(side):
         with EtcdServer() as server:
             rendezvous = open_rendezvous(side, server.get_client())
@@ -335,7 +335,7 @@ def test_a_server_that_has_gone(use, reference):
     assert all(compare(call, reference))
 
 
-def test_a_closed_run(reference, server):
+def test_a_closed_run_raises_a_compatible_error(reference, server):
     def call(side):
         handler = side.rendezvous.create_rdzv_handler(parameters(server.get_endpoint(), local_addr="127.0.0.1"))
         handler.next_rendezvous()
@@ -346,7 +346,7 @@ def test_a_closed_run(reference, server):
 
 
 @pytest.mark.slow
-def test_a_value_that_is_too_large(reference, server):
+def test_a_value_that_is_too_large_raises_a_compatible_error(reference, server):
     value, client = b"x" * 2**23, server.get_client()
     assert all(compare(lambda side: open_store(side, client, LONG_S).set("key", value), reference))
     assert all(compare(use_backend("set_state", value), reference, client))
@@ -362,7 +362,7 @@ def test_a_value_that_is_too_large(reference, server):
     ],
     ids=["add", "set_state below a file", "set_state on a directory", "get_state"],
 )
-def test_a_prefix_that_is_taken(use, reference, server, prefix):
+def test_a_prefix_that_is_taken_raises_a_compatible_error(use, reference, server, prefix):
     client = server.get_client()
     client.write(f"{prefix}/file", "value")
     client.write(f"{prefix}/directory", None, dir=True)
@@ -399,7 +399,7 @@ def write_program(path, text, mode):
     ],
     ids=str,
 )
-def test_a_server_that_cannot_start(arguments, reference, tmp_path, monkeypatch):
+def test_a_server_that_cannot_start_raises_a_compatible_error(arguments, reference, tmp_path, monkeypatch):
     write_program(tmp_path / "file", "", 0o600)
     write_program(tmp_path / "fails", "exit 1", 0o700)
     monkeypatch.setenv(BINARY_VARIABLE, str(tmp_path / arguments.get("program", find_etcd().path)))

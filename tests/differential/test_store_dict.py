@@ -1,4 +1,4 @@
-"""EtcdStore against a dictionary: one client call by call, then several at once; replies are lost all the time."""
+"""EtcdStore behaves like a dictionary while replies are lost, for one client and for several at once."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def network(etcd_server: EtcdServer) -> Iterator[FaultProxy]:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.ci
-def test_one_client(network: FaultProxy) -> None:
+def test_the_store_behaves_like_a_dictionary_for_one_client(network: FaultProxy) -> None:
     machine = type("OneNetwork", (StoreMachine,), {"proxy": network, "faults": {}})
     run_state_machine_as_test(  # type: ignore[no-untyped-call,unused-ignore]
         machine, settings=settings(max_examples=max(20, settings().max_examples // 5), stateful_step_count=20)
@@ -173,7 +173,7 @@ TURNS = 5  # per client and kind of call
 
 
 class Hand:
-    """One of several clients of the same keys: counts, appends, swaps, in an order of its own."""
+    """One of several clients of the same keys. It adds, appends and swaps in an order of its own."""
 
     def __init__(self, store: EtcdStore, number: int, seed: int) -> None:
         self._store = store
@@ -204,7 +204,7 @@ class Hand:
 
 
 def worked(server: EtcdServer, clients: int, seed: int, faults: list[int]) -> tuple[EtcdStore, list[Hand]]:
-    """Let clients work at once on a network that loses the replies to these writes; the store then, and the clients."""
+    """Run clients at once on a network that loses the replies to these writes. Return the store and the clients."""
     with FaultProxy(("127.0.0.1", server.get_port())) as proxy:
         store = new_store(proxy)
         store.set("baton", "nobody")
@@ -225,7 +225,7 @@ def worked(server: EtcdServer, clients: int, seed: int, faults: list[int]) -> tu
 
 
 def judge(store: EtcdStore, hands: list[Hand]) -> None:
-    """Every call took effect once, and all at one moment each."""
+    """Check that every call has taken effect once, and atomically."""
     sums = sorted(total for hand in hands for total in hand.sums)
     assert sums == list(range(1, TURNS * len(hands) + 1))
     assert store.get("sum") == str(len(sums)).encode()
@@ -243,7 +243,7 @@ def judge(store: EtcdStore, hands: list[Hand]) -> None:
 
 
 @pytest.mark.timeout(3600)
-def test_several_clients(etcd_server: EtcdServer) -> None:
+def test_each_call_of_concurrent_clients_takes_effect_once(etcd_server: EtcdServer) -> None:
     @settings(max_examples=max(8, settings().max_examples // 5))
     @given(st.integers(2, 4), st.integers(0, 1 << 30), st.lists(st.integers(1, 10), max_size=8))
     def every_interleaving(clients: int, seed: int, faults: list[int]) -> None:
@@ -257,7 +257,7 @@ def test_several_clients(etcd_server: EtcdServer) -> None:
 def _believes_the_refusal(
     http: EtcdHttp, key: str, params: dict[str, str], was: tuple[int, int], deadline: float
 ) -> Answer | Refusal:
-    """S-B: what is refused when it is repeated was not written."""
+    """Plant defect S-B: a write counts as failed if its repetition is refused."""
     condition = {"prevIndex": str(was[0])} if was[0] else {"prevExist": "false"}
     return retry_until_answered(http, "PUT", key, {**params, **condition}, deadline).reply
 

@@ -46,7 +46,7 @@ CONFIGS = {config.name: config for config in load_manifest()}
 
 
 class Block(NamedTuple):
-    """A fenced or indented block of a page; ``language`` "": none is named. ``runs``: as a script."""
+    """A fenced or indented block of a page. ``language`` is empty if it names none, and ``runs`` marks a script."""
 
     page: str
     line: int
@@ -137,7 +137,7 @@ def _pip(arguments: Sequence[str]) -> None:
 
 
 def _foreign(arguments: Sequence[str]) -> None:
-    """Not ours, and not installed for the tests."""
+    """Accept the arguments of a program that is neither ours nor installed for the tests."""
 
 
 PARSERS: dict[str, Callable[[Sequence[str]], None]] = {
@@ -191,7 +191,7 @@ def test_a_shell_block_has_only_commands_that_exist(block: Block) -> None:
 
 @pytest.mark.parametrize("page", [pytest.param(page, id=page.name) for page in PAGES])
 def test_a_command_in_the_text_exists(page: Path) -> None:
-    """In sentences, tables, and blocks that name no language."""
+    """This covers sentences, tables, and blocks that name no language."""
     text = page.read_text(encoding="utf-8")
     pieces = re.findall(r"(?<!`)`([^`\n]+)`(?!`)", re.sub(r"^ *```.*?^ *```$", "", text, flags=re.M | re.S))
     pieces += [line.strip() for block in blocks(page) if not block.language for line in block.text.splitlines()]
@@ -221,7 +221,7 @@ LONG = ["explore"]  # It takes a minute, and CI ends with it.
 
 
 def looking() -> list[list[str]]:
-    """The commands in shell blocks that only look, each once."""
+    """Return the read-only commands of the shell blocks, each once."""
     texts = [block.text for block in BLOCKS if block.language == "sh" and not block.runs]
     found = [words[1:] for text in texts for words in commands(text) if words[0] == "rallypoint"]
     found = [words for words in found if not {"--serve", "--since"} & set(words)]  # a server, and a branch's checks
@@ -230,8 +230,8 @@ def looking() -> list[list[str]]:
 
 
 @pytest.mark.ci
-def test_commands_that_only_look_run(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """On a run "job" with one member, before a page closes it."""
+def test_the_read_only_commands_run(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """They run against the run "job" with one member, before a page closes it."""
     handler = create_rdzv_handler(f"etcd://{endpoint}/job?min_workers=1")
     handler.next_rendezvous()
     assert len(looking()) > 5
@@ -262,7 +262,7 @@ def own_ports() -> dict[str, str]:
 @pytest.mark.ci
 @pytest.mark.parametrize("script", [one for one in in_language("sh") if one.values[0].runs])
 def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], tmp_path: Path) -> None:
-    """In an empty folder, with the files that its page has one save."""
+    """It runs in an empty folder, with the files that its page tells the reader to save."""
     changes = {".venv/bin/": "", **(own_ports if "etcd --data-dir" in script.text else {HERE: endpoint})}
     texts = {"script.sh": f"trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script.text}"}
     for block in BLOCKS:
@@ -289,7 +289,7 @@ def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], 
 
 
 def test_every_language_has_a_test() -> None:
-    """But for output and grammars, which are plain text."""
+    """Output and grammars are plain text, and need none."""
     assert {one.language for one in BLOCKS} <= {"sh", "python", "tla", "mermaid", "text", ""}
 
 
@@ -299,7 +299,7 @@ def test_quoted_tla_is_in_the_specification(block: Block) -> None:
 
 
 def containers(value: object) -> Iterator[dict[str, Any]]:
-    """Whatever has a command, at any depth."""
+    """Find everything in a manifest that has a command, at any depth."""
     if isinstance(value, dict):
         if "command" in value:
             yield value
@@ -310,7 +310,7 @@ def containers(value: object) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("file", MANIFESTS, ids=lambda file: file.name)
-def test_a_manifest_is_one(file: Path) -> None:
+def test_each_kubernetes_manifest_is_valid(file: Path) -> None:
     """Its commands pass their programs' parsers. tests/examples/test_kubernetes.py gives it to a real API server."""
     manifests = list(yaml.safe_load_all(file.read_text()))
     for manifest in manifests:
@@ -323,8 +323,8 @@ def test_a_manifest_is_one(file: Path) -> None:
 
 
 @pytest.mark.v3
-def test_workers_meet_on_the_etcd_of_the_manifest() -> None:
-    """With its options, but for places, which are those of a cluster."""
+def test_a_node_forms_a_round_on_the_etcd_of_the_manifest() -> None:
+    """The server gets the manifest's options, except for the folder and the URLs, which need a cluster."""
     [page] = [file.read_text() for file in MANIFESTS if file.stem == "etcd"]
     [etcd] = [one for manifest in yaml.safe_load_all(page) for one in containers(manifest)]
     options = [option for option in etcd["args"] if not re.match(r"--(data-dir|\S+-urls)=", option)]
@@ -336,10 +336,10 @@ def test_workers_meet_on_the_etcd_of_the_manifest() -> None:
         assert handler.shutdown()
 
 
-# --- what is drawn or counted elsewhere -------------------------------------------------------------------------------
+# --- what is generated or counted elsewhere ---------------------------------------------------------------------------
 
 
-def test_the_picture_is_the_one_drawn_from_the_transition_table() -> None:
+def test_the_picture_is_generated_from_the_transition_table() -> None:
     [block] = [
         block for block in BLOCKS if block.language == "mermaid" and block.text.split()[:2] == mermaid().split()[:2]
     ]
@@ -414,8 +414,8 @@ def test_the_manual_quotes_a_fixed_limit_once_and_rightly(name: str) -> None:
     assert manual.count(QUOTED_LIMITS[name].format(f"{getattr(DEFAULT_LIMITS, name):g}")) == 1
 
 
-def test_links_lead_somewhere() -> None:
-    """Files, and headings in them."""
+def test_the_target_of_every_link_exists() -> None:
+    """This covers files, and the headings in them."""
     for page in PAGES:
         for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text()):
             path, _, heading = target.partition("#")

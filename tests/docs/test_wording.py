@@ -50,13 +50,15 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 SOURCES = (
     *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
     "rallypoint/cli/check/*.py",
-    *("rallypoint/npu/*.py", "tests/npu/*.py"),
+    "rallypoint/npu/*.py",
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
     *(
         f"rallypoint/{folder}/*.py"
         for folder in ("cli", "cli/conform", "cli/[!c]*", "defects", "live/traces", "live/proxies")
     ),
     *(f"rallypoint/{folder}/*.py" for folder in ("live/model_walks", "live/mutants")),
+    "tests/*.py",
+    *sorted({f"{file.parent.relative_to(ROOT)}/*.py" for file in ROOT.glob("tests/*/**/*.py")} - {"tests/model/*.py"}),
 )
 TERSE = re.compile(r"(?:May|Must not) live here|\bplain nodes?\b|^Who (?:has|is|waits)\b|^``\w+``: ", re.M)
 """Say what the module does, write "node of PyTorch", and begin a sentence with its subject."""
@@ -76,7 +78,7 @@ def wording_faults(source: str) -> list[str]:
 def test_docstrings_and_comments_have_the_standard_terms(pattern: str) -> None:
     faults = {file.name: wording_faults(file.read_text(encoding="utf-8")) for file in ROOT.glob(pattern)}
     assert faults
-    if "spares.py" in faults:  # There, a spare is an idle process that becomes a worker, and no standby node.
+    if "spares.py" in faults:  # There, a "spare" is an idle process that becomes a worker, and no standby node.
         faults["spares.py"] = [word for word in faults["spares.py"] if word != "spare"]
     assert {name: words for name, words in faults.items() if words} == {}
 

@@ -1,4 +1,4 @@
-"""A call in a fork of the test's process."""
+"""Runs a call in a fork of the test's process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BOUND = 60.0  # seconds for what a child does
 
 
 def start(call: Callable[[], object]) -> tuple[int, int]:
-    """Fork; the child calls and ends without any clean-up. The child's pid, and where its result will be."""
+    """Fork a child that makes the call and exits without clean-up. Return its pid, and where to read its result."""
     reading, writing = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # that there are other threads is the point

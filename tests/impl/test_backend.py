@@ -1,4 +1,4 @@
-"""EtcdRendezvousBackend, create_backend and the torchrun entry points: contract, defects B-A to B-L, S-C, D-I."""
+"""EtcdRendezvousBackend and create_backend keep their contract, without the defects B-A to B-L, S-C and D-I."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def backend(etcd_server: EtcdServer, prefix: str) -> EtcdRendezvousBackend:
 
 @pytest.fixture
 def lossy(proxy: FaultProxy, prefix: str) -> EtcdRendezvousBackend:
-    """The same state, by way of the proxy."""
+    """A backend for the same state that goes through the proxy."""
     return EtcdRendezvousBackend(etcd.Client(proxy.host, proxy.port), "run", prefix)
 
 
@@ -53,7 +53,7 @@ def parameters(endpoint: str, run_id: str = "run", **options: Any) -> Rendezvous
 # The contract
 
 
-def test_the_register(backend: EtcdRendezvousBackend) -> None:
+def test_the_state_is_replaced_only_with_the_current_token(backend: EtcdRendezvousBackend) -> None:
     assert backend.name == "etcd-v2"
     assert backend.get_state() is None
     one = written(backend.set_state(b"one"), b"one")
@@ -66,7 +66,7 @@ def test_the_register(backend: EtcdRendezvousBackend) -> None:
 
 
 @pytest.mark.parametrize("state", [b"", b"\x00\xff" * 500, b"x" * 1_000_000])
-def test_states_of_any_size(backend: EtcdRendezvousBackend, state: bytes) -> None:
+def test_a_state_of_any_size_is_read_back(backend: EtcdRendezvousBackend, state: bytes) -> None:
     token = written(backend.set_state(state), state)
     assert backend.get_state() == (state, token)
 
@@ -77,7 +77,7 @@ def test_a_state_too_large_for_etcd_is_a_state_error(backend: EtcdRendezvousBack
 
 
 @pytest.mark.parametrize("spelling", ["{}", "{}/", "/{}"])
-def test_the_wire_is_upstreams(etcd_server: EtcdServer, prefix: str, spelling: str) -> None:
+def test_our_backend_and_pytorchs_read_each_others_states(etcd_server: EtcdServer, prefix: str, spelling: str) -> None:
     client = etcd_server.get_client()
     ours = EtcdRendezvousBackend(client, "run", spelling.format(prefix[1:]), ttl=100)
     theirs = UpstreamBackend(client, "run", prefix)
@@ -89,7 +89,8 @@ def test_the_wire_is_upstreams(etcd_server: EtcdServer, prefix: str, spelling: s
     assert ours.set_state(b"three", one) == (b"two", two, False)
 
 
-def test_B_L_the_ttl_can_be_chosen(etcd_server: EtcdServer, prefix: str) -> None:
+@pytest.mark.covers("B-L")
+def test_the_ttl_can_be_chosen(etcd_server: EtcdServer, prefix: str) -> None:
     client = etcd_server.get_client()
     for ttl, expected in ((None, 7200), (0, 7200), (-1, 7200), (300, 300)):
         backend = EtcdRendezvousBackend(client, f"run{ttl}", prefix, ttl)
@@ -103,7 +104,8 @@ def test_B_L_the_ttl_can_be_chosen(etcd_server: EtcdServer, prefix: str) -> None
 # Lost replies
 
 
-def test_B_A_a_lost_reply_of_the_own_write_is_success(
+@pytest.mark.covers("B-A")
+def test_a_write_whose_reply_is_lost_counts_as_a_success(
     backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
     proxy.order(Fault.DROP_REPLY, is_write)
@@ -118,9 +120,10 @@ def test_B_A_a_lost_reply_of_the_own_write_is_success(
 FAULTS = [(fault, nth) for fault in (Fault.DROP_REPLY, Fault.DROP_REQUEST) for nth in (1, 2, 3)]
 
 
+@pytest.mark.covers("B-A")
 @pytest.mark.parametrize("create", [True, False], ids=["create", "update"])
 @pytest.mark.parametrize("lose", FAULTS, ids=[f"{fault.name}-{nth}" for fault, nth in FAULTS])
-def test_B_A_each_request_and_each_reply_lost_in_turn(
+def test_a_write_succeeds_whichever_request_or_reply_is_lost(
     backend: EtcdRendezvousBackend, proxy: FaultProxy, prefix: str, lose: tuple[Fault, int], create: bool
 ) -> None:
     lossy = EtcdRendezvousBackend(etcd.Client(proxy.host, proxy.port), "run", prefix)
@@ -133,7 +136,8 @@ def test_B_A_each_request_and_each_reply_lost_in_turn(
     assert token is None or two > token
 
 
-def test_B_A_own_write_is_success_even_when_it_was_overwritten(
+@pytest.mark.covers("B-A")
+def test_a_write_whose_reply_is_lost_counts_as_a_success_after_a_peer_has_overwritten_it(
     backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
     """The peer builds on the state that our lost write left: our write took effect, and the peer's follows it."""
@@ -152,7 +156,8 @@ def test_B_A_own_write_is_success_even_when_it_was_overwritten(
     assert lossy.get_state() == (b"three", three)
 
 
-def test_B_A_a_lost_request_that_a_peer_outran_is_no_success(
+@pytest.mark.covers("B-A")
+def test_a_write_whose_request_is_lost_fails_if_a_peer_writes_first(
     backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
     one = written(backend.set_state(b"one"), b"one")
@@ -166,7 +171,8 @@ def test_B_A_a_lost_request_that_a_peer_outran_is_no_success(
         assert ours.result(10) == (b"peer", peer, False)
 
 
-def test_B_A_the_same_state_from_a_peer_later_on_is_no_success(
+@pytest.mark.covers("B-A")
+def test_an_equal_state_that_a_peer_writes_later_is_not_taken_for_our_write(
     backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
     """Only the write that followed our token directly can have been ours."""
@@ -185,8 +191,9 @@ def test_B_A_the_same_state_from_a_peer_later_on_is_no_success(
 # Tokens
 
 
+@pytest.mark.covers("B-B")
 @pytest.mark.parametrize("token", [0, "", b"", -1, "dummy", (0, ""), 1.5, True, [], object(), "0x1", 1 << 70])
-def test_B_B_a_token_never_creates(backend: EtcdRendezvousBackend, token: object) -> None:
+def test_a_write_with_a_token_never_creates_the_state(backend: EtcdRendezvousBackend, token: object) -> None:
     assert backend.set_state(b"x", token) is None
     assert backend.get_state() is None
     one = written(backend.set_state(b"one"), b"one")
@@ -194,7 +201,10 @@ def test_B_B_a_token_never_creates(backend: EtcdRendezvousBackend, token: object
     written(backend.set_state(b"two", str(one)), b"two")
 
 
-def test_B_H_a_token_of_a_vanished_state_gives_none(backend: EtcdRendezvousBackend, etcd_server: EtcdServer) -> None:
+@pytest.mark.covers("B-H")
+def test_a_write_with_the_token_of_a_deleted_state_returns_none(
+    backend: EtcdRendezvousBackend, etcd_server: EtcdServer
+) -> None:
     token = written(backend.set_state(b"one"), b"one")
     etcd_server.get_client().delete(backend._key)
     assert backend.set_state(b"two", token) is None
@@ -206,8 +216,9 @@ def test_B_H_a_token_of_a_vanished_state_gives_none(backend: EtcdRendezvousBacke
 # What others may have left there
 
 
+@pytest.mark.covers("B-D")
 @pytest.mark.parametrize("text", ["@@@@", "", "YQ==\n", "YQ", "YR==", "Y Q==", "=", "YQ==YQ==", "é", "YQ-_"])
-def test_B_D_only_what_we_could_have_written_is_read(
+def test_a_value_that_no_backend_could_have_written_is_a_state_error(
     backend: EtcdRendezvousBackend, etcd_server: EtcdServer, text: str
 ) -> None:
     etcd_server.get_client().write(backend._key, text)
@@ -216,14 +227,17 @@ def test_B_D_only_what_we_could_have_written_is_read(
             call()
 
 
-def test_a_directory_in_the_place_of_the_state(backend: EtcdRendezvousBackend, etcd_server: EtcdServer) -> None:
+def test_a_directory_in_place_of_the_state_is_a_state_error(
+    backend: EtcdRendezvousBackend, etcd_server: EtcdServer
+) -> None:
     etcd_server.get_client().write(f"{backend._key}/sub", "x")
     for call in (backend.get_state, lambda: backend.set_state(b"x"), lambda: backend.set_state(b"x", 1)):
         with pytest.raises(RendezvousStateError, match="directory"):
             call()
 
 
-def test_B_E_B_G_each_run_id_is_a_key_of_its_own(etcd_server: EtcdServer, prefix: str) -> None:
+@pytest.mark.covers("B-E", "B-G")
+def test_each_run_id_has_a_key_of_its_own(etcd_server: EtcdServer, prefix: str) -> None:
     run_ids = ["job", "job?1", "job?2", "job#3", "../job", "..", ".", "a/b", "a//b", "a", "%61", "é", "a b", "\n"]
     client = etcd_server.get_client()
     backends = [EtcdRendezvousBackend(client, run_id, prefix) for run_id in run_ids]
@@ -245,7 +259,8 @@ def test_unusable_run_ids_are_refused(http: EtcdHttp, run_id: str) -> None:
 # Trouble with etcd
 
 
-def test_D_I_a_hung_etcd_costs_the_read_timeout_and_not_four(own_etcd: EtcdServer) -> None:
+@pytest.mark.covers("D-I")
+def test_a_call_on_a_hung_etcd_takes_only_one_read_timeout(own_etcd: EtcdServer) -> None:
     client = etcd.Client("127.0.0.1", own_etcd.get_port(), read_timeout=1)
     backend = EtcdRendezvousBackend(client, "run")
     patient = EtcdRendezvousBackend(own_etcd.get_client(), "run")
@@ -263,7 +278,8 @@ def test_D_I_a_hung_etcd_costs_the_read_timeout_and_not_four(own_etcd: EtcdServe
     assert state[0] in {b"one", b"two"}
 
 
-def test_R50_an_outage_shorter_than_the_read_timeout_is_ridden_out(own_etcd: EtcdServer) -> None:
+@pytest.mark.covers("R50")
+def test_a_write_survives_an_outage_that_is_shorter_than_the_read_timeout(own_etcd: EtcdServer) -> None:
     backend = EtcdRendezvousBackend(own_etcd.get_client(), "run")
     token = written(backend.set_state(b"one"), b"one")
     own_etcd.get_client().write("/last", "")  # see EtcdServer.kill
@@ -275,15 +291,18 @@ def test_R50_an_outage_shorter_than_the_read_timeout_is_ridden_out(own_etcd: Etc
 
 
 @pytest.mark.parametrize("options", [{}, {"protocol": "https"}], ids=["refused", "no-tls"])
-def test_create_backend_where_nobody_is(options: dict[str, str], dead_ports: tuple[int, int]) -> None:
+def test_create_backend_raises_a_connection_error_if_no_server_listens(
+    options: dict[str, str], dead_ports: tuple[int, int]
+) -> None:
     port = dead_ports[0]
-    words = r"^The connection to etcd has failed\. See inner exception for details\.$"  # upstream's
+    words = r"^The connection to etcd has failed\. See inner exception for details\.$"  # PyTorch's wording
     with pytest.raises(RendezvousConnectionError, match=words) as caught:
         create_backend(parameters(f"127.0.0.1:{port}", **options))
     assert str(port) in str(caught.value.__cause__)
 
 
-def test_B_K_R85_create_backend_without_v2_says_so() -> None:
+@pytest.mark.covers("B-K", "R85")
+def test_create_backend_says_that_etcd_has_no_v2_api() -> None:
     server = EtcdServer(enable_v2=False)
     server.start()
     try:
@@ -293,8 +312,9 @@ def test_B_K_R85_create_backend_without_v2_says_so() -> None:
         server.stop()
 
 
-def test_R79_an_address_that_etcd_advertises_no_more_is_no_trouble(own_etcd: EtcdServer) -> None:
-    """python-etcd takes the address in use off the advertised list, and fails where it is not on it."""
+@pytest.mark.covers("R79")
+def test_the_backend_keeps_using_an_address_that_etcd_no_longer_advertises(own_etcd: EtcdServer) -> None:
+    """python-etcd removes the address in use from the advertised list, and fails if the list does not have it."""
     with FaultProxy(("127.0.0.1", own_etcd.get_port())) as front:
         client = etcd.Client(front.host, front.port, allow_reconnect=True)
         backend = EtcdRendezvousBackend(client, "run")
@@ -311,10 +331,11 @@ def test_R79_an_address_that_etcd_advertises_no_more_is_no_trouble(own_etcd: Etc
 # create_backend
 
 
-def test_R20_a_store_that_cannot_be_made_is_noticed_before_anybody_joins(
+@pytest.mark.covers("R20")
+def test_a_store_that_cannot_be_constructed_fails_before_any_node_joins(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also a torch that constructs no Python store. Nothing of the run is in etcd then."""
+    """Some versions of torch cannot construct a Python store. The run then leaves nothing in etcd."""
 
     def unconstructible(*_: object) -> None:
         raise TypeError("No constructor defined!")
@@ -327,7 +348,9 @@ def test_R20_a_store_that_cannot_be_made_is_noticed_before_anybody_joins(
 
 
 @pytest.mark.parametrize("protocol", ["http", "HTTP", " Http "])
-def test_create_backend(etcd_server: EtcdServer, protocol: str, prefix: str) -> None:
+def test_create_backend_returns_a_backend_and_a_store_on_the_documented_keys(
+    etcd_server: EtcdServer, protocol: str, prefix: str
+) -> None:
     run_id = prefix[6:]
     backend, store = create_backend(parameters(etcd_server.get_endpoint(), run_id, protocol=protocol, read_timeout="9"))
     assert isinstance(store, EtcdStore)
@@ -367,7 +390,7 @@ def test_a_run_id_too_long_for_a_key_is_refused(http: EtcdHttp) -> None:
         EtcdRendezvousBackend(http, "n" * 1001)
 
 
-def test_several_endpoints(etcd_server: EtcdServer, dead_ports: tuple[int, int]) -> None:
+def test_create_backend_skips_a_dead_endpoint(etcd_server: EtcdServer, dead_ports: tuple[int, int]) -> None:
     backend, store = create_backend(
         parameters(f"127.0.0.1:{dead_ports[0]},127.0.0.1:{etcd_server.get_port()}", "several")
     )
@@ -376,8 +399,11 @@ def test_several_endpoints(etcd_server: EtcdServer, dead_ports: tuple[int, int])
     assert store.get("several") == b"1"
 
 
+@pytest.mark.covers("R84")
 @pytest.mark.parametrize("names", [("ca_cert", "ssl_cert", "ssl_cert_key"), ("cacert", "cert", "key")])
-def test_R84_tls_options_under_both_names(tls_etcd: EtcdServer, tls_files: Path, names: tuple[str, ...]) -> None:
+def test_the_tls_options_work_under_both_of_their_names(
+    tls_etcd: EtcdServer, tls_files: Path, names: tuple[str, ...]
+) -> None:
     files = dict(zip(names, (str(tls_files / name) for name in ("ca.pem", "cert.pem", "key.pem")), strict=True))
     backend, store = create_backend(parameters(tls_etcd.get_endpoint(), names[0], protocol="https", **files))
     written(backend.set_state(b"x"), b"x")
@@ -388,8 +414,9 @@ def test_R84_tls_options_under_both_names(tls_etcd: EtcdServer, tls_files: Path,
         create_backend(parameters(tls_etcd.get_endpoint(), protocol="https", ca_cert="/no/such/file"))
 
 
-def test_S_C_a_new_run_never_reads_an_old_runs_keys(etcd_server: EtcdServer) -> None:
-    """Same id again after the state is gone: round 0 starts anew, and so must its store."""
+@pytest.mark.covers("S-C")
+def test_a_new_run_never_reads_the_keys_of_an_old_run(etcd_server: EtcdServer) -> None:
+    """The id is used again after its state is gone. Round 0 starts anew, and so must its store."""
     client = etcd_server.get_client()
 
     def open_run(run_id: str) -> tuple[EtcdRendezvousBackend, EtcdStore]:
@@ -418,8 +445,9 @@ def test_S_C_a_new_run_never_reads_an_old_runs_keys(etcd_server: EtcdServer) -> 
     assert round_of(store, "again", 0).get("MASTER_ADDR") == b"new"
 
 
-def test_S_C_what_a_peer_wrote_after_the_look_stays(etcd_server: EtcdServer, proxy: FaultProxy) -> None:
-    """Between our look (no state) and our sweep a peer creates the state and publishes in the newer round 0."""
+@pytest.mark.covers("S-C")
+def test_the_removal_of_old_keys_keeps_what_a_peer_has_just_written(etcd_server: EtcdServer, proxy: FaultProxy) -> None:
+    """We find no state. Before we remove the old keys, a peer creates the state and writes a key of the new round 0."""
     backend, _ = create_backend(parameters(proxy.endpoint, "newer"))
     _, store = create_backend(parameters(etcd_server.get_endpoint(), "newer"))
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.form.get("recursive") == "true")

@@ -1,4 +1,4 @@
-"""EtcdStore alone: the wire, waiting, and torch (defects S-A to S-M, reports R15 to R28)."""
+"""EtcdStore stores values as PyTorch's does, waits reliably, and works with torch's own classes."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, is_write
 # The wire
 
 
+@pytest.mark.covers("S-A")
 @pytest.mark.parametrize("spelling", ["{}", "{}/", "/{}", "//{}//"])
-def test_S_A_the_prefix_may_be_written_in_any_way(http: EtcdHttp, prefix: str, spelling: str) -> None:
+def test_the_prefix_may_be_written_in_any_way(http: EtcdHttp, prefix: str, spelling: str) -> None:
     store = EtcdStore(http, spelling.format(prefix[1:]))
     store.set("k", "v")
     assert store.check(["k"])
@@ -52,7 +53,9 @@ def test_unusable_prefixes_are_refused(http: EtcdHttp) -> None:
             EtcdStore(http, prefix)
 
 
-def test_the_wire_is_upstreams(etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str) -> None:
+def test_our_store_and_pytorchs_read_each_others_values(
+    etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str
+) -> None:
     client = etcd_server.get_client()
     theirs: Any = UpstreamStore(client, prefix, timedelta(seconds=5))
     etcd_store.set("k", "v")
@@ -68,7 +71,10 @@ def test_the_wire_is_upstreams(etcd_server: EtcdServer, etcd_store: EtcdStore, p
     theirs.wait(["k", "n", "t"])
 
 
-def test_S_F_what_upstream_sets_is_found(etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str) -> None:
+@pytest.mark.covers("S-F")
+def test_keys_that_pytorchs_store_has_set_are_found(
+    etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str
+) -> None:
     theirs: Any = UpstreamStore(etcd_server.get_client(), prefix)
     for key in ("ab?", "xy?z"):
         theirs.set(key, "theirs")
@@ -77,7 +83,9 @@ def test_S_F_what_upstream_sets_is_found(etcd_server: EtcdServer, etcd_store: Et
     assert sorted(etcd_store.list_keys()) == ["ab?", "nab?", "nxy?z", "xy?z"]
 
 
-def test_foreign_keys_and_values(etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str) -> None:
+def test_a_foreign_key_is_ignored_and_a_foreign_value_is_an_error(
+    etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str
+) -> None:
     client = etcd_server.get_client()
     client.write(f"{prefix}/{b64encode(b'k').decode()}", "@@@@?")
     with pytest.raises(DistStoreError, match="not base64"):
@@ -105,7 +113,8 @@ def test_a_value_too_large_for_etcd_is_an_error_at_once_over_v3(http: EtcdHttp, 
     store.set("k", "small")
 
 
-def test_S_I_R27_a_get_or_wait_reads_its_key_and_nothing_else(proxy: FaultProxy, prefix: str) -> None:
+@pytest.mark.covers("S-I", "R27")
+def test_a_get_or_wait_reads_its_key_and_nothing_else(proxy: FaultProxy, prefix: str) -> None:
     store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
     for number in range(20):
         store.set(f"key{number}", "x" * 1000)
@@ -117,8 +126,9 @@ def test_S_I_R27_a_get_or_wait_reads_its_key_and_nothing_else(proxy: FaultProxy,
     assert [one.key for one in requests] == [f"{prefix}/{b64encode(b'key7').decode()}"] * 3
 
 
+@pytest.mark.covers("R26")
 @pytest.mark.parametrize("members", [2, 4, 8, 16])
-def test_R26_requests_per_member_do_not_grow(proxy: FaultProxy, prefix: str, members: int) -> None:
+def test_the_requests_per_member_do_not_grow_with_the_job(proxy: FaultProxy, prefix: str, members: int) -> None:
     store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
     for number in range(members):
         store.set(f"rank{number}", "address")
@@ -127,7 +137,8 @@ def test_R26_requests_per_member_do_not_grow(proxy: FaultProxy, prefix: str, mem
     assert len(proxy.seen()) <= 4 * members + 1
 
 
-def test_R27_a_barrier_reads_two_small_keys(proxy: FaultProxy, prefix: str, etcd_store: Any) -> None:
+@pytest.mark.covers("R27")
+def test_a_barrier_reads_two_small_keys(proxy: FaultProxy, prefix: str, etcd_store: Any) -> None:
     for number in range(20):
         etcd_store.set(f"key{number}", "x" * 1000)
     store: Any = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
@@ -147,7 +158,8 @@ def patient_store(proxy: FaultProxy, prefix: str) -> EtcdStore:
     return EtcdStore(EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=120), prefix, timedelta(seconds=120))
 
 
-def test_S_G_R15_no_wake_up_is_lost_on_the_first_key(proxy: FaultProxy, prefix: str, etcd_store: EtcdStore) -> None:
+@pytest.mark.covers("S-G", "R15")
+def test_a_wait_for_the_first_key_misses_no_write(proxy: FaultProxy, prefix: str, etcd_store: EtcdStore) -> None:
     """The key is set after the waiter has read "not found" and before its watch reaches etcd."""
     store = patient_store(proxy, prefix)
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
@@ -159,7 +171,8 @@ def test_S_G_R15_no_wake_up_is_lost_on_the_first_key(proxy: FaultProxy, prefix: 
         assert waiter.result(30) == b"v"  # sooner than the end of a watch
 
 
-def test_R28_a_barrier_is_not_opened_by_an_arrival_that_is_sent_twice(
+@pytest.mark.covers("R28")
+def test_a_barrier_is_not_opened_by_an_arrival_that_is_sent_twice(
     proxy: FaultProxy, prefix: str, etcd_store: Any
 ) -> None:
     store: Any = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
@@ -174,8 +187,9 @@ def test_R28_a_barrier_is_not_opened_by_an_arrival_that_is_sent_twice(
     assert any(one.fault is Fault.DROP_REPLY for one in proxy.seen())
 
 
-def test_R25_the_store_outlives_who_leaves_first(etcd_server: EtcdServer, prefix: str, etcd_store: Any) -> None:
-    """No member serves the store: a late reader of the last barrier finds it when everybody else has gone."""
+@pytest.mark.covers("R25")
+def test_the_store_outlives_the_member_that_leaves_first(etcd_server: EtcdServer, prefix: str, etcd_store: Any) -> None:
+    """No member serves the store, so a late reader finds the last barrier after all others have gone."""
 
     def leave() -> None:
         store: Any = EtcdStore(etcd_server.get_client(), prefix)
@@ -187,8 +201,9 @@ def test_R25_the_store_outlives_who_leaves_first(etcd_server: EtcdServer, prefix
     assert etcd_store.get("last words") == b"v"
 
 
-def test_R81_a_cleared_history_does_not_stop_a_waiter(proxy: FaultProxy, prefix: str, http: EtcdHttp) -> None:
-    """More than 1000 events elsewhere between the read and the watch."""
+@pytest.mark.covers("R81")
+def test_a_wait_ends_although_etcd_has_cleared_its_history(proxy: FaultProxy, prefix: str, http: EtcdHttp) -> None:
+    """More than 1000 events on other keys happen between the read and the watch."""
     store = patient_store(proxy, prefix)
     writer = EtcdStore(http, prefix)
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
@@ -205,7 +220,8 @@ def watches(proxy: FaultProxy) -> int:
     return sum("wait" in one.form for one in proxy._seen)
 
 
-def test_R82_a_watch_that_is_cut_is_set_up_again(proxy: FaultProxy, prefix: str, etcd_store: EtcdStore) -> None:
+@pytest.mark.covers("R82")
+def test_a_watch_that_is_cut_is_set_up_again(proxy: FaultProxy, prefix: str, etcd_store: EtcdStore) -> None:
     store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(store.get, "k")
@@ -216,6 +232,7 @@ def test_R82_a_watch_that_is_cut_is_set_up_again(proxy: FaultProxy, prefix: str,
         assert waiter.result(10) == b"v"
 
 
+@pytest.mark.covers("S-L")
 @pytest.mark.parametrize(
     "call",
     [
@@ -228,7 +245,7 @@ def test_R82_a_watch_that_is_cut_is_set_up_again(proxy: FaultProxy, prefix: str,
     ],
     ids=["get", "wait", "set", "add", "check", "num_keys"],
 )
-def test_S_L_timeouts_hold_on_a_hung_etcd(own_etcd: EtcdServer, call: Callable[[EtcdStore], object]) -> None:
+def test_calls_time_out_on_a_hung_etcd(own_etcd: EtcdServer, call: Callable[[EtcdStore], object]) -> None:
     store = EtcdStore(own_etcd.get_client(), "/s", timedelta(seconds=0.6))
     own_etcd.pause()
     with pytest.raises(StoreTimeoutError) as caught:
@@ -237,7 +254,7 @@ def test_S_L_timeouts_hold_on_a_hung_etcd(own_etcd: EtcdServer, call: Callable[[
     assert isinstance(caught.value, LookupError)
 
 
-def test_an_outage_is_ridden_out(own_etcd: EtcdServer) -> None:
+def test_the_store_survives_an_outage(own_etcd: EtcdServer) -> None:
     store = EtcdStore(own_etcd.get_client(), "/s", timedelta(seconds=60))
     store.set("k", "1")
     store.set("last", "")  # see EtcdServer.kill
@@ -273,15 +290,17 @@ def test_what_nobody_will_write_is_awaited_no_longer(etcd_store: Any, monkeypatc
 # Torch
 
 
-def test_S_J_a_prefix_store_keeps_its_store(etcd_server: EtcdServer, prefix: str) -> None:
+@pytest.mark.covers("S-J")
+def test_a_prefix_store_keeps_its_store_from_being_garbage_collected(etcd_server: EtcdServer, prefix: str) -> None:
     store = PrefixStore("p", EtcdStore(etcd_server.get_client(), prefix))
     gc.collect()
     store.set("k", "v")
     assert store.get("k") == b"v"
 
 
-def test_R22_the_constructor_waits_for_nobody_and_nothing(proxy: FaultProxy, prefix: str) -> None:
-    """No peer, no port of its own, and no etcd either."""
+@pytest.mark.covers("R22")
+def test_the_constructor_sends_no_request(proxy: FaultProxy, prefix: str) -> None:
+    """It needs no peer, no port of its own, and no etcd."""
     EtcdStore(etcd.Client(proxy.host, proxy.port), prefix).clone()
     assert proxy.seen() == []
 
@@ -292,18 +311,20 @@ def test_clones_share_their_connections(etcd_server: EtcdServer, prefix: str) ->
     assert store.clone().client is store.client
 
 
-def test_R21_no_attribute_collides_with_torchs(etcd_store: EtcdStore) -> None:
+@pytest.mark.covers("R21")
+def test_the_timeout_attribute_is_that_of_pytorchs_base_class(etcd_store: EtcdStore) -> None:
     assert etcd_store.timeout == timedelta(seconds=20)
     assert EtcdStore(etcd_store.client, "/x").timeout == timedelta(seconds=300)
 
 
-def test_cas_delay_is_there(pauses: list[float]) -> None:
+def test_cas_delay_pauses_briefly(pauses: list[float]) -> None:
     cas_delay()
     [pause] = pauses
     assert pause <= 0.1
 
 
-def test_R24_replies_of_many_threads_are_not_mixed_up(etcd_store: EtcdStore) -> None:
+@pytest.mark.covers("R24")
+def test_replies_of_many_threads_are_not_mixed_up(etcd_store: EtcdStore) -> None:
     errors: list[BaseException] = []
 
     def work(number: int) -> None:
@@ -323,7 +344,7 @@ def test_R24_replies_of_many_threads_are_not_mixed_up(etcd_store: EtcdStore) -> 
     assert errors == []
 
 
-def test_seen_requests_are_described() -> None:
+def test_is_write_distinguishes_a_put_from_a_get() -> None:
     assert is_write(Exchange(0, "PUT", "/v2/keys/a", "/a", {}))
     assert not is_write(Exchange(0, "GET", "/v2/keys/a", "/a", {}))
 

@@ -45,12 +45,13 @@ def behind(proxy: FaultProxy, connect: Connect, prefix: str) -> EtcdStore:
 FAULTS = [(fault, nth) for fault in (Fault.DROP_REPLY, Fault.DROP_REQUEST) for nth in (1, 2, 3)]
 
 
+@pytest.mark.covers("S-B")
 @pytest.mark.parametrize("present", [False, True], ids=["absent", "present"])
 @pytest.mark.parametrize("lose", FAULTS, ids=[f"{fault.name}-{nth}" for fault, nth in FAULTS])
-def test_S_B_one_effect_whatever_is_lost(
+def test_an_update_takes_effect_once_whichever_message_is_lost(
     proxy: FaultProxy, connect: Connect, prefix: str, etcd_store: EtcdStore, lose: tuple[Fault, int], present: bool
 ) -> None:
-    """Every kind of update, with each of its first three requests or replies lost in turn."""
+    """Every kind of update loses each of its first three requests or replies in turn."""
     fault, nth = lose
     lost = 0
     calls: list[tuple[str, Callable[[Any, str], object], bytes, bytes]] = [
@@ -72,6 +73,7 @@ def test_S_B_one_effect_whatever_is_lost(
     assert lost >= 3
 
 
+@pytest.mark.covers("S-B")
 @pytest.mark.parametrize("present", [False, True], ids=["absent", "present"])
 @pytest.mark.parametrize(
     "calls",
@@ -86,7 +88,7 @@ def test_S_B_one_effect_whatever_is_lost(
     ],
     ids=["add-add", "add-set", "append-append", "set-add", "set-set", "add-delete", "set-delete"],
 )
-def test_S_B_a_lost_reply_and_then_somebody_elses_write(
+def test_an_update_takes_effect_once_if_another_client_writes_after_its_reply_is_lost(
     proxy: FaultProxy,
     connect: Connect,
     prefix: str,
@@ -95,7 +97,7 @@ def test_S_B_a_lost_reply_and_then_somebody_elses_write(
     present: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The value that the lost write left is gone when its author looks again: only the history can tell."""
+    """The written value is gone when the writer reads again, so only etcd's history shows that the write happened."""
     call, then = calls
     monkeypatch.setattr(exactly_once, "HISTORY_WAIT_S", 10)
     if present:
@@ -119,10 +121,11 @@ def test_S_B_a_lost_reply_and_then_somebody_elses_write(
         assert etcd_store.get("k") == reference.get("k")
 
 
-def test_S_B_two_equal_adds_of_which_one_is_lost(
+@pytest.mark.covers("S-B")
+def test_two_equal_adds_both_count_if_the_request_of_one_is_lost(
     proxy: FaultProxy, connect: Connect, prefix: str, etcd_store: EtcdStore
 ) -> None:
-    """Both would write the same number on the same state: without a mark the loser takes the winner's for its own."""
+    """Both clients would write the same number. Without a mark, the loser would take the winner's write for its own."""
     etcd_store.set("k", "5")
     store = behind(proxy, connect, prefix)
     proxy.order(Fault.DROP_REQUEST, is_write)
@@ -136,11 +139,14 @@ def test_S_B_two_equal_adds_of_which_one_is_lost(
     assert etcd_store.get("k") == b"7"
 
 
-def test_S_B_a_deleted_folder_of_a_similar_name_is_no_event_of_this_one(
+@pytest.mark.covers("S-B")
+def test_the_deletion_of_a_directory_with_a_similar_name_does_not_repeat_an_update(
     proxy: FaultProxy, http: EtcdHttp, prefix: str
 ) -> None:
-    """Etcd tells of run_job-1 who asks for the history of run_job-10; here between the read and a write whose reply is
-    lost."""
+    """etcd reports the deletion of run_job-1 in the history of run_job-10.
+
+    Here, it happens between the read and a write whose reply is lost.
+    """
     space = KeyValue(EtcdHttp(Access(((proxy.host, proxy.port),))), f"{prefix}-10")
     names, deadline = space.names(b"k"), time.monotonic() + 10
     space.put(names, b"5", deadline)
@@ -155,7 +161,8 @@ def test_S_B_a_deleted_folder_of_a_similar_name_is_no_event_of_this_one(
     assert space.read(names, deadline).value == b"5x"
 
 
-def test_S_B_a_slow_history_of_a_deleted_key_is_not_taken_for_an_empty_one(
+@pytest.mark.covers("S-B")
+def test_a_slow_history_of_a_deleted_key_is_not_taken_for_an_empty_one(
     proxy: FaultProxy, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(exactly_once, "HISTORY_WAIT_S", 0)  # No reply comes as fast as this.
@@ -175,7 +182,7 @@ def test_S_B_a_slow_history_of_a_deleted_key_is_not_taken_for_an_empty_one(
     assert store.delete_key("k") is True
 
 
-def test_a_lost_reply_of_delete_key_and_of_a_queue(
+def test_delete_key_and_queues_take_effect_once_if_a_reply_is_lost(
     proxy: FaultProxy, connect: Connect, prefix: str, etcd_store: EtcdStore
 ) -> None:
     etcd_store.set("k", "v")
@@ -191,10 +198,10 @@ def test_a_lost_reply_of_delete_key_and_of_a_queue(
     assert etcd_store.queue_pop("q") == b"2"
 
 
-def test_a_write_that_nobody_can_tell_of_is_an_error_not_a_second_effect(
+def test_a_write_with_an_unknown_outcome_is_an_error_and_is_not_repeated(
     proxy: FaultProxy, prefix: str, http: EtcdHttp
 ) -> None:
-    """In v2; in v3 there is a mark for each writer."""
+    """This can happen only on the v2 API. On v3, each writer has a mark of its own."""
     etcd_store = EtcdStore(http, prefix)
     etcd_store.set("k", "0")
     patient = EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=120)  # It outwaits the noise below.

@@ -1,4 +1,4 @@
-"""What a user may say about a rendezvous: options, run ids, and the URL form. What is refused is named."""
+"""Options, run ids and the URL form of a rendezvous are parsed, and an error names what is refused."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_every_option_is_documented_with_unit_and_default() -> None:
     assert {name: OPTIONS[name].default for name in documented} == documented
 
 
-def test_the_documentation_is_drawn_from_the_table() -> None:
+def test_the_documentation_is_generated_from_the_table() -> None:
     page = (Path(__file__).parents[2] / "docs/reference/options.md").read_text(encoding="utf-8")
     assert options_table() in page
 
@@ -62,7 +62,8 @@ def test_values_are_read_from_text_and_numbers() -> None:
     assert settings_of({"timeout": None}) == settings_of({})
 
 
-def test_R84_certificates_by_the_names_of_either_backend() -> None:
+@pytest.mark.covers("R84")
+def test_certificates_can_be_given_by_the_option_names_of_either_backend() -> None:
     ours = {"protocol": "https", "cacert": "a", "cert": "b", "key": "c"}
     theirs = {"protocol": "https", "ca_cert": "a", "ssl_cert": "b", "ssl_cert_key": "c"}
     assert settings_of(ours) == settings_of(theirs)
@@ -136,7 +137,7 @@ def test_a_password_that_is_unusable_is_not_shown() -> None:
         ("\ufeffp\u00e4ss\r\n".encode("utf-16-le"), "p\u00e4ss"),
     ],
 )
-def test_a_password_file_as_people_save_it(content: bytes, password: str, tmp_path: Path) -> None:
+def test_a_password_file_is_read_as_editors_save_it(content: bytes, password: str, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_bytes(content)
     assert access_of(params("h", "job", 1, 1, username="me", password_file=str(file)), "http").password == password
@@ -151,7 +152,7 @@ def test_a_password_file_as_people_save_it(content: bytes, password: str, tmp_pa
         (f"user\n{SECRET}\n".encode(), "2 lines, where only the password may stand"),
     ],
 )
-def test_a_password_file_that_is_none_is_named(content: bytes, says: str, tmp_path: Path) -> None:
+def test_an_invalid_password_file_is_named(content: bytes, says: str, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_bytes(content)
     with pytest.raises(ValueError, match=rf"password_file=.*/password: .*{says}") as caught:
@@ -160,7 +161,7 @@ def test_a_password_file_that_is_none_is_named(content: bytes, says: str, tmp_pa
 
 
 @pytest.mark.parametrize("endpoint", ["host:port", "a b", "a\nb:1", "h:1#x", "http://h:1", "h:99999", ","])
-def test_an_endpoint_that_is_none_is_refused(endpoint: str) -> None:
+def test_an_invalid_endpoint_is_refused(endpoint: str) -> None:
     with pytest.raises(ValueError, match=r"HOST:PORT|endpoint|not a host"):
         create_rdzv_handler(params(endpoint, "job", 1, 1))
 
@@ -208,8 +209,9 @@ def test_times_without_bound_are_refused_by_the_class_too(
 # --- the id that torchrun gives to all jobs without one (R05) -------------------------------------------------------
 
 
-def test_R05_jobs_without_an_id_do_not_meet(etcd_server: EtcdServer, prefix: str) -> None:
-    """Two launches of one node each: both get a run of their own, and the second is not met by the first's close."""
+@pytest.mark.covers("R05")
+def test_jobs_without_an_id_get_separate_runs(etcd_server: EtcdServer, prefix: str) -> None:
+    """Two launches of one node each get a run of their own, so the close of the first does not affect the second."""
     asked = RendezvousParameters(
         "rallypoint", etcd_server.get_endpoint(), NO_ID, 1, 1, "127.0.0.1", etcd_prefix=prefix, last_call_timeout=0
     )
@@ -220,7 +222,8 @@ def test_R05_jobs_without_an_id_do_not_meet(etcd_server: EtcdServer, prefix: str
         assert handler.shutdown()
 
 
-def test_R05_a_job_of_several_nodes_needs_an_id() -> None:
+@pytest.mark.covers("R05")
+def test_a_job_of_several_nodes_needs_an_id() -> None:
     with pytest.raises(ValueError, match="name the job"):
         with_own_id(params("h", NO_ID, 1, 2))
     assert with_own_id(params("h", "job", 1, 2)).run_id == "job"
@@ -230,7 +233,7 @@ def test_R05_a_job_of_several_nodes_needs_an_id() -> None:
 # --- the URL form -----------------------------------------------------------------------------------------------------
 
 
-def test_the_documented_url() -> None:
+def test_the_documented_url_is_parsed() -> None:
     read = rendezvous_parameters("etcd://localhost:2379/1234?min_workers=1&max_workers=3")
     assert (read.backend, read.endpoint, read.run_id) == ("etcd", "localhost:2379", "1234")
     assert (read.min_nodes, read.max_nodes, read.local_addr, read.config) == (1, 3, None, {})
@@ -266,7 +269,9 @@ def test_the_documented_url() -> None:
         ),
     ],
 )
-def test_the_url_form(url: str, endpoint: str, run_id: str, config: dict[str, str]) -> None:
+def test_a_url_gives_the_endpoint_the_run_id_and_the_options(
+    url: str, endpoint: str, run_id: str, config: dict[str, str]
+) -> None:
     read = rendezvous_parameters(url)
     assert (read.endpoint, read.run_id, read.config) == (endpoint, run_id, config)
     assert (read.min_nodes, read.max_nodes) == (2, 2)
@@ -308,7 +313,7 @@ def test_every_option_may_be_in_the_url() -> None:
         ("etcd://me:x@h/job?min_workers=1&username=you", "username given twice"),
     ],
 )
-def test_what_is_no_such_url_is_one_clear_ValueError(url: str, says: str) -> None:
+def test_an_invalid_url_is_one_clear_ValueError(url: str, says: str) -> None:
     with pytest.raises(ValueError, match=says) as caught:
         rendezvous_parameters(url)
     assert "\n" not in str(caught.value)
@@ -345,7 +350,7 @@ def test_no_error_about_a_url_shows_the_password(url: str) -> None:
     assert SECRET not in "\n".join(shown)
 
 
-def test_a_handler_from_a_url_meets(etcd_server: EtcdServer, prefix: str) -> None:
+def test_a_handler_from_a_url_joins_a_round_and_logs_no_password(etcd_server: EtcdServer, prefix: str) -> None:
     logs = io.StringIO()
     listener = logging.StreamHandler(logs)
     logging.getLogger("rallypoint").addHandler(listener)

@@ -1,21 +1,21 @@
-"""What people have reported of PyTorch's ``etcd`` handler, each as a test of ours on a real etcd, named by the report.
+"""Our handler has none of the problems that users have reported of PyTorch's ``etcd`` handler. The etcd is real.
 
-Where PyTorch's class of today still fails in a short run there is a row of ``rallypoint defects`` instead, or as well.
+The marker ``covers`` names the reports. Where PyTorch's class still fails in a short run, ``rallypoint defects`` has a
+scenario instead of a test, or in addition.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import logging
-import re
 import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
+from covered_ids import find_covered_ids
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousHandler,
@@ -43,11 +43,8 @@ READ = ("Y", "Z", "AB")
 
 
 def test_every_report_and_defect_has_a_row_or_a_test() -> None:
-    sources = Path(__file__).parents[1].rglob("test_*.py")
-    names = set(re.findall(r"def (test_\w+)", "\n".join(file.read_text(encoding="utf-8") for file in sources)))
-    tested = {report for name in names for report in re.findall(r"R[0-9]{2}", name)}
     told = {report for row in DEFECTS.values() for report in row.reports}
-    assert set(REPORTS) - tested - told == set()
+    assert set(REPORTS) - find_covered_ids() - told == set()
     assert {f"L-{letter}" for letter in (*FOUND, *READ)} - set(DEFECTS) == set()
 
 
@@ -57,7 +54,7 @@ def meet(*handlers: EtcdRendezvousHandler) -> list[RendezvousInfo]:
 
 
 def published(handler: RendezvousHandler) -> str:
-    """The address that the members are told when they meet."""
+    """Join a round, and return the address that its members get."""
     bootstrap = handler.next_rendezvous().bootstrap_store_info
     assert bootstrap is not None
     return str(bootstrap.master_addr)
@@ -70,8 +67,9 @@ def until(condition: Callable[[], bool], seconds: float = 60) -> None:
         time.sleep(0.02)
 
 
-def test_R01_R06_who_goes_ends_nothing_and_may_come_back(make: Make) -> None:
-    """An agent that is deleted does not close the run: the others go on, and its successor is let in by the same id."""
+@pytest.mark.covers("R01", "R06")
+def test_a_node_that_leaves_does_not_close_the_run_and_can_be_replaced(make: Make) -> None:
+    """The agent's pod is deleted. The others go on, and its successor is admitted under the same run id."""
     survivor, deleted = make(1, 2, last_call_timeout=60), make(1, 2, last_call_timeout=60)
     assert [info.world_size for info in meet(survivor, deleted)] == [2, 2]
     deleted._rdzv_impl.leave()
@@ -83,7 +81,8 @@ def test_R01_R06_who_goes_ends_nothing_and_may_come_back(make: Make) -> None:
     assert survivor.num_nodes_waiting() == 0
 
 
-def test_R04_R06_a_closed_run_id_can_be_used_again_after_a_stated_time(make: Make, http: EtcdHttp, prefix: str) -> None:
+@pytest.mark.covers("R04", "R06")
+def test_a_closed_run_id_can_be_used_again_after_closed_ttl(make: Make, http: EtcdHttp, prefix: str) -> None:
     first = make(1, 1, closed_ttl=300)
     first.next_rendezvous()
     assert first.shutdown()
@@ -97,7 +96,8 @@ def test_R04_R06_a_closed_run_id_can_be_used_again_after_a_stated_time(make: Mak
     assert second.next_rendezvous().world_size == 1
 
 
-def test_R12_those_who_come_in_one_window_cost_one_restart(make: Make) -> None:
+@pytest.mark.covers("R12")
+def test_newcomers_that_arrive_together_cost_one_restart(make: Make) -> None:
     member = make(1, 4)
     member.next_rendezvous()
     member._rdzv_impl._last_call_timeout = 10
@@ -110,7 +110,8 @@ def test_R12_those_who_come_in_one_window_cost_one_restart(make: Make) -> None:
     assert [handler.num_nodes_waiting() for handler in (member, *late)] == [0] * 4
 
 
-def test_R14_R18_leases_live_on_keys_and_never_on_directories(
+@pytest.mark.covers("R14", "R18")
+def test_only_keys_have_a_ttl_and_directories_never_do(
     make: Make, proxy: FaultProxy, http: EtcdHttp, prefix: str
 ) -> None:
     """etcd 3.5 cannot renew a directory's TTL, and no directory's TTL can be compared."""
@@ -128,11 +129,12 @@ def test_R14_R18_leases_live_on_keys_and_never_on_directories(
         assert answer.node.ttl is None  # type: ignore[union-attr]
 
 
+@pytest.mark.covers("R53", "R54", "R55")
 @pytest.mark.parametrize("backend", ["rallypoint", "rallypoint-etcd", "rallypoint-etcd-v2"])
-def test_R53_R54_R55_the_local_address_is_published_as_it_was_given(
+def test_the_local_address_is_published_as_it_was_given(
     etcd_server: EtcdServer, prefix: str, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By every handler, byte for byte, and no name of this host is looked up."""
+    """Every handler publishes it byte for byte, and looks up no name of this host."""
     asked: list[object] = []
 
     def getfqdn(*name: str) -> str:
@@ -149,10 +151,11 @@ def test_R53_R54_R55_the_local_address_is_published_as_it_was_given(
     handler.shutdown()
 
 
-def test_R11_R53_a_name_that_leads_nowhere_is_not_published(
+@pytest.mark.covers("R11", "R53")
+def test_a_host_name_that_does_not_resolve_is_not_published(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a local address it is an IP address of this host, whatever the host's name resolves to."""
+    """Without a local address, the handler publishes an IP address of this host, whatever its name resolves to."""
     monkeypatch.setattr(socket, "gethostname", lambda: "no..such..host")
     config: dict[str, Any] = {"etcd_prefix": prefix, "last_call_timeout": 0}
     endpoint = f"127.0.0.1:{etcd_server.get_port()}"
@@ -161,7 +164,8 @@ def test_R11_R53_a_name_that_leads_nowhere_is_not_published(
     handler.shutdown()
 
 
-def test_R77_after_the_end_no_lease_complains(
+@pytest.mark.covers("R77")
+def test_no_lease_logs_an_error_after_shutdown(
     make: Make, own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture, prefix: str
 ) -> None:
     handler = make(1, 1, endpoint=own_etcd.get_endpoint(), keep_alive_ttl=1)
@@ -173,10 +177,11 @@ def test_R77_after_the_end_no_lease_complains(
     assert prefix not in caplog.text  # The leases of earlier tests have other names.
 
 
-def test_R81_a_watch_whose_history_is_gone_misses_nothing(
+@pytest.mark.covers("R81")
+def test_a_watch_misses_nothing_when_etcd_has_cleared_its_history(
     make: Make, proxy: FaultProxy, http: EtcdHttp, prefix: str
 ) -> None:
-    """More events elsewhere than etcd remembers, between a worker's look and its watch."""
+    """Between a node's read and its watch, other keys have more events than etcd remembers."""
     early, late = make(2, 2, endpoint=proxy.endpoint, timeout=600), make(2, 2, timeout=600)
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.form.get("wait") == "true", seconds=600)
     meeting = Attempt(early.next_rendezvous)
@@ -191,7 +196,7 @@ def test_R81_a_watch_whose_history_is_gone_misses_nothing(
 
 
 def test_a_killed_member_is_replaced_as_soon_as_its_ttl_has_run_out() -> None:
-    """R13, R01: SIGKILL, a replacement that waits already, and a survivor that asks as an agent does.
+    """A member gets SIGKILL while its replacement waits, and the survivor polls like an agent (reports R01 and R13).
 
     Every timer but the victim's TTL is longer than this test waits.
     """
@@ -213,8 +218,8 @@ def test_a_killed_member_is_replaced_as_soon_as_its_ttl_has_run_out() -> None:
         assert again.value[0] == replacement.value[0] > met.value[0]
 
 
-def test_no_log_line_is_needed_to_be_quiet(make: Make, capfd: pytest.CaptureFixture[str]) -> None:
-    """L-Z: nothing is printed by a program that has not set up its logging, but for warnings."""
+def test_a_handler_prints_nothing_unless_logging_is_configured(make: Make, capfd: pytest.CaptureFixture[str]) -> None:
+    """A program that has not set up its logging sees only warnings (defect L-Z)."""
     assert logging.getLogger("rallypoint").handlers == []
     handler = make(1, 1)
     handler.next_rendezvous()
@@ -222,7 +227,8 @@ def test_no_log_line_is_needed_to_be_quiet(make: Make, capfd: pytest.CaptureFixt
     assert "rallypoint" not in capfd.readouterr().err
 
 
-def test_R63_a_spare_takes_a_place_only_when_one_is_free(make: Make) -> None:
+@pytest.mark.covers("R63")
+def test_a_standby_takes_a_place_only_when_one_is_free(make: Make) -> None:
     member, spare = make(1, 1), make(1, 1)
     first = meet(member)[0]
     waiting = Attempt(spare.next_rendezvous)

@@ -1,4 +1,4 @@
-"""One suite for TCPStore and EtcdStore: the same calls, the same results (defects S-F, S-M)."""
+"""TCPStore and EtcdStore give the same results for the same calls."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ def store(make: Callable[[], Store]) -> Store:
 
 @pytest.mark.parametrize("key", ["k", "", "ab?", "ab?cd?", "é", "a b", "new\nline", "a/b", "../x", "x" * 500])
 @pytest.mark.parametrize("value", ["", "v", b"\x00\xff", "\n", b"\xff" * 5000])
-def test_set_get(store: Store, key: str, value: str | bytes) -> None:
+def test_get_returns_what_was_set(store: Store, key: str, value: str | bytes) -> None:
     store.set(key, value)
     assert store.get(key) == (value.encode() if isinstance(value, str) else value)
     assert store.check([key])
 
 
 @pytest.mark.parametrize("key", [b"\xff\xff\xff", b"\xff\x00", bytearray(b"k")])
-def test_keys_of_bytes(store: Store, key: bytes) -> None:
+def test_a_key_may_be_bytes(store: Store, key: bytes) -> None:
     store.set(key, bytearray(b"v"))
     assert store.get(key) == b"v"
     assert store.delete_key(key)
@@ -88,8 +88,9 @@ class Data(bytes):
     __slots__ = ()
 
 
+@pytest.mark.covers("S-N")
 @pytest.mark.parametrize("text", [Name("k"), Data(b"k"), bytearray(b"k")], ids=lambda text: type(text).__name__)
-def test_S_N_derived_classes_are_texts(store: Store, text: Any) -> None:
+def test_subclasses_of_str_and_bytes_work_as_keys_and_values(store: Store, text: Any) -> None:
     store.set(text, text)
     assert store.get(text) == b"k"
     store.append(text, text)
@@ -98,7 +99,8 @@ def test_S_N_derived_classes_are_texts(store: Store, text: Any) -> None:
     assert store.delete_key(text)
 
 
-def test_S_F_keys_with_slashes_in_their_base64_do_not_meet(store: Store) -> None:
+@pytest.mark.covers("S-F")
+def test_keys_with_slashes_in_their_base64_do_not_collide(store: Store) -> None:
     keys: list[str | bytes] = [
         "ab?",
         "ab?cd?",
@@ -123,7 +125,7 @@ def test_S_F_keys_with_slashes_in_their_base64_do_not_meet(store: Store) -> None
     assert all(store.delete_key(key) for key in keys)
 
 
-def test_add(store: Store) -> None:
+def test_add_returns_the_sum_and_stores_it_as_text(store: Store) -> None:
     assert [store.add("n", 5), store.add("n", -7), store.add("n", 0)] == [5, -2, -2]
     assert store.get("n") == b"-2"
     store.set("m", "40")
@@ -135,7 +137,7 @@ def test_add(store: Store) -> None:
     assert store.add("big", 2**62) == -(2**63)
 
 
-def test_append(store: Store) -> None:
+def test_append_extends_a_value_or_creates_it(store: Store) -> None:
     store.append("a", "x")
     store.append("a", b"\x00y")
     assert store.get("a") == b"x\x00y"
@@ -143,7 +145,7 @@ def test_append(store: Store) -> None:
     assert store.check(["empty"])
 
 
-def test_compare_set(store: Store) -> None:
+def test_compare_set_writes_only_if_the_expected_value_matches(store: Store) -> None:
     assert store.compare_set("k", "x", "y") == b"x"
     assert not store.check(["k"])
     assert store.compare_set("k", "", "a") == b"a"
@@ -156,7 +158,7 @@ def test_compare_set(store: Store) -> None:
     assert store.compare_set("e", "", "v") == b"v"
 
 
-def test_delete_num_list(store: Store) -> None:
+def test_delete_key_num_keys_and_list_keys_agree(store: Store) -> None:
     before = store.num_keys()
     for key in ("a", "b", "ab?", "é"):
         store.set(key, "1")
@@ -171,7 +173,7 @@ def test_delete_num_list(store: Store) -> None:
     assert store.queue_pop("queue") == b"1"
 
 
-def test_multi(store: Store) -> None:
+def test_multi_get_returns_what_multi_set_has_written(store: Store) -> None:
     store.multi_set(["a", "b"], ["1", b"2"])
     assert store.multi_get(["b", "a"]) == [b"2", b"1"]
     assert store.multi_get([]) == []
@@ -181,7 +183,7 @@ def test_multi(store: Store) -> None:
         store.multi_set(["a"], ["1", "2"])
 
 
-def test_queues(store: Store) -> None:
+def test_a_queue_returns_its_items_in_order(store: Store) -> None:
     for item in ("1", b"\x00,\xff", "", "4"):
         store.queue_push("q", item)
     assert store.queue_len("q") == 4
@@ -203,7 +205,7 @@ def test_a_pop_waits_for_a_push(make: Callable[[], Store]) -> None:
         assert popped.result(10) == b"x"
 
 
-def test_wait_and_check(store: Store) -> None:
+def test_wait_and_check_succeed_once_all_keys_are_set(store: Store) -> None:
     assert not store.check(["a"])
     assert store.check([])
     store.wait([])
@@ -278,7 +280,7 @@ def test_barrier_releases_the_last_of_n(make: Callable[[], Store]) -> None:
         make().barrier("c", 2, SHORT)
 
 
-def test_clone_and_timeouts(store: Store) -> None:
+def test_a_clone_shares_the_keys_and_has_its_own_timeout(store: Store) -> None:
     store.set("k", "v")
     twin = store.clone()
     assert twin.get("k") == b"v"
@@ -308,12 +310,12 @@ def test_clone_and_timeouts(store: Store) -> None:
         lambda store: store.set_timeout(3),
     ],
 )
-def test_wrong_types(store: Store, call: Callable[[Store], object]) -> None:
+def test_an_argument_of_the_wrong_type_is_a_type_error(store: Store, call: Callable[[Store], object]) -> None:
     with pytest.raises(TypeError):
         call(store)
 
 
-def test_under_a_prefix_store(make: Callable[[], Store]) -> None:
+def test_the_store_works_under_a_prefix_store(make: Callable[[], Store]) -> None:
     inner = make()
     store: Store = PrefixStore("p", PrefixStore("q", inner))
     store.set("k", "v")
@@ -334,15 +336,17 @@ def test_under_a_prefix_store(make: Callable[[], Store]) -> None:
         store.wait(["nope"], SHORT)
 
 
-def test_S_M_what_torch_does_not_forward_under_a_prefix_store(etcd_server: EtcdServer, prefix: str) -> None:
-    """Not to a store that is written in Python. When it does, the class's documentation has to say so."""
+@pytest.mark.covers("S-M")
+def test_pytorchs_prefix_store_does_not_forward_queues_or_list_keys(etcd_server: EtcdServer, prefix: str) -> None:
+    """That holds for stores that are written in Python. If it changes, the documentation of our class must say so."""
     store: Store = PrefixStore("p", EtcdStore(etcd_server.get_client(), prefix))
     for call in (lambda: store.queue_push("q", "v"), lambda: store.queue_len("q"), store.list_keys):
         with pytest.raises(NotImplementedError):
             call()
 
 
-def test_S_M_store_based_collectives_of_gloo(make: Callable[[], Store]) -> None:
+@pytest.mark.covers("S-M")
+def test_gloo_runs_collectives_on_the_store(make: Callable[[], Store]) -> None:
     def rank(number: int) -> tuple[float, float]:
         gloo: Any = dist.distributed_c10d.ProcessGroupGloo
         options = gloo._Options()
@@ -358,9 +362,10 @@ def test_S_M_store_based_collectives_of_gloo(make: Callable[[], Store]) -> None:
         assert list(pool.map(rank, range(2))) == [(3.0, 2), (3.0, 2)]
 
 
+@pytest.mark.covers("S-M")
 @pytest.mark.slow
-def test_S_M_a_process_group_of_its_own(etcd_server: EtcdServer, prefix: str) -> None:
-    """init_process_group, new_group and monitored_barrier, which are global to a process."""
+def test_init_process_group_works_with_the_store(etcd_server: EtcdServer, prefix: str) -> None:
+    """init_process_group, new_group and monitored_barrier have global state, so each rank is a process."""
     program = f"""
 import sys, datetime, etcd, torch, torch.distributed as dist
 from rallypoint.impl.etcd_store import EtcdStore

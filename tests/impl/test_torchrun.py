@@ -1,4 +1,4 @@
-"""The entry points for torchrun, and upstream's handler on our backend and store (defect B-J)."""
+"""The entry points for torchrun work, and so does PyTorch's handler on our backend and store."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ print(sorted(creators), sorted({"torch", "etcd", "urllib3"} & set(sys.modules)))
     assert {one.name for one in entry_points(group="torchrun.handlers")} >= {"rallypoint", "rallypoint-etcd"}
 
 
-def test_B_J_options_mean_something_or_are_refused() -> None:
+@pytest.mark.covers("B-J")
+def test_an_option_takes_effect_or_is_refused() -> None:
     known = with_known_options(parameters("h:1", timeout=900, heartbeat=7, ttl=5, protocol="http"), BACKEND_OPTIONS)
     assert known.config == {"join_timeout": 900, "heartbeat_timeout": 7, "ttl": 5, "protocol": "http"}
     assert with_known_options(parameters("h:1", timeout=900, join_timeout=5), BACKEND_OPTIONS).config == {
@@ -58,8 +59,8 @@ def test_B_J_options_mean_something_or_are_refused() -> None:
 @pytest.mark.parametrize(
     "names", [("rallypoint-etcd-v2",) * 2, ("rallypoint-etcd-v2", "etcd-v2")], ids=["ours", "mixed"]
 )
-def test_two_agents_meet_on_our_backend(etcd_server: EtcdServer, names: tuple[str, str], prefix: str) -> None:
-    """Upstream's dynamic handler, on our backend and store, alone and together with upstream's own."""
+def test_two_agents_form_a_round_on_our_backend(etcd_server: EtcdServer, names: tuple[str, str], prefix: str) -> None:
+    """PyTorch's dynamic handler runs on our backend and store, alone and together with PyTorch's own backend."""
 
     def agent(name: str) -> RendezvousHandler:
         options: dict[str, Any] = {"timeout": 30} if name.startswith("rally") else {"join_timeout": 30}
@@ -78,7 +79,7 @@ def test_two_agents_meet_on_our_backend(etcd_server: EtcdServer, names: tuple[st
     assert [handler.get_backend() for handler in handlers] == list(names)
     assert handlers[0].shutdown()
     end = time.monotonic() + 10
-    while not handlers[1].is_closed():  # upstream's handler looks at the state at most once a second
+    while not handlers[1].is_closed():  # PyTorch's handler reads the state at most once a second
         assert time.monotonic() < end
         time.sleep(0.1)
 
@@ -103,7 +104,7 @@ def test_torchrun_runs_on_our_backend(etcd_server: EtcdServer, tmp_path: Path, p
 def test_the_agent_of_rank_0_serves_the_store_of_its_workers(
     server: EtcdServer, prefix: str, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The published port is taken until the workers connect; each meeting has a store of its own."""
+    """The published port stays taken until the workers connect, and each round has a store of its own."""
     asked = RendezvousParameters(backend, server.get_endpoint(), "job", 1, 1, "127.0.0.1", etcd_prefix=prefix)
     handler = get_rendezvous_handler(asked)
     assert handler.use_agent_store

@@ -1,4 +1,4 @@
-"""PyTorch's unmodified workers and ours in one rendezvous, on the same keys."""
+"""Unmodified nodes of PyTorch and nodes of ours share one rendezvous, on the same keys."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs
 from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side, wait_until
 from rallypoint.impl.etcd_server import EtcdServer
 
-# Upstream's thread for the run's directory dies at once on etcd 3.5 (defect L-A).
+# PyTorch's thread for the run's directory dies at once on etcd 3.5 (defect L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 
-KEEP_ALIVE = 2  # seconds: an upstream worker that meets again waits for its own keep-alive to run out (defect L-P)
+KEEP_ALIVE = 2  # seconds: a node of PyTorch that joins again waits for its own keep-alive to expire (defect L-P)
 
 
 class Run:
-    """One run with workers of both sides."""
+    """One run with nodes of both sides."""
 
     def __init__(self, server: EtcdServer, prefix: str) -> None:
         self.endpoint = server.get_endpoint()
@@ -39,7 +39,7 @@ class Run:
         return handler
 
     def meet(self, sides: tuple[str, ...], min_nodes: int, max_nodes: int) -> tuple[list[Any], list[Any]]:
-        """Workers that arrive in this order, the next when the one before has joined: handlers and results."""
+        """Let the nodes join one after the other in this order, and return their handlers and results."""
         handlers, attempts = [], []
         for number, side in enumerate(sides):
             handlers.append(self.worker(side, min_nodes, max_nodes))
@@ -57,7 +57,7 @@ class Run:
             return {}
 
     def lose_lease(self, handler: Any, rank: int) -> None:
-        """What is left when the worker is killed and its TTL has run out."""
+        """Leave etcd as it would be after the node was killed and its TTL has run out."""
         silence(handler)
         name = f"/rank_{rank}" if isinstance(handler._rdzv_impl, theirs.EtcdRendezvous) else "/alive_"
         [key] = [key for key in self.document()["keep_alives"] if name in key]
@@ -65,7 +65,7 @@ class Run:
 
 
 def silence(handler: Any) -> None:
-    """The worker renews nothing any more, and does not say so to anybody."""
+    """Stop the node's renewals without informing any other node."""
     rendezvous = handler._rdzv_impl
     if isinstance(rendezvous, theirs.EtcdRendezvous):
         if rendezvous._lease_this_rank_stop is not None:
@@ -75,19 +75,19 @@ def silence(handler: Any) -> None:
 
 
 def result(attempt: Attempt, seconds: float = 15) -> Any:
-    """(version, rank, world size)."""
+    """Return the round's number, the rank and the world size."""
     assert attempt.returned(seconds), attempt.told()
     return attempt.value
 
 
 def next_number(run: Run) -> int:
-    """Of the next version that ours opens: above the counter, and above the index at which it was made (L-A)."""
+    """Return the number of our next round, which is above the counter and above its creation index (defect L-A)."""
     counter = run.client.read(f"{run.prefix}/run_job/rdzv/version_counter")
     return 1 + max(int(counter.value), int(counter.createdIndex))
 
 
 def agree(results: list[Any], world: int) -> None:
-    """One version, dense unique ranks, one world size."""
+    """Check that the nodes have one round, dense and unique ranks, and one world size."""
     assert len({version for version, _, _ in results}) == 1, results
     assert sorted(rank for _, rank, _ in results) == list(range(world)), results
     assert {size for _, _, size in results} == {world}, results
@@ -105,7 +105,7 @@ def run(etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch) -
 
 
 def mixes(size: int) -> list[tuple[str, ...]]:
-    """Every order of arrival with workers of both sides."""
+    """Return every order of arrival with nodes of both sides."""
     return [mix for mix in itertools.product((OURS, UPSTREAM), repeat=size) if len(set(mix)) == 2]
 
 
@@ -114,26 +114,26 @@ FEW = [*mixes(2), (OURS, UPSTREAM, OURS), (UPSTREAM, OURS, UPSTREAM)]
 
 
 @pytest.mark.parametrize("mix", [*mixes(2), *mixes(3)], ids="-".join)
-def test_fixed_size(run: Run, mix: tuple[str, ...]) -> None:
+def test_nodes_of_both_sides_agree_in_a_job_of_fixed_size(run: Run, mix: tuple[str, ...]) -> None:
     agree(run.meet(mix, len(mix), len(mix))[1], len(mix))
 
 
 @pytest.mark.parametrize("mix", FEW, ids="-".join)
-def test_elastic(run: Run, mix: tuple[str, ...]) -> None:
+def test_nodes_of_both_sides_agree_in_an_elastic_job(run: Run, mix: tuple[str, ...]) -> None:
     # All are in before the minimum lets the last call begin, or during it.
     agree(run.meet(mix, len(mix), len(mix) + 1)[1], len(mix))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mix", mixes(4), ids="-".join)
-def test_fixed_size_of_four(run: Run, mix: tuple[str, ...]) -> None:
+def test_four_nodes_agree_in_a_job_of_fixed_size(run: Run, mix: tuple[str, ...]) -> None:
     agree(run.meet(mix, 4, 4)[1], 4)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mix", [*mixes(3), *mixes(4)], ids="-".join)
 @pytest.mark.parametrize("least", [2, 3])
-def test_elastic_of_three_and_four(run: Run, mix: tuple[str, ...], least: int) -> None:
+def test_three_or_four_nodes_agree_in_an_elastic_job(run: Run, mix: tuple[str, ...], least: int) -> None:
     # All at once: the order of their requests is for etcd to say.
     handlers = [run.worker(side, least, len(mix), last_call_timeout=3) for side in mix]
     attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]
@@ -141,7 +141,7 @@ def test_elastic_of_three_and_four(run: Run, mix: tuple[str, ...], least: int) -
 
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
-def test_one_address_and_one_store(run: Run, order: tuple[str, ...]) -> None:
+def test_both_sides_get_one_address_and_one_store(run: Run, order: tuple[str, ...]) -> None:
     handlers = [run.worker(side, 2, 2) for side in order]
     attempts = [Attempt(handlers[0].next_rendezvous)]
     assert wait_until(lambda: run.document().get("participants") == [0], 10)
@@ -157,7 +157,7 @@ def test_one_address_and_one_store(run: Run, order: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
-def test_one_closes_for_the_other(run: Run, order: tuple[str, ...]) -> None:
+def test_either_side_closes_the_run_for_the_other(run: Run, order: tuple[str, ...]) -> None:
     (first, second), _ = run.meet(order, 2, 2)
     assert not second.is_closed()
     first.set_closed()
@@ -179,7 +179,7 @@ def test_closing_ends_the_wait_of_the_other(run: Run, order: tuple[str, ...]) ->
 
 @pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
-def test_a_late_worker_is_let_in(run: Run, order: tuple[str, ...]) -> None:
+def test_a_newcomer_is_admitted(run: Run, order: tuple[str, ...]) -> None:
     run.keep_alive = KEEP_ALIVE
     member = run.worker(order[0], 1, 2)
     first, _, _ = result(Attempt(member._rdzv_impl.rendezvous_barrier))
@@ -204,11 +204,11 @@ def test_a_version_with_a_lost_member_is_destroyed_by_the_other(run: Run, order:
 
 
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
-def test_the_survivor_of_a_mixed_version_meets_the_newcomer(run: Run, order: tuple[str, ...]) -> None:
+def test_the_survivor_of_a_mixed_round_forms_the_next_one_with_a_newcomer(run: Run, order: tuple[str, ...]) -> None:
     run.keep_alive = KEEP_ALIVE
     (lost, survivor), before = run.meet(order, 2, 2)
     run.lose_lease(lost, 0)
-    # Only ours tells its member at once (defect L-W); upstream's is woken by the count of waiters, or by its workers.
+    # Only ours tells its member at once (defect L-W); PyTorch's is woken by the count of waiters, or by its workers.
     newcomer = Attempt(run.worker(order[0], 2, 2)._rdzv_impl.rendezvous_barrier)
     if order[1] == OURS:
         assert wait_until(lambda: bool(survivor.num_nodes_waiting() > 0), 15)
@@ -258,8 +258,8 @@ def test_extra_data_is_shared(run: Run, order: tuple[str, ...]) -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS, ids="-".join)
-def test_a_member_that_meets_again_is_noticed_by_the_other(run: Run, order: tuple[str, ...]) -> None:
-    """The first one's workers have failed; the second one's are healthy, and its agent only asks for the count."""
+def test_a_member_that_joins_again_is_noticed_by_the_other(run: Run, order: tuple[str, ...]) -> None:
+    """The first node's workers have failed. Those of the second are healthy, and its agent only polls."""
     run.keep_alive = KEEP_ALIVE
     (first, second), _ = run.meet(order, 2, 2)
     again = Attempt(first._rdzv_impl.rendezvous_barrier)
@@ -276,8 +276,8 @@ def test_waiters_of_both_sides_are_counted(run: Run, side: str) -> None:
     assert wait_until(lambda: bool(member.num_nodes_waiting() == 2), 10)
 
 
-def test_a_final_version_that_upstream_has_not_confirmed_is_void(run: Run) -> None:
-    """What a lost reply makes of a version of upstream's (defect L-K): one keep-alive is listed twice."""
+def test_a_final_round_that_pytorchs_node_has_not_confirmed_is_replaced(run: Run) -> None:
+    """After a lost reply, a round of PyTorch's can list one keep-alive twice (defect L-K)."""
     run.meet((UPSTREAM,), 1, 1)
     document = run.document()
     broken = {**document, "participants": [0, 1], "keep_alives": document["keep_alives"] * 2}
@@ -287,8 +287,8 @@ def test_a_final_version_that_upstream_has_not_confirmed_is_void(run: Run) -> No
 
 
 @pytest.mark.ci
-def test_a_participant_of_upstream_that_never_confirms_is_not_waited_for(run: Run) -> None:
-    """It has joined, which leaves no lease, and died."""
+def test_a_node_of_pytorch_that_never_confirms_is_not_waited_for(run: Run) -> None:
+    """The node has joined, which creates no lease, and has then died."""
     first = run.worker(OURS, 2, 2, frozen_ttl=2)
     run.client.write(f"{run.prefix}/run_job/rdzv/version_counter", "1")
     run.client.write(f"{run.prefix}/run_job/rdzv/v_1", None, dir=True)

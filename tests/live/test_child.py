@@ -27,7 +27,7 @@ def test_each_fork_of_a_pool_has_a_result_or_a_reason():
     assert "killed by SIGKILL" in str(results["dies"])
 
 
-def test_a_child_that_overstays_is_ended_with_its_processes_and_files():
+def test_a_child_that_exceeds_its_time_limit_is_ended_with_its_processes_and_files():
     reading, writing = Pipe()
 
     def overstay(pipe):

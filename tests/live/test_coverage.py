@@ -1,4 +1,4 @@
-"""The table of what was seen live: it adds up, it survives a file, and a run that did too little fails."""
+"""The coverage of live runs adds up and can be saved, and a run that covers too little fails."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rallypoint.model.walks import Graph
 
 
 def recorded(rules: Rules) -> History:
-    """What a recorder notes of one worker that meets alone, the reply of its first write lost."""
+    """Return the records of one node that joins alone and loses the reply to its first write."""
     worker, store = Worker("0.0"), Store()
     history: History = [Attempt(0, worker)]
     store, _ = etcd.apply(store, machine.want(rules, worker))
@@ -52,7 +52,7 @@ def test_what_is_possible_comes_from_the_model() -> None:
     assert not [kind for kind in kinds if kind.startswith(("WakeEarly", "Crash", "Deadline"))]
 
 
-def test_never_seen_is_listed() -> None:
+def test_the_report_lists_the_steps_that_were_never_seen() -> None:
     coverage = Coverage({"x": Row(10, 4, {"WakeEarly": 2}, 1)}, Counter({"A": 3}), {"A", "B > c"})
     assert coverage.never() == ["B > c"]
     text = "\n".join(coverage.report({"WakeEarly": "the reason"}))
@@ -94,7 +94,7 @@ def test_a_table_survives_its_file(tmp_path: Path) -> None:
         '{"rows": {}, "kinds": {}, "possible": [1, "A"]}',
     ],
 )
-def test_what_is_no_table_is_named(text: str, tmp_path: Path) -> None:
+def test_an_invalid_table_is_named(text: str, tmp_path: Path) -> None:
     path = tmp_path / "table.json"
     path.write_text(text)
     with pytest.raises(UnusableError, match="not a coverage table"):

@@ -1,4 +1,4 @@
-"""The gate: it holds, loses and lets through exactly what it is told to, for our workers and for PyTorch's."""
+"""The gate holds, drops and passes exactly the requests that a test chooses, for our nodes and for PyTorch's."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OURS = "ours"
 
 
 class Kept(Gate):
-    """The test is the keeper of what goes to keys."""
+    """A gate that hands the requests for keys to the test."""
 
     def __init__(self, upstream: tuple[str, int], *, hold_watches: bool = False) -> None:
         self._arrivals = queue.SimpleQueue[HeldRequest]()
@@ -81,7 +81,7 @@ class Doing:
             self.result = error
 
     def done(self) -> Any:
-        """What came of it, within 10 s."""
+        """Return the call's result, and wait at most 10 s for it."""
         self._thread.join(10)
         assert not self._thread.is_alive()
         return self.result
@@ -96,7 +96,7 @@ def value_of(http: EtcdHttp, key: str) -> str | None:
     return reply.node.value if isinstance(reply, Answer) else None
 
 
-def test_held_until_released(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_a_request_is_held_until_it_is_released(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     held = gate.await_request()
     assert (held.exchange.method, held.exchange.key, held.exchange.form) == ("PUT", prefix, {"value": "x"})
@@ -107,14 +107,16 @@ def test_held_until_released(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefi
     assert value_of(http, prefix) == "x"
 
 
-def test_dropped_reply_is_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_a_request_whose_reply_is_dropped_is_carried_out(
+    gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str
+) -> None:
     doing = put(behind, prefix, "x")
     gate.await_request().release(drop_reply=True)
     assert isinstance(doing.done(), EtcdUnavailable)
     assert value_of(http, prefix) == "x"
 
 
-def test_refused_is_not_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_a_refused_request_is_not_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     held = gate.await_request()
     held.refuse()
@@ -123,7 +125,7 @@ def test_refused_is_not_carried_out(gate: Kept, behind: EtcdHttp, http: EtcdHttp
     assert value_of(http, prefix) is None
 
 
-def test_denied_is_final(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
+def test_a_denied_request_is_a_permanent_error(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: str) -> None:
     doing = put(behind, prefix, "x")
     gate.await_request()
     gate.hand_to(HeldRequest.deny)
@@ -134,7 +136,9 @@ def test_denied_is_final(gate: Kept, behind: EtcdHttp, http: EtcdHttp, prefix: s
     assert value_of(http, prefix) == "z"
 
 
-def test_who_has_given_up_is_not_served_later(gate: Kept, http: EtcdHttp, prefix: str) -> None:
+def test_the_request_of_a_client_that_has_given_up_is_not_carried_out_later(
+    gate: Kept, http: EtcdHttp, prefix: str
+) -> None:
     with FaultProxy(("127.0.0.1", gate.port)) as line:
         client = EtcdHttp(Access(endpoints=(("127.0.0.1", line.port),)))
         doing = put(client, prefix, "x")
@@ -176,7 +180,7 @@ def test_watches_are_held_on_request(etcd_server: EtcdServer, http: EtcdHttp, pr
         behind.close()
 
 
-def test_close_frees_all(etcd_server: EtcdServer, prefix: str) -> None:
+def test_close_ends_all_held_requests(etcd_server: EtcdServer, prefix: str) -> None:
     gate = Kept(("127.0.0.1", etcd_server.get_port()))
     clients = [EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=3600) for _ in range(4)]
     never = time.monotonic() + 3600
@@ -190,7 +194,7 @@ def test_close_frees_all(etcd_server: EtcdServer, prefix: str) -> None:
 
 
 class Meeting(Doing):
-    """One worker, alone in its job, that meets behind the gate."""
+    """The only node of a job, which joins through the gate."""
 
     def __init__(self, kind: str, gate: Kept, run_id: str) -> None:
         self._parameters = RendezvousParameters(
@@ -220,7 +224,7 @@ class Meeting(Doing):
 
 
 @pytest.mark.parametrize("kind", [OURS, UPSTREAM])
-def test_a_whole_rendezvous_step_by_step(kind: str, etcd_server: EtcdServer, prefix: str) -> None:
+def test_a_whole_rendezvous_can_be_run_step_by_step(kind: str, etcd_server: EtcdServer, prefix: str) -> None:
     with Kept(("127.0.0.1", etcd_server.get_port())) as gate:
         doing = Meeting(kind, gate, prefix.rpartition("/")[2])
         steps: list[str] = []

@@ -1,4 +1,4 @@
-"""The fault proxy ends what it began, whatever comes in at that moment."""
+"""The fault proxy closes all its connections, even one that arrives while it shuts down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shares of a long live run: their results, and that none goes on without its reader."""
+"""A long live run is split into shares. Their results come back in order, and none outlives its reader."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_results_come_in_the_order_of_the_shares() -> None:
 
 
 @pytest.mark.parametrize(("dies", "how"), [("__import__('signal').raise_signal(9)", "SIGKILL"), ("1 / 0", "code 1")])
-def test_a_share_that_dies_is_told_and_ends_the_others(dies: str, how: str, tmp_path: Path) -> None:
+def test_a_share_that_dies_is_reported_and_ends_the_others(dies: str, how: str, tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match=how):
         list(run_in_processes(eval, [_endless(tmp_path), dies]))
     assert not any(map(_lives, _begun(tmp_path)))
@@ -64,7 +64,7 @@ def test_a_share_that_crashes_has_the_time_to_say_why(capfd: pytest.CaptureFixtu
 
 
 @pytest.mark.ci
-def test_a_share_that_stands_still_is_told_and_interrupted(tmp_path: Path) -> None:
+def test_a_share_that_hangs_is_reported_and_interrupted(tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match="a share of the run stands still"):
         list(run_in_processes(eval, [_endless(tmp_path)], 3.0))
     assert not any(map(_lives, _begun(tmp_path)))

@@ -1,4 +1,4 @@
-"""Generated walks: the walks cover what they promise, the live system follows them, and planted faults stop it."""
+"""Generated walks cover what they promise, the live system follows them, and planted faults make it deviate."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_all_configurations_of_two_workers_of_ours_are_there() -> None:
 
 
 @pytest.mark.ci
-def test_the_ci_profile() -> None:
+def test_the_walks_of_the_ci_profile_hold() -> None:
     profile = walks.PROFILES["ci"]
     goal = profile.transitions, profile.kinds
     result = walks.judged(walks.run_walks(walks.configurations(profile.large), profile.seconds, goal=goal), profile)
@@ -75,7 +75,7 @@ def test_the_ci_profile() -> None:
 
 
 @pytest.mark.ci
-def test_a_whole_space() -> None:
+def test_walks_cover_all_transitions_of_a_small_configuration() -> None:
     result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 600)
     assert (result.verdict, result.failure) == (HOLDS, None)
     row = result.coverage.rows["other-minimum"]
@@ -155,7 +155,7 @@ def test_without_an_etcd_nothing_is_checked(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.ci
-def test_a_difference_is_played_again_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_difference_is_replayed_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file, report = tmp_path / "walk.json", tmp_path / "report.json"
     with faults.inject_fault("ranks_rotated"):
         result = walks.run_walks({"lost-reply": CONFIGS["lost-reply"]}, 30)
@@ -177,7 +177,7 @@ def test_a_walk_that_the_seed_does_not_draw(tmp_path: Path, capsys: pytest.Captu
     ['{"walk": "no-such/1", "seed": 1}', '{"walk": "lost-reply/x", "seed": 1}', '{"walk": "lost-reply/1"}',
      '{"walk": 7, "seed": 1}', '{"walk": "lost-reply/1", "seed": "1"}'],
 )  # fmt: skip
-def test_what_is_no_walk_is_told(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_walk_is_refused(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "walk.json").write_text(text)
     assert main(["replay", str(tmp_path / "walk.json")]) == 2
     assert "not a schedule" in capsys.readouterr().err
@@ -187,7 +187,7 @@ def test_every_action_that_is_left_out_has_a_reason() -> None:
     assert set(UNPLAYABLE) == {"WakeEarly", "Outage"}
 
 
-def test_numbers_are_told_in_the_models() -> None:
+def test_round_numbers_are_translated_into_those_of_the_model() -> None:
     numbers = Numbers("/walks/run_x/rdzv", {58: 1, 59: 2})
     assert numbers.value("/version_counter", "58") == "1"
     assert numbers.text("/walks/run_x/rdzv/v_58/alive_0.0") == "/v_1/alive_0.0"

@@ -31,7 +31,7 @@ WITHOUT_SUCCESSOR = {
 }
 """Undocumented names by which the harness talked to its own child processes."""
 REMOVED_PACKAGE = "rallypoint.live.machine"
-"""The undocumented state machine for bare handlers, whose work rallypoint.testing does. Its schedules still play."""
+"""The undocumented state machine for bare handlers, whose work rallypoint.testing does. Its schedules still run."""
 
 
 def git(*arguments):
@@ -112,7 +112,7 @@ def test_a_break_is_noticed():
 
 
 @pytest.mark.ci
-def test_every_line_of_the_table_leads_somewhere():
+def test_every_name_in_the_table_exists():
     for old, new in re.findall(r"^(\w\S+) (\S+)$", (ROOT / "rallypoint/compat/moved.txt").read_text(), re.M):
         module, _, name = old.partition(":")
         owner, _, member = name.partition(".")

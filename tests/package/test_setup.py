@@ -74,7 +74,7 @@ def test_base_dependencies_are_light() -> None:
     assert base == set(light.split())
 
 
-def test_one_version_everywhere() -> None:
+def test_the_version_is_the_same_everywhere() -> None:
     command = Path(sys.executable).with_name("rallypoint")
     said = subprocess.run([command, "--version"], capture_output=True, text=True, timeout=60, check=True)
     assert said.stdout == f"rallypoint {PROJECT['project']['version']}\n"
@@ -93,7 +93,7 @@ def test_an_agent_that_is_not_installed_still_has_a_version(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("package", ["rallypoint.model", "rallypoint.cli.main", "rallypoint.cli.doctor.command"])
-def test_importing_it_takes_no_extra(package: str) -> None:
+def test_importing_the_package_needs_no_extra(package: str) -> None:
     allowed = {"rallypoint"} if package == "rallypoint.model" else {"rallypoint", "click", "rich"}
     code = f"""
 import importlib, pkgutil, sys

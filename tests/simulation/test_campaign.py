@@ -1,4 +1,4 @@
-"""Random jobs keep all invariants. They are drawn as ``rallypoint simulate`` draws them."""
+"""Random jobs keep all invariants. They are generated as in ``rallypoint simulate``."""
 
 import json
 
@@ -23,7 +23,7 @@ from rallypoint.testing.simulation.loader import PACKAGE
     ],
 )
 def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
-    seed = int(pytestconfig.option.hypothesis_seed or 1)  # `rallypoint check` plays those of seed 0.
+    seed = int(pytestconfig.option.hypothesis_seed or 1)  # `rallypoint check` runs those of seed 0.
     result = play_batch(Batch(backend, jobs, 1000 * seed, shape))
     if result.violations:
         raise shrink_simulated(result.violations[0])

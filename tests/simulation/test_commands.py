@@ -277,7 +277,7 @@ def test_commands_keep_to_whole_units(backend):
 
 @every_backend
 @pytest.mark.parametrize("standbys", ["", "S"])
-def test_of_two_drains_at_once_only_one_gets_the_spare_node(backend, standbys):
+def test_of_two_drains_at_once_only_one_gets_the_standby(backend, standbys):
     members = "AB" if standbys else "ABS"
     with job(backend, 2, len(members)) as cluster:
         start(cluster, members, standbys)

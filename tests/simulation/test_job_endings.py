@@ -1,4 +1,4 @@
-"""A job keeps its identity and its store, whichever request a newcomer or a lost reply meets."""
+"""A job keeps its identity and its store, at whichever request a newcomer arrives or a reply is lost."""
 
 import pytest
 from samples import slow_except

@@ -186,9 +186,10 @@ def test_a_surplus_node_that_gives_up_does_not_end_the_others(backend):
         finish(cluster, "A")
 
 
+@pytest.mark.covers("G-A")
 @on_etcd
 @pytest.mark.parametrize("away_s", [2, 8])
-def test_G_A_agents_and_workers_outlive_an_outage(backend, away_s):
+def test_agents_and_workers_outlive_an_outage(backend, away_s):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         start(cluster, "AB")
         cluster.inject(Fault(FaultKind.STORE_RESTART, seconds=away_s))

@@ -249,7 +249,7 @@ def test_a_member_of_a_round_that_was_lost_with_the_store_does_not_move_the_memb
 
 
 @pytest.mark.ci
-def test_standbys_that_have_met_before_the_members_are_back_do_not_stop_their_workers():
+def test_standbys_that_form_a_round_before_the_members_are_back_do_not_stop_their_workers():
     with SimulatedCluster(JobSpec(ETCD3, 2, 2)) as cluster:
         start(cluster, "AB", standbys="ST")
         cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=12))

@@ -26,7 +26,7 @@ def test_a_member_that_reads_the_success_of_a_later_round_exits_with_0_although_
         assert not job.is_armed
 
 
-def test_a_spare_standby_outlasts_a_takeover_that_is_longer_than_its_join_timeout():
+def test_a_surplus_standby_outlasts_a_takeover_that_is_longer_than_its_join_timeout():
     with Job(ETCD3, 2, 2, join_timeout="30", **SHORT).started("AB", "STU") as job:
         job.hit(FaultKind.POWER_OFF, "AB")
         job.advance(LIFETIME_S + 20)

@@ -61,7 +61,7 @@ def test_the_logged_down_time_includes_the_probe(backend):
         assert round(stopped_at - began - REQUESTS_S, 1) <= logged_s <= round(cluster.now - began, 1)
 
 
-def test_a_bell_whose_connection_keeps_breaking_causes_no_flood_of_requests():
+def test_a_notification_connection_that_keeps_breaking_causes_no_flood_of_requests():
     with job(C10D) as cluster:
         start(cluster, "ABC")
         before, send = cluster.requests, cluster.network.before_send

@@ -1,4 +1,4 @@
-"""Only one node gets its replies late, so the others judge its heartbeat by the usual timeout."""
+"""Only one node gets its replies late, so the others apply the usual timeout to its heartbeat."""
 
 import pytest
 from scripted_jobs import C10D, punctual_cluster, round_sizes, start

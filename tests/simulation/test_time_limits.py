@@ -231,7 +231,7 @@ def test_a_round_that_is_not_full_waits_for_the_last_call(simulated):
 
 
 @every_backend
-def test_a_full_round_waits_for_no_timer_and_neither_do_its_members_when_they_meet_again(simulated):
+def test_a_full_round_waits_for_no_timer_and_neither_do_its_members_when_they_join_again(simulated):
     @simulated
     def _(script):
         handlers = [script.handler(2, 8) for _ in range(8)]

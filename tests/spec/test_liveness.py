@@ -134,7 +134,7 @@ FITTING = tuple(
 
 @pytest.mark.ci
 @pytest.mark.parametrize("config", FITTING)
-def test_HARDENED_is_live_on_the_quick_configurations(config: manifest.Config) -> None:
+def test_the_hardened_rules_keep_the_liveness_properties_in_the_quick_configurations(config: manifest.Config) -> None:
     for name, verdict in liveness.check(twin.model_config(config), LIVENESS.values()).items():
         assert verdict.violation is None, (name, [step.action for step in verdict.violation.run])
         assert name != "ClosedEnds" or bool(verdict.obliged) == (config.constants["Closes"] != 0)

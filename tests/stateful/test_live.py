@@ -37,7 +37,7 @@ SOME_JOB = f"start ours, {'advance 0 request, ' * 3}start ours, {'advance 1 requ
 
 @pytest.fixture(scope="module")
 def played() -> RecordedRun:
-    """One run that is as it should be."""
+    """One correct run."""
     [result] = play_all({"": schedule((2, 3), SOME_JOB, last_call=1)}).values()
     assert outcome(result) == HOLDS
     return result.runs[0]
@@ -73,7 +73,7 @@ def run_machine(target: HandlerTarget, chosen: settings) -> Result:
 @pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in PROTOCOLS])
 @pytest.mark.timeout(0)
 def test_random_jobs_hold(backend: str) -> None:
-    chosen = real_settings(examples=6, steps=20)  # `rallypoint check` plays 20 more.
+    chosen = real_settings(examples=6, steps=20)  # `rallypoint check` runs 20 more.
     result = run_machine(HandlerTarget(backend), chosen)
     print(result.size)
     assert outcome(result) == HOLDS
@@ -83,7 +83,7 @@ def test_random_jobs_hold(backend: str) -> None:
 
 @pytest.mark.parametrize("backend", [ETCD, pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
 @pytest.mark.timeout(0)
-def test_random_jobs_with_upstream_among_them_hold(backend: str) -> None:
+def test_random_mixed_jobs_hold(backend: str) -> None:
     chosen = real_settings(examples=8, steps=20)
     result = run_machine(HandlerTarget(backend, kinds=OURS + PYTORCH), chosen)
     assert outcome(result) == HOLDS
@@ -109,7 +109,7 @@ def _records(history: History) -> list[Record]:
 
 
 def _find(played: RecordedRun, text: str) -> tuple[int, Record]:
-    """The first write of a worker's machine whose new value matches, and its worker."""
+    """Return the first write of a node's machine whose new value matches, and that node."""
     for slot, history in enumerate(played.histories):
         for record in _records(history):
             done = record.kind == MEET and isinstance(record.reply, etcd.Done)
@@ -138,7 +138,7 @@ def _rejected(played: RecordedRun, histories: tuple[History, ...]) -> str:
 
 
 def _from(number: int) -> str:
-    """The machine's first request from this number on: a renewal may stand before it."""
+    """Return the machine's first request from this number on. A renewal may come before it."""
     return f"({number}|{number + 1})"
 
 

@@ -1,4 +1,4 @@
-"""Jobs of bare handlers without processes: what is drawn, that each invariant can fail, and the floors."""
+"""The test harness for bare handlers generates valid jobs, each invariant can fail, and too small a campaign fails."""
 
 import json
 from collections import Counter
@@ -55,7 +55,7 @@ def test_the_same_seed_draws_the_same_steps():
     assert draw(7) == draw(7) != draw(4)
 
 
-def test_every_step_of_earlier_releases_is_drawn_and_survives_its_file():
+def test_every_step_of_earlier_releases_is_generated_and_survives_its_file():
     drawn = [draw(seed, kinds=kinds) for seed in range(50) for kinds in ((OURS,), (OURS, PYTORCH))]
     cases = json.loads(Path(__file__).with_name("old_schedules.json").read_text())
     assert len(cases) == 25
@@ -175,7 +175,7 @@ def test_a_correct_run_violates_nothing():
         (Met(0, 4, 1, 4, "h:1"), "WorldBounds"),
     ],
 )
-def test_what_next_rendezvous_must_not_return_in_a_round_with_a_node_of_ours(join, invariant, kind):
+def test_a_wrong_result_of_next_rendezvous_is_a_violation_in_a_round_with_a_node_of_ours(join, invariant, kind):
     monitor = new_monitor()
     monitor.check_join(new_node(), RANK_0)
     monitor.check_join(new_node(kind), join)
@@ -244,7 +244,7 @@ def test_a_node_that_fails_while_it_creates_a_round(is_overtaken, expected):
     assert violated(monitor) == expected
 
 
-def test_a_number_published_twice():
+def test_a_round_number_that_is_published_twice_is_a_violation():
     monitor = new_monitor(PYTORCH)
     write(monitor, new_node(PYTORCH), SETUP, OPEN)
     monitor.note_lost_state()
@@ -265,7 +265,7 @@ def test_a_run_stays_closed_until_its_ttl_is_over(now, is_lost, expected):
 
 
 @pytest.mark.parametrize(("closer", "expected"), [(OURS, "ClosedExpires"), (PYTORCH, "")])
-def test_the_node_that_has_closed_a_run_for_ever_is_responsible(closer, expected):
+def test_the_node_that_has_closed_a_run_forever_is_responsible(closer, expected):
     monitor = new_monitor()
     write(monitor, new_node(), FROZEN, FINAL)
     write(monitor, new_node(closer), FINAL, CLOSED)
@@ -287,7 +287,7 @@ def test_the_node_that_has_closed_a_run_for_ever_is_responsible(closer, expected
         (new_node(call="shutdown"), True, ""),
     ],
 )
-def test_how_a_call_must_not_end(node, outcome, expected):
+def test_a_call_that_ends_in_the_wrong_way_is_a_violation(node, outcome, expected):
     monitor = new_monitor()
     monitor.check_outcome(node, outcome)
     assert violated(monitor) == expected
@@ -312,7 +312,7 @@ def answer(monitor, seen, waiting, **fields):
         (snapshot({**CLOSED, "version": "5"}), "", ""),
     ],
 )
-def test_a_member_is_told_when_it_must_be_and_only_then(seen, if_zero, if_one):
+def test_a_member_must_report_waiting_nodes_exactly_when_a_new_round_is_needed(seen, if_zero, if_one):
     assert [answer(new_monitor(), seen, waiting) for waiting in (0, 1)] == [if_zero, if_one]
     assert [answer(new_monitor(), seen, waiting, is_cut_off=True) for waiting in (0, 1)] == ["", "ToldForNothing"]
 
@@ -324,7 +324,7 @@ def test_members_of_a_closed_round_finish_their_work_whatever_comes_later():
 
 
 @pytest.mark.parametrize("result", [{"rows": [[4, 0, 2]], "sum": 1}, CallError("RuntimeError", "closed by peer")])
-def test_a_group_that_gathers_something_else(result):
+def test_a_group_that_gathers_other_values_is_a_violation(result):
     monitor = new_monitor()
     assert not monitor.check_group([new_node(result=result)], 4)
     assert violated(monitor) == "Group"
@@ -344,7 +344,7 @@ def test_the_first_matching_defect_is_named(expected):
     assert violated(monitor) == expected
 
 
-def test_which_requests_are_held():
+def test_only_the_requests_of_the_protocol_are_ordered():
     is_ordered, ours, theirs = protocol().is_ordered, new_node(), new_node(PYTORCH)
     assert is_ordered(theirs, request(STATE_KEY, prevExist="false"))
     assert is_ordered(theirs, request("/p/run_x/rdzv/v_1", prevExist="false", dir="true"))

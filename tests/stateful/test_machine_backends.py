@@ -21,7 +21,7 @@ def patient(monkeypatch):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", slow_except([ETCD3, C10D, ETCD_V2], ETCD3, C10D))
-def test_every_kind_of_fault_in_one_run(backend):
+def test_a_run_with_every_kind_of_fault_keeps_the_invariants(backend):
     steps = (
         f"{TWO}, meet 0, lose_request 0, lose_reply 0 1, lose_reply 0 2, lose_reply 1 1, run, cut 1, stop 0, wait, "
         "wait, resume 0, run, restart, clear_history, isolate 1, look 1, reconnect 1, kill 0, start_doomed member 1"

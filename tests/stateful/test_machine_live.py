@@ -72,7 +72,7 @@ QUICK = ("L-L", "L-J", "L-K", "L-M", "L-W", "L-A")
 
 
 @pytest.mark.parametrize("defect", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("L-B", "L-E"))])
-def test_upstream_shows_it_and_ours_does_not(play, defect):
+def test_pytorchs_handler_shows_each_defect_and_ours_does_not(play, defect):
     assert outcome(play(schedule(*DEFECTS[defect], "upstream"))).split()[-1] == defect
     result = play(schedule(*DEFECTS[defect]))
     assert outcome(result) == "holds"
@@ -93,7 +93,7 @@ def test_the_same_schedule_is_the_same_failure_each_time(play):
     assert summary.endswith("[L-K]")
 
 
-def test_a_schedule_is_played_again_from_its_file(tmp_path, capsys):
+def test_a_schedule_is_replayed_from_its_file(tmp_path, capsys):
     file, report = tmp_path / "schedule.json", tmp_path / "report.json"
     file.write_text(schedule(*DEFECTS["L-L"], "upstream").dumps())
     assert main(["replay", str(file), "--json", str(report)]) == 1
@@ -135,7 +135,7 @@ def test_a_job_that_does_not_recover_is_found(play, monkeypatch):
     assert outcome(play(schedule((1, 1), JOIN, fault="confirm_skipped"))) == "EventuallyFinal"
 
 
-def test_tlc_accepts_what_was_played_and_rejects_a_forged_rank(play, monkeypatch):
+def test_tlc_accepts_a_real_run_and_rejects_a_forged_rank(play, monkeypatch):
     honest = play(schedule((2, 2), BOTH))
     rejoined = play(schedule((1, 1), f"{JOIN}, close 0, meet 0, advance 0 end"))
     forged = Result(replayed_runs=honest.replayed_runs)
@@ -159,7 +159,7 @@ EVERYTHING = (
 )
 
 
-def test_every_kind_of_fault_in_one_mixed_run(play):
+def test_a_mixed_run_with_every_kind_of_fault_keeps_the_invariants(play):
     result = play(schedule((1, 3), EVERYTHING))
     assert (outcome(result), result.counts["kills"]) == ("holds", 1)
     faults = ("stops", "cuts", "replies lost", "requests lost", "expiries", "restarts", "cleared", "delays")
@@ -172,19 +172,22 @@ def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play):
     assert (outcome(result), result.counts["reuses"], result.counts["groups"]) == ("holds", 1, 2)
 
 
-def test_L_E_what_upstream_has_closed_is_closed_for_ours_too_and_that_is_no_finding(play):
+@pytest.mark.covers("L-E")
+def test_it_is_no_violation_that_our_nodes_find_a_run_closed_that_pytorch_has_closed(play):
     steps = "start ours, start upstream, kill 0, advance 1 end, close 1, reuse, start ours, advance 2 end"
     result = play(schedule((1, 1), steps))
     assert outcome(result) == "holds"
     assert result.tally.excused("ClosedExpires") == {"pytorch_node_is_responsible": 1}
 
 
-def test_L_A_who_has_closed_a_run_need_not_heal_it_when_the_mark_goes_with_the_directory(play):
+@pytest.mark.covers("L-A")
+def test_a_node_that_has_closed_a_run_need_not_restore_a_marker_that_expires_with_the_directory(play):
     steps = "start upstream, start ours, advance 1 end, close 1, expire directory"
     assert outcome(play(schedule((1, 1), steps))) == "holds"
 
 
-def test_L_A_ours_uses_no_number_again_after_upstream_has_set_the_counter_back(play):
+@pytest.mark.covers("L-A")
+def test_our_nodes_reuse_no_round_number_after_pytorch_has_reset_the_counter(play):
     steps = "start upstream, advance 0 end, expire directory, start upstream, stop 1, start ours, advance 2 end"
     assert outcome(play(schedule((1, 1), steps))) == "holds"
 
@@ -200,7 +203,7 @@ def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_performed_it(play):
 
 
 @pytest.mark.slow
-def test_a_failure_is_shrunk_and_can_be_played_again(play):
+def test_a_failure_is_shrunk_and_can_be_replayed(play):
     smallest = search([HandlerTarget(ETCD, bug="rank_always_zero")], 30, 2)[ETCD].findings["RankUnique"].schedule
     assert len(smallest.steps) <= 12
     assert outcome(play(smallest)) == "RankUnique"
@@ -214,7 +217,7 @@ def test_the_random_jobs_of_check_find_a_compare_and_set_without_its_comparison(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", [ETCD, ETCD3, ETCD_V2])
-def test_a_cluster_that_loses_its_leader(backend):
+def test_a_run_keeps_the_invariants_when_the_etcd_cluster_loses_its_leader(backend):
     steps = "start K, start K, run, kill_leader, look 0, look 1, restart, kill 0, start K, kill_leader"
     result = play_all({backend: schedule((2, 2), steps, members=3, backend=backend)})[backend]
     assert (outcome(result), result.counts["restarts"], result.counts["groups"]) == ("holds", 3, 2)
@@ -222,5 +225,5 @@ def test_a_cluster_that_loses_its_leader(backend):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", MIN_DEFECTS)
-def test_the_machine_finds_what_breaks_jobs_upstream(backend):
+def test_the_machine_finds_the_defects_of_pytorchs_handlers(backend):
     assert len(find_pytorch_defects(backend, 600.0, 0, print, MIN_DEFECTS[backend])) >= MIN_DEFECTS[backend]

@@ -1,4 +1,4 @@
-"""Jobs drawn by hypothesis keep every invariant; with a hardening off, it finds a job that does not."""
+"""Random jobs of the model keep every invariant. With a hardening off, hypothesis finds a job that does not."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_every_job_keeps_the_invariants() -> None:
         ("counter_restored", "lost_runs", "NoFatalRace"),
     ],
 )
-def test_a_hardening_that_is_missed(switch: str, fault: str, violated: str) -> None:
-    """With the one fault that it is for, every few jobs show it: among all faults it took a lucky draw."""
+def test_a_job_violates_an_invariant_when_a_hardening_is_off(switch: str, fault: str, violated: str) -> None:
+    """Inject only the fault that the rule guards against, so that a few jobs find the violation."""
     with pytest.raises(AssertionError, match=rf"\b{violated}\b.* violated"):
         play(job_machine(MODULES, (switch,), (fault,)), 400)

@@ -38,7 +38,7 @@ def test_an_earlier_release_is_caught(unpack_release):
 
 
 @pytest.mark.ci
-def test_a_job_of_the_first_format_plays_from_a_file_and_under_its_old_names(tmp_path):
+def test_a_job_of_the_first_format_runs_from_a_file_and_under_its_old_names(tmp_path):
     from rallypoint.live.jobs.player import Setting, play_job
     from rallypoint.live.jobs.schedule import Event, NodeSpec, Schedule, Trap
 

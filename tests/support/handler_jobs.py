@@ -25,7 +25,7 @@ def with_ttl(given, ttl_s):
 
 
 def play_all(schedules):
-    """Play the values of a dictionary on one store, and return their results under the same keys."""
+    """Run the values of a dictionary on one store, and return their results under the same keys."""
     job = next(iter(schedules.values())).job
     target = HandlerTarget(job.backend, store_members=job.store_members)
     return target.in_session(lambda generator: {name: target.play(generator, it) for name, it in schedules.items()})

@@ -1,7 +1,7 @@
-"""A job under hypothesis: it draws the workers, their bounds and the faults, and then each step; invariants judge.
+"""A state machine for hypothesis that runs random jobs of the etcd model, and checks ``spec/etcd.py`` after each step.
 
-May live here: what is drawn. Must not live here: what must hold (``spec/etcd.py``). Where the explorer searches
-one small space to its end, this draws from all of them: more workers, more faults at once, groups of all kinds.
+Hypothesis chooses the nodes, their bounds, the faults and each step. The explorer visits every state of one small
+configuration, whereas this machine samples larger ones, with more nodes and more faults at once.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ STEPS = 60
 def job_machine(
     modules: Mapping[str, ModuleType], off: tuple[str, ...] = (), faults: tuple[str, ...] = FAULTS
 ) -> type[RuleBasedStateMachine]:
-    """A machine over these modules (a mutant brings its own), with the hardenings in ``off`` switched off.
+    """Return a machine for these modules, which a mutant may replace, with the hardenings in ``off`` switched off.
 
-    Each job draws some of the ``faults``.
+    Each job has some of the ``faults``.
     """
     rules, system = modules["rules"], modules["system"]
     invariants = modules["etcd"].INVARIANTS
@@ -75,7 +75,7 @@ def job_machine(
 
 
 def play(job: type[RuleBasedStateMachine], examples: int, *, shrink: bool = False) -> None:
-    """Play ``examples`` jobs. Raises what a job raised, AssertionError for a violation."""
+    """Run ``examples`` jobs. Raises what a job has raised, which is an AssertionError for a violation."""
     run: Any = run_state_machine_as_test  # untyped in some versions
     run(
         job,

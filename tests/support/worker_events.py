@@ -1,4 +1,4 @@
-"""What must hold of a job, judged only by the environment of its workers and the exit codes of its agents."""
+"""The invariants of a job that can be checked from its workers' environment and its agents' exit codes alone."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Violation(NamedTuple):
 
 
 def find_violations(exit_codes: Mapping[str, int], events: Sequence[WorkerEvent], failures: int) -> Iterator[Violation]:
-    """Judge a job so far. ``failures`` counts the workers that were made to fail. Read the exit codes first."""
+    """Check a job so far. ``failures`` counts the workers that were made to fail. Read the exit codes first."""
     started = _by_round(events, "started")
     for name, workers in started.items():
         shown = f"round {name}: " + " ".join(f"{w.node}:{w.number('RANK')}/{w.number('WORLD_SIZE')}" for w in workers)

@@ -1,4 +1,4 @@
-"""Runs of the dynamic rendezvous in one process, on c10d's TCPStore and on etcd; for a network of its own."""
+"""Runs of the dynamic rendezvous in one process, on c10d's TCPStore and on etcd. Use them in an isolated network."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ WORKERS_FAILED = ChildFailedError("train.py", {0: ProcessFailure(0, 1, 1, "/dev/
 
 
 class Stage:
-    """One run on one backend. ``endpoint``: where its store is."""
+    """One run on one backend, whose store is at ``endpoint``."""
 
     def __init__(self, backend: str, endpoint: str, state: Callable[[], RendezvousBackend]) -> None:
         self.backend = backend
@@ -45,7 +45,7 @@ class Stage:
     def make(
         self, address: str = "127.0.0.1", nodes: tuple[int, int] = (1, 2), **options: Any
     ) -> DynamicRendezvousHandler:
-        """One more node, for 1 to 2 unless told; a dead one is noticed after 4 s."""
+        """Add a node, by default for --nnodes=1:2. A dead node is noticed after 4 s."""
         options = {"join_timeout": 60, "keep_alive_interval": 1, "keep_alive_max_attempt": 4, **options}
         handler = get_rendezvous_handler(
             RendezvousParameters(self.backend, self.endpoint, "job", *nodes, address, **options)
@@ -81,20 +81,20 @@ def stage(backend: str) -> Iterator[Stage]:
 
 
 def wait_for_another(seconds: float, *handlers: DynamicRendezvousHandler) -> None:
-    """How long whoever is in waits for the second: two are enough at once, so only one that is alone waits it out."""
+    """Set how long a node waits for a second one. Two fill the round, so only a lone node waits that long."""
     for handler in handlers:
         handler._rdzv_impl._last_call_timeout = seconds
 
 
 def meet(*handlers: DynamicRendezvousHandler, others: int = 0) -> list[RendezvousInfo]:
-    """All at once, with so many that are not in this process, and nobody else."""
+    """Let the handlers join at once. The round must consist of them and of ``others`` nodes of other processes."""
     wait_for_another(1 if len(handlers) + others == 1 else 60, *handlers)
     with ThreadPoolExecutor() as pool:
         return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
 
 
 def die(handler: DynamicRendezvousHandler) -> None:
-    """No heartbeat any more, as after a SIGKILL."""
+    """Stop the node's heartbeats, as a SIGKILL would."""
     handler._rdzv_impl._driver.release()
 
 
@@ -107,7 +107,7 @@ def overwrite(state: RendezvousBackend, text: bytes) -> bytes:
 
 
 def end(handler: RendezvousHandler, error: BaseException | None = None) -> None:
-    """As torch's launcher does."""
+    """End the handler as torch's launcher does."""
     with contextlib.suppress(ChildFailedError, RendezvousError):
         try:
             if error is not None:

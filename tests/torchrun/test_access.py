@@ -1,4 +1,4 @@
-"""Getting in: https with a private CA and client certificates, users and passwords. One clear error, no secrets."""
+"""Nodes log in to etcd with client certificates or passwords. A failure gives one clear error, and shows no secret."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def meets(backend: str, endpoint: str, run_id: str, **options: Any) -> None:
 
 
 def refusal(backend: str, endpoint: str, run_id: str, **options: Any) -> str:
-    """The one line that a person gets to see."""
+    """Return the one line that the user sees."""
     with pytest.raises(RendezvousConnectionError) as caught:
         handler(backend, endpoint, run_id, join_timeout=3, **options)
     text = str(caught.value)
@@ -80,19 +80,19 @@ def expired(tls_files: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def tls_options(files: Path) -> dict[str, Any]:
-    """Under names that both backends know."""
+    """Return the TLS options under the names that both backends know."""
     names = ("cacert", "ca.pem"), ("cert", "cert.pem"), ("key", "key.pem")
     return {"protocol": "https", **{option: str(files / name) for option, name in names}}
 
 
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_members_meet_over_https(backend: str, tls_etcd: EtcdServer, tls_files: Path, prefix: str) -> None:
+def test_nodes_form_a_round_over_https(backend: str, tls_etcd: EtcdServer, tls_files: Path, prefix: str) -> None:
     meets(backend, tls_etcd.get_endpoint(), prefix[6:], **tls_options(tls_files))
 
 
 @pytest.mark.parametrize("backend", ON_ETCD)
 @pytest.mark.ci
-def test_what_is_wrong_with_a_certificate_is_said(
+def test_the_error_says_what_is_wrong_with_a_certificate(
     backend: str, tls_etcd: EtcdServer, tls_files: Path, expired: Path, prefix: str
 ) -> None:
     good = tls_options(tls_files)
@@ -106,7 +106,7 @@ def test_what_is_wrong_with_a_certificate_is_said(
 
 
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_an_expired_server_certificate_is_said(backend: str, api: str, expired: Path) -> None:
+def test_the_error_says_that_the_servers_certificate_has_expired(backend: str, api: str, expired: Path) -> None:
     cert, key, authority = (str(expired / name) for name in ("cert.pem", "key.pem", "ca.pem"))
     with EtcdServer(enable_v2=api == "v2", tls=ServerTls(cert, key, authority)) as etcd:
         text = refusal(backend, etcd.get_endpoint(), "run", protocol="https", cacert=authority)
@@ -162,9 +162,10 @@ def guarded_etcd(own_etcd: EtcdServer, api: str) -> EtcdServer:
     return own_etcd
 
 
+@pytest.mark.covers("R84")
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_R84_a_user_gets_in_by_password(
+def test_a_user_logs_in_with_a_password(
     backend: str, guarded_etcd: EtcdServer, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -180,8 +181,8 @@ def test_R84_a_user_gets_in_by_password(
 
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_a_password_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: str, tmp_path: Path) -> None:
-    """torchrun logs its options: the place for a secret is a file."""
+def test_a_password_is_read_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: str, tmp_path: Path) -> None:
+    """torchrun logs its options, so a secret belongs in a file."""
     file = tmp_path / "password"
     file.write_text(PASSWORD + "\n", encoding="utf-8")
     endpoint, options = guarded_etcd.get_endpoint(), {"username": "worker", "password_file": str(file)}
@@ -326,12 +327,13 @@ def test_secrets_are_not_shown(backend: str, guarded_etcd: EtcdServer, prefix: s
     assert secrets_in(*seen) == []
 
 
+@pytest.mark.covers("R89")
 @pytest.mark.ci
 @pytest.mark.v3
-def test_R89_a_job_outlives_a_change_of_etcds_users(
+def test_a_job_outlives_a_change_of_etcds_users(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A JSON web token is good for one state of all users and rights; etcd's own kind of token does not know that."""
+    """Any change of users or rights invalidates a JSON web token. etcd's simple tokens are not affected."""
     key = tmp_path / "key.pem"
     trustme.CA().private_key_pem.write_to_path(str(key))
     tokens = ["--auth-token", f"jwt,priv-key={key},sign-method=ES256,ttl=10m"]
@@ -358,19 +360,20 @@ def test_R89_a_job_outlives_a_change_of_etcds_users(
     assert "lost" not in caplog.text
 
 
+@pytest.mark.covers("R89")
 @pytest.mark.parametrize(
     "reason", ["invalid auth token", "auth: revision in header is old", "etcdserver: revision of auth store is old"]
 )
-def test_R89_every_etcd_has_its_words_for_an_old_token(reason: str) -> None:
-    """3.5.1 says the first and the second, 3.4.23 and 3.5.30 the third."""
+def test_an_outdated_token_is_recognized_in_the_wording_of_each_etcd_version(reason: str) -> None:
+    """etcd 3.5.1 gives the first two messages, and 3.4.23 and 3.5.30 give the third."""
     assert parse_reply(400, json.dumps({"error": reason, "code": 3}).encode(), "etcd") == Refusal(NO_TOKEN, reason)
 
 
 @pytest.mark.ci
-def test_an_etcd_that_is_open_over_v2_only_is_told(
+def test_an_etcd_that_needs_no_user_on_its_v2_api_gets_a_warning(
     guarded_etcd: EtcdServer, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """etcdctl makes users of the v3 API; v2 has its own. Nodes of all versions still choose alike."""
+    """etcdctl creates users only for the v3 API, and v2 has its own. Nodes of all releases still choose one API."""
     meets("rallypoint", guarded_etcd.get_endpoint(), prefix[6:], username="worker", password=PASSWORD)
     assert "asks for a user" not in caplog.text
     with EtcdServer() as server:
@@ -384,8 +387,8 @@ def test_an_etcd_that_is_open_over_v2_only_is_told(
 
 
 @pytest.mark.v3
-def test_gc_tells_who_may_not_look_from_who_finds_nothing(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """On an etcd without the v2 API, where no run needs gc."""
+def test_gc_distinguishes_a_refused_user_from_an_empty_etcd(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """This etcd has no v2 API, so none of its runs needs gc."""
     wrong, right = tmp_path / "wrong", tmp_path / "right"
     wrong.write_text(WRONG, "utf-8")
     right.write_text(PASSWORD, "utf-8")
@@ -400,7 +403,7 @@ def test_gc_tells_who_may_not_look_from_who_finds_nothing(capsys: pytest.Capture
 
 @pytest.mark.v3
 def test_a_certificate_with_a_name_is_refused_in_etcds_words(tmp_path: Path) -> None:
-    """With users switched on. And the server's own certificate gives nobody a user's rights."""
+    """Authentication is switched on. The server's own certificate does not give anybody the rights of a user."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     for name, common_name in (("named", "root"), ("nameless", None)):

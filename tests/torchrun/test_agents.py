@@ -1,4 +1,4 @@
-"""The network of its own in which real agents run, and the agents in it."""
+"""Real agents run in an isolated network, which leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:
             reach()
 
 
-def test_nothing_stays_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither of a call that returns, nor of one that overstays."""
+def test_no_process_outlives_its_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds for a call that returns, and for one that exceeds its time limit."""
 
     def begin(name: str) -> str:
         file = tmp_path / name
@@ -65,7 +65,7 @@ def test_nothing_stays_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         assert not (tmp_path / name).exists()
 
 
-def test_where_there_can_be_no_network_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_system_without_network_namespaces_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(namespaces, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
     with pytest.raises(NoNetworkError, match="no network of its own"):
         isolated(60)(lambda: None)()
@@ -73,7 +73,7 @@ def test_where_there_can_be_no_network_is_said(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.ci
 @isolated(200)
-def test_agents_of_plain_torchrun_meet_and_are_told_apart() -> None:
+def test_agents_of_plain_torchrun_form_a_round_and_can_be_told_apart() -> None:
     agents = Agents("c10d", "2")
     agents.start("A")
     agents.start("B")

@@ -1,4 +1,4 @@
-"""A cluster of three loses its leader at the worst moments, or a member hangs: our workers still meet, and agree."""
+"""Our nodes form a round and agree on it although an etcd cluster of three loses its leader, or one member hangs."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_the_leader_is_killed_around_a_compare_and_swap(
 
 @contextmanager
 def hung(cluster: EtcdCluster, number: int) -> Iterator[None]:
-    """The member keeps its connections and says nothing, as when its disk or machine hangs."""
+    """The etcd member keeps its connections and does not answer, as when its disk or its machine hangs."""
     pid = cluster.pid(number)
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -129,7 +129,7 @@ def followers_first(cluster: EtcdCluster) -> tuple[int, tuple[tuple[str, int], .
 
 
 @on_either
-def test_who_waits_at_a_member_that_hangs_goes_to_another(
+def test_a_node_that_waits_at_a_hung_etcd_member_turns_to_another(
     cluster: EtcdCluster, create: Callable[[RendezvousParameters], EtcdRendezvousHandler]
 ) -> None:
     number, places = followers_first(cluster)

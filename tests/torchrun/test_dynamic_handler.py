@@ -56,9 +56,10 @@ def test_the_agent_of_rank_0_holds_the_port_that_it_publishes(backend: str) -> N
             socket.create_server(("", port))
 
 
+@pytest.mark.covers("D-A", "D-C", "R31", "R32")
 @both
 @isolated(200)
-def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend: str) -> None:
+def test_a_newcomer_that_gets_rank_0_publishes_the_new_address(backend: str) -> None:
     with stage(backend) as run:
         old, new = (run.make(address, keep_alive_max_attempt=60) for address in ("127.0.0.2", "127.0.0.1"))
         (alone,) = meet(old)
@@ -75,10 +76,11 @@ def test_D_A_D_C_R31_R32_a_newcomer_that_sorts_first_is_the_new_address(backend:
         assert address_of(both[0]).startswith("127.0.0.1:")
 
 
+@pytest.mark.covers("D-B", "D-K", "R30", "R31")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(backend: str) -> None:
+def test_the_loss_of_rank_0_is_reported_and_its_address_is_not_used_again(backend: str) -> None:
     with stage(backend) as run:
         first, second = run.make("127.0.0.1"), run.make("127.0.0.2")
         before = meet(first, second)
@@ -93,10 +95,11 @@ def test_D_B_D_K_R30_R31_the_loss_of_rank_0_is_told_and_its_address_forgotten(ba
         assert not after.store.check(["of round 0"])  # each round has a store of its own
 
 
+@pytest.mark.covers("D-F", "R24")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_D_F_R24_foreign_text_does_not_end_the_heartbeats(backend: str) -> None:
+def test_an_unreadable_state_does_not_end_the_heartbeats(backend: str) -> None:
     with stage(backend) as run:
         handler = run.make(keep_alive_max_attempt=20)
         meet(handler)
@@ -114,11 +117,12 @@ def test_D_F_R24_foreign_text_does_not_end_the_heartbeats(backend: str) -> None:
         assert handler.num_nodes_waiting() == 0
 
 
+@pytest.mark.covers("D-E")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_D_E_a_member_is_told_when_the_state_is_lost(backend: str) -> None:
-    """And a newcomer has started the run anew, in a round of the same number and size."""
+def test_a_member_learns_that_the_state_was_lost(backend: str) -> None:
+    """Meanwhile, a newcomer has started the run anew, with a round of the same number and size."""
     with stage(backend) as run:
         old, new = run.make("127.0.0.1"), run.make("127.0.0.2")
         meet(old)
@@ -128,10 +132,13 @@ def test_D_E_a_member_is_told_when_the_state_is_lost(backend: str) -> None:
         assert wait_until(lambda: old.num_nodes_waiting() == 1, SOON)
 
 
+@pytest.mark.covers("L-S")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_L_S_rank_0_is_lost_before_it_publishes(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_others_go_on_if_rank_0_is_lost_before_it_publishes_its_address(
+    backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with stage(backend) as run:
         first, second = run.make("127.0.0.1"), run.make("127.0.0.2")
         wait_for_another(60, first, second)
@@ -174,10 +181,11 @@ for _ in range(16):
 """
 
 
+@pytest.mark.covers("D-H")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str) -> None:
+def test_clock_skew_does_not_cause_a_new_round(backend: str) -> None:
     """Each of the two nodes sees the other's clock differ by three heartbeat timeouts, one ahead and one behind."""
     with stage(backend) as run:
         here = run.make()
@@ -189,10 +197,11 @@ def test_D_H_clocks_apart_are_no_reason_to_meet_again(backend: str) -> None:
         assert told == [("2\n", 0)] + [("0\n", 0)] * 16
 
 
+@pytest.mark.covers("D-H")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_D_H_nobody_meets_who_was_lost_long_ago(backend: str) -> None:
+def test_a_node_that_was_lost_long_ago_gets_no_place_in_a_new_round(backend: str) -> None:
     with stage(backend) as run:
         old, lost = _NodeDesc("old", 1, 0), _RendezvousState()
         lost.participants, lost.last_heartbeats = {old: 0}, {old: datetime.now(timezone.utc) - timedelta(seconds=9)}
@@ -201,10 +210,11 @@ def test_D_H_nobody_meets_who_was_lost_long_ago(backend: str) -> None:
         assert [info.world_size for info in meet(new)] == [1]
 
 
+@pytest.mark.covers("S-C")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_S_C_a_new_run_of_the_same_id_reads_nothing_of_the_old(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_run_with_the_same_id_reads_nothing_of_the_old_one(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with stage(backend) as run:
         old = run.make("127.0.0.1"), run.make("127.0.0.2")
         before = meet(*old)
@@ -225,7 +235,7 @@ def test_S_C_a_new_run_of_the_same_id_reads_nothing_of_the_old(backend: str, mon
 
 @both
 @isolated(200)
-def test_a_forgotten_handler_leaves(backend: str) -> None:
+def test_a_handler_leaves_when_it_is_garbage_collected(backend: str) -> None:
     with stage(backend) as run:
         other, handler = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
         info = meet(other, handler)[1]
@@ -238,10 +248,11 @@ def test_a_forgotten_handler_leaves(backend: str) -> None:
         assert wait_until(lambda: other.num_nodes_waiting() == 1, SOON)
 
 
+@pytest.mark.covers("R06")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None:
+def test_a_node_that_times_out_alone_does_not_close_the_run(backend: str) -> None:
     with stage(backend) as run:
         alone = run.make(nodes=(2, 2), join_timeout=2)
         with pytest.raises(
@@ -252,10 +263,11 @@ def test_R06_who_met_nobody_in_time_does_not_close_the_run(backend: str) -> None
         assert [info.world_size for info in meet(run.make(nodes=(2, 2)), run.make(nodes=(2, 2)))] == [2, 2]
 
 
+@pytest.mark.covers("R06", "R63")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend: str) -> None:
+def test_a_node_with_another_nnodes_gets_an_error_and_disturbs_nobody(backend: str) -> None:
     with stage(backend) as run:
         members = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
         meet(*members)
@@ -268,17 +280,18 @@ def test_R06_R63_a_node_with_another_nnodes_is_told_and_disturbs_nobody(backend:
         assert not wait_until(lambda: any(member.num_nodes_waiting() or member.is_closed() for member in members), 2)
 
 
+@pytest.mark.covers("R06")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
-    """Nor is a spare that has waited for a place."""
+def test_a_node_that_comes_after_the_success_learns_that_the_job_has_succeeded(backend: str) -> None:
+    """So does a standby that has waited for a place."""
     with stage(backend) as run:
         members = run.make("127.0.0.1", **STEADY), run.make("127.0.0.2", **STEADY)
         meet(*members)
         with ThreadPoolExecutor() as pool:
             spare = pool.submit(run.make("127.0.0.3", join_timeout=2, **STEADY).next_rendezvous)
-            time.sleep(6)  # a spare waits without a limit
+            time.sleep(6)  # A standby waits without a limit.
             assert not spare.done()
             assert members[1].num_nodes_waiting() == 0
             assert members[0].end_job("succeeded")
@@ -292,11 +305,12 @@ def test_R06_who_comes_after_the_success_is_not_needed(backend: str) -> None:
         assert not isinstance(failed.value, SystemExit)
 
 
+@pytest.mark.covers("R06")
 @pytest.mark.ci
 @pytest.mark.parametrize("error", [None, WORKERS_FAILED])
 @both
 @isolated(200)
-def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_succeeds(
+def test_pytorchs_agents_learn_that_the_job_has_failed_and_finish_one_that_succeeds(
     backend: str, error: ChildFailedError | None
 ) -> None:
     with stage(backend) as run:
@@ -321,7 +335,7 @@ def test_R06_pytorch_s_agents_learn_that_the_job_has_failed_and_finish_one_that_
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend: str) -> None:
+def test_a_lost_node_that_fails_closes_the_run_if_the_others_cannot_go_on_without_it(backend: str) -> None:
     with stage(backend) as run:
         lost, other = (run.make(address, (2, 2)) for address in ("127.0.0.1", "127.0.0.2"))
         meet(lost, other)
@@ -338,7 +352,7 @@ def test_who_was_lost_and_fails_ends_those_that_cannot_go_on_without_it(backend:
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
+def test_shutdown_closes_the_run_even_if_the_node_has_never_joined(backend: str) -> None:
     with stage(backend) as run:
         member = run.make(**STEADY)
         meet(member)
@@ -347,10 +361,11 @@ def test_who_has_not_met_closes_the_run_of_others(backend: str) -> None:
         assert member.num_nodes_waiting() == 0
 
 
+@pytest.mark.covers("R06")
 @pytest.mark.ci
 @both
 @isolated(200)
-def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> None:
+def test_a_former_member_does_not_close_the_run(backend: str) -> None:
     with stage(backend) as run:
         other, lost = run.make("127.0.0.2"), run.make("127.0.0.1", is_host=False)  # A host would stay for the other.
         meet(lost, other)
@@ -364,7 +379,7 @@ def test_R06_who_is_a_member_no_more_does_not_close_the_run(backend: str) -> Non
 
 @both
 @isolated(200)
-def test_who_has_left_is_no_member_and_can_meet_again(backend: str) -> None:
+def test_a_node_that_has_left_is_no_member_and_can_join_again(backend: str) -> None:
     with stage(backend) as run:
         handler = run.make(nodes=(1, 1))
         for _ in range(2):
@@ -383,9 +398,10 @@ class Evil:
         return os.mkdir, (str(self.path),)
 
 
+@pytest.mark.covers("D-L")
 @both
 @isolated(200)
-def test_D_L_a_foreign_pickle_is_never_run(backend: str, tmp_path: Path) -> None:
+def test_a_foreign_pickle_is_never_executed(backend: str, tmp_path: Path) -> None:
     with stage(backend) as run:
         handler, state = run.make(), run.state()
         state.set_state(pickle.dumps(Evil(tmp_path / "made")), (state.get_state() or (b"", None))[1])

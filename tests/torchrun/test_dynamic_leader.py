@@ -1,4 +1,4 @@
-"""``rallypoint-c10d`` with heartbeats outside the shared state: what it costs, and whom it must not lose."""
+"""On ``rallypoint-c10d``, heartbeats outside the shared state cost few writes, and no healthy node is lost."""
 
 import gc
 import itertools
@@ -52,7 +52,7 @@ def leader_among(nodes):
 
 
 def earlier_release(run, *arguments, **options):
-    """A node that keeps its heartbeat in the shared state and rings no bell, as those of 1e64590 do."""
+    """A node that keeps its heartbeat in the shared state and sends no notifications, as those of 1e64590 do."""
     with mock.patch.multiple(
         "rallypoint.impl.dynamic_rendezvous", LeaderClient=StateClient, FIRST_FOLLOWER_ID=wire.FIRST_RALLYPOINT_ID
     ):
@@ -86,7 +86,7 @@ def test_a_new_leader_copies_the_heartbeats_at_once_unless_it_is_the_first(holde
 
 
 @isolated(100)
-def test_all_who_die_together_with_the_leader_are_lost_and_their_keys_deleted():
+def test_nodes_that_die_together_with_the_leader_are_lost_and_their_keys_are_deleted():
     with stage(C10D) as run:
         nodes = [run.make(nodes=(5, 5)) for _ in range(5)]
         with ThreadPoolExecutor(5) as pool:
@@ -133,7 +133,7 @@ def test_a_legacy_node_that_comes_late_evicts_nobody(kind):
 
 
 @isolated(100)
-def test_a_change_for_which_nobody_rings_is_noticed_by_all():
+def test_all_nodes_notice_a_change_that_comes_without_a_notification():
     with stage(C10D) as run:
         nodes = [run.make(nodes=(3, 3), **STEADY) for _ in range(3)]
         meet(*nodes)
@@ -148,7 +148,7 @@ def changes_of_state(run):
 
 @pytest.mark.parametrize("writer_stalls", [False, True])
 @isolated(200)
-def test_many_nodes_meet_in_few_writes_and_leave_no_batch_behind(writer_stalls):
+def test_many_nodes_join_in_few_writes_and_leave_no_batch_behind(writer_stalls):
     size, collect, writers = batch.MIN_NODES, Batcher._collect, itertools.count()
     batch.QUIET_S_PER_NODE = batch.WINDOW_S_PER_NODE = 0.1  # A busy machine must not end a batch early.
 
@@ -308,7 +308,7 @@ def test_a_host_that_has_withdrawn_does_not_keep_its_name_alive_when_a_late_writ
 
 
 @isolated(100)
-def test_members_whose_clocks_are_ahead_of_all_heartbeats_meet_again():
+def test_members_whose_clocks_are_ahead_of_all_heartbeats_form_the_next_round():
     class Ahead(datetime):
         @classmethod
         def now(cls, tz=None):

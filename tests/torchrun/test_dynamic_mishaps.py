@@ -1,4 +1,4 @@
-"""Bad input and bad luck under unmodified torchrun with ``rallypoint-c10d``, and what becomes of the store's host."""
+"""``rallypoint-c10d`` under unmodified torchrun copes with bad input, bad timing, and the end of the store's host."""
 
 import json
 import socket
@@ -42,7 +42,7 @@ def running(**more):
 
 
 def error_of(job, node):
-    """The last words of an agent that fails."""
+    """Return the error with which an agent fails."""
     assert wait_until(lambda: node in job.ended(), LONG), (node, job.ended(), job.log("A"), job.log(node))
     assert job.ended()[node] == 1
     return job.log(node).splitlines()[-1]
@@ -55,7 +55,7 @@ def test_a_job_needs_no_id_and_leaves_its_port_free():
 
 
 @isolated(200)
-def test_something_else_listens_at_the_endpoint():
+def test_another_service_at_the_endpoint_is_an_error():
     other = socket.create_server(("127.0.0.1", PORT))
 
     def answer():
@@ -70,8 +70,8 @@ def test_something_else_listens_at_the_endpoint():
 
 
 @isolated(200)
-def test_each_machine_takes_itself_for_the_host():
-    """This network is one of them: it cannot reach the other."""
+def test_the_error_explains_that_each_machine_takes_itself_for_the_host():
+    """This network stands for one of the machines, and cannot reach the other."""
     said = error_of(started("A", conf="join_timeout=2"), "A")
     assert f"This node hosts the store at 127.0.0.1:{PORT} itself: on all nodes, that name must resolve to" in said
 
@@ -97,7 +97,7 @@ def test_all_options_of_the_handler_are_taken_and_a_short_keep_alive_works(backe
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @isolated(100)
-def test_nodes_meet_by_bells_without_waiting_for_their_next_look(backend):
+def test_notifications_complete_a_round_without_polling(backend):
     dynamic_client.MAX_POLL_INTERVAL_S = 1000
     with stage(backend) as run, ThreadPoolExecutor(8) as pool:
         nodes = [run.make(nodes=(8, 8), keep_alive_interval=100, **STEADY) for _ in range(8)]
@@ -189,7 +189,7 @@ def test_a_file_store_is_refused():
 
 @pytest.mark.parametrize(("count", "lost"), [(24, 24), (240, 0)])
 @isolated(100)
-def test_the_heartbeats_of_many_nodes_are_given_longer(count, lost):
+def test_a_large_job_gets_a_longer_heartbeat_timeout(count, lost):
     with stage(C10D) as run:
         client = run.make()._rdzv_impl._driver.client
         client._beats = {
@@ -198,6 +198,6 @@ def test_the_heartbeats_of_many_nodes_are_given_longer(count, lost):
         assert len(client._view().lost) == lost
 
 
-def test_what_is_no_name_of_a_host_is_refused():
+def test_an_invalid_host_name_is_refused():
     with pytest.raises(ValueError, match="correct --rdzv-endpoint"):
         get_rendezvous_handler(RendezvousParameters(C10D, "a..b:29400", "job", 1, 2))

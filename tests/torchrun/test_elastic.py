@@ -1,4 +1,4 @@
-"""Real torchrun agents that come and go: training goes on in the right world each time."""
+"""Real torchrun agents come and go, and the training goes on with the right world size each time."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ def names_of(pid: int, server: EtcdServer, api: str, run: str) -> list[str]:
     return [key for key in keys if f"-{pid}-" in key]
 
 
+@pytest.mark.covers("D-A")
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_D_A_an_agent_joins_later_leaves_and_comes_back(backend: str, server: EtcdServer, api: str) -> None:
-    """Also R01, R06, R33 and R36: the signal that ends B neither closes the run nor ends A, and B may come back."""
+def test_an_agent_joins_later_leaves_and_comes_back(backend: str, server: EtcdServer, api: str) -> None:
+    """The signal that ends B neither closes the run nor ends A, and B may come back (reports R01, R06, R33 and R36)."""
     run_id = f"elastic-{uuid.uuid4().hex}"
     with Job(backend, "1:2", conf="last_call_timeout=1", device="cpu", endpoint=server.get_endpoint()) as job:
         job.start("A", f"--rdzv-id={run_id}")
@@ -51,9 +52,10 @@ def test_D_A_an_agent_joins_later_leaves_and_comes_back(backend: str, server: Et
         job.trains("AB").finishes("AB")
 
 
+@pytest.mark.covers("D-A")
 @pytest.mark.slow
-def test_D_A_upstreams_own_handler_hangs_in_the_same_sequence(own_etcd: EtcdServer) -> None:
-    """What ours is compared with: B joins, and 30 s later the group of two still has not made a step."""
+def test_pytorchs_own_handler_hangs_when_an_agent_joins_later(own_etcd: EtcdServer) -> None:
+    """This is the comparison for the test above. B joins, and 30 s later the two nodes have still not made a step."""
     conf = "last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=5"
     with Job("etcd-v2", "1:2", "--max-restarts=5", conf=conf, device="cpu", endpoint=own_etcd.get_endpoint()) as job:
         job.started("A").start("B")

@@ -15,7 +15,7 @@ from rallypoint.live.processes.child import wait_until
 
 
 def member(backend: str, endpoint: str, run_id: str, **options: Any) -> RendezvousHandler:
-    """A handler that has met, alone."""
+    """Return a handler that has formed a round alone."""
     options = {"last_call_timeout": 1, **options}
     parameters = RendezvousParameters(backend, endpoint, run_id, 1, 1, "127.0.0.1", **options)
     handler = get_rendezvous_handler(parameters)
@@ -25,13 +25,14 @@ def member(backend: str, endpoint: str, run_id: str, **options: Any) -> Rendezvo
 
 
 def wait_out_memory(backend: str) -> None:
-    """Upstream's handler answers from its memory for 1 s."""
+    """PyTorch's handler answers from its cache for 1 s."""
     if backend == "rallypoint-etcd-v2":
         time.sleep(1.1)
 
 
+@pytest.mark.covers("D-I")
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_D_I_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str, own_etcd: EtcdServer) -> None:
+def test_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str, own_etcd: EtcdServer) -> None:
     handler = member(backend, own_etcd.get_endpoint(), "run")
     own_etcd.pause()
     wait_out_memory(backend)
@@ -42,9 +43,10 @@ def test_D_I_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str
     assert wait_until(handler.is_closed, 30)
 
 
+@pytest.mark.covers("G-A", "P-A")
 @pytest.mark.parametrize("backend", ON_ETCD)
-def test_G_A_P_A_the_configured_address_is_tried_again_after_an_outage(backend: str, api: str) -> None:
-    """Etcd advertises an address where nobody listens; clients know it by another."""
+def test_the_configured_address_is_tried_again_after_an_outage(backend: str, api: str) -> None:
+    """etcd advertises an address where nobody listens, and its clients know it by another one."""
     with EtcdServer(enable_v2=api == "v2", extra_args=["--advertise-client-urls", "http://127.0.0.1:9"]) as etcd:
         handler = member(backend, etcd.get_endpoint(), "run")
         etcd.kill()

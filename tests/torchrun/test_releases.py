@@ -43,7 +43,7 @@ def second_release(unpack_release):
     ],
 )
 @isolated(600)
-def test_they_meet_and_meet_again_after_a_failed_worker(release, backend, nodes):
+def test_nodes_of_two_releases_form_a_round_and_restart_after_a_failed_worker(release, backend, nodes):
     with EtcdServer() as server:
         same = {"endpoint": server.get_endpoint(), "gloo": True, "options": ("--max-restarts=1",)}
         old, new = Agents(backend, "2", environment={"PYTHONPATH": release}, **same), Agents(backend, "2", **same)

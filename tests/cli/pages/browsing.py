@@ -1,4 +1,4 @@
-"""A browser with what the tests ask of a page."""
+"""A headless browser, with the checks that the tests make on a page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FLAGS = (
 
 
 class Browser(Chrome):
-    """With what the tests ask of a page. ``look``: its width, and whether the person likes it dark."""
+    """A browser with helpers for the tests. ``look`` sets its width and its color scheme."""
 
     def look(self, width: int, *, dark: bool = False) -> None:
         screen = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 500}
@@ -32,14 +32,14 @@ class Browser(Chrome):
         return self.execute_script(script, *arguments)
 
     def complaints(self) -> list[str]:
-        """What the console was told since the last time."""
+        """Return what the page has logged to the console since the last call."""
         entries = self.get_log("browser")  # type: ignore[no-untyped-call]
         return [entry["message"] for entry in entries]
 
 
 @contextmanager
 def opened() -> Iterator[Browser]:
-    """A browser until the end of the block. Raises FileNotFoundError where there is none."""
+    """Yield a browser for the duration of the block. Raises FileNotFoundError if none is installed."""
     chromium = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
     driver = shutil.which("chromedriver")
     if chromium is None or driver is None:

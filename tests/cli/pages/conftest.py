@@ -1,4 +1,4 @@
-"""A real browser, headless, for all tests of pages; where there is none they say so, and in CI there must be one."""
+"""A headless browser for all tests of pages. Without one, the tests say so, and in CI they fail."""
 
 from __future__ import annotations
 

@@ -109,7 +109,9 @@ def violating(name: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("width", "dark"), [(360, False), (360, True), (1600, False), (1600, True)])
-def test_it_fits_and_can_be_read(browser: Browser, server: Server, width: int, dark: bool) -> None:
+def test_the_page_fits_the_screen_and_has_enough_contrast(
+    browser: Browser, server: Server, width: int, dark: bool
+) -> None:
     browser.look(width, dark=dark)
     browser.get("about:blank")
     browser.get(f"http://{server.address}/#{quote(json.dumps(['InitCounter 0', 'Create 0', 'Crash 0']))}")
@@ -132,12 +134,12 @@ def test_each_step_has_a_name_of_its_own_and_says_why(server: Server) -> None:
     "headers",
     [{"Host": "evil.example"}, {"Origin": "http://evil.example"}, {"Sec_Fetch_Site": "cross-site"}, {"Origin": "null"}],
 )
-def test_foreign_pages_get_nothing(server: Server, headers: dict[str, str]) -> None:
+def test_requests_from_other_pages_are_refused(server: Server, headers: dict[str, str]) -> None:
     assert ask(server, "/state", **headers) == (403, "only for the page on this machine")
 
 
 @pytest.mark.parametrize("path", ["[", "{}", '["Nonsense 0"]', json.dumps(["InitCounter 0"] * 501), "[" * 9999])
-def test_a_path_that_there_is_not_is_told(server: Server, path: str) -> None:
+def test_an_invalid_path_gets_a_one_line_error(server: Server, path: str) -> None:
     status, text = ask(server, f"/state?path={quote(path)}")
     assert status == 400
     assert "\n" not in text
@@ -155,13 +157,15 @@ def test_the_command_serves_until_it_is_interrupted() -> None:
         assert process.wait(20) == 0
 
 
-def test_it_ends_when_nobody_asks(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_server_ends_after_an_hour_without_a_request(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(explore_page, "IDLE", 0.0)
     assert main(["explore", "v3-crash", "--serve"]) == 0
     assert "after an hour without a request" in capsys.readouterr().out
 
 
-def test_a_path_is_played_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_path_is_replayed_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (entry,) = select(load_manifest(), ["lost-reply"])
     walker, path = Walker(entry, ["Crashes=1"]), list[str]()
     for worker, steps in ((0, 8), (1, 2), (0, 1)):
@@ -187,7 +191,7 @@ def test_a_path_is_played_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureF
         ({"model": CONFIG, "set": [], "path": ["InitCounter 0"]}, "only our own nodes"),
     ],
 )
-def test_a_path_that_cannot_be_played_is_one_line(
+def test_a_path_that_cannot_be_replayed_gets_a_one_line_error(
     text: object, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "path.json").write_text(json.dumps(text), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The manual's pictures are there, and the drawn one is what the model finds today."""
+"""The manual's pictures exist, and the diagram shows the counterexample that the model finds today."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from pictures import PLACE, counterexample
 
 
-def test_the_drawn_counterexample_is_the_one_of_today() -> None:
+def test_the_picture_of_the_counterexample_is_up_to_date() -> None:
     assert (PLACE / "counterexample.svg").read_text() == counterexample(), "run python tests/cli/pages/pictures.py"
 
 

@@ -43,7 +43,7 @@ HOST = socket.gethostname()
 
 
 def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
-    """One worker meets on a real etcd, under a name that bears the host's; then it is killed."""
+    """One node, whose name contains that of the host, joins a round on a real etcd and is then killed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(TRACE_VARIABLE, str(traces))
         handler = create(RendezvousParameters("x", server.get_endpoint(), "pages", 1, 1, local_addr="::1"))
@@ -56,7 +56,7 @@ def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
 
 
 def planted(file: Path) -> Path:
-    """A matrix as the benchmark stores it: one mistake was caught, one need not be, one should have been."""
+    """Store a kill matrix with three mutants: one was caught, one is harmless, and one was missed."""
     caught = record("etcd", Mutant("etcd.document", "join", "guard", 1), {"graph": "another one", "counts": "3 states"})
     spared = record("etcd", Mutant("etcd.document", "_version", "constant", 1), {})
     missed = record("etcd", Mutant("etcd.worker", "_wait", "guard", 1), {})
@@ -94,7 +94,9 @@ def shown(browser: Browser, report: Path) -> Callable[[str], Browser]:
     return show
 
 
-def test_it_renders_by_itself_and_names_nobody(shown: Callable[[str], Browser], report: Path) -> None:
+def test_the_report_is_self_contained_and_names_no_host_or_folder(
+    shown: Callable[[str], Browser], report: Path
+) -> None:
     browser = shown("")
     browser.look(1280)
     assert browser.title == "rallypoint check: 1 of 2 hold, 1 harness failed"
@@ -117,7 +119,9 @@ def test_it_renders_by_itself_and_names_nobody(shown: Callable[[str], Browser], 
 
 @pytest.mark.parametrize("dark", [False, True])
 @pytest.mark.parametrize("width", [360, 1600])
-def test_it_fits_and_can_be_read(shown: Callable[[str], Browser], width: int, dark: bool) -> None:
+def test_the_report_fits_the_screen_and_has_enough_contrast(
+    shown: Callable[[str], Browser], width: int, dark: bool
+) -> None:
     browser = shown("")
     browser.look(width, dark=dark)
     browser.js("document.querySelectorAll('.part, .item:first-of-type').forEach(one => { one.open = true })")
@@ -169,7 +173,7 @@ def test_on_paper_the_tables_are_there_and_nothing_is_cut_off(shown: Callable[[s
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": ""})
 
 
-def test_planted_mistakes_are_told_with_their_date(
+def test_planted_mistakes_are_shown_with_their_date(
     shown: Callable[[str], Browser], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     browser = shown("#planted")
@@ -190,7 +194,7 @@ def test_planted_mistakes_are_told_with_their_date(
     assert "have changed since" in page([], {}, {}, Seen())
 
 
-def test_keys_are_enough(shown: Callable[[str], Browser]) -> None:
+def test_the_report_can_be_used_with_the_keyboard_alone(shown: Callable[[str], Browser]) -> None:
     browser = shown("")
     browser.look(1280)
     browser.find_element(By.TAG_NAME, "body").send_keys(Keys.TAB)
@@ -218,8 +222,8 @@ def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, cap
     assert "no configuration 'none'" in line
 
 
-def test_check_writes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command itself, with little to check: the parts that take minutes are left out."""
+def test_check_writes_the_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The parts that take minutes are left out."""
     monkeypatch.setattr(parts, "load_manifest", lambda: select(load_manifest(), NAMES))
     monkeypatch.setattr("rallypoint.tla.tools.proof.PROOFS", {"meeting": "Meeting"})
     assert main(["check", "--only", "model", "--only", "proof", "--html", str(tmp_path / "report.html")]) == 0

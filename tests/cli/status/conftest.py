@@ -1,4 +1,4 @@
-"""Runs on a real etcd, and the command that looks at them."""
+"""Fixtures for runs on a real etcd, and for the command that shows them."""
 
 from __future__ import annotations
 

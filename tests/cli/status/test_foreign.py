@@ -1,4 +1,4 @@
-"""What somebody else has written below one run hides no other run, and is named."""
+"""Keys that another program has written below one run are named, and hide no other run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ VALUES = (b"", b"v\xff", b"x", b"null", b"[]", b"{}", b'"\\ud800"', b'{"min":"a"
 
 
 @pytest.mark.v3
-def test_over_the_v3_api(server: EtcdServer, prefix: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_foreign_keys_hide_no_run_on_the_v3_api(
+    server: EtcdServer, prefix: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     http3 = Etcd3Http(Access((("127.0.0.1", server.get_port()),)))
 
     def put(key: str | bytes, value: bytes) -> None:
@@ -47,7 +49,7 @@ def test_over_the_v3_api(server: EtcdServer, prefix: str, tmp_path: Path, capsys
     assert {run for run in told if told[run]["broken"]} == versions, "other keys of somebody else do not matter"
 
 
-def test_over_the_v2_api(
+def test_foreign_keys_hide_no_run_on_the_v2_api(
     etcd_server: EtcdServer, http: EtcdHttp, prefix: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def put(key: str, value: str) -> None:

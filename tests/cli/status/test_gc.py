@@ -20,7 +20,7 @@ from rallypoint.model.etcd.store import Store
 
 @pytest.fixture
 def collect(etcd_server: EtcdServer, prefix: str, tmp_path: Path) -> Callable[..., dict[str, str]]:
-    """Run id -> verdict."""
+    """Return the verdict for each run id."""
 
     def call(*arguments: str) -> dict[str, str]:
         file = tmp_path / "gc.json"
@@ -31,7 +31,7 @@ def collect(etcd_server: EtcdServer, prefix: str, tmp_path: Path) -> Callable[..
     return call
 
 
-def test_gc_removes_only_what_nobody_lives_in(
+def test_gc_removes_only_runs_without_a_living_node(
     make: Make, collect: Callable[..., dict[str, str]], http: EtcdHttp, prefix: str
 ) -> None:
     for name, text in (
@@ -49,7 +49,7 @@ def test_gc_removes_only_what_nobody_lives_in(
     http.call("PUT", f"{prefix}/run_living/rdzv/v_1/alive_w", {"value": "w", "ttl": "60"}, time.monotonic() + 5)
     http.call("PUT", f"{prefix}/run_key", {"value": "x"}, time.monotonic() + 5)
     stay = dict.fromkeys(("closed", "foreign", "key", "living", "waiting"), "kept")
-    for _ in range(2):  # the first look has changed nothing
+    for _ in range(2):  # the first call has changed nothing
         assert collect() == {**stay, "dead": "can go", "empty": "can go"}
     assert collect("--remove") == {**stay, "dead": "removed", "empty": "removed"}
     assert collect() == stay
@@ -64,10 +64,10 @@ def test_a_run_id_can_be_used_after_gc(make: Make, collect: Callable[..., dict[s
     assert make(1, 1).next_rendezvous().world_size == 1
 
 
-def test_gc_leaves_a_run_alone_to_which_somebody_comes(
+def test_gc_keeps_a_run_that_a_node_joins_meanwhile(
     make: Make, collect: Callable[..., dict[str, str]], http: EtcdHttp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between the first look and the removal: before the document is taken, and after."""
+    """The node joins between the first read and the removal, either before or after gc takes the document."""
     member = make(1, 1)
     member.next_rendezvous()
     member._rdzv_impl.leave()
@@ -83,7 +83,7 @@ def test_gc_leaves_a_run_alone_to_which_somebody_comes(
     monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", late)
     assert collect("--remove") == {"job": "kept"}
     http.call("DELETE", f"{root}/v_9/alive_w", {}, time.monotonic() + 5)
-    monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", lambda *arguments: Store())  # a look from before
+    monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", lambda *arguments: Store())  # an outdated read
     http.call("PUT", f"{root}/active_version", {"value": FINAL}, time.monotonic() + 5)
     assert collect("--remove") == {"job": "kept"}
     assert isinstance(http.call("GET", f"{root}/active_version", {}, time.monotonic() + 5), Answer)

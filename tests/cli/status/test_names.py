@@ -1,4 +1,4 @@
-"""What users typed comes back as they typed it, and steers no terminal; many runs cost as few requests as one."""
+"""Run ids are shown as they were typed and cannot control the terminal. Many runs cost no more requests than one."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_list_of_many_runs_costs_as_many_requests_as_one_of_two(
     assert set(counts[1:]) == {counts[1]}  # A single run is not listed, but shown in full.
 
 
-def test_stores_that_are_too_large_for_one_answer(
+def test_runs_are_listed_although_their_stores_are_too_large_for_one_reply(
     etcd_server: EtcdServer,
     http: EtcdHttp,
     prefix: str,

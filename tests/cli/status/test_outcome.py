@@ -15,7 +15,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 
 @pytest.mark.parametrize("make", [create_rdzv_handler, create_etcd3_handler])
 @pytest.mark.parametrize("outcome", ["succeeded", "failed", None])
-def test_how_a_job_has_ended(
+def test_status_says_how_a_job_has_ended(
     make: Any, outcome: str | None, status: Status, etcd_server: EtcdServer, prefix: str
 ) -> None:
     options: dict[str, Any] = {"timeout": 20, "last_call_timeout": 0, "etcd_prefix": prefix}

@@ -1,4 +1,4 @@
-"""The two judgements behind ``rallypoint status``: what can happen next, and what cannot be."""
+"""``rallypoint status`` says what can happen next in a run, and recognizes states that the model cannot reach."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from rallypoint.spec.etcd_shape import doubts
     ],
     ids=["crash", "rejoin-close", "deadline", "lost-reply", "lost-run", "mixed", "three"],
 )
-def test_nothing_speaks_against_a_state_that_the_model_reaches(config: Config) -> None:
-    """And the outlook is told for each of them, with nobody going round in circles."""
+def test_no_state_that_the_model_reaches_is_doubted(config: Config) -> None:
+    """Each of these states also has an outlook, in which no node loops."""
     known: set[Store] = set()
 
     def kept(config: Config, state: State) -> bool:
-        """`rallypoint gc` leaves every run alone in which a worker that lives takes part."""
+        """`rallypoint gc` keeps every run in which a living node takes part."""
         inside = [w for w in state.workers if w.rank is not None and (w.pc == MEMBER or w.pc not in ENDED)]
         return not inside or why_in_use(config.rules, state.store) != ""
 
@@ -91,7 +91,7 @@ def test_a_healthy_final_state_is_not_doubted() -> None:
     assert doubts(FIXED, store) == ("the lease alive_w has no TTL: it never runs out",)
 
 
-def test_the_outlook_of_a_version_that_is_filling() -> None:
+def test_the_outlook_says_what_a_round_that_is_filling_waits_for() -> None:
     text = '{"status":"joinable","version":"1","participants":[0],"owners":{"0":"w"}}'
     store = stored(text, "/v_1/alive_w")
     assert describe_awaited(FIXED, store) == "1 more node to join"
@@ -108,7 +108,7 @@ def test_the_outlook_of_a_version_that_is_filling() -> None:
     assert not actors(FIXED, lost)[0].alive
 
 
-def test_who_is_awaited_in_a_final_version() -> None:
+def test_a_final_round_awaits_its_members_only_if_it_has_room_for_a_newcomer() -> None:
     waiting = FINAL.replace('waiting":0', 'waiting":1')
     elastic = Rules(2, 3)
     assert describe_awaited(elastic, stored(waiting, rules=elastic)) == "the running nodes, to admit 1 more"

@@ -23,7 +23,7 @@ from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.etcd.worker import Rules, version_directory
 
 
-def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) -> None:
+def test_status_follows_a_run_from_its_first_node_to_its_close(make: Make, status: Status) -> None:
     member, late = make(1, 2), make(1, 2)
     began = time.monotonic()
     member.next_rendezvous()
@@ -52,7 +52,7 @@ def test_a_run_from_its_first_worker_to_its_close(make: Make, status: Status) ->
     assert "protocol closed" in printed
 
 
-def test_a_run_that_waits_for_a_worker(make: Make, status: Status) -> None:
+def test_status_shows_a_run_that_waits_for_a_node(make: Make, status: Status) -> None:
     first, second = make(2, 2), make(2, 2)
     with ThreadPoolExecutor(1) as pool:
         meeting = pool.submit(first.next_rendezvous)
@@ -62,7 +62,7 @@ def test_a_run_that_waits_for_a_worker(make: Make, status: Status) -> None:
     assert status()[1]["awaited"] == ""
 
 
-def test_who_is_missing_and_since_when(make: Make, status: Status) -> None:
+def test_status_says_which_node_is_missing_and_since_when(make: Make, status: Status) -> None:
     stays, goes = make(2, 2), make(2, 2)
     with ThreadPoolExecutor(2) as pool:
         began = int(time.time())
@@ -167,7 +167,9 @@ def test_a_broken_document_is_explained(make: Make, status: Status, http: EtcdHt
     assert "a directory is in the document's place" in printed
 
 
-def test_a_state_that_the_model_cannot_reach_is_told(make: Make, status: Status, http: EtcdHttp, prefix: str) -> None:
+def test_a_state_that_the_model_cannot_reach_is_reported(
+    make: Make, status: Status, http: EtcdHttp, prefix: str
+) -> None:
     member = make()
     member.next_rendezvous()
     key = f"{prefix}/run_job/rdzv/version_counter"
@@ -200,7 +202,7 @@ def test_what_cannot_be_shown_is_one_line_and_exit_2(status: Status, make: Make,
         assert said in printed
 
 
-def test_it_gets_in_by_client_certificate(
+def test_status_connects_with_a_client_certificate(
     tls_etcd: EtcdServer, tls_files: Path, prefix: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = {

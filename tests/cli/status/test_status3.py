@@ -27,7 +27,7 @@ Make3: TypeAlias = Callable[[], Etcd3RendezvousHandler]
 
 @pytest.fixture
 def make3(server: EtcdServer, prefix: str) -> Iterator[Make3]:
-    """Workers of a run of two."""
+    """Make the nodes of a run of two."""
     made: list[Etcd3RendezvousHandler] = []
 
     def one() -> Etcd3RendezvousHandler:
@@ -41,8 +41,8 @@ def make3(server: EtcdServer, prefix: str) -> Iterator[Make3]:
         handler._rdzv_impl.leave()
 
 
-def test_a_run_from_its_first_worker_to_its_close(make3: Make3, status: Status) -> None:
-    """Who waits is told in the worker's own words."""
+def test_status_follows_a_run_from_its_first_node_to_its_close(make3: Make3, status: Status) -> None:
+    """The reason for a wait is given in the words that the node itself logs."""
     first, second = make3(), make3()
     with ThreadPoolExecutor(1) as pool:
         meeting = pool.submit(first.next_rendezvous)
@@ -68,8 +68,8 @@ def test_a_run_from_its_first_worker_to_its_close(make3: Make3, status: Status) 
 
 
 @pytest.mark.parametrize("lives", [False, True])
-def test_who_has_not_come_back(lives: bool, make3: Make3, status: Status) -> None:
-    """The version that they met in is over, and with it its document; who asks nothing still has its lease."""
+def test_status_names_the_member_that_has_not_come_back(lives: bool, make3: Make3, status: Status) -> None:
+    """Their round is over and its document is gone, but a member that does not poll still has its lease."""
     handlers = make3(), make3()
     with ThreadPoolExecutor(2) as pool:
         ranks = [meeting.result(20).rank for meeting in [pool.submit(one.next_rendezvous) for one in handlers]]
@@ -92,7 +92,7 @@ def test_who_has_not_come_back(lives: bool, make3: Make3, status: Status) -> Non
 def test_what_somebody_else_wrote_below_a_run_hides_nothing(
     server: EtcdServer, make3: Make3, status: Status, prefix: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Neither from the operator nor from the workers."""
+    """Foreign keys hide the run neither from the operator nor from the nodes."""
     http = Etcd3Http(Access((("127.0.0.1", server.get_port()),)))
     for key in ("run_job/rdzv3/x", "run_job/rdzv3/run/x", "run_job/met3/x", "run_job/met3/7", "run_other/rdzv3/x"):
         for tail in (b"", b"\xff"):

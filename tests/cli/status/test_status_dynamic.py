@@ -54,7 +54,7 @@ def node(side, backend, endpoint, size=2, run_id="job"):
 @pytest.mark.parametrize("side", [OURS, UPSTREAM])
 @pytest.mark.parametrize("backend", ["c10d", "etcd-v2"])
 @isolated(100)
-def test_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
+def test_status_follows_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
     monkeypatch.setattr(dynamic, "LOST", 600)
     with EtcdServer() if backend == "etcd-v2" else contextlib.nullcontext() as server:
         at = server.get_endpoint() if server else ENDPOINT
@@ -106,7 +106,7 @@ def written(*ages):
 
 
 @pytest.mark.parametrize(("ages", "missing"), [((0, 500), 0), ((-500, 0), 0), ((500, 500), 2)])
-def test_a_clock_that_is_apart_loses_nobody(ages, missing):
+def test_clock_skew_makes_no_member_count_as_missing(ages, missing):
     assert len(dynamic.report_of("key", written(*ages), 100).missing) == missing
 
 
@@ -160,7 +160,7 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
 
 @pytest.mark.ci
 @isolated(60)
-def test_no_store_is_one_line():
+def test_an_unreachable_store_gets_a_one_line_error():
     code, _, printed = said("status", ENDPOINT)
     assert (code, "the store ends with it" in printed) == (2, True)
     with socket.create_server(("127.0.0.1", PORT)):
@@ -170,7 +170,7 @@ def test_no_store_is_one_line():
 
 @pytest.mark.ci
 @isolated(200)
-def test_doctor_knows_a_store():
+def test_doctor_checks_a_tcpstore():
     server = tcpstore.serve(12345)
     server.set(dynamic.STATE + "job", written(500))
     code, told, printed = said("doctor", "127.0.0.1:12345")
@@ -193,7 +193,7 @@ def test_keys_of_an_old_job_hide_no_run_and_no_torch_hides_only_this_one(own_etc
 @pytest.mark.ci
 @isolated(100)
 def test_gc_removes_the_rounds_of_runs_without_a_state(monkeypatch):
-    """Not those of a living run, whatever key its id has got, or of one that begins meanwhile."""
+    """It keeps the rounds of a living run, whatever key its id maps to, and those of a run that begins meanwhile."""
     with EtcdServer() as server:
         at, store = server.get_endpoint(), EtcdStore(server.get_client(), dynamic.STORES)
         ids = {OURS: ("old", "old.1", "a/b", "c.1/d", "_hidden"), UPSTREAM: ("e/f", "g?1", "h%41", "../i", "j/_k")}

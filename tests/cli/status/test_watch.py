@@ -19,7 +19,7 @@ COMMAND = str(Path(sys.executable).with_name("rallypoint"))
 
 
 def test_watch_follows_a_run_and_ctrl_c_ends_it(own_etcd: EtcdServer) -> None:
-    """From before there is a run, through its changes and an outage of etcd."""
+    """The watch starts before the run exists, and continues through its changes and an outage of etcd."""
     endpoint = own_etcd.get_endpoint()
     command = [COMMAND, "status", "--endpoint", endpoint, "--run-id", "job", "--watch", "--internals"]
     environment = {**os.environ, "PYTHONUNBUFFERED": "1"}

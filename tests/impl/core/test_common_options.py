@@ -13,7 +13,7 @@ def parse(text, backend):
 
 
 @pytest.mark.parametrize("text", ["join_timeout=5,rank=1", "'join-timeout=5,rank=1'", '"rank=1,join_timeout=5"'])
-def test_quotes_hyphens_and_other_names(text, backend):
+def test_options_are_accepted_with_quotes_hyphens_and_other_names(text, backend):
     options = parse(text, backend)
     assert (options.timeout, options.node_rank) == (5, 1)
 

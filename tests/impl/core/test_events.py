@@ -1,4 +1,4 @@
-"""What an operator gets to see of a handler: torch's rendezvous events, and log lines, each once per change."""
+"""A handler emits PyTorch's rendezvous events and writes log lines, each once per change."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Listener(logging.Handler):
         self.heard.append(json.loads(record.getMessage()))
 
     def told(self) -> list[tuple[str, str, str]]:
-        """(call, state, message) of each event."""
+        """Return the call, the state and the message of each event."""
         return [(one["name"].rpartition(".")[2], one["node_state"], one["message"]) for one in self.heard]
 
 
@@ -108,7 +108,7 @@ def test_every_way_to_fail_is_recorded(
     assert all("Traceback" in one["error_trace"] for one in listener.heard if one["node_state"] == "FAILED")
 
 
-def test_why_members_are_to_meet_again_is_recorded_once(make: Make, listener: Listener) -> None:
+def test_the_reason_for_a_new_round_is_recorded_once(make: Make, listener: Listener) -> None:
     member, lost = make(2, 2), make(2, 2)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda handler: handler.next_rendezvous(), (member, lost)))
@@ -139,7 +139,7 @@ def lines(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
     return [record.getMessage() for record in caplog.records if text in record.getMessage()]
 
 
-def test_each_not_yet_is_said_once_per_change(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wait_is_logged_once_per_change(make: Make, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="rallypoint")
     first, second, last = (make(2, 3, last_call_timeout=60) for _ in range(3))
     with ThreadPoolExecutor(2) as pool:
@@ -157,9 +157,7 @@ def test_each_not_yet_is_said_once_per_change(make: Make, caplog: pytest.LogCapt
         assert all(one != other for one, other in pairwise(own)), own
 
 
-def test_a_waiting_worker_says_once_what_it_waits_for(
-    make: Make, caplog: pytest.LogCaptureFixture, clock: Clock
-) -> None:
+def test_a_waiting_node_logs_once_what_it_waits_for(make: Make, caplog: pytest.LogCaptureFixture, clock: Clock) -> None:
     caplog.set_level(logging.INFO, logger="rallypoint")
     member, late = make(1, 2), make(1, 2)
     clock.time_out(late, "waiting for the running round to end")
@@ -169,7 +167,7 @@ def test_a_waiting_worker_says_once_what_it_waits_for(
     assert len(lines(caplog, "waiting for the running round to end")) == 1
 
 
-def test_a_member_is_told_once_why_it_must_meet_again(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_member_logs_once_why_it_must_join_again(make: Make, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="rallypoint")
     member = make(1, 2)
     member.next_rendezvous()
@@ -188,7 +186,7 @@ def test_a_member_is_told_once_why_it_must_meet_again(make: Make, caplog: pytest
             waiting.result(10)
 
 
-def test_an_outage_is_said_at_its_begin_and_at_its_end(
+def test_an_outage_is_logged_when_it_begins_and_when_it_ends(
     make: Make, own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = make(endpoint=own_etcd.get_endpoint(), timeout=60)
@@ -206,8 +204,8 @@ def test_an_outage_is_said_at_its_begin_and_at_its_end(
     member.shutdown()
 
 
-def test_loggers_have_no_handlers_and_pass_on(make: Make) -> None:
-    """L-Z: upstream's module adds a handler and stops propagation when it is imported."""
+def test_loggers_have_no_handlers_and_propagate(make: Make) -> None:
+    """PyTorch's module adds a handler and stops propagation when it is imported (defect L-Z)."""
     names = [name for name in logging.root.manager.loggerDict if name.partition(".")[0] == "rallypoint"]
     assert "rallypoint.impl.etcd_rendezvous" in names
     for name in names:

@@ -1,4 +1,4 @@
-"""A fork and its parent: none reads the other's replies, gives up its leases, or ends its etcd."""
+"""A fork and its parent do not read each other's replies, give up each other's leases, or stop each other's etcd."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def soon() -> float:
 
 
 def test_a_child_never_sends_on_its_parents_connection(http: EtcdHttp, prefix: str) -> None:
-    """On a shared connection each may read the reply that is the other's, as a value of the wrong key."""
+    """On a shared connection, one process could read the other's reply, and take it for the value of its own key."""
     http.call("PUT", prefix, {"value": "v"}, soon())
     [(pid, inherited)] = http._connections[0]._idle
     port = inherited.getsockname()[1]
@@ -79,7 +79,7 @@ def test_no_ticket_is_given_twice(http: EtcdHttp, prefix: str) -> None:
 
 @pytest.fixture
 def member(etcd_server: EtcdServer, prefix: str) -> Any:
-    """A member of a version of its own."""
+    """The only member of a round."""
     run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 0, ttls={"keep_alive_ttl": 600})
     run.rendezvous_barrier()
     yield run
@@ -95,7 +95,7 @@ def member(etcd_server: EtcdServer, prefix: str) -> Any:
     ],
     ids=["leave", "release", "revoke_leases"],
 )
-def test_a_childs_end_is_not_its_parents(
+def test_the_exit_of_a_child_does_not_affect_its_parent(
     call: Callable[[EtcdRendezvous], None], member: EtcdRendezvous, http: EtcdHttp
 ) -> None:
     lease = member._worker.lease
@@ -106,7 +106,7 @@ def test_a_childs_end_is_not_its_parents(
     assert not member.membership_status().stale
 
 
-def test_what_a_child_keeps_its_own_keeper_renews(member: EtcdRendezvous) -> None:
+def test_a_child_renews_its_leases_with_a_keeper_of_its_own(member: EtcdRendezvous) -> None:
     def held() -> bool:
         driver = member._driver
         driver._hold_leases(tuple(driver._tickets))
@@ -115,7 +115,7 @@ def test_what_a_child_keeps_its_own_keeper_renews(member: EtcdRendezvous) -> Non
     assert in_fork(held) == "True"
 
 
-def test_a_child_that_meets_does_not_make_its_parent_leave(member: EtcdRendezvous, http: EtcdHttp) -> None:
+def test_a_child_that_joins_does_not_make_its_parent_leave(member: EtcdRendezvous, http: EtcdHttp) -> None:
     lease = member._worker.lease
     assert lease is not None
     member._timeout = 0.3
@@ -164,8 +164,8 @@ def test_after_stop_a_childs_etcd_is_another_one(own_etcd: EtcdServer) -> None:
 
 
 @pytest.mark.parametrize("state", ["new", "killed", "stopped"])
-def test_what_a_child_starts_is_its_own(state: str) -> None:
-    """An etcd of another name, on another port; also if the parent's was not running at the fork."""
+def test_an_etcd_that_a_child_starts_is_its_own(state: str) -> None:
+    """It has another name and another port, even if the parent's etcd was not running at the fork."""
     server = EtcdServer()
     if state != "new":
         server.start()
@@ -205,7 +205,7 @@ def test_a_child_does_not_end_its_parents_cluster() -> None:
         assert cluster.pid(0) == pid
 
 
-def test_an_etcds_end_is_told_to_its_creator_also_if_a_child_asked_first(own_etcd: EtcdServer) -> None:
+def test_the_creator_learns_of_etcds_exit_even_if_a_child_has_asked_first(own_etcd: EtcdServer) -> None:
     process = own_etcd._process
     assert process is not None
     os.kill(own_etcd.pid, signal.SIGKILL)

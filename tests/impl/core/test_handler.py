@@ -1,4 +1,4 @@
-"""EtcdRendezvousHandler, EtcdRendezvous and create_rdzv_handler on a real etcd: contract, bounds, hygiene."""
+"""The etcd handler keeps its contract and its time limits on a real etcd, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ def params(endpoint: str, run_id: str, lowest: int, highest: int, **config: Any)
 
 
 def meet(*handlers: EtcdRendezvousHandler) -> list[RendezvousInfo]:
-    """All handlers at once; results in the order of the handlers."""
+    """Let all handlers join at once, and return their results in the same order."""
     with ThreadPoolExecutor(len(handlers)) as pool:
         return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
 
 
 @pytest.fixture
 def leases(api: str, server: EtcdServer, prefix: str) -> Iterator[Callable[[], list[str]]]:
-    """Tells which keys of runs below the prefix have a TTL, but for closed marks: those that a living worker keeps."""
+    """Provide a function that lists the keys with a TTL below the prefix, except for the markers of closed runs."""
     access = Access((("127.0.0.1", server.get_port()),))
 
     def over_v2() -> list[str]:
@@ -106,7 +106,7 @@ def test_members_get_dense_ranks_one_world_one_address_and_a_working_store(make:
 
 
 @on_both
-def test_the_documented_small_answers(make: Make) -> None:
+def test_a_new_handler_returns_the_documented_values(make: Make) -> None:
     handler = make(run_id="an-id")
     assert handler.get_backend() == "etcd"
     assert handler.get_run_id() == "an-id"
@@ -147,7 +147,7 @@ def test_the_api_is_the_one_that_etcd_offers(etcd_server: EtcdServer, prefix: st
 
 
 @on_both
-def test_the_documents_of_past_meetings_are_forgotten(make: Make) -> None:
+def test_the_documents_of_past_rounds_are_not_cached(make: Make) -> None:
     parsers = (document.parse, document3.parse)
     for parse in parsers:
         parse.cache_clear()
@@ -158,7 +158,7 @@ def test_the_documents_of_past_meetings_are_forgotten(make: Make) -> None:
     handler.shutdown()
 
 
-def test_a_late_worker_is_counted_and_let_in_when_the_members_meet_again(make: Make) -> None:
+def test_a_newcomer_counts_as_waiting_and_is_admitted_to_the_next_round(make: Make) -> None:
     first = make(last_call_timeout=0)
     assert first.next_rendezvous().world_size == 1
     first._rdzv_impl._last_call_timeout = 10  # the second time, wait for the one that is known to come
@@ -173,15 +173,16 @@ def test_a_late_worker_is_counted_and_let_in_when_the_members_meet_again(make: M
         assert [again.result(15).world_size, waiting.result(15).world_size] == [2, 2]
 
 
+@pytest.mark.covers("L-P")
 @on_both
-def test_L_P_voluntary_re_rendezvous_does_not_wait_for_a_ttl(make: Make) -> None:
+def test_members_that_join_again_do_not_wait_for_a_ttl(make: Make) -> None:
     handlers = [make(4, 4, timeout=60) for _ in range(4)]  # Their TTL is ten times as long.
     for _ in range(4):
         assert sorted(info.rank for info in meet(*handlers)) == [0, 1, 2, 3]
 
 
 @on_both
-def test_a_lost_member_is_told_to_the_others_within_its_ttl(make: Make) -> None:
+def test_the_others_learn_of_a_lost_member_within_its_ttl(make: Make) -> None:
     handlers = [make(2, 2), make(2, 2, keep_alive_ttl=2)]
     meet(*handlers)
     assert handlers[0].num_nodes_waiting() == 0
@@ -189,8 +190,9 @@ def test_a_lost_member_is_told_to_the_others_within_its_ttl(make: Make) -> None:
     assert wait_until(lambda: handlers[0].num_nodes_waiting() > 0, 60)  # The other TTL is ten times as long.
 
 
+@pytest.mark.covers("L-D")
 @on_both
-def test_L_D_closing_closes_also_before_anybody_met(make: Make) -> None:
+def test_a_run_can_be_closed_before_any_node_has_joined(make: Make) -> None:
     make().set_closed()
     assert make().is_closed()
     with pytest.raises(RendezvousClosedError, match="job"):
@@ -210,7 +212,7 @@ def test_shutdown_closes_for_everybody_and_frees_the_keep_alive(make: Make, api:
 
 
 @on_both
-def test_timeout_is_kept_and_says_what_was_waited_for(make: Make, leases: Leases, clock: Clock) -> None:
+def test_a_rendezvous_ends_at_its_timeout_and_says_what_it_waited_for(make: Make, leases: Leases, clock: Clock) -> None:
     handler = make(2, 2, timeout=60)
     clock.time_out(handler, "1 of 2 nodes joined")
     started = time.monotonic()
@@ -220,7 +222,8 @@ def test_timeout_is_kept_and_says_what_was_waited_for(make: Make, leases: Leases
     assert leases() == [], "the worker that gave up left a keep-alive"
 
 
-def test_extra_data_goes_to_all_and_L_T_its_timeout_works(make: Make) -> None:
+@pytest.mark.covers("L-T")
+def test_extra_data_reaches_all_members_and_a_wait_for_it_times_out(make: Make) -> None:
     one, other = make()._rdzv_impl, make()._rdzv_impl
     version = one.rendezvous_barrier()[0]
     one.store_extra_data(version, "a", "1")
@@ -247,7 +250,7 @@ def test_foreign_extra_data_is_a_state_error(make: Make, http: EtcdHttp, prefix:
         run.load_extra_data(version, "a", 20)
 
 
-def test_a_directory_in_place_of_the_extra_data_is_told_at_once(make: Make, prefix: str, http: EtcdHttp) -> None:
+def test_a_directory_in_place_of_the_extra_data_is_a_state_error(make: Make, prefix: str, http: EtcdHttp) -> None:
     handler = make()
     http.call("PUT", joined_key(prefix, "run_job/rdzv/v_1/extra_data"), {"dir": "true"}, time.monotonic() + 5)
     with pytest.raises(RendezvousStateError, match="is a directory"):
@@ -264,7 +267,7 @@ def test_the_pause_after_a_refusal_does_not_outlast_the_deadline(make: Make, pau
 
 
 @on_both
-def test_a_long_run_id_is_a_run_id(make: Make) -> None:
+def test_a_long_run_id_is_accepted(make: Make) -> None:
     assert make(1, 1, run_id="n" * 1000).next_rendezvous().rank == 0
 
 
@@ -275,15 +278,16 @@ def test_any_run_id_is_a_run_of_its_own(make: Make, run_id: str) -> None:
     assert make(1, 1, run_id=run_id + "x").next_rendezvous().rank == 0
 
 
-def test_a_number_is_a_run_id_as_for_pytorchs_class(etcd_server: EtcdServer, prefix: str) -> None:
+def test_a_number_is_accepted_as_a_run_id_as_in_pytorch(etcd_server: EtcdServer, prefix: str) -> None:
     run = EtcdRendezvous(etcd_server.get_client(), prefix, 1, 1, 1, 10, 0)
     assert run.rendezvous_barrier()[1:] == (0, 1)
     assert EtcdRendezvousHandler(run, None).get_run_id() == "1"
     run.leave()
 
 
+@pytest.mark.covers("L-H")
 @pytest.mark.parametrize("slashes", ["rel{}", "/abs{}", "/trail{}/", "//double{}//"])
-def test_L_H_a_prefix_with_and_without_slashes(etcd_server: EtcdServer, prefix: str, slashes: str) -> None:
+def test_a_prefix_works_with_and_without_slashes(etcd_server: EtcdServer, prefix: str, slashes: str) -> None:
     name = slashes.format(prefix.rpartition("/")[2])
     run = EtcdRendezvous(etcd_server.get_client(), name, "job", 1, 1, 10, 0)
     version, rank, world = run.rendezvous_barrier()
@@ -294,7 +298,10 @@ def test_L_H_a_prefix_with_and_without_slashes(etcd_server: EtcdServer, prefix: 
     run.leave()
 
 
-def test_L_F_only_rendezvous_errors_leave(make: Make, own_etcd: EtcdServer, http: EtcdHttp, prefix: str) -> None:
+@pytest.mark.covers("L-F")
+def test_an_invalid_document_is_a_state_error_in_every_call(
+    make: Make, own_etcd: EtcdServer, http: EtcdHttp, prefix: str
+) -> None:
     handler = make()
     document = joined_key(prefix, "run_job/rdzv/active_version")
     for text in ("no json", json.dumps({"status": "odd"}), json.dumps({"status": "final", "version": "1"})):
@@ -304,14 +311,16 @@ def test_L_F_only_rendezvous_errors_leave(make: Make, own_etcd: EtcdServer, http
                 ask()
 
 
-def test_L_F_a_foreign_address_of_rank_0_is_a_state_error(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.covers("L-F")
+def test_a_malformed_address_of_rank_0_is_a_state_error(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     handler = make(1, 1)
     monkeypatch.setattr(WorkerStore, "address", lambda _: "host:none")
     with pytest.raises(RendezvousStateError, match="address is 'host:none', not HOST:PORT"):
         handler.next_rendezvous()
 
 
-def test_L_F_a_directory_in_place_of_the_document_is_a_state_error(make: Make, http: EtcdHttp, prefix: str) -> None:
+@pytest.mark.covers("L-F")
+def test_a_directory_in_place_of_the_document_is_a_state_error(make: Make, http: EtcdHttp, prefix: str) -> None:
     handler = make()
     http.call("PUT", joined_key(prefix, "run_job/rdzv/active_version"), {"dir": "true"}, time.monotonic() + 5)
     for ask in (handler.is_closed, handler.num_nodes_waiting, handler.next_rendezvous, handler.set_closed):
@@ -332,7 +341,7 @@ def test_an_unreachable_etcd_is_a_connection_error(
 def test_endpoints_that_hang_leave_time_for_the_last(
     server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch, create: Create, clock: Clock
 ) -> None:
-    """Two of five members may be gone; a machine that is off refuses nothing."""
+    """Two of five etcd members may be gone, and a machine that is switched off does not refuse connections."""
     ask = ConnectionPool.ask
 
     def without_the_wait(pool: ConnectionPool, *request: Any) -> Any:
@@ -369,8 +378,9 @@ def test_an_agent_may_start_before_its_etcd(
         assert early.result(60).shutdown()
 
 
+@pytest.mark.covers("L-V", "G-A")
 @on_both
-def test_L_V_G_A_an_outage_shorter_than_the_ttl_is_survived(
+def test_a_member_survives_an_outage_that_is_shorter_than_its_ttl(
     own_etcd: EtcdServer, monkeypatch: pytest.MonkeyPatch, create: Create
 ) -> None:
     options = {"keep_alive_ttl": 600, "timeout": 60, "last_call_timeout": 0}
@@ -391,7 +401,8 @@ def test_L_V_G_A_an_outage_shorter_than_the_ttl_is_survived(
     assert member.shutdown()
 
 
-def test_D_I_no_call_hangs_with_a_hung_etcd(own_etcd: EtcdServer) -> None:
+@pytest.mark.covers("D-I")
+def test_no_call_hangs_when_etcd_hangs(own_etcd: EtcdServer) -> None:
     handler = create_rdzv_handler(params(own_etcd.get_endpoint(), "job", 2, 2, timeout=2))
     run = handler._rdzv_impl
     own_etcd.pause()
@@ -413,7 +424,10 @@ def test_D_I_no_call_hangs_with_a_hung_etcd(own_etcd: EtcdServer) -> None:
             own_etcd.resume()
 
 
-def test_D_I_etcd_hangs_once_a_version_is_final(own_etcd: EtcdServer, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.covers("D-I")
+def test_next_rendezvous_returns_although_etcd_hangs_once_the_round_is_final(
+    own_etcd: EtcdServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     handler = create_rdzv_handler(
         params(own_etcd.get_endpoint(), "job", 1, 1, timeout=3600, last_call_timeout=0, keep_alive_ttl=600)
     )

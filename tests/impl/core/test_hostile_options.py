@@ -45,7 +45,7 @@ def assert_is_used_or_named(name, value, backend):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_every_option_with_the_usual_suspects(backend):
+def test_every_option_uses_an_odd_value_or_is_named_in_a_message(backend):
     for name in (*OWN_NAMES, *UNUSED_OPTIONS):
         for value in (*WORDS, "", " ", "a\nb", "\udcff", "9" * 5000, " " * 5000, 10**400, b"1", [], [[]], {}, 1j):
             assert_is_used_or_named(name, value, backend)

@@ -1,4 +1,4 @@
-"""The name that a worker gives itself."""
+"""The name that a node gives itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The keeper of leases by itself, on a real etcd."""
+"""The thread that renews leases, tested alone on a real etcd."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def test_a_huge_ttl_does_not_end_the_keeper(http: EtcdHttp, prefix: str) -> None
     assert not thread.is_alive()
 
 
-def test_a_lease_that_is_given_up_is_not_told_to_be_lost(
+def test_a_released_lease_is_not_reported_as_lost(
     http: EtcdHttp, prefix: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who leaves has the lease revoked, and a renewal can come to etcd after that. Here neither key is there."""
+    """A node that leaves revokes its lease, and a renewal can reach etcd after that. Here, neither key exists."""
     v2, keeper = EtcdV2(http, prefix), LeaseKeeper()
     with monkeypatch.context() as patch:
         patch.setattr(leases, "RENEWAL_RETRY_S", 10)

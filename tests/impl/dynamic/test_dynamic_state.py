@@ -1,4 +1,4 @@
-"""The reader of PyTorch's pickled state, which trusts nobody (defect D-L), and what the model makes of the state."""
+"""The reader of PyTorch's pickled state trusts no input (defect D-L), and gives the model the right document."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ def a_state() -> _RendezvousState:
     return one
 
 
+@pytest.mark.covers("D-L")
 @pytest.mark.parametrize("protocol", range(4, pickle.HIGHEST_PROTOCOL + 1))  # 4: Python's default from 3.8 on
-def test_D_L_real_states_pass_unchanged(protocol: int) -> None:
+def test_a_state_that_pytorch_has_pickled_is_read_unchanged(protocol: int) -> None:
     for one in (_RendezvousState(), a_state()):
         assert vars(unpickle_state(pickle.dumps(one, protocol))) == vars(one)
 
@@ -50,6 +51,7 @@ DEFACED = (
 )
 
 
+@pytest.mark.covers("D-L")
 @pytest.mark.parametrize(
     ("state", "complaint"),
     [
@@ -70,17 +72,18 @@ DEFACED = (
         (DEFACED, "it is no rendezvous state"),
     ],
 )
-def test_D_L_anything_else_is_a_state_error(state: bytes, complaint: str) -> None:
+def test_any_other_pickle_is_a_state_error(state: bytes, complaint: str) -> None:
     with pytest.raises(RendezvousStateError, match=complaint):
         unpickle_state(state)
     assert not hasattr(_RendezvousState, "defaced")
 
 
+@pytest.mark.covers("D-L")
 @pytest.mark.parametrize(
     "step", [b"r\xff\xff\xff\x0f", b"p268435455\n", b"B\xff\xff\xff\x7f", b"\x96" + b"\xff" * 4 + b"\0" * 4]
 )
-def test_D_L_a_few_bytes_do_not_cost_gigabytes(step: bytes) -> None:
-    """Remember a value as number 268,435,455; two and four gigabytes follow."""
+def test_a_small_pickle_cannot_allocate_gigabytes(step: bytes) -> None:
+    """The opcodes store a value at memo index 268,435,455, or announce two or four gigabytes of data."""
     tracemalloc.start()
     try:
         with pytest.raises(RendezvousStateError):
@@ -90,8 +93,9 @@ def test_D_L_a_few_bytes_do_not_cost_gigabytes(step: bytes) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.covers("D-L")
 @given(st.data())
-def test_D_L_the_quick_look_passes_no_step_that_the_walk_refuses(data: st.DataObject) -> None:
+def test_the_fast_check_accepts_no_opcode_that_the_full_check_refuses(data: st.DataObject) -> None:
     state = bytearray(pickle.dumps(a_state()))
     assert _SHORT_STEPS.fullmatch(state)
     at = data.draw(st.sampled_from([at for _, _, at in pickletools.genops(bytes(state))]))
@@ -132,8 +136,8 @@ def test_a_heartbeat_changes_nothing_else() -> None:
     assert changed == {wire.node_of(me)}
 
 
-def test_the_mark_of_another_round_says_nothing() -> None:
-    """A plain node leaves the marks as they are, and begins new rounds."""
+def test_the_mark_of_another_round_is_ignored() -> None:
+    """A node of PyTorch leaves the marks as they are when it begins a new round."""
     state = wire.state_of(Document(3, True, participants=((OURS, 0),), size=1), _RendezvousState(), OURS, 30)
     state.round = 4
     assert wire.document_of(state).size == 0

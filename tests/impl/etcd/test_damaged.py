@@ -1,4 +1,4 @@
-"""Replies and documents of v3 with wrong types, missing fields and wrong bytes: each is read, or refused."""
+"""Replies and documents of v3 with wrong types, missing fields or wrong bytes are either read or refused."""
 
 from __future__ import annotations
 

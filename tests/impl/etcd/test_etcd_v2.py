@@ -1,4 +1,4 @@
-"""The transport: the model's requests on a real etcd, one attempt each, and honest about what it does not know."""
+"""The transport makes one attempt at each request of the model on a real etcd, and reports an unknown outcome."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def soon(seconds: float = 60.0) -> float:
 
 @pytest.fixture(scope="module")
 def etcd_server() -> Iterator[EtcdServer]:
-    """One for this module alone: a key that others left behind would move its index as it runs out."""
+    """This module has its own etcd, because the expiry of another test's key would move the index."""
     with quiet_etcd() as server:
         yield server
 
@@ -57,7 +57,7 @@ def v2(http: EtcdHttp, prefix: str) -> EtcdV2:
 
 @pytest.fixture
 def through(proxy: FaultProxy, prefix: str) -> Iterator[EtcdV2]:
-    """The same root, by way of the proxy."""
+    """A transport with the same root that goes through the proxy."""
     http = EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=60)
     yield EtcdV2(http, prefix)
     http.close()
@@ -90,7 +90,7 @@ def draw_request(dice: random.Random) -> Request:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_replies_are_the_models(v2: EtcdV2, seed: int) -> None:
+def test_etcd_replies_as_the_model_does(v2: EtcdV2, seed: int) -> None:
     dice, store = random.Random(seed), Store()
     v2.perform(Mkdir("/root-exists"), soon())
     start, done = v2.last_index, 0
@@ -111,7 +111,8 @@ def test_replies_are_the_models(v2: EtcdV2, seed: int) -> None:
     assert store.index >= 5
 
 
-def test_L_A_a_read_tells_the_index_at_which_the_key_was_made(v2: EtcdV2) -> None:
+@pytest.mark.covers("L-A")
+def test_a_read_returns_the_index_at_which_the_key_was_created(v2: EtcdV2) -> None:
     v2.perform(Create("/counter", "0"), soon())
     made = v2.last_index
     v2.perform(Cas("/counter", "0", "1"), soon())
@@ -120,8 +121,9 @@ def test_L_A_a_read_tells_the_index_at_which_the_key_was_made(v2: EtcdV2) -> Non
     assert reply.index == made > 0
 
 
-def test_L_A_renewing_a_directory_depends_on_the_version(v2: EtcdV2) -> None:
-    """Etcd 3.5 refuses what 3.4 does: the model, and the rendezvous, count on no directory lease at all."""
+@pytest.mark.covers("L-A")
+def test_whether_a_directory_can_be_renewed_depends_on_the_version_of_etcd(v2: EtcdV2) -> None:
+    """etcd 3.4 renews a directory and 3.5 refuses, so neither the model nor the rendezvous relies on it."""
     v2.perform(Mkdir("/d"), soon())
     reply = v2.perform(Refresh("/d", 100), soon())
     assert reply == (Done(None) if find_etcd().version.startswith("3.4") else Failed(model.NOT_A_FILE))
@@ -203,7 +205,8 @@ def test_await_ends_at_its_deadline_with_no_reply(v2: EtcdV2) -> None:
     assert v2.perform(Await("/k", "1"), time.monotonic() - 1) is None
 
 
-def test_S_G_an_event_between_read_and_watch_is_not_lost(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
+@pytest.mark.covers("S-G")
+def test_an_event_between_the_read_and_the_watch_is_not_lost(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
     v2.perform(Put("/k", "1"), soon())
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
@@ -216,7 +219,10 @@ def test_S_G_an_event_between_read_and_watch_is_not_lost(through: EtcdV2, v2: Et
         assert wait.result(30) == Snapshot("2", ())  # the first change, by the watch alone
 
 
-def test_R81_a_cleared_history_is_read_again(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
+@pytest.mark.covers("R81")
+def test_the_key_is_read_again_when_etcd_has_cleared_its_history(
+    through: EtcdV2, v2: EtcdV2, proxy: FaultProxy
+) -> None:
     v2.perform(Put("/k", "1"), soon())
     gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
@@ -245,7 +251,8 @@ def test_other_keys_do_not_make_a_waiter_read(
     assert len(reads) == 2  # the key and the lease before; the change is told by the watch
 
 
-def test_R82_a_watch_that_is_cut_is_followed_by_a_read(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
+@pytest.mark.covers("R82")
+def test_a_watch_that_is_cut_is_followed_by_a_read(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
     v2.perform(Put("/k", "1"), soon())
     proxy.order(Fault.DROP_REQUEST, lambda one: "wait" in one.form)
     with pytest.raises(EtcdUnavailable):
@@ -257,7 +264,7 @@ def test_R82_a_watch_that_is_cut_is_followed_by_a_read(through: EtcdV2, v2: Etcd
 
 
 @pytest.mark.parametrize("alive", [(), pytest.param(("/v_1/rank_0",), marks=pytest.mark.ci)])
-def test_an_event_is_told_however_slow_the_replies_are(
+def test_an_event_is_delivered_however_slow_the_replies_are(
     through: EtcdV2, v2: EtcdV2, proxy: FaultProxy, alive: tuple[str, ...]
 ) -> None:
     v2.perform(Put("/v_1/rank_0", ""), soon())
@@ -270,7 +277,8 @@ def test_an_event_is_told_however_slow_the_replies_are(
         assert wait.result() == Snapshot("2", ())
 
 
-def test_R82_a_quiet_watch_is_renewed_within_the_bound_of_an_attempt(
+@pytest.mark.covers("R82")
+def test_a_quiet_watch_is_renewed_within_the_timeout_of_an_attempt(
     through: EtcdV2, v2: EtcdV2, proxy: FaultProxy
 ) -> None:
     through.perform(Create("/k", "1"), soon())
@@ -283,7 +291,8 @@ def test_R82_a_quiet_watch_is_renewed_within_the_bound_of_an_attempt(
         assert wait.result(30) == Snapshot("2", ())
 
 
-def test_R80_a_renewal_keeps_the_value(v2: EtcdV2) -> None:
+@pytest.mark.covers("R80")
+def test_a_renewal_keeps_the_value(v2: EtcdV2) -> None:
     v2.perform(Put("/k", "v", 100), soon())
     assert v2.perform(Refresh("/k", 200), soon()) == Done("v")
     assert v2.perform(Get("/k"), soon()) == Done("v")
@@ -292,8 +301,9 @@ def test_R80_a_renewal_keeps_the_value(v2: EtcdV2) -> None:
     assert 100 < (found.node.ttl or 0) <= 200
 
 
-def test_R14_R18_a_directory_is_no_lease(v2: EtcdV2, through: EtcdV2, proxy: FaultProxy) -> None:
-    """etcd neither renews its TTL (3.5) nor compares its index: so no request of ours gives a directory one."""
+@pytest.mark.covers("R14", "R18")
+def test_no_request_gives_a_directory_a_ttl(v2: EtcdV2, through: EtcdV2, proxy: FaultProxy) -> None:
+    """etcd 3.5 does not renew the TTL of a directory, and no version compares its index."""
     v2.perform(Mkdir("/dir"), soon())
     index = v2.last_index
     on_directories: tuple[Request, ...] = (Refresh("/dir", 100), CasIndex("/dir", index, "v"))
@@ -322,9 +332,10 @@ WRITES: tuple[Request, ...] = (
 )
 
 
+@pytest.mark.covers("S-B")
 @pytest.mark.parametrize("request_", [*WRITES, Get("/k"), List("/")], ids=lambda one: type(one).__name__)
 @pytest.mark.parametrize("fault", [Fault.DROP_REPLY, Fault.DROP_REQUEST], ids=lambda one: one.name)
-def test_S_B_a_lost_reply_is_told_and_nothing_is_repeated(
+def test_a_lost_reply_is_reported_and_the_request_is_not_repeated(
     through: EtcdV2, v2: EtcdV2, proxy: FaultProxy, request_: Request, fault: Fault
 ) -> None:
     v2.perform(Put("/k", "1"), soon())
@@ -351,8 +362,9 @@ def test_a_refused_connection_is_known_not_to_have_been_carried_out(through: Etc
     assert through.perform(Put("/k", "v"), soon()) == Done("v")
 
 
+@pytest.mark.covers("D-I")
 @pytest.mark.parametrize("request_", [Get("/k"), Put("/k", "v"), Await("/k", "v")], ids=lambda one: type(one).__name__)
-def test_D_I_a_hung_etcd_costs_one_attempt(own_etcd: EtcdServer, request_: Request) -> None:
+def test_a_hung_etcd_costs_one_attempt(own_etcd: EtcdServer, request_: Request) -> None:
     v2 = EtcdV2(EtcdHttp.of_client(own_etcd.get_client(), attempt_timeout=0.5), "/r")
     own_etcd.pause()
     with pytest.raises(EtcdUnavailable) as caught:

@@ -1,4 +1,4 @@
-"""What breaks a rendezvous in the middle: keys that vanish, workers that die or are interrupted, odd neighbours."""
+"""A rendezvous copes with keys that vanish, nodes that die or are interrupted, and nodes with other options."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_an_empty_version_with_other_bounds_is_named_in_the_time_out(
     assert "is for --nnodes=1:1, and this node has --nnodes=1:2" in str(waiting.error)
 
 
-def test_an_interrupted_worker_leaves_no_ghost(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_node_does_not_hold_up_the_next_round(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     alone = make(2, 2)
     note = EtcdRendezvous._on_step
 
@@ -93,10 +93,10 @@ def test_an_interrupted_worker_leaves_no_ghost(make: Make, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("own", ["alive_", "waiter_"], ids=["place", "queue"])
-def test_an_interrupted_worker_gives_up_the_lease_that_it_was_getting(
+def test_an_interrupted_node_gives_up_the_lease_that_it_was_getting(
     make: Make, http: EtcdHttp, prefix: str, own: str
 ) -> None:
-    """Etcd has made the key, the worker does not know it yet."""
+    """etcd has created the key, but the node does not know that yet."""
     late = make(1, 1)
     if own == "waiter_":
         make(1, 1).next_rendezvous()
@@ -113,7 +113,9 @@ def test_an_interrupted_worker_gives_up_the_lease_that_it_was_getting(
     assert isinstance(http.call("GET", made[0], {}, time.monotonic() + 5), Refusal)
 
 
-def test_who_closed_a_run_is_not_called_back_when_the_mark_has_run_out(make: Make, http: EtcdHttp, prefix: str) -> None:
+def test_the_node_that_closed_a_run_does_not_restart_when_the_marker_expires(
+    make: Make, http: EtcdHttp, prefix: str
+) -> None:
     handler = make(1, 1)
     handler.next_rendezvous()
     handler.set_closed()
@@ -122,7 +124,9 @@ def test_who_closed_a_run_is_not_called_back_when_the_mark_has_run_out(make: Mak
     assert handler.num_nodes_waiting() == 0
 
 
-def test_nor_is_who_has_only_asked_whether_the_run_is_closed(make: Make, http: EtcdHttp, prefix: str) -> None:
+def test_a_member_that_has_seen_the_run_closed_does_not_restart_when_the_marker_expires(
+    make: Make, http: EtcdHttp, prefix: str
+) -> None:
     member = make(1, 1)
     member.next_rendezvous()
     make(1, 1).set_closed()
@@ -133,7 +137,7 @@ def test_nor_is_who_has_only_asked_whether_the_run_is_closed(make: Make, http: E
 
 
 @pytest.mark.ci
-def test_workers_meet_though_an_attempt_takes_longer_than_the_ttls_of_the_document(
+def test_a_round_forms_although_an_attempt_takes_longer_than_the_ttls_of_the_document(
     make: Make, proxy: FaultProxy
 ) -> None:
     proxy.order(Fault.DELAY_REPLY, is_any, times=1_000_000, seconds=0.3)
@@ -144,8 +148,8 @@ def test_workers_meet_though_an_attempt_takes_longer_than_the_ttls_of_the_docume
     assert sorted(attempt.value[1:] for attempt in attempts) == [(0, 3), (1, 3), (2, 3)]
 
 
-def test_each_meeting_has_a_higher_number(make: Make) -> None:
-    """Also the third, whose counter is above the index at which it was made."""
+def test_each_round_has_a_higher_number(make: Make) -> None:
+    """That includes the third round, whose counter is above the index at which it was created."""
     handler = make(1, 1)
     numbers = [int(handler._rdzv_impl.rendezvous_barrier()[0]) for _ in range(4)]
     assert numbers == sorted(set(numbers))

@@ -1,4 +1,4 @@
-"""The rendezvous over etcd's v3 API: what it costs, and what only v3 can do to it: compaction, tokens, leases."""
+"""The rendezvous over etcd's v3 API needs few requests, and copes with compaction, expired tokens and lost leases."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def meet(*handlers: Etcd3RendezvousHandler) -> list[RendezvousInfo]:
 
 
 def leave(*handlers: Etcd3RendezvousHandler) -> None:
-    """While there still is a proxy."""
+    """Let the handlers leave while the proxy still runs."""
     for handler in handlers:
         handler._rdzv_impl.leave()
 
@@ -74,7 +74,7 @@ def v3(server: EtcdServer) -> Iterator[EtcdV3]:
 
 
 @pytest.mark.parametrize("members", [2, 8, 16])
-def test_a_meeting_takes_four_requests_for_each_member_and_questions_take_none(
+def test_a_round_takes_four_requests_for_each_member_and_polling_takes_none(
     make: Make, proxy: FaultProxy, members: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 600)
@@ -96,7 +96,7 @@ def test_a_meeting_takes_four_requests_for_each_member_and_questions_take_none(
 
 @pytest.mark.parametrize("fault", [Fault.DROP_REPLY, Fault.DROP_REQUEST], ids=lambda fault: fault.name)
 def test_any_request_or_reply_may_be_lost(make: Make, proxy: FaultProxy, fault: Fault) -> None:
-    """In turn, each of the requests of a meeting of two."""
+    """Each request of a rendezvous of two nodes is affected in turn."""
     lost = 0
     for nth in range(1, 13):
         handlers = [make(2, 2, f"job{nth}", endpoint=proxy.endpoint) for _ in range(2)]
@@ -105,15 +105,15 @@ def test_any_request_or_reply_may_be_lost(make: Make, proxy: FaultProxy, fault: 
         assert sorted(info.rank for info in infos) == [0, 1]
         assert len({str(info.bootstrap_store_info) for info in infos}) == 1
         assert [handler.num_nodes_waiting() for handler in handlers] == [0, 0]
-        leave(*handlers)  # uses up the fault, if the meeting was shorter
+        leave(*handlers)  # uses up the fault, if the rendezvous was shorter
         lost = sum(one.fault is fault for one in proxy.seen())
     assert lost >= 11
 
 
-def test_compaction_in_the_midst_is_not_noticed(
+def test_a_compaction_does_not_disturb_a_rendezvous(
     make: Make, proxy: FaultProxy, server: EtcdServer, v3: EtcdV3, prefix: str
 ) -> None:
-    """The watch is cut, and what has happened meanwhile is no longer known when it is set up again."""
+    """The watch is cut, and etcd has forgotten the missed events when it is set up again."""
     first, second = (make(2, 2, endpoint=proxy.endpoint) for _ in range(2))
     with ThreadPoolExecutor(2) as pool:
         waiting = pool.submit(first.next_rendezvous)
@@ -131,10 +131,10 @@ def test_compaction_in_the_midst_is_not_noticed(
     leave(first, second)
 
 
-def test_watches_that_have_gone_silent_are_found_out(
+def test_watches_that_have_gone_silent_are_detected(
     make: Make, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That of rank 0, which sees the newcomer, and that of the other, which rank 0 tells."""
+    """Both watches go silent: that of rank 0, which sees the newcomer, and that of the member which rank 0 informs."""
     monkeypatch.setattr(etcd3_client, "WATCH_CHECK_INTERVAL_S", 1.0)
     members = [make(2, 3, endpoint=proxy.endpoint) for _ in range(2)]
     meet(*members)
@@ -195,8 +195,8 @@ def test_rank_0_is_lost_and_another_leads(make: Make) -> None:
     assert {info.world_size for info in again} == {2}
 
 
-def test_a_member_that_knows_its_lease_lost_meets_again(make: Make, v3: EtcdV3) -> None:
-    """As after a pause that was longer than the TTL."""
+def test_a_member_that_has_lost_its_lease_joins_again(make: Make, v3: EtcdV3) -> None:
+    """This happens after a pause that is longer than the TTL."""
     handler = make(1, 1, keep_alive_ttl=2)
     handler.next_rendezvous()
     v3.perform(model.Revoke(handler._rdzv_impl._worker.lease or ""), soon())
@@ -206,7 +206,7 @@ def test_a_member_that_knows_its_lease_lost_meets_again(make: Make, v3: EtcdV3) 
     assert again.value.world_size == 1
 
 
-def test_the_others_meet_again_also_while_rank_0_asks_nothing(make: Make) -> None:
+def test_the_others_form_a_new_round_although_rank_0_does_not_poll(make: Make) -> None:
     """Its agent may wait for minutes in torch's exit barrier."""
     handlers = [make(2, 3, last_call_timeout=60, keep_alive_ttl=2) for _ in range(3)]
     infos = meet(*handlers)
@@ -217,8 +217,8 @@ def test_the_others_meet_again_also_while_rank_0_asks_nothing(make: Make) -> Non
     assert {info.world_size for info in meet(other, lost)} == {2}
 
 
-def test_a_last_call_is_a_whole_one_also_after_one_that_came_to_nothing(make: Make, clock: Clock) -> None:
-    """min were in, one gave up: the time that has passed since is not taken from who comes later."""
+def test_the_last_call_starts_anew_after_one_that_was_abandoned(make: Make, clock: Clock) -> None:
+    """MIN nodes had joined, and one gave up. The time since then does not shorten the last call for later nodes."""
     first, short, third, fourth = (make(2, 3, last_call_timeout=100, timeout=1000) for _ in range(4))
     run, counts = first._rdzv_impl, [0]
     on_step = run._on_step
@@ -250,7 +250,7 @@ def test_a_last_call_is_a_whole_one_also_after_one_that_came_to_nothing(make: Ma
 
 
 def test_a_lost_lease_begins_the_attempt_anew(make: Make, v3: EtcdV3) -> None:
-    """Of the leader, while it waits for others: it registers again, and is found."""
+    """The leader loses its lease while it waits for other nodes. It registers again, and they find it."""
     first, second = make(2, 2, keep_alive_ttl=2), make(2, 2)
     with ThreadPoolExecutor(2) as pool:
         waiting = pool.submit(first.next_rendezvous)
@@ -305,8 +305,8 @@ def test_a_foreign_document_is_a_state_error(make: Make, v3: EtcdV3, prefix: str
 # What etcd says
 
 
-def test_replies_are_the_models(v3: EtcdV3, prefix: str) -> None:
-    """As ``model.etcd3.apply`` answers the same requests, but for the numbers of revisions and leases."""
+def test_etcd_replies_as_the_model_does(v3: EtcdV3, prefix: str) -> None:
+    """The replies equal those of ``model.etcd3.apply``, except for the numbers of revisions and leases."""
     key, store = f"{prefix}/a", model.Store()
     requests: list[model.Request] = [
         model.Grant(prefix, 10),
@@ -327,8 +327,8 @@ def test_replies_are_the_models(v3: EtcdV3, prefix: str) -> None:
 
 
 @pytest.mark.ci
-def test_who_waits_for_a_lease_waits_as_long_as_etcd_keeps_it() -> None:
-    """Here 5 s, as no lease is shorter than 1.5 times the election timeout: until then a dead leader is in the way."""
+def test_a_node_waits_for_the_lease_of_a_dead_one_as_long_as_etcd_keeps_it() -> None:
+    """No lease is shorter than 1.5 election timeouts, so here a dead leader blocks the round for 5 s."""
     with EtcdServer(enable_v2=False, extra_args=["--heartbeat-interval=300", "--election-timeout=3000"]) as server:
 
         def create(highest: int) -> Etcd3RendezvousHandler:
@@ -345,8 +345,10 @@ def test_who_waits_for_a_lease_waits_as_long_as_etcd_keeps_it() -> None:
         leave(dead, alive)
 
 
-def test_a_wait_is_never_told_what_was_before_the_last_answer(v3: EtcdV3, server: EtcdServer, prefix: str) -> None:
-    """A watch of more keys than those that were read last lags behind: who led and meets again would ask in a loop."""
+def test_a_wait_never_returns_a_state_that_is_older_than_the_last_reply(
+    v3: EtcdV3, server: EtcdServer, prefix: str
+) -> None:
+    """A watch of more keys than the last read can lag behind it. A former leader that joins again would then spin."""
     everything, some = f"{prefix}/", f"{prefix}/run/"
     v3.perform(model.Await(everything), soon())
     post(server, "kv/put", key=b64encode(f"{some}a".encode()).decode())
@@ -434,7 +436,7 @@ def test_an_etcd_with_lower_limits_gets_smaller_batches() -> None:
             store.multi_set(keys, [b"x" * 20_000] * len(keys))
 
 
-def test_a_transaction_that_reads_shows_what_the_watch_has_not_told_yet(v3: EtcdV3, prefix: str) -> None:
+def test_a_transaction_that_reads_shows_what_the_watch_has_not_delivered_yet(v3: EtcdV3, prefix: str) -> None:
     def put(name: str, value: str) -> model.Put:
         return model.Put(f"{prefix}/{name}", value, None)
 

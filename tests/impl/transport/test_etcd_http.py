@@ -1,4 +1,4 @@
-"""Single attempts at etcd: endpoints and connections (P-A, B-M, R78)."""
+"""Each attempt at an etcd request chooses an endpoint and a connection, and fails over to the next."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ def soon(seconds: float = 10.0) -> float:
     return time.monotonic() + seconds
 
 
-def test_P_A_R11_R78_the_configured_endpoint_is_never_forgotten() -> None:
-    """Etcd advertises an address where nobody is (a pod's, say); after an outage the configured one still works."""
+@pytest.mark.covers("P-A", "R11", "R78")
+def test_the_configured_endpoint_is_never_forgotten() -> None:
+    """etcd advertises an unreachable address, such as a pod's. After an outage, the configured one still works."""
     server = EtcdServer(extra_args=["--advertise-client-urls", "http://127.0.0.1:1"])
     server.start()
     try:
@@ -53,7 +54,8 @@ def test_P_A_R11_R78_the_configured_endpoint_is_never_forgotten() -> None:
         server.stop()
 
 
-def test_R78_endpoints_are_tried_in_a_circle(etcd_server: EtcdServer, prefix: str, dead_ports: tuple[int, int]) -> None:
+@pytest.mark.covers("R78")
+def test_endpoints_are_tried_in_turn(etcd_server: EtcdServer, prefix: str, dead_ports: tuple[int, int]) -> None:
     endpoints = tuple(("127.0.0.1", port) for port in (dead_ports[0], etcd_server.get_port(), dead_ports[1]))
     v2 = EtcdV2(EtcdHttp(Access(endpoints)), prefix)
     with pytest.raises(EtcdUnavailable, match=str(dead_ports[0])):
@@ -65,7 +67,8 @@ def test_R78_endpoints_are_tried_in_a_circle(etcd_server: EtcdServer, prefix: st
         EtcdV2(EtcdHttp(Access((endpoints[0], endpoints[2]))), prefix).check(soon())
 
 
-def test_R78_the_first_endpoint_is_tried_again_after_the_last(
+@pytest.mark.covers("R78")
+def test_the_first_endpoint_is_tried_again_after_the_last(
     proxy: FaultProxy, prefix: str, dead_ports: tuple[int, int]
 ) -> None:
     v2 = EtcdV2(EtcdHttp(Access(((proxy.host, proxy.port), ("127.0.0.1", dead_ports[0])))), prefix)
@@ -122,6 +125,7 @@ def read_until_answered(v2: EtcdV2, end: float) -> model.Reply | None:
             assert time.monotonic() < end
 
 
+@pytest.mark.covers("B-M")
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -133,18 +137,20 @@ def read_until_answered(v2: EtcdV2, end: float) -> model.Reply | None:
         ("", ()),
     ],
 )
-def test_B_M_endpoints_of(text: str, expected: tuple[tuple[str, int], ...]) -> None:
+def test_a_list_of_endpoints_is_parsed(text: str, expected: tuple[tuple[str, int], ...]) -> None:
     assert parse_endpoints(text) == expected
 
 
+@pytest.mark.covers("B-M")
 @pytest.mark.parametrize("text", ["h:x", "h:70000", ":1", "u@h:1", "h/p", "[::1", "http://h:1"])
-def test_B_M_endpoints_that_are_none(text: str) -> None:
+def test_an_invalid_endpoint_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT"):
         parse_endpoints(text)
 
 
-def test_B_M_ipv6_endpoints(etcd_server: EtcdServer) -> None:
-    """The address is written as URLs want it; whether IPv6 is there is the machine's affair."""
+@pytest.mark.covers("B-M")
+def test_an_ipv6_endpoint_has_brackets_in_the_host_header(etcd_server: EtcdServer) -> None:
+    """The test sends nothing, because the machine may have no IPv6."""
     client = etcd.Client("[::1]", etcd_server.get_port())
     http = EtcdHttp.of_client(client)
     assert http.access.endpoints == (("::1", etcd_server.get_port()),)
@@ -161,7 +167,7 @@ def test_messages_write_ipv6_endpoints_in_brackets() -> None:
 
 
 def test_close_closes_the_sockets_at_once(proxy: FaultProxy, prefix: str) -> None:
-    """Not when the garbage collector finds the time: a test of thousands of histories ran out of descriptors."""
+    """Sockets that wait for the garbage collector can use up the file descriptors of a long run."""
     http = EtcdHttp(Access(((proxy.host, proxy.port),)))
     http.call("GET", prefix, {}, soon())
     [(_, connection)] = http._connections[0]._idle

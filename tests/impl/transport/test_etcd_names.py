@@ -1,4 +1,4 @@
-"""Names as parts of etcd's keys (B-E, B-G, L-H, S-A)."""
+"""Any name can be a part of an etcd key."""
 
 from __future__ import annotations
 
@@ -20,9 +20,8 @@ def test_plain_names_stand_for_themselves(name: str) -> None:
     assert key_segment(name) == name
 
 
-def test_B_E_B_G_names_are_one_segment_each_and_all_different(
-    etcd_server: EtcdServer, http: EtcdHttp, prefix: str
-) -> None:
+@pytest.mark.covers("B-E", "B-G")
+def test_each_name_becomes_one_distinct_segment_of_a_key(etcd_server: EtcdServer, http: EtcdHttp, prefix: str) -> None:
     names = [
         "job?1",
         "job?2",
@@ -48,5 +47,6 @@ def test_B_E_B_G_names_are_one_segment_each_and_all_different(
     assert [child.key for child in children] == keys
 
 
-def test_L_H_S_A_slashes_at_the_ends_do_not_matter() -> None:
+@pytest.mark.covers("L-H", "S-A")
+def test_slashes_at_the_ends_do_not_matter() -> None:
     assert joined_key("a", "/b/", "//c") == joined_key("/a/b", "c") == "/a/b/c"

@@ -1,4 +1,4 @@
-"""Getting into etcd: TLS and users (R83, R84)."""
+"""The transport connects to etcd with TLS, and with a user and a password."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def soon(seconds: float = 10.0) -> float:
     return time.monotonic() + seconds
 
 
-def test_R84_tls_with_client_certificates(tls_etcd: EtcdServer) -> None:
+@pytest.mark.covers("R84")
+def test_a_client_connects_over_tls_with_its_certificate(tls_etcd: EtcdServer) -> None:
     client = tls_etcd.get_client()
     assert client.write("/a", "1").value == "1"
     v2 = EtcdV2(EtcdHttp.of_client(client), "/r")
@@ -40,6 +41,7 @@ def test_R84_tls_with_client_certificates(tls_etcd: EtcdServer) -> None:
     assert v2.perform(Put("/k", "v"), soon()) == Done("v")
 
 
+@pytest.mark.covers("R83")
 @pytest.mark.parametrize(
     "files",
     [
@@ -50,7 +52,9 @@ def test_R84_tls_with_client_certificates(tls_etcd: EtcdServer) -> None:
     ],
     ids=["nothing", "no-ca", "wrong-ca", "no-certificate"],
 )
-def test_R83_nothing_is_trusted_unverified(tls_etcd: EtcdServer, tls_files: Path, files: dict[str, str]) -> None:
+def test_a_certificate_that_cannot_be_verified_is_refused(
+    tls_etcd: EtcdServer, tls_files: Path, files: dict[str, str]
+) -> None:
     paths = {name: str(tls_files / file) for name, file in files.items()}
     v2 = EtcdV2(EtcdHttp(Access((("127.0.0.1", tls_etcd.get_port()),), "https", **paths)), "/r")
     with pytest.raises((UnusableError, EtcdUnavailable)) as caught:
@@ -59,7 +63,8 @@ def test_R83_nothing_is_trusted_unverified(tls_etcd: EtcdServer, tls_files: Path
     assert "TLS" in str(caught.value)
 
 
-def test_R83_without_a_ca_the_systems_are_asked(
+@pytest.mark.covers("R83")
+def test_without_a_ca_file_the_authorities_of_the_system_are_used(
     tls_etcd: EtcdServer, tls_files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     access = Access(
@@ -75,20 +80,20 @@ def test_R83_without_a_ca_the_systems_are_asked(
         EtcdV2(EtcdHttp(access), "/r").check(soon())
 
 
-def test_http_to_a_tls_port_and_https_to_a_plain_one(tls_etcd: EtcdServer, etcd_server: EtcdServer) -> None:
+def test_http_to_a_tls_port_and_https_to_a_plain_port_are_errors(tls_etcd: EtcdServer, etcd_server: EtcdServer) -> None:
     with pytest.raises((UnusableError, EtcdUnavailable)):
         EtcdV2(EtcdHttp(Access((("127.0.0.1", tls_etcd.get_port()),))), "/r").check(soon())
     with pytest.raises((UnusableError, EtcdUnavailable), match="TLS"):  # etcd may reset a connection it cannot read
         EtcdV2(EtcdHttp(Access((("127.0.0.1", etcd_server.get_port()),), "https")), "/r").check(soon())
 
 
-def test_certificate_files_that_are_not_there(tmp_path: Path) -> None:
+def test_a_missing_certificate_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(UnusableError, match=r"cannot read a certificate file.*nothing\.pem"):
         EtcdHttp(Access((("h", 1),), "https", ca_cert=str(tmp_path / "nothing.pem")))
 
 
 def test_a_key_with_a_pass_phrase_is_refused_and_not_asked_for(tls_files: Path, tmp_path: Path) -> None:
-    """The question would be put to a terminal at which nobody sits."""
+    """Nobody would be at the terminal to answer the prompt."""
     key = load_pem_private_key((tls_files / "key.pem").read_bytes(), None)
     locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
     (tmp_path / "locked.pem").write_bytes(locked)
@@ -97,7 +102,10 @@ def test_a_key_with_a_pass_phrase_is_refused_and_not_asked_for(tls_files: Path, 
         EtcdHttp(Access((("h", 1),), "https", **files))
 
 
-def test_R84_users_and_passwords(own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.covers("R84")
+def test_a_user_is_admitted_only_with_the_right_password(
+    own_etcd: EtcdServer, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG)
     client, secret = own_etcd.get_client(), "hunter2-hunter2"
     client.api_execute_json("/v2/auth/users/root", "PUT", params={"user": "root", "password": secret})

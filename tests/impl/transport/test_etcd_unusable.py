@@ -1,4 +1,4 @@
-"""Servers and arguments that cannot be used (B-K, R85, R86)."""
+"""A server or an argument that cannot be used gets an error that says why."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def soon(seconds: float = 10.0) -> float:
     return time.monotonic() + seconds
 
 
-def test_B_K_R85_no_v2_api_says_so() -> None:
+@pytest.mark.covers("B-K", "R85")
+def test_an_etcd_without_the_v2_api_is_an_error_that_names_the_flag() -> None:
     server = EtcdServer(enable_v2=False)
     server.start()
     try:
@@ -46,8 +47,9 @@ def test_B_K_R85_no_v2_api_says_so() -> None:
         server.stop()
 
 
+@pytest.mark.covers("R86")
 @pytest.mark.parametrize("module", [None, ModuleType("etcd")], ids=["none", "another package's"])
-def test_R86_requests_need_no_python_etcd(
+def test_requests_work_without_python_etcd(
     module: ModuleType | None, etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "etcd", module)
@@ -55,8 +57,9 @@ def test_R86_requests_need_no_python_etcd(
     assert v2.perform(Put("/k", "v"), soon()) == Done("v")
 
 
-def test_R86_no_import_needs_what_is_optional() -> None:
-    """Neither python-etcd and what it stands on, nor an etcd, nor numpy."""
+@pytest.mark.covers("R86")
+def test_the_modules_can_be_imported_without_the_optional_packages() -> None:
+    """They need neither python-etcd and its dependencies, nor an etcd, nor numpy."""
     names = [f"rallypoint.impl.{module.name}" for module in pkgutil.iter_modules(rallypoint.impl.__path__)]
 
     def imported_anew() -> int:
@@ -84,8 +87,8 @@ NOT_ETCDS: list[tuple[int, bytes, str]] = [
 
 
 @pytest.mark.parametrize(("status", "body", "reason"), NOT_ETCDS)
-def test_a_server_that_is_no_etcd(status: int, body: bytes, reason: str) -> None:
-    """A web server, a proxy's error page, a damaged reply: nobody knows what became of the request."""
+def test_a_reply_that_is_not_from_etcd_leaves_the_outcome_unknown(status: int, body: bytes, reason: str) -> None:
+    """The reply comes from a web server, is a proxy's error page, or is damaged."""
     reply = b"HTTP/1.1 %d x\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body)
     with replying(reply) as address:
         with pytest.raises(EtcdUnavailable, match=reason) as caught:
@@ -93,7 +96,7 @@ def test_a_server_that_is_no_etcd(status: int, body: bytes, reason: str) -> None
         assert caught.value.maybe_applied
 
 
-def test_a_refusal_of_no_etcd() -> None:
+def test_a_refusal_with_malformed_fields_keeps_its_error_code() -> None:
     body = b'{"errorCode": 100, "message": {}, "cause": 5, "index": "x"}'
     with replying(
         b"HTTP/1.1 404 x\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
@@ -125,7 +128,7 @@ def test_a_web_service_is_named_and_left_for_the_next_endpoint(etcd_server: Etcd
 
 
 def test_another_cluster_is_noticed_before_its_watch_has_anything_to_tell() -> None:
-    """To wait there for an index of the old one could take for ever."""
+    """A wait on the new cluster for an index of the old one could take forever."""
     head = "HTTP/1.1 200 x\r\nX-Etcd-Cluster-Id: %s\r\nX-Etcd-Index: 7\r\nContent-Length: %d\r\n\r\n"
     body = b'{"action": "get", "node": {"key": "/k", "value": "v"}}'
     with replying((head % ("b", 99)).encode()) as new:

@@ -1,4 +1,4 @@
-"""Our client of c10d's TCPStore: the same answers as torch's own, but every call ends in time."""
+"""Our client of c10d's TCPStore gives the same answers as torch's own, and every call ends in time."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def speak_http(connection: socket.socket) -> None:
 
 @pytest.mark.parametrize("answer", [keep_silent, hang_up, speak_http])
 @isolated(60)
-def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None:
+def test_a_server_that_is_no_tcpstore_is_a_network_error(answer: Callable[[socket.socket], None]) -> None:
     if answer is keep_silent:
         tcpstore.REPLY_TIMEOUT_S = 0.5
     with socket.create_server(("127.0.0.1", PORT)) as server:
@@ -116,7 +116,7 @@ def test_something_else_listens(answer: Callable[[socket.socket], None]) -> None
 
 @pytest.mark.ci
 @isolated(300)
-def test_a_host_that_hangs_dies_or_comes_back() -> None:
+def test_the_client_notices_a_host_that_hangs_dies_or_comes_back() -> None:
     first = host()
     store = TcpStore("127.0.0.1", PORT)
     store.set("k", "v")
@@ -141,7 +141,7 @@ def test_a_host_that_hangs_dies_or_comes_back() -> None:
 
 @isolated(60)
 @pytest.mark.ci
-def test_the_first_on_its_machine_serves() -> None:
+def test_the_first_node_on_the_endpoints_machine_serves_the_store() -> None:
     assert is_this_host("localhost")
     assert is_this_host(socket.gethostname())
     assert not is_this_host("192.0.2.1")  # an address that no machine has
@@ -177,7 +177,7 @@ def test_what_the_server_would_drop_is_refused(key, value):
 
 @pytest.mark.parametrize("libuv", [True, False])
 @isolated(60)
-def test_a_bell_rings_once_for_each_listen(libuv: bool) -> None:
+def test_each_listen_gets_one_notification(libuv: bool) -> None:
     server = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False, use_libuv=libuv)
     store = TcpStore("127.0.0.1", PORT)
     bell = Bell(store, "bell")

@@ -1,4 +1,4 @@
-"""One recorded job, judged once for all tests."""
+"""One job is recorded once for all tests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def folder(etcd_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory) ->
 
 @pytest.fixture(scope="session")
 def job(folder: Path) -> Run:
-    """The run of three workers and a closer in it."""
+    """The recorded run, which has three nodes and a fourth that closes it."""
     from rallypoint.live.traces.files import read_runs
 
     [run] = [run for run in read_runs([folder]) if run.rules.root.endswith("-job/rdzv")]

@@ -1,4 +1,4 @@
-"""One job of the dynamic rendezvous in this process, with each kind of fault, for its traces."""
+"""Records one job of the dynamic rendezvous in this process, with each kind of fault."""
 
 import os
 import time
@@ -45,7 +45,7 @@ def first_replies_lost():
 
 
 def play(backend, endpoint, folder, forget):
-    """Two meet; a third is let in and falls silent; the store forgets all; they meet anew, and close the run."""
+    """Two nodes join, and a third is admitted and falls silent. The store loses its data. The two rejoin and close."""
     with first_replies_lost(), ThreadPoolExecutor(3) as pool:
         *two, third = (node(backend, endpoint, folder) for _ in range(3))
 

@@ -1,4 +1,4 @@
-"""A job over etcd's v3 API, recorded, judged by the model and by TLC; and the same with changed lines."""
+"""The model and TLC accept a recorded job on etcd's v3 API, and reject it if a line is changed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def recorded(etcd3_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory)
 
 
 def play(etcd3_server: EtcdServer, place: Path, run_id: str) -> Path:
-    """Two workers meet; a third is let in; one is lost, and the others meet again; the run is closed."""
+    """Two nodes join, and a third is admitted. One is lost, the others form a new round, and the run is closed."""
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(3) as pool:
         patch.setenv(TRACE_VARIABLE, str(place))
         where = etcd3_server.get_endpoint()
@@ -94,7 +94,7 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("grants_too", [False, True])
-def test_it_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server, tmp_path, monkeypatch) -> None:
+def test_a_run_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server, tmp_path, monkeypatch) -> None:
     """A repeated revoke or grant gets no revision, so TLC has to find its place."""
     perform, sent = EtcdV3.perform, set()
 
@@ -111,8 +111,8 @@ def test_it_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server
     assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
 
 
-def test_it_is_drawn_in_the_order_of_etcd(recorded: Path) -> None:
-    """Each version in its time, what was done by itself told, nobody's host named."""
+def test_the_diagram_follows_the_order_of_etcd(recorded: Path) -> None:
+    """It shows the rounds in their order and the writes that nodes make in the background, and names no host."""
     run = run_of(recorded)
     events = run_events(
         RecordedRun("{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "node 2", (0, 0, 999)),), None)
@@ -156,7 +156,7 @@ def other_rank(line: dict[str, Any]) -> bool:
 
 
 def other_value(line: dict[str, Any]) -> bool:
-    """A worker has seen a document that nobody wrote."""
+    """A node has seen a document that nobody wrote."""
     reply = line.get("reply")
     nodes = [node for node in (reply or {}).get("view", ()) if "frozen" in node["value"]]
     for node in nodes:
@@ -209,7 +209,7 @@ def test_a_run_that_was_tampered_with_is_rejected(
         ("reply", "to", -1),
     ],
 )
-def test_what_no_worker_writes_is_named_with_its_line(
+def test_an_invalid_event_is_named_with_its_line(
     recorded: Path, tmp_path: Path, event: str, field: str, value: Any
 ) -> None:
     file = sorted(recorded.glob("*.jsonl"))[0]
@@ -223,14 +223,14 @@ def test_what_no_worker_writes_is_named_with_its_line(
 
 
 @pytest.mark.ci
-def test_a_rejected_run_is_drawn(recorded: Path, tmp_path: Path) -> None:
+def test_a_rejected_run_has_a_diagram(recorded: Path, tmp_path: Path) -> None:
     shutil.copytree(recorded, tmp_path / "copy")
     tampered(tmp_path / "copy", other_rank)
     assert main(["trace", str(tmp_path / "copy"), "--svg", str(tmp_path / "run.svg")]) == 1
     assert "refused by return" in (tmp_path / "run.svg").read_text()
 
 
-def test_a_worker_without_a_trace_is_missed(recorded: Path, tmp_path: Path) -> None:
+def test_a_node_without_a_trace_is_noticed(recorded: Path, tmp_path: Path) -> None:
     shutil.copytree(recorded, tmp_path / "copy")
     sorted((tmp_path / "copy").iterdir())[0].unlink()
     with pytest.raises(RejectedError, match="etcd index"):

@@ -1,4 +1,4 @@
-"""Runs of the dynamic rendezvous before both judges: real ones, changed ones, faulty ones, and the model's own."""
+"""The model and TLC accept real and generated runs of the dynamic rendezvous, and reject changed and faulty ones."""
 
 import json
 import shutil
@@ -58,7 +58,7 @@ def by_model(run):
 
 
 def by_both(runs):
-    """By name: what refuses the run in the model, and in TLC."""
+    """Return, for the name of each run, why the model and why TLC rejects it."""
     by_tlc = judge_by_tlc([timeline(*run) for run in runs.values()])
     assert {it.reason for it in by_tlc} == {""}
     guards = (it.rejection.guard if it.rejection else it.verdict for it in by_tlc)
@@ -138,7 +138,7 @@ CHANGES = {
 
 
 @pytest.mark.ci
-def test_both_judges_refuse_each_changed_run(recorded):
+def test_the_model_and_tlc_reject_each_changed_run(recorded):
     runs = {}
     for name, (wanted, fields, *_) in CHANGES.items():
         _, histories = runs[name] = run_of(recorded)
@@ -153,7 +153,7 @@ def test_both_judges_refuse_each_changed_run(recorded):
 
 @isolated(120)
 def alone(place, idle=0):
-    """One node meets twice, idles, and closes. The size of its trace before and after it has idled."""
+    """One node joins twice, idles, and closes the run. Return the size of its trace before and after it has idled."""
     _server = serve(PORT)
     handler, sizes = node(*C10D, place, 1, 1), []
     handler.next_rendezvous()
@@ -173,7 +173,7 @@ def test_heartbeats_and_questions_add_nothing(tmp_path):
 
 
 @pytest.mark.slow
-def test_both_judges_refuse_faults_planted_in_the_handler(tmp_path):
+def test_the_model_and_tlc_reject_faults_planted_in_the_handler(tmp_path):
     perform = StateClient.perform
 
     def never_closes(self, request, deadline):
@@ -206,14 +206,14 @@ def test_the_model_accepts_its_own_walks():
 
 
 @pytest.mark.ci
-def test_both_judges_accept_walks_of_the_model():
+def test_the_model_and_tlc_accept_walks_of_the_model():
     runs = {seed: walk(seed) for seed in range(60)}
     assert by_both(runs) == dict.fromkeys(runs, ("holds", "holds"))
     assert sum(replay(*run).lost for run in runs.values()) > 5
 
 
 @pytest.mark.slow
-def test_both_judges_refuse_walks_of_nodes_that_lack_a_rule():
+def test_the_model_and_tlc_reject_walks_of_nodes_that_lack_a_rule():
     runs = {}
     for name in ("roster", "confirmed", "address_per_round", "watch", "tell_loss", "all_expected"):
         walks = (walk(seed, variants.without(name)) for seed in range(200))

@@ -1,4 +1,4 @@
-"""What a worker writes, and how it is read back: the format, a line that was cut off, and what is no trace."""
+"""A node's trace has the documented format and is read back, even if it is cut off. Other files are refused."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_the_page_names_every_event_and_every_field() -> None:
 
 
 STORED = Path(__file__).parent / "fe4b8a2"
-"""What two workers of that release wrote over each API of etcd: they meet twice, and close the run."""
+"""The traces of two nodes of that release on each API of etcd. They form two rounds, and close the run."""
 
 
 def test_traces_of_the_first_release_open_whole() -> None:
@@ -65,7 +65,7 @@ def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str], tm
     assert "Day Month" not in version
 
 
-def test_off_there_is_nothing_on_the_way_of_a_request(
+def test_requests_are_not_intercepted_when_tracing_is_off(
     etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(trace.TRACE_VARIABLE, raising=False)
@@ -151,7 +151,7 @@ def test_every_line_of_a_recorded_job_is_read(job: Run) -> None:
 
 
 @pytest.mark.parametrize("lost", [2, 40, 400])
-def test_a_last_line_that_is_cut_off_is_told_and_the_rest_is_judged(lost: int, job: Run, tmp_path: Path) -> None:
+def test_a_last_line_that_is_cut_off_is_reported_and_the_rest_is_validated(lost: int, job: Run, tmp_path: Path) -> None:
     for source in job.sources:
         data = source.path.read_bytes()
         (tmp_path / source.path.name).write_bytes(data[:-lost])
@@ -191,7 +191,7 @@ BAD: dict[str, tuple[Callable[[list[str]], Any], str]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_is_no_trace_is_one_line_with_file_and_line(
+def test_an_invalid_trace_gets_a_one_line_error_with_file_and_line(
     name: str, job: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     change, message = BAD[name]
@@ -220,7 +220,7 @@ def test_a_broken_document_is_a_rejection(job: Run) -> None:
         replay_worker(job.rules, 0, history)
 
 
-def test_folders_and_files_that_hold_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_folders_and_files_without_a_trace_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["trace", str(tmp_path)]) == 2
     assert main(["trace", str(tmp_path / "nowhere")]) == 2
     assert main(["trace"]) == 2

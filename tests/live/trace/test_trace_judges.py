@@ -1,4 +1,4 @@
-"""The judges of traces: a recorded job is accepted, each change to it is refused by both, and so is each fault."""
+"""The model and TLC accept the trace of a recorded job, and reject each change to it and each planted fault."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def killed(job: Run) -> dict[str, MutantResult]:
     return {kill.name: kill for kill in kills.trace_kills(job)}
 
 
-def test_there_are_mutants_enough() -> None:
+def test_there_are_enough_mutants() -> None:
     assert len(TRACE_MUTANTS) >= 20
     assert len(FAULTS) >= 10
 
@@ -65,7 +65,7 @@ def test_random_runs_of_the_model_are_accepted() -> None:
     assert validated.states > 1_500
 
 
-def test_who_has_left_may_still_look() -> None:
+def test_a_node_that_has_left_may_still_read() -> None:
     [one] = traces(1, 10, seed=7)
     look = Item(7, "look", etcd.Get(active_version_key(one.rules)), etcd.Failed(etcd.NOT_FOUND))
     validated = validate([replace(one, items=[look, *one.items])], ETCD)
@@ -73,7 +73,7 @@ def test_who_has_left_may_still_look() -> None:
 
 
 @pytest.mark.slow
-def test_a_thousand_runs_in_one_jvm(capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_jvm_validates_a_thousand_runs(capsys: pytest.CaptureFixture[str]) -> None:
     drawn = traces(1_000, 30, seed=5)
     validated = validate(drawn, ETCD, workers=2)
     with capsys.disabled():
@@ -89,7 +89,7 @@ def test_faults_of_the_implementation_are_refused(etcd_server: EtcdServer, tmp_p
 
 
 @pytest.mark.slow
-def test_the_kill_table() -> None:
+def test_the_remaining_planted_faults_are_all_killed() -> None:
     out = io.StringIO()
     names = [name for name in FAULTS if name not in CHEAP]
     assert kills.play_faults(names, Console(file=out, width=140)) == HOLDS
@@ -164,7 +164,7 @@ def _no_java(*_: object) -> Java:
     raise UnusableError("no Java", "nowhere", "install one")
 
 
-def test_without_java_the_model_judges_and_the_run_is_not_checked(job: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_java_the_model_validates_and_the_run_is_not_checked(job: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tlc_trace, "_run", _no_java)
     [judged] = judge_runs([job])
     assert (judged.model.verdict, judged.tlc.verdict, judged.verdict) == ("holds", "not checked", "not checked")
@@ -203,7 +203,7 @@ def test_a_run_in_which_nothing_happened_is_no_pass(job: Run) -> None:
     assert validate([], ETCD).failure == "no trace to validate"
 
 
-def test_a_run_of_many_workers(etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_of_48_nodes_holds(etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
     endpoint, options = etcd_server.get_endpoint(), {"timeout": 60, "etcd_prefix": f"/{tmp_path.name}"}
     handlers = [

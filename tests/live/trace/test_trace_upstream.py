@@ -1,4 +1,4 @@
-"""PyTorch's unchanged workers under the judges: by PyTorch's rules they are accepted, by ours they are not."""
+"""The traces of unmodified nodes of PyTorch are valid under PyTorch's rules, and invalid under ours."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rallypoint.model.etcd.rules import HARDENING, Rules
 from rallypoint.tla.tools.trace import Validated, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 
-# Upstream's thread for the run's directory dies at once on etcd 3.5 (defect L-A).
+# PyTorch's thread for the run's directory dies at once on etcd 3.5 (defect L-A).
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
 
 JOBS = (upstream_scenes.two_with_a_lost_join, upstream_scenes.three_meet_again)
@@ -25,7 +25,7 @@ Recorded = tuple[Rules, list[History]]
 
 @pytest.fixture(scope="module")
 def recorded(etcd_server: EtcdServer) -> list[Recorded]:
-    """Both jobs, played side by side: they wait most of their time."""
+    """Run both jobs side by side, because they wait most of the time."""
     with ThreadPoolExecutor(2) as pool:
         played = [pool.submit(job, etcd_server, f"/upstream-{number}") for number, job in enumerate(JOBS)]
         return [one.result() for one in played]
@@ -37,38 +37,38 @@ def _ours(rules: Rules) -> Rules:
 
 @pytest.fixture(scope="module")
 def validated(recorded: list[Recorded]) -> Validated:
-    """By PyTorch's rules, then by ours."""
+    """Validate the jobs under PyTorch's rules, and then under ours."""
     lines = [timeline(rules, histories).trace for rules, histories in recorded]
     return validate([*lines, *(replace(line, rules=_ours(line.rules)) for line in lines)], ETCD)
 
 
-def test_what_was_recorded_is_what_was_meant(recorded: list[Recorded]) -> None:
+def test_the_recorded_runs_contain_the_intended_events(recorded: list[Recorded]) -> None:
     (_, two), (_, three) = recorded
     lost = [item for history in two for item in history if isinstance(item, Record) and item.reply is None]
     assert any(item.kind == MEET for item in lost)
     assert [sum(isinstance(item, Met) for item in history) for history in three] == [2, 2, 1]
 
 
-def test_the_model_accepts_them(recorded: list[Recorded]) -> None:
+def test_the_model_accepts_pytorchs_runs(recorded: list[Recorded]) -> None:
     replayed = [replay(rules, histories) for rules, histories in recorded]
     assert replayed[0].lost >= 1
     assert replayed[1].expiries >= 1  # of a keep-alive that a member left behind (L-P)
     assert all(one.requests > 40 for one in replayed)
 
 
-def test_tlc_accepts_them(validated: Validated) -> None:
+def test_tlc_accepts_pytorchs_runs(validated: Validated) -> None:
     assert validated.failure == ""
     assert validated.refusals[:2] == (None, None)
 
 
-def test_by_our_rules_both_judges_refuse_them(recorded: list[Recorded], validated: Validated) -> None:
+def test_under_our_rules_the_model_and_tlc_reject_pytorchs_runs(recorded: list[Recorded], validated: Validated) -> None:
     for rules, histories in recorded:
         with pytest.raises(RejectedError, match="expected the attempt to start as"):
             replay(_ours(rules), histories)
     assert all(refusal is not None and refusal.wrong == ("request",) for refusal in validated.refusals[2:])
 
 
-def test_a_changed_trace_of_theirs_is_refused(recorded: list[Recorded]) -> None:
+def test_a_changed_trace_of_pytorchs_nodes_is_rejected(recorded: list[Recorded]) -> None:
     rules, histories = recorded[1]
     changed = [list(history) for history in histories]
     place, met = next((place, item) for place, item in enumerate(changed[0]) if isinstance(item, Met))

@@ -1,7 +1,6 @@
-"""PyTorch's own workers, unchanged, each behind a tap: two or three meet, one loses a reply, all
-meet again.
+"""Records jobs of two or three unmodified nodes of PyTorch, each through a proxy of its own.
 
-May live here: the jobs, and what was recorded of them. Must not live here: the judges.
+In one job, replies are lost. In the other, a newcomer causes a second round.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ TTLS: dict[str, Any] = {"setup_ttl": 6, "joinable_ttl": 6, "frozen_ttl": 6, "kee
 
 
 class UpstreamWorker:
-    """A worker of PyTorch's class, in this process, for the run "job" below ``prefix`` on ``server``."""
+    """A node with PyTorch's class, in this process, for the run "job" below ``prefix`` on ``server``."""
 
     def __init__(self, server: EtcdServer, name: str, prefix: str, bounds: tuple[int, int]) -> None:
         self.tap = Tap(("127.0.0.1", server.get_port()))
@@ -38,7 +37,7 @@ class UpstreamWorker:
         self._attempts += 1
 
     def meet(self, *, again: bool = False) -> Attempt:
-        """Begin to meet; the constructor and the first meeting are one attempt."""
+        """Begin to join. The constructor and the first rendezvous count as one attempt."""
         if again:
             self._call()
 
@@ -51,14 +50,14 @@ class UpstreamWorker:
         return Attempt(go)
 
     def close(self) -> None:
-        """Its renewals end, and its connections."""
+        """Stop the node's renewals, and close its connections."""
         self.handler._rdzv_impl.__del__()
         self.tap.close()
 
 
 @contextlib.contextmanager
 def workers(server: EtcdServer, count: int, prefix: str, bounds: tuple[int, int]) -> Iterator[list[UpstreamWorker]]:
-    """So many workers."""
+    """Start this many nodes."""
     with contextlib.ExitStack() as stack:
         found = []
         for number in range(count):
@@ -68,7 +67,7 @@ def workers(server: EtcdServer, count: int, prefix: str, bounds: tuple[int, int]
 
 
 def recorded(prefix: str, bounds: tuple[int, int], team: Sequence[UpstreamWorker]) -> tuple[Rules, list[History]]:
-    """PyTorch's rules for this run, and what its workers did so far."""
+    """Return PyTorch's rules for this run, and what its nodes have done so far."""
     rules = upstream(Rules(*bounds, root=f"{prefix}/run_job/rdzv", **TTLS))
     return rules, [history(rules, list(worker.tap.heard)) for worker in team]
 
@@ -80,7 +79,7 @@ def _all_meet(attempts: Sequence[Attempt]) -> None:
 
 
 def two_with_a_lost_join(server: EtcdServer, prefix: str) -> tuple[Rules, list[History]]:
-    """Two workers meet; the reply to the first join of each is lost, so it repeats it, and is refused (L-J)."""
+    """Two nodes join. Each loses the reply to its first join, repeats it, and is refused (defect L-J)."""
     bounds = (2, 2)
     with workers(server, 2, prefix, bounds) as team:
         for worker in team:
@@ -90,7 +89,7 @@ def two_with_a_lost_join(server: EtcdServer, prefix: str) -> tuple[Rules, list[H
 
 
 def three_meet_again(server: EtcdServer, prefix: str) -> tuple[Rules, list[History]]:
-    """Two workers meet, a third announces itself, the members see it, and all three meet."""
+    """Two nodes form a round. They notice that a third one waits, and all three form the next round."""
     bounds = (2, 3)
     with workers(server, 3, prefix, bounds) as team:
         _all_meet([worker.meet() for worker in team[:2]])

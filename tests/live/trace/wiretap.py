@@ -1,11 +1,9 @@
-"""What a worker that cannot be changed asks etcd, recorded between it and etcd: PyTorch's own class under our judges.
+"""Records the etcd requests of an unmodified node of PyTorch in a proxy, and turns them into a trace of the model.
 
-May live here: the tap, and how its wire requests are read as the model's. Must not live here: judgement.
-
-Which read is the end of a wait, and which is one more look, only its worker knows; here the model's machine says it, as
-it says it to the replay (``replay.asking``). Of reads in a row the last one counts: the owner of PyTorch's last call
-reads once more before it goes on, whatever comes of that. What the machine does not want is recorded as it came: the
-judges refuse it.
+The wire does not show whether a read ends a wait or is only a poll. The model's state machine decides that, as it does
+in a replay (``replay.asking``). Of consecutive reads, the last one counts, because the node that runs PyTorch's last
+call reads once more before it goes on, whatever the result is. A request that the machine does not expect is recorded
+unchanged, so that the model and TLC reject it.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ _OURS = re.compile(r"/(active_version|version_counter|v_\d+(/(alive|waiter|rank)
 
 @dataclass(frozen=True, slots=True)
 class Wire:
-    """One request on the wire. ``body`` and ``index`` (X-Etcd-Index) of the reply; None, 0: lost."""
+    """One request, with the body and the X-Etcd-Index of its reply. They are None and 0 if the reply was lost."""
 
     exchange: Exchange
     body: bytes | None = None
@@ -44,7 +42,7 @@ class Wire:
 
 @dataclass(frozen=True, slots=True)
 class Called:
-    """next_rendezvous (or, the first time, the constructor) was called; the attempt has this id."""
+    """The node has begun the attempt with this id, in next_rendezvous or, the first time, in its constructor."""
 
     id: str
 
@@ -53,9 +51,9 @@ Heard: TypeAlias = "Wire | Called | Met"
 
 
 class Tap(FaultProxy):
-    """Passes on and writes down, in the order in which the worker knew: ``heard``. One worker each.
+    """A proxy for one node. It appends each exchange to ``heard``, in the order in which the node learns of them.
 
-    It calls itself the only etcd there is, so that its worker never goes round it. Of the faults it knows DROP_REPLY.
+    It advertises itself as the only etcd, so that the node never bypasses it. Its only fault is DROP_REPLY.
     """
 
     def __init__(self, upstream: tuple[str, int]) -> None:
@@ -69,7 +67,7 @@ class Tap(FaultProxy):
         return _answer(f"http://{self.endpoint}") if exchange.path == "/v2/machines" else None
 
     def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
-        """The head of a long poll goes at once, as etcd sends it: what a client makes of a time-out depends on it."""
+        """Pass on the headers of a long poll at once, as etcd does. How a client treats a timeout depends on that."""
         if not is_watch(exchange):
             status, reply = super()._reply(exchange, reader)
             self.heard.append(Wire(exchange) if exchange.fault is Fault.DROP_REPLY else _replied(exchange, reply))
@@ -96,7 +94,7 @@ def _replied(exchange: Exchange, reply: bytes) -> Wire:
 
 
 def history(rules: Rules, heard: Iterable[Heard]) -> History:
-    """What one worker did, as its own recorder would have written it."""
+    """Return what one node has done, as our own recorder would have written it."""
     reading = _Reading(rules)
     for what in heard:
         reading.take(what)
@@ -153,7 +151,7 @@ class _Reading:
                 self._worker = found[1] if reply is None else machine.step(self._rules, found[1], reply)
 
     def _read_again(self) -> str:
-        """The read before this one was one more look, and this one is what it was taken for."""
+        """Count the previous read as a poll, and this one as the step of the protocol."""
         assert self._before_read is not None
         self._worker = self._before_read
         for place in range(len(self.history) - 1, -1, -1):
@@ -164,7 +162,7 @@ class _Reading:
         return MEET
 
     def _wanted(self, request: Request) -> tuple[str, Request]:
-        """The request as the machine wants it, or as it is."""
+        """Return the request in the form that the machine expects, or else unchanged."""
         if asking(self._rules, self._worker, request, cut=self._cut) is not None:
             return MEET, request
         if request == etcd.Get(active_version_key(self._rules)) and self._watched:
@@ -180,7 +178,7 @@ def _same_value(request: Request) -> bool:
 
 
 def request_of(rules: Rules, exchange: Exchange) -> Request:
-    """The model's request for one on the wire."""
+    """Translate a request on the wire into that of the model."""
     key, form = exchange.key, exchange.form
     value, ttl = form.get("value", ""), float(form["ttl"]) if form.get("ttl") else None
     if exchange.method == "GET":
@@ -200,7 +198,7 @@ def request_of(rules: Rules, exchange: Exchange) -> Request:
 
 
 def reply_of(rules: Rules, request: Request, wire: Wire) -> tuple[Reply | None, int]:
-    """The model's reply and its index; (None, 0) if the worker was not told."""
+    """Return the model's reply and its index, or (None, 0) if the node got no reply."""
     if wire.body is None:
         return None, 0
     body = json.loads(wire.body)
