@@ -1,4 +1,4 @@
-"""What the document and the store in ``model/etcd3`` promise, and bugs that break each promise."""
+"""The contracts of the document and the store in ``model/etcd3``, and bugs that break each of them."""
 
 from __future__ import annotations
 

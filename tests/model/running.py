@@ -17,7 +17,7 @@ class Verdict:
     failure: BaseException | None
 
 
-def judge(contract: Contract, *, examples: int, backend: str = "hypothesis", shrink: bool = False) -> Verdict:
+def run_contract(contract: Contract, *, examples: int, backend: str = "hypothesis", shrink: bool = False) -> Verdict:
     """Call the property on at most ``examples`` arguments."""
     tried = 0
 
@@ -43,7 +43,7 @@ def judge(contract: Contract, *, examples: int, backend: str = "hypothesis", shr
 
 
 def drawn_arguments(contract: Contract, examples: int) -> list[dict[str, Any]]:
-    """Return the arguments with which ``judge`` would call the property."""
+    """Return the arguments with which ``run_contract`` would call the property."""
     drawn: list[dict[str, Any]] = []
-    judge(replace(contract, check=lambda **arguments: drawn.append(arguments)), examples=examples)
+    run_contract(replace(contract, check=lambda **arguments: drawn.append(arguments)), examples=examples)
     return drawn

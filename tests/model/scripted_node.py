@@ -1,4 +1,4 @@
-"""Plays the machine of one node. A script stands in for the store, the other nodes and the workers."""
+"""Runs the state machine of one node. A script stands in for the store, the other nodes and the workers."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ FULL = RECORD._replace(phase=INTERRUPTED, expected=3, admitted=())
 """The record between two rounds when all places are reserved for the members."""
 OUTAGE = Problem(Trouble.UNREACHABLE, "no route")
 BLOCKING = (do.JoinAction, do.Reply, do.ReturnResult, do.RaiseError, do.Exit, do.AwaitAssignment, do.ReadLastRound)
-"""A play ends at these actions, unless the script has an answer."""
+"""A run of the node ends at these actions, unless the script has an answer."""
 
 
 def make_node(name: str = "x", *, link: Mapping[str, Any] | None = None, **setup: Any) -> NodeState:
@@ -98,7 +98,7 @@ def make_assignment(rank: int = 0, size: int = 3, **fields: Any) -> Assignment:
 
 @dataclass
 class Script:
-    """What a node finds when it looks. Its writes take effect, and a test may change a field between plays."""
+    """The answers that a node gets. Its writes take effect, and a test may change a field while the node is halted."""
 
     record: Record = RECORD
     roster: Roster = ROSTER
@@ -116,7 +116,7 @@ class Script:
     is_closed: bool = False
     is_reachable: bool = True
     answers: dict[type[Action], Event] = field(default_factory=dict)
-    """These come before all other answers."""
+    """These answers take precedence over all others."""
 
     def answer(self, action: Action, now: float) -> Event:
         if (answer := self.answers.get(type(action))) is not None:
@@ -262,7 +262,7 @@ class Play:
         self.elapsed_s += max(seconds, OVERSLEEP * self.elapsed_s) if seconds else 0.0
 
     def has_waited(self, seconds: float) -> bool:
-        """Has this time passed, and no more than about two polls beyond it?"""
+        """Return whether this time has passed, and no more than about two polls beyond it."""
         leeway_s = 2 * min(self._longest_wait_s, 0.5) + 2.2 * OVERSLEEP * seconds if seconds else 0.0
         return seconds - 1e-6 <= self.elapsed_s <= seconds + leeway_s + 1e-6
 
@@ -291,7 +291,7 @@ class Play:
 
 
 def play_member(rank: int = 0, node: NodeState | None = None, *, serves: bool = False, **script: Any) -> Play:
-    """Return the play of a member whose workers have just started."""
+    """Return a scripted member whose workers have just started."""
     return Play(Running(make_round(rank, serves=serves), START_TIME), node or make_member(rank), **script)
 
 
@@ -305,18 +305,18 @@ EXCHANGE: dict[type[do.Action], events.Event] = {
 }
 
 
-def meet(rank: int) -> Meeting:
+def make_meeting(rank: int) -> Meeting:
     return Meeting(7, rank, 3, ADDRESS)
 
 
 def enter(node: NodeState, rank: int = 1, **script: Any) -> Play:
-    return Play(phases.Entering(phases.Joining(), meet(rank)), node, answers=dict(EXCHANGE), **script)
+    return Play(phases.Entering(phases.Joining(), make_meeting(rank)), node, answers=dict(EXCHANGE), **script)
 
 
 def start(node: NodeState, assignment: Assignment, meeting_rank: int = 1, **script: Any) -> Play:
     assert assignment.ranks is not None
     round = make_round(assignment.ranks.group_rank, assignment.record)
-    entering = phases.Entering(phases.Joining(), meet(meeting_rank))
+    entering = phases.Entering(phases.Joining(), make_meeting(meeting_rank))
     return Play(phases.Starting(round, entering, assignment), node, record=assignment.record, **script)
 
 

@@ -12,7 +12,7 @@ import pytest
 from contract import Contract, Plant
 from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
-from running import judge
+from running import run_contract
 
 from rallypoint.model.workers import hangs
 from rallypoint.testing.contracts import workers
@@ -39,7 +39,7 @@ needs_crosshair = pytest.mark.skipif(
 @pytest.mark.parametrize("contract", EVERY_CONTRACT)
 def test_the_contract_holds(contract: Contract) -> None:
     least = EXAMPLES_IN_CI if settings.get_current_profile_name() == "ci" else 0
-    verdict = judge(contract, examples=max(least, settings().max_examples), shrink=True)
+    verdict = run_contract(contract, examples=max(least, settings().max_examples), shrink=True)
     if verdict.failure is not None:
         raise verdict.failure
     assert verdict.tried > 1
@@ -56,7 +56,7 @@ def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
     for contract in sorted(symbolic, key=lambda contract: len(contract.arguments)):
         if time.process_time() > deadline and len(tried) >= LEAST_TRIED:
             break
-        verdict = judge(contract, examples=4, backend="crosshair")
+        verdict = run_contract(contract, examples=4, backend="crosshair")
         assert verdict.failure is None, f"{contract.name}: {verdict.failure}"
         tried[contract.name] = verdict.tried
     left_out = [contract.name for contract in symbolic if contract.name not in tried]
@@ -69,7 +69,8 @@ def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
 @pytest.mark.parametrize(("plant", "contract"), EVERY_PLANT)
 def test_a_planted_bug_is_found(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
-    verdict = judge(contract, examples=5000)  # It stops at the first failure, which may be the 900th example.
+    # The run stops at the first failure, which may be the 900th example.
+    verdict = run_contract(contract, examples=5000)
     assert isinstance(verdict.failure, AssertionError), plant.about
 
 
@@ -77,7 +78,7 @@ def test_a_planted_bug_is_found(plant: Plant, contract: Contract, monkeypatch: p
 @needs_crosshair
 def test_crosshair_finds_a_bug_that_only_one_number_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hangs, "count_time", lambda seconds, timeout: timeout if seconds == 7351 else 0)
-    verdict = judge(workers.a_suspension_is_no_hang, examples=20, backend="crosshair")
+    verdict = run_contract(workers.a_suspension_is_no_hang, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError)
 
 
@@ -86,5 +87,5 @@ def test_crosshair_finds_a_bug_that_only_one_number_shows(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(("plant", "contract"), [it for it in EVERY_PLANT if it.values[0].is_for_crosshair])
 def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
-    verdict = judge(contract, examples=20, backend="crosshair")
+    verdict = run_contract(contract, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError), f"{plant.about}: not found in {verdict.tried} calls"

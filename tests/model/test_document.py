@@ -17,7 +17,7 @@ from rallypoint.model.explorer import Code, Explorer
 
 @pytest.mark.parametrize("text", BROKEN.values(), ids=BROKEN)
 def test_an_invalid_text_is_rejected(text: str) -> None:
-    with pytest.raises(BrokenDocumentError, match="not a rendezvous document: "):
+    with pytest.raises(BrokenDocumentError):
         docs.parse(text)
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import pytest
+from message_facts import mentions
 from samples import slow_except
 
 from rallypoint.cli.explore.page import Walker
@@ -62,7 +63,7 @@ def test_two_of_our_nodes_keep_all_properties(low: int, high: int, budget: Budge
 PLAIN = {
     "a node joins": (Budget(), True, {"NobodyFails"}),
     "workers fail": (Budget(rejoins=1), True, {"StoreIsFresh", "AddressOfRank0"}),
-    "a node dies while they meet": (Budget(crashes=1), False, {"RanksDense", "MembersWhole", "NobodyFails"}),
+    "a node dies while they join": (Budget(crashes=1), False, {"RanksDense", "MembersWhole", "NobodyFails"}),
     "a node is paused": (Budget(pauses=1), False, {"WorldAgree", "OneLiveVersion", "OneWorld"}),
     "a node gives up": (Budget(deadlines=1), False, {"OnlyMembersDecide"}),
 }
@@ -116,10 +117,10 @@ def test_the_page_offers_the_steps_of_both_kinds_of_nodes() -> None:
     shown = walker.look(["Sync 0", "Write 0", "Crash 0"])
     assert [step["label"] for step in shown["steps"]] == ["Wait 1", "Wait 1 (2)"]
     shown = walker.look(["Wait 1", "Enter 1", "Sync 0", "Write 0", "SetAddress 0"])
-    assert [(it["whose"], it["reason"]) for it in shown["workers"]] == [
-        ("PyTorch's", "exchanging the ranks of the workers"),
-        ("ours", "waiting for nodes: 1 of up to 2 nodes joined, enough to start after the last call"),
-    ]
+    theirs, ours = shown["workers"]
+    assert ["PyTorch" in it["whose"] for it in (theirs, ours)] == [True, False]
+    assert theirs["reason"] == agent.WAITS[agent.EXCHANGE]
+    assert mentions(ours["reason"], "waiting for nodes", 1, 2)
 
 
 # --- the machines -------------------------------------------------------------------------------------------------
@@ -130,16 +131,16 @@ SMALL = {
     "paused": Config(Rules(1, 2), 2, Budget(pauses=1, finishes=2)),
     "mixed": MIXED,
     "other bounds": Config(Rules(1, 2), 2, Budget(), others=(1,)),
-    "plain": Config(Rules(1, 2), 2, Budget(deadlines=1, rejoins=1), theirs=(0, 1)),
+    "only PyTorch": Config(Rules(1, 2), 2, Budget(deadlines=1, rejoins=1), theirs=(0, 1)),
 }
 
 
 def every_state(config: Config, note: Callable[[State], None]) -> None:
-    def judge(_: Config, state: State) -> bool:
+    def visit(_: Config, state: State) -> bool:
         note(state)
         return True
 
-    assert Explorer(config).explore({"": judge}).complete
+    assert Explorer(config).explore({"": visit}).complete
 
 
 @pytest.mark.ci
@@ -153,18 +154,16 @@ def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
 
 
 def test_every_state_has_a_description() -> None:
-    told: set[str] = set()
+    reasons: set[str] = set()
 
     def note(state: State) -> None:
-        told.update(system.reason(MIXED, worker) for worker in state.workers)
+        reasons.update(system.reason(MIXED, worker) for worker in state.workers)
 
     for config in SMALL.values():
         every_state(config, note)
-    assert {
-        "waiting for nodes: 1 of up to 2 nodes joined, enough to start after the last call",
-        "waiting for the address of rank 0, 0.0",
-    } <= told
-    assert any("TORCH_DISABLE_SHARE_RDZV_TCP_STORE" in text for text in told)
+    assert all(reasons)
+    for facts in ("waiting for nodes", 1, 2), ("0.0",), ("TORCH_DISABLE_SHARE_RDZV_TCP_STORE",):
+        assert any(mentions(reason, *facts) for reason in reasons), facts
 
 
 @pytest.mark.ci
@@ -218,16 +217,16 @@ def test_two_nodes_form_a_round_with_the_expected_requests() -> None:
 
 
 def test_two_nodes_may_see_a_loss_at_different_moments() -> None:
-    met = Document(beating=("a", "b", "c"), participants=(("a", 0), ("b", 0), ("c", 0)))
-    store = Store(met, (), ("c",))
+    document = Document(beating=("a", "b", "c"), participants=(("a", 0), ("b", 0), ("c", 0)))
+    store = Store(document, (), ("c",))
     told = {(worker, view.lost) for worker in ("a", "b", "c") for view in views(store, worker, None)}
     assert told == {("a", ()), ("a", ("c",)), ("b", ()), ("b", ("c",)), ("c", ())}
 
 
 def test_a_pytorch_node_that_was_paused_considers_itself_dead() -> None:
-    """One of our nodes does not."""
-    met = Document(complete=True, participants=(("a", 0),), beating=("a",), size=1)
-    view = View(met, ("a",))
+    """One of our nodes never counts itself as lost."""
+    document = Document(complete=True, participants=(("a", 0),), beating=("a",), size=1)
+    view = View(document, ("a",))
     rules, plain = pytorch.Rules(1, 2), Worker("a", "sync", then="exit")
     assert pytorch.decide(rules, plain, view).pc == "add"
     assert machine.membership_status(Rules(1, 2), Worker("a", MEMBER, version=0, roster=("a",)), view).waiting == 0

@@ -73,12 +73,22 @@ def test_only_ordinary_entries_and_departures_wait_for_a_batch(pc, lost, may):
     assert batch.may_batch(Worker("a", pc, View(Document(), lost))) == may
 
 
+LARGE = Rules(1000, 1000)
+WINDOW_S, QUIET_S = batch.window(LARGE), batch.QUIET_S_PER_NODE * LARGE.max_workers
+
+
 @pytest.mark.parametrize(
     ("count", "open_for", "quiet_for", "due"),
-    [(999, 19, 0.1, False), (1000, 0, 0, True), (5, 20, 0, True), (5, 0.5, 0.5, True), (5, 0.5, 0.4, False)],
+    [
+        (999, 0.99 * WINDOW_S, 0, False),
+        (1000, 0, 0, True),
+        (5, WINDOW_S, 0, True),
+        (5, QUIET_S, QUIET_S, True),
+        (5, QUIET_S, 0.99 * QUIET_S, False),
+    ],
 )
 def test_a_batch_is_due_when_it_is_full_or_old_or_has_stopped_growing(count, open_for, quiet_for, due):
-    assert batch.is_due(Rules(1000, 1000), Document(), count, open_for, quiet_for) == due
+    assert batch.is_due(LARGE, Document(), count, open_for, quiet_for) == due
 
 
 def test_a_member_that_has_withdrawn_since_it_listed_itself_is_left_out():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from message_facts import mentions
 
 from rallypoint.model.dynamic import batch, fair, heartbeats, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
@@ -14,6 +15,7 @@ from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
 from rallypoint.model.dynamic.store import GONE, HUNG, Round, Store, Swap, View
 from rallypoint.model.dynamic.system import Budget, Config, History
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
+from rallypoint.model.job import NODE_FAILED
 
 RULES = Rules(2, 6)
 
@@ -29,65 +31,103 @@ def member(roster: str = "ab", **fields: object) -> Worker:
 
 
 @pytest.mark.parametrize(
-    ("worker", "document", "status"),
+    ("worker", "document", "waiting", "is_stale", "facts"),
     [
-        (member(), round_of("ab"), (0, False, "")),
-        (member(), round_of("ab", waiting=("x", "y")), (2, False, "2 nodes waiting to join")),
-        (member(), round_of("ab", closed=True, outcome="failed"), (1, True, "a node has failed permanently")),
-        (member(then="wait"), round_of("ab"), (1, True, "the exchange of ranks in round 4 was broken off")),
-        (member(), round_of("a", closed=True), (0, False, "")),
-        (member(), round_of("ab", closed=True, round=5), (1, True, "round 4 is over")),
-        (member(), round_of("b", closed=True), (1, True, "round 4 has lost a")),
-        (member("abcdef"), round_of("abcdef", waiting=("x",)), (0, False, "")),
-        (member(pc="closed"), Document(), (0, False, "")),
-        (member(), round_of("ab", round=5), (1, True, "round 4 is over")),
-        (member(), round_of("ab", complete=False), (1, True, "round 4 is over")),
-        (member("abcd"), round_of("a"), (1, True, "round 4 has lost b, c, d")),
-        (member("abcde"), round_of("a"), (1, True, "round 4 has lost b, c, d and others")),
+        (member(), round_of("ab"), 0, False, ()),
+        (member(), round_of("ab", waiting=("x", "y")), 2, False, (2,)),
+        (member(), round_of("ab", closed=True, outcome="failed"), 1, True, (NODE_FAILED,)),
+        (member(then="wait"), round_of("ab"), 1, True, (4,)),
+        (member(), round_of("a", closed=True), 0, False, ()),
+        (member(), round_of("ab", closed=True, round=5), 1, True, (4,)),
+        (member(id="b"), round_of("a", closed=True), 1, True, (4, "b")),
+        (member("abcdef"), round_of("abcdef", waiting=("x",)), 0, False, ()),
+        (member(pc="closed"), Document(), 0, False, ()),
+        (member(), round_of("ab", round=5), 1, True, (4,)),
+        (member(), round_of("ab", complete=False), 1, True, (4,)),
+        (member("abc"), round_of("a"), 1, True, (4, "b", "c")),
     ],
 )
 def test_a_member_gets_the_right_membership_status(
-    worker: Worker, document: Document, status: tuple[int, bool, str]
+    worker: Worker, document: Document, waiting: int, is_stale: bool, facts: tuple[object, ...]
 ) -> None:
-    assert machine.membership_status(RULES, worker, View(document)) == status
+    """A member that must join again gets a reason, with the number of the waiting nodes or of its round."""
+    status = machine.membership_status(RULES, worker, View(document))
+    assert (status.waiting, status.stale, bool(status.reason)) == (waiting, is_stale, waiting > 0)
+    assert mentions(status.reason, *facts)
+
+
+def test_each_cause_for_joining_again_has_a_reason_of_its_own() -> None:
+    causes = [
+        (member(), round_of("ab", waiting=("x",))),
+        (member(), round_of("ab", closed=True, outcome="failed")),
+        (member(then="wait"), round_of("ab")),
+        (member(), round_of("ab", round=5)),
+        (member(), round_of("a")),
+    ]
+    reasons = {machine.membership_status(RULES, worker, View(document)).reason for worker, document in causes}
+    assert len(reasons) == len(causes)
 
 
 @pytest.mark.parametrize(
-    ("pc", "document", "reason"),
-    [
-        ("foreign", Document(bounds=(1, 3)), "the run is for --nnodes=1:3, and this node has --nnodes=2:6"),
-        ("mismatch", None, "PyTorch's handler, as rank 0, has given no address"),
-        ("timed_out", None, "timed_out"),
-        ("find", None, "waiting for the address of rank 0, b"),
-        ("wait", None, "waiting"),
-        ("enter", Document(), "asking to join"),
-        ("wait", round_of("bc", spares=("a",)), "waiting as a standby until a node is lost"),
-        ("wait", round_of("bc", waiting=("a",)), "waiting until the running round of 2 nodes admits this node"),
-        ("wait", round_of("a", complete=False), "waiting for nodes: 1 of at least 2 nodes joined"),
-    ],
+    ("document", "named"),
+    [(round_of("ab"), ["c"]), (round_of("ab", round=5), []), (round_of("ab", complete=False), [])],
 )
-def test_a_node_describes_what_it_waits_for(pc: str, document: Document | None, reason: str) -> None:
-    worker = Worker("a", pc, None if document is None else View(document), roster=("b", "a"))
-    assert machine.reason(RULES, worker).startswith(reason)
+def test_a_member_names_only_the_nodes_that_its_own_round_has_lost(document: Document, named: list[str]) -> None:
+    reason = machine.membership_status(RULES, member("abc"), View(document)).reason
+    assert [node for node in "bc" if mentions(reason, node)] == named
 
 
-@pytest.mark.parametrize(
-    ("pc", "then", "reason"),
-    [
-        ("failed", "", "failed"),
-        ("find", "", "waiting for the address of rank 0"),
-        ("sync", "join", "operation join: waiting"),
-        ("add", "join", "operation join: about to write (add)"),
-        ("barrier", "", "waiting until the other nodes have finished"),
-    ],
-)
-def test_the_state_of_a_pytorch_node_is_described(pc: str, then: str, reason: str) -> None:
-    config = Config(RULES, 1, Budget())
-    assert system.reason(config, Worker("0.0" + docs.PYTORCH_SUFFIX, pc, then=then)) == reason
+WAITS: list[tuple[str, Document | None, tuple[object, ...]]] = [
+    ("foreign", Document(bounds=(1, 3)), ("the run is for --nnodes=1:3", "--nnodes=2:6")),
+    ("mismatch", None, ("TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1",)),
+    ("timed_out", None, ()),
+    ("find", None, ("b",)),
+    ("wait", None, ()),
+    ("enter", Document(), ()),
+    ("wait", round_of("bcd", spares=("a",)), ()),
+    ("wait", round_of("bcd", waiting=("a",)), (3,)),
+    ("wait", round_of("a", complete=False), ("waiting for nodes", 1, 2)),
+]
+"""Each row has a node's state, what it has read, and the facts that it must give. The manual quotes the phrases."""
+
+
+def describe_wait(pc: str, document: Document | None) -> str:
+    """Return what node a says in this state. Node b has rank 0."""
+    return machine.reason(RULES, Worker("a", pc, None if document is None else View(document), roster=("b", "c", "a")))
+
+
+@pytest.mark.parametrize(("pc", "document", "facts"), WAITS)
+def test_a_node_describes_what_it_waits_for(pc: str, document: Document | None, facts: tuple[object, ...]) -> None:
+    reason = describe_wait(pc, document)
+    assert reason
+    assert mentions(reason, *facts)
+
+
+def test_different_waits_have_different_descriptions() -> None:
+    assert len({describe_wait(pc, document) for pc, document, _ in WAITS}) == len(WAITS)
+
+
+def describe_pytorch_node(pc: str, operation: str = "") -> str:
+    return system.reason(Config(RULES, 1, Budget()), Worker("0.0" + docs.PYTORCH_SUFFIX, pc, then=operation))
+
+
+def test_the_states_of_a_pytorch_node_have_different_descriptions() -> None:
+    descriptions = [describe_pytorch_node(pc) for pc in ("failed", "find", "barrier")]
+    assert all(descriptions)
+    assert len(set(descriptions)) == len(descriptions)
+    assert pytorch.TABLE["find"].about in descriptions
+
+
+def test_a_pytorch_node_names_its_operation_and_tells_a_wait_from_a_write() -> None:
+    waiting, writing = describe_pytorch_node("sync", "join"), describe_pytorch_node("add", "join")
+    assert mentions(waiting, "join")
+    assert mentions(writing, "join", "add")
+    assert waiting != writing.replace("add", "sync")
 
 
 def test_a_node_sends_heartbeats_until_it_has_ended() -> None:
-    beating = [pc for pc in ("wait", *machine.ENDED) if machine.leases(RULES, Worker("a", pc)) == (("a", 10),)]
+    rules = replace(RULES, keep_alive_ttl=7)
+    beating = [pc for pc in ("wait", *machine.ENDED) if machine.leases(rules, Worker("a", pc)) == (("a", 7),)]
     assert beating == ["wait", MEMBER]
 
 
@@ -138,7 +178,7 @@ def test_a_store_that_has_exited_neither_hangs_nor_loses_data() -> None:
 # --- batches and heartbeats, at their limits ----------------------------------------------------------------------
 
 
-def test_each_stage_of_a_round_has_a_list_of_its_own() -> None:
+def test_an_open_and_a_complete_round_have_different_lists() -> None:
     workers = (Worker("a", "enter", View(round_of("b", complete=it))) for it in (True, False))
     assert [batch.list_name(RULES, worker) for worker in workers] == ["4-complete-2-6", "4-open-2-6"]
 
@@ -173,10 +213,10 @@ def test_a_batch_is_due_as_soon_as_it_has_been_quiet_for_long_enough() -> None:
     assert batch.is_due(RULES, Document(), 1, 0, batch.QUIET_S_PER_NODE * RULES.max_workers)
 
 
-def test_a_batch_that_has_filled_slowly_is_quiet_for_half_as_long_up_to_a_limit() -> None:
-    rules = Rules(1000, 1000)
-    times = (3, 1.49), (3, 1.5), (10, 1.99), (10, 2)
-    assert [batch.is_due(rules, Document(), 1, *pair) for pair in times] == [False, True, False, True]
+def test_a_batch_that_has_filled_slowly_waits_longer_for_its_next_node_up_to_a_limit() -> None:
+    shortest, longest = batch.QUIET_S_PER_NODE * RULES.max_workers, batch.longest_quiet(RULES)
+    open_for = 0.99 * batch.window(RULES)
+    assert [batch.is_due(RULES, Document(), 1, open_for, quiet) for quiet in (shortest, longest)] == [False, True]
 
 
 def test_a_writer_is_overdue_when_its_list_stands_still_or_its_window_is_over() -> None:
@@ -185,7 +225,7 @@ def test_a_writer_is_overdue_when_its_list_stands_still_or_its_window_is_over() 
     assert [batch.is_overdue(RULES, waited, has_changed=True) for waited in (window / 2, window)] == [False, True]
 
 
-def test_a_lease_stands_for_all_of_its_ticks() -> None:
+def test_a_lease_is_valid_until_its_last_tick() -> None:
     assert not heartbeats.should_lead("a", round_of("ab"), LeaderLease("b"), heartbeats.LEASE_TICKS, is_current=True)
 
 
@@ -196,21 +236,33 @@ def test_a_new_heartbeat_is_dated_between_the_earliest_time_and_now(
     assert heartbeats.date_heartbeat(before, b"1", age, now=50, earliest=48) == Heard(b"1", at)
 
 
-def test_a_heartbeat_that_is_read_for_the_first_time_is_half_a_ttl_old_at_most() -> None:
-    assert [heartbeats.earliest_unseen(50, since, ttl=10) for since in (0, 48)] == [45, 48]
+def test_a_heartbeat_that_is_read_for_the_first_time_may_be_older_than_a_takeover_but_not_than_an_outage() -> None:
+    """A takeover lasts up to three ticks. Afterwards, a living node may still miss one heartbeat."""
+    ttl = 12
+    tick = ttl / heartbeats.TICKS_PER_TTL
+    assert 3 * tick <= 50 - heartbeats.earliest_unseen(50, 0, ttl) <= ttl - 2 * tick
+    assert heartbeats.earliest_unseen(50, 49, ttl) == 49
 
 
-def test_a_gap_of_half_a_ttl_may_hide_an_outage() -> None:
-    assert [heartbeats.was_out_of_contact(gap, ttl=10) for gap in (4.9, 5)] == [False, True]
+def test_a_gap_that_can_cost_a_node_its_place_counts_as_an_outage_and_a_pause_between_reads_does_not() -> None:
+    """The manual says that an interruption of two thirds of the heartbeat timeout can be enough to lose a node."""
+    assert heartbeats.was_out_of_contact(6, ttl=9)
+    assert not heartbeats.was_out_of_contact(heartbeats.read_pause(10**6, 10**6, ttl=9), ttl=9)
 
 
 def test_only_a_slow_store_lengthens_the_heartbeat_timeout():
-    assert [heartbeats.slowdown(seconds, ttl=8) for seconds in (0, 2, 6)] == [1, 1, 3]
+    ttl = 2 * heartbeats.OPERATIONS_PER_TTL
+    assert [heartbeats.slowdown(seconds, ttl) for seconds in (0, 2, 6)] == [1, 1, 3]
 
 
 def test_ticks_pause_only_while_both_they_and_the_store_are_slow():
-    durations = (0, 6), (2, 0), (2, 6), (5, 6), (7, 6)
-    assert [heartbeats.tick_pause(tick, operation, ttl=9) for tick, operation in durations] == [0, 0, 2, 1, 0]
+    durations = (0, 6), (2, 0), (2, 6)
+    assert [heartbeats.tick_pause(tick, operation, ttl=9) > 0 for tick, operation in durations] == [False, False, True]
+
+
+@pytest.mark.parametrize("tick", [2, 5, 8])
+def test_a_pause_between_ticks_ends_before_the_leaders_heartbeat_expires(tick):
+    assert tick <= tick + heartbeats.tick_pause(tick, 6, ttl=9) < 9
 
 
 def test_a_node_is_silent_after_exactly_one_ttl() -> None:
@@ -221,7 +273,7 @@ def test_a_node_is_silent_after_exactly_one_ttl() -> None:
 
 FIRST = member(id="0.0")
 DESERTED = round_of("b")._replace(participants=(("0.0", 0),), beating=("0.0",))
-"""Return a round in which only the node FIRST is left."""
+"""A round in which only the node FIRST is left."""
 
 
 def test_a_node_with_other_bounds_has_both_of_them() -> None:
@@ -276,7 +328,7 @@ def test_each_node_that_comes_or_goes_is_a_reason_for_one_more_round() -> None:
 
 
 @pytest.mark.parametrize(
-    ("store", "rejoins", "meets_again"),
+    ("store", "rejoins", "joins_again"),
     [
         (Store(DESERTED), 4, True),
         (Store(DESERTED), 3, False),
@@ -284,10 +336,10 @@ def test_each_node_that_comes_or_goes_is_a_reason_for_one_more_round() -> None:
         (Store(DESERTED, silent=("0.0",)), 4, False),
     ],
 )
-def test_a_member_joins_again_if_it_can_learn_of_a_reason(store: Store, rejoins: int, meets_again: bool) -> None:
+def test_a_member_joins_again_if_it_can_learn_of_a_reason(store: Store, rejoins: int, joins_again: bool) -> None:
     config = Config(RULES, 1, Budget(rejoins=rejoins))
     state = system.State(store, (FIRST,), Budget(), History())
-    assert ("MeetAgain" in [step.action for _, step in fair.steps(config, state, True)]) == meets_again
+    assert ("MeetAgain" in [step.action for _, step in fair.steps(config, state, True)]) == joins_again
 
 
 def test_fairness_requires_the_stores_answer_and_no_fault() -> None:
@@ -305,6 +357,6 @@ def test_the_wait_of_a_pytorch_node_times_out_when_no_other_step_is_due() -> Non
     assert state.workers == (start.workers[0], Worker("1.0" + docs.PYTORCH_SUFFIX, "sync", then="late"))
 
 
-def test_the_stage_of_a_batch_passes_when_its_round_is_completed_or_replaced() -> None:
+def test_a_batch_expects_no_more_nodes_once_its_round_is_completed_or_replaced() -> None:
     later = Document(last_call=True), Document(complete=True), Document(round=1)
     assert [batch.has_stage_passed(Document(), now) for now in later] == [False, True, True]

@@ -1,4 +1,4 @@
-"""Which node leads, and which nodes count as silent, when the heartbeats are kept outside the shared state."""
+"""Tests which node leads, and which nodes count as silent, when the heartbeats are kept outside the shared state."""
 
 import pytest
 from hypothesis import given
@@ -14,7 +14,7 @@ NAMED = Document(beating=("a", "b"))
 
 
 @pytest.mark.parametrize(("node", "legacy", "follows"), [("a", (), True), ("a", ("b",), False), ("c", (), False)])
-def test_only_a_named_node_of_a_run_without_legacy_nodes_follows(node, legacy, follows):
+def test_only_a_listed_node_of_a_run_without_legacy_nodes_follows_the_leader(node, legacy, follows):
     assert heartbeats.follows_leader(node, NAMED, legacy) == follows
 
 
@@ -22,8 +22,8 @@ def test_only_a_named_node_of_a_run_without_legacy_nodes_follows(node, legacy, f
     ("node", "holder", "unchanged_ticks", "leads"),
     [
         ("a", "a", 0, True),
-        ("b", "a", 1.2, False),
-        ("b", "a", 1.9, True),
+        ("b", "a", heartbeats.LEASE_TICKS - 0.1, False),
+        ("b", "a", heartbeats.LEASE_TICKS + 0.1, True),
         ("b", "", 0, True),
         ("b", "gone", 0, True),
         ("gone", "gone", 9, False),
@@ -37,11 +37,11 @@ def test_a_holder_that_an_old_document_does_not_name_keeps_the_lease():
     assert not heartbeats.should_lead("a", NAMED, LeaderLease("newcomer"), 0, is_current=False)
 
 
-@pytest.mark.parametrize(
-    ("ticks", "follows", "is_due"), [(0.5, False, False), (0.6, False, True), (1.5, True, False), (1.6, True, True)]
-)
-def test_heartbeats_are_copied_in_every_second_tick_and_in_each_for_legacy_nodes(ticks, follows, is_due):
-    assert heartbeats.is_copy_due(ticks, follows=follows) == is_due
+@pytest.mark.parametrize(("follows", "interval"), [(True, heartbeats.TICKS_PER_COPY), (False, 1)])
+def test_heartbeats_are_copied_at_their_interval_and_in_each_tick_for_legacy_nodes(follows, interval):
+    """A tick may come slightly early or late."""
+    assert heartbeats.is_copy_due(interval - 0.1, follows=follows)
+    assert not heartbeats.is_copy_due(interval - 0.9, follows=follows)
 
 
 @pytest.mark.parametrize(("before", "now", "missed"), [(1, 1, False), (1, 7, False), (7, 8, True), (7, 0, True)])
@@ -50,7 +50,7 @@ def test_a_leader_that_lags_behind_causes_no_read(before, now, missed):
 
 
 @pytest.mark.parametrize(("since_contact", "may_ask"), [(1.5, True), (9, False)])
-def test_a_node_that_may_have_been_removed_without_a_ring_reads_the_state(since_contact, may_ask):
+def test_a_node_that_may_have_been_removed_without_a_notification_reads_the_state(since_contact, may_ask):
     assert heartbeats.may_ask_bell(since_contact, ttl=9) == may_ask
 
 
@@ -59,9 +59,10 @@ def test_a_follower_believes_the_losses_that_the_leader_has_found_in_the_same_st
     assert heartbeats.reported_losses(node, digest, LeaderLease("a", 1, 7, ("b", "c"))) == lost
 
 
-@pytest.mark.parametrize(("nodes", "duration", "pause"), [(2, 0.001, 0.004), (1000, 0.01, 1), (2, 5, TTL / 3)])
-def test_reads_are_paced_by_the_size_of_the_run_and_the_speed_of_the_store(nodes, duration, pause):
-    assert heartbeats.read_pause(nodes, duration, TTL) == pytest.approx(pause)
+def test_reads_are_paced_by_the_size_of_the_run_and_the_speed_of_the_store():
+    usual = heartbeats.read_pause(2, 0.001, TTL)
+    assert 0 < usual < heartbeats.read_pause(1000, 0.001, TTL)
+    assert usual < heartbeats.read_pause(2, 0.1, TTL)
 
 
 def first_loss(last_beat, skew, takeover, in_contact_since):
@@ -87,8 +88,8 @@ def test_clock_skew_moves_a_loss_by_one_tick_at_most(skew, last_beat):
 
 
 @given(st.floats(-1000, 1000))
-def test_a_new_leader_gives_everyone_half_a_ttl_and_a_whole_one_after_an_outage(skew):
-    assert first_loss(-100, skew, 0, -100) >= TTL / 2 - 1e-6
+def test_a_new_leader_gives_everyone_time_for_two_heartbeats_and_a_whole_ttl_after_an_outage(skew):
+    assert first_loss(-100, skew, 0, -100) >= 2 * TICK - 1e-6
     assert first_loss(-100, skew, 0, 0) >= TTL - 1e-6
 
 

@@ -42,7 +42,7 @@ def test_every_kind_of_request_gets_the_expected_reply() -> None:
 def test_a_swap_without_a_ttl_takes_the_ttl_away() -> None:
     store, _ = etcd.apply(Store(), etcd.Create("/k", "a", 5))
     store, _ = etcd.apply(store, etcd.Cas("/k", "a", "b"))
-    with pytest.raises(ValueError, match="no TTL"):
+    with pytest.raises(ValueError, match="/k"):
         etcd.expire(store, "/k")
     store, _ = etcd.apply(store, etcd.Refresh("/k", 5))
     assert etcd.expire(store, "/k").nodes == ()

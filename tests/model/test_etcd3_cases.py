@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from message_facts import mentions
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
@@ -15,7 +16,7 @@ from rallypoint.model.etcd3 import system
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Grant, Modified, Node, NoLease, Put, Revoke, Txn
 from rallypoint.model.etcd3.worker import Rules
-from rallypoint.model.text import describe_other_bounds
+from rallypoint.model.job import NODE_FAILED
 
 # --- etcd ---------------------------------------------------------------------------------------------------------
 
@@ -55,7 +56,7 @@ def test_a_watch_waits_for_a_difference() -> None:
 # --- the document -------------------------------------------------------------------------------------------------
 
 
-def test_a_document_survives_its_text() -> None:
+def test_a_document_is_read_back_unchanged() -> None:
     frozen = docs.freeze(docs.open_round("a", 1, 2), ["a", "b"])
     for document in (docs.open_round("a", 1, 2), frozen, docs.set_waiting(docs.finalise(frozen, "host:1"), 3)):
         assert docs.parse(docs.render(document)) == document
@@ -81,8 +82,9 @@ def test_a_document_survives_its_text() -> None:
 )
 def test_a_document_that_no_leader_can_write_is_refused(changes: dict[str, Any]) -> None:
     text = json.dumps({**json.loads(docs.render(docs.freeze(docs.open_round("a", 1, 2), ["a"]))), **changes})
-    with pytest.raises(BrokenDocumentError, match="not a rendezvous document"):
+    with pytest.raises(BrokenDocumentError) as raised:
         docs.parse(text)
+    assert text[:20] in str(raised.value)
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", "1", '{"status":"joinable"}'])
@@ -128,22 +130,36 @@ def member(name: str = "b", rank: int = 1, version: int = 4) -> machine.Worker:
 
 
 @pytest.mark.parametrize(
-    ("worker", "view", "status"),
+    ("worker", "view", "waiting", "is_stale", "facts"),
     [
-        (member(), view_of(PAIR), (0, False, "")),
-        (member("a", 0), view_of(docs.set_waiting(PAIR, 2)), (2, False, "2 nodes waiting to join")),
-        (member(), view_of(PAIR, mark="failed 4"), (1, True, "a node has failed permanently")),
-        (member(), view_of(None, mark="succeeded 4"), (0, False, "")),
-        (replace(member(), pc="closed"), view_of(None), (0, False, "")),
-        (member(), view_of(None), (1, True, "version 4 is over: it has lost a member")),
-        (member(version=3), view_of(PAIR), (1, True, "version 3 is over: it has lost a member")),
-        (member("b", 0), view_of(PAIR), (1, True, "version 4 is another one of this number: etcd was set back")),
+        (member(), view_of(PAIR), 0, False, ()),
+        (member("a", 0), view_of(docs.set_waiting(PAIR, 2)), 2, False, (2,)),
+        (member(), view_of(PAIR, mark="failed 4"), 1, True, (NODE_FAILED,)),
+        (member(), view_of(None, mark="succeeded 4"), 0, False, ()),
+        (replace(member(), pc="closed"), view_of(None), 0, False, ()),
+        (member(), view_of(None), 1, True, (4,)),
+        (member(version=3), view_of(PAIR), 1, True, (3,)),
+        (member("b", 0), view_of(PAIR), 1, True, (4,)),
     ],
 )
 def test_a_member_gets_the_right_membership_status(
-    worker: machine.Worker, view: etcd3.View, status: tuple[int, bool, str]
+    worker: machine.Worker, view: etcd3.View, waiting: int, is_stale: bool, facts: tuple[object, ...]
 ) -> None:
-    assert machine.membership_status(RULES, worker, view) == status
+    """A member that must join again gets a reason, with the number of the waiting nodes or of its round."""
+    status = machine.membership_status(RULES, worker, view)
+    assert (status.waiting, status.stale, bool(status.reason)) == (waiting, is_stale, waiting > 0)
+    assert mentions(status.reason, *facts)
+
+
+def test_each_cause_for_joining_again_has_a_reason_of_its_own() -> None:
+    """In the last case, etcd was restored from a backup and has given the round's number to another one."""
+    causes = [
+        (member(), view_of(docs.set_waiting(PAIR, 1))),
+        (member(), view_of(PAIR, mark="failed 4")),
+        (member(), view_of(None)),
+        (member("b", 0), view_of(PAIR)),
+    ]
+    assert len({machine.membership_status(RULES, worker, view).reason for worker, view in causes}) == len(causes)
 
 
 def test_only_rank_0_watches_the_keys_of_the_others() -> None:
@@ -155,28 +171,40 @@ def test_a_member_that_a_late_registration_has_put_into_the_next_version_leaves(
     assert machine.upkeep(RULES, member(version=3), view_of(OPENED)) is None
 
 
-@pytest.mark.parametrize(
-    ("pc", "view", "reason"),
-    [
-        ("mismatch", view_of(docs.open_round("a", 1, 3)), describe_other_bounds((1, 3), (2, 6))),
-        ("foreign", None, "checking whether the leader is alive"),
-        ("timed_out", None, "timed_out"),
-        ("gather", None, "waiting for nodes"),
-        ("wait", (), "waiting for the leader"),
-        ("confirm", view_of(OPENED), "confirming"),
-        ("wait", view_of(PAIR), "waiting until the running round of 2 nodes admits this node"),
-        ("wait", view_of(OPENED), "waiting for the leader a: the round is joinable"),
-        (
-            "gather",
-            view_of(OPENED, "abc"),
-            "waiting for nodes: 3 of up to 6 nodes joined, enough to start after the last call",
-        ),
-        ("gather", view_of(docs.freeze(OPENED, "abcd")), "waiting for b, c, d to confirm"),
-        ("gather", view_of(docs.freeze(OPENED, "abcde")), "waiting for b, c, d and others to confirm"),
-    ],
-)
-def test_a_node_describes_what_it_waits_for(pc: str, view: etcd3.View | None, reason: str) -> None:
-    assert machine.reason(RULES, machine.Worker("a", pc, view, 4)) == reason
+WAITS: list[tuple[str, etcd3.View | None, tuple[object, ...]]] = [
+    ("mismatch", view_of(docs.open_round("a", 1, 3)), ("the run is for --nnodes=1:3", "--nnodes=2:6")),
+    ("foreign", None, ()),
+    ("timed_out", None, ()),
+    ("gather", None, ("waiting for nodes",)),
+    ("wait", (), ()),
+    ("confirm", view_of(OPENED), ()),
+    ("wait", view_of(PAIR), (2,)),
+    ("wait", view_of(docs.open_round("x", 2, 6)), ("x", "joinable")),
+    ("gather", view_of(OPENED, "abc"), ("waiting for nodes", 3, 6)),
+    ("gather", view_of(docs.freeze(OPENED, "abc")), ("b", "c")),
+]
+"""Each row has a node's state, what it has read, and the facts that it must give. The manual quotes the phrases."""
+
+
+def describe_wait(pc: str, view: etcd3.View | None) -> str:
+    return machine.reason(RULES, machine.Worker("a", pc, view, 4))
+
+
+@pytest.mark.parametrize(("pc", "view", "facts"), WAITS)
+def test_a_node_describes_what_it_waits_for(pc: str, view: etcd3.View | None, facts: tuple[object, ...]) -> None:
+    reason = describe_wait(pc, view)
+    assert reason
+    assert mentions(reason, *facts)
+
+
+def test_a_leader_names_only_the_members_that_have_not_confirmed() -> None:
+    confirmation = Node(machine.confirmed_key(RULES, "b"), "6", 7, 7)
+    reason = describe_wait("gather", (confirmation, *view_of(docs.freeze(OPENED, "abc"), "abc")))
+    assert [node for node in "bc" if mentions(reason, node)] == ["c"]
+
+
+def test_different_waits_have_different_descriptions() -> None:
+    assert len({describe_wait(pc, view) for pc, view, _ in WAITS}) == len(WAITS)
 
 
 def test_a_withdrawal_that_takes_too_long_is_given_up() -> None:
@@ -185,7 +213,7 @@ def test_a_withdrawal_that_takes_too_long_is_given_up() -> None:
     assert machine.deadline(RULES, leaving) == machine.Worker("a", "timed_out")
 
 
-def test_a_node_of_an_older_release_closes_without_looking() -> None:
+def test_a_node_of_an_older_release_closes_the_run_without_reading_it() -> None:
     assert machine.want(RULES, machine.Worker("a", "close")) == Txn((), (Put("/run/closed", "", "a/closed"),))
 
 

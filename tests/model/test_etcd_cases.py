@@ -22,9 +22,10 @@ ONE_OR_TWO, BOTH = Rules(1, 2), Rules(2, 2)
 
 
 @pytest.mark.parametrize("text", ["", "-1", "1.0", "one", None])
-def test_a_counter_that_no_worker_wrote_is_an_error(text: str | None) -> None:
-    with pytest.raises(BrokenDocumentError, match="version counter holds"):
+def test_a_counter_that_no_node_wrote_is_an_error(text: str | None) -> None:
+    with pytest.raises(BrokenDocumentError) as raised:
         machine.step(BOTH, Worker("0.0", "counter"), Done(text))
+    assert repr(text) in str(raised.value)
 
 
 def test_the_final_document_has_the_address_that_rank_0_was_told() -> None:
@@ -38,10 +39,13 @@ def test_the_final_document_has_the_address_that_rank_0_was_told() -> None:
         assert machine.lacks_address(zero)
         confirm = machine.want(rules, machine.addressed(zero, address))
         assert isinstance(confirm, etcd.Cas)
-        met = machine.step(rules, zero, Done(confirm.value)), machine.step(rules, one, etcd.Snapshot(confirm.value, ()))
-        assert tuple(worker.pc for worker in met) == then
-        assert {worker.address for worker in met} == {address}
-        assert not any(map(machine.publishes_in_store, met))
+        members = (
+            machine.step(rules, zero, Done(confirm.value)),
+            machine.step(rules, one, etcd.Snapshot(confirm.value, ())),
+        )
+        assert tuple(worker.pc for worker in members) == then
+        assert {worker.address for worker in members} == {address}
+        assert not any(map(machine.publishes_in_store, members))
 
 
 def test_rank_0_publishes_in_the_store_for_members_that_look_there() -> None:
@@ -55,7 +59,7 @@ def test_rank_0_publishes_in_the_store_for_members_that_look_there() -> None:
     assert not machine.publishes_in_store(replace(member, rank=1))
 
 
-def by_hand(document: docs.Document, worker: Worker) -> system.State:
+def make_state(document: docs.Document, worker: Worker) -> system.State:
     """Return a state with one node, in which etcd has only this document."""
     start = system.initial(Config(ONE_OR_TWO, 1, Budget()))
     store, _ = etcd.apply(start.store, etcd.Create(machine.active_version_key(ONE_OR_TWO), docs.render(document)))
@@ -65,13 +69,13 @@ def by_hand(document: docs.Document, worker: Worker) -> system.State:
 def test_ClosedIsFinal_detects_a_node_that_is_about_to_remove_the_mark() -> None:
     closed = docs.Document("closed", 1, (0,))
     about_to = Worker("0.0", "destroy", seen=docs.render(closed), version=1)
-    assert not INVARIANTS["ClosedIsFinal"](Config(ONE_OR_TWO, 1, Budget()), by_hand(closed, about_to))
+    assert not INVARIANTS["ClosedIsFinal"](Config(ONE_OR_TWO, 1, Budget()), make_state(closed, about_to))
 
 
 @pytest.mark.parametrize(("counted", "right"), [(0, False), (1, True), (2, False)])
 def test_CountMatchesWaiters_detects_one_too_few_and_one_too_many(counted: int, right: bool) -> None:
     final = docs.Document("final", 1, (0,), ("/v_1/rank_0",), counted)
-    state = by_hand(final, Worker("0.0", "monitor", seen=docs.render(final), version=1))
+    state = make_state(final, Worker("0.0", "monitor", seen=docs.render(final), version=1))
     assert INVARIANTS["CountMatchesWaiters"](Config(ONE_OR_TWO, 1, Budget()), state) == right
 
 
@@ -86,7 +90,7 @@ def test_members_count_the_waiting_nodes_that_have_a_lease() -> None:
 
 
 def test_a_leader_that_has_confirmed_is_not_woken_again_by_its_ready_followers() -> None:
-    """It would ask without a pause for as long as a node of PyTorch has not confirmed."""
+    """Otherwise it would send requests without a pause for as long as a node of PyTorch has not confirmed."""
     rules, owners, leases = Rules(3, 3), ((0, "0.0"), (1, "1.0")), ("/v_1/alive_0.0", "/v_1/alive_1.0")
     for confirmed, awaits_followers in ((), True), (leases, False):
         frozen = docs.render(docs.Document("frozen", 1, (0, 1, 2), confirmed, owners=owners))
@@ -101,7 +105,7 @@ TIMED = Rules(1, 2, setup_ttl=1, joinable_ttl=2, frozen_ttl=3, keep_alive_ttl=4,
 
 
 def kind_of(rules: Rules, request: etcd.Create | etcd.Put | etcd.Cas) -> str | None:
-    """The TTL that a write must carry, or None if it has none."""
+    """Return the name of the TTL that a write must carry, or None if it has none."""
     if request.key == machine.active_version_key(rules):
         document = docs.parse(request.value)
         enough = document.status == "joinable" and docs.size(document) >= rules.min_workers
@@ -199,7 +203,7 @@ def test_no_version_follows_the_highest_number(before_the_end: int, fits: bool) 
     if fits:
         assert machine.step(BOTH, counter, reply).version == docs.NUMBER_LIMIT - 1
         return
-    with pytest.raises(BrokenDocumentError, match="at its end"):
+    with pytest.raises(BrokenDocumentError, match=reply.value):
         machine.step(BOTH, counter, reply)
 
 

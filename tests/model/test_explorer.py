@@ -49,7 +49,7 @@ def test_the_steps_are_those_of_the_definition_in_its_order(config: Config) -> N
     assert len({explorer.decode(code) for code in codes}) == len(codes), "two numbers for one state"
 
 
-def test_a_second_search_counts_afresh() -> None:
+def test_a_second_search_counts_from_zero() -> None:
     explorer = Explorer(FAILING)
     first, second = explorer.explore(), explorer.explore()
     assert (first.states, first.edges, first.depth, first.actions) == (
@@ -89,7 +89,7 @@ def test_more_values_than_fit_end_the_search(monkeypatch: pytest.MonkeyPatch) ->
 def test_more_values_than_fit_are_an_error() -> None:
     numbers: Interner[str] = Interner(highest=1)
     assert [numbers.number(text) for text in ("a", "b", "a")] == [0, 1, 0]
-    with pytest.raises(MemoryError, match="more than 1 different str values"):
+    with pytest.raises(MemoryError, match=r"\bstr\b"):
         numbers.number("c")
 
 
@@ -116,7 +116,7 @@ def test_a_walk_is_a_run_from_the_start_to_the_violation() -> None:
     for before, after in pairwise(states):
         assert after in [step.state for step in system.steps(FAILING, before)]
     assert [FAILS["FinalAllConfirmed"](FAILING, state) for state in states] == [True] * len(run) + [False]
-    assert found.walks < 2000, "nothing was left to judge"
+    assert found.walks < 2000, "nothing was left to check"
 
 
 def test_walks_repeat_with_their_seed_and_keep_their_bounds() -> None:

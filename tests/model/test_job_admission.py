@@ -1,4 +1,4 @@
-"""When a last call ends, and which nodes give way."""
+"""Tests when a last call ends, and which nodes give way."""
 
 import pytest
 from hypothesis import given
@@ -40,13 +40,13 @@ PATIENCE = Patience(
 def test_a_last_call_waits_for_each_node_by_its_kind(joined, living, expected, waits_s, is_loss, can_tell_losses):
     """A and B are members, and the newcomer N stands in for neither."""
 
-    def judge(after_s):
+    def decide(after_s):
         arrivals = Arrivals(set(joined), set(living), set("AB"), expected - len(joined), after_s, after_s)
         return judge_last_call(arrivals, PATIENCE._replace(can_tell_losses=can_tell_losses))
 
-    assert not waits_s or judge(waits_s - 0.1) is LastCall.EXTEND
+    assert not waits_s or decide(waits_s - 0.1) is LastCall.EXTEND
     may_still_come = joined != living or (is_loss and not can_tell_losses)
-    assert judge(waits_s) is (LastCall.AS_CONFIGURED if may_still_come else LastCall.END)
+    assert decide(waits_s) is (LastCall.AS_CONFIGURED if may_still_come else LastCall.END)
 
 
 def test_a_suspect_that_joins_again_does_not_stand_in_for_the_standby_that_replaces_it():

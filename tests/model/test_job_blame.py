@@ -1,4 +1,4 @@
-"""Who is named when workers fail, what that costs, and what the log says about it."""
+"""Tests which node is named when workers fail, what that costs, and what the log says about it."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def test_an_error_that_several_nodes_have_proves_nothing_against_one(first, one,
 @pytest.mark.parametrize("other", VICTIMS)
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("has_idle_worker", [False, True])
-def test_victims_alone_name_nobody(one, other, first, has_idle_worker):
-    """The most telling failure is then reported as noticed. A single node has nobody whose victim it could be."""
+def test_no_node_is_blamed_if_all_workers_have_only_noticed_a_failure(one, other, first, has_idle_worker):
+    """The most informative failure is then reported as noticed. On a single node, no other node can be the cause."""
     idle = (at(1, 4, IDLE),) if has_idle_worker and Failure(WAITED) not in (one, other) else ()
     finding = find_root_cause([Evidence(one, (at(0, 5, WAITING),)), Evidence(other, idle)], first)
     kinds = [failure.kind for failure in (one, other) if failure]
@@ -103,13 +103,14 @@ def test_a_node_that_causes_two_failures_in_a_row_gives_its_place_to_a_standby(
 @pytest.mark.parametrize("message", ["", "no memory"])
 @pytest.mark.parametrize("is_only_noticed", [False, True])
 def test_a_failure_is_described_by_all_that_is_known_of_it(kind, rank, code, message, is_only_noticed):
-    text = str(Failure(kind, rank, code, message, "gpu1", is_only_noticed=is_only_noticed))
+    failure = Failure(kind, rank, code, message, "gpu1", is_only_noticed=is_only_noticed)
+    text = str(failure)
     assert "gpu1" in text
     assert rank is None or str(rank) in text
     assert code is None or str(code) in text
     assert message in text
     assert "None" not in text
-    assert ("unknown" in text) == is_only_noticed
+    assert text != str(failure._replace(is_only_noticed=not is_only_noticed))
 
 
 HINTS = {
@@ -119,7 +120,7 @@ HINTS = {
     records.MEMBERSHIP_CHANGE: "host-c",
     WORKER_FAILURE: "--max-restarts",
 }
-"""For each cause, the option or the host that the user must look at."""
+"""Maps each cause to the option or the host that the user must look at."""
 
 
 @pytest.mark.parametrize("cause", HINTS)

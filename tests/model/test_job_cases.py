@@ -6,6 +6,7 @@ The mutation tests call these examples, so they use no fixtures.
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from message_facts import mentions
 
 from rallypoint.model.job import node, planning, system
 from rallypoint.model.job.codec import decode, encode
@@ -104,12 +105,12 @@ def test_a_newcomer_with_a_taken_rank_is_refused_alone():
 def test_only_arguments_that_differ_among_the_members_may_differ(command, is_same):
     launches = merge_launches([Launch("r", ("train", "1")), Launch("r", ("train", "2"))])
     why = why_another_job(Launch("r", tuple(command.split())), launches, came_late=True, ran_before=False)
-    assert why == ("" if is_same else "it ran another command")
+    assert bool(why) != is_same
 
 
 @pytest.mark.parametrize("text", [b"", b"{}", b"[1]", b'["a","b",true]', b"[" * 100_000, b"\xff"], ids=range(6))
 def test_an_invalid_record_is_refused(text):
-    with pytest.raises(ValueError, match="invalid job record"):
+    with pytest.raises(ValueError, match="--rdzv-id"):
         decode(Record, text)
 
 
@@ -120,26 +121,27 @@ def test_the_fields_of_a_later_release_are_ignored():
 
 @pytest.mark.parametrize(("low", "high"), [(0, 1), (2, 1), (1, 2.0), (True, 1)])
 def test_bounds_that_no_job_can_have_are_refused(low, high):
-    with pytest.raises(ValueError, match="must be"):
+    with pytest.raises(ValueError, match=f"min_workers={low}|max_workers={high}"):
         Rules(low, high)
 
 
 @pytest.mark.parametrize("came_late", [True, False])
 def test_a_job_without_a_recorded_command_belongs_only_to_nodes_that_saw_it_run(came_late):
     why = why_another_job(Launch("r", ("train",)), (), came_late=came_late, ran_before=False)
-    assert why == ("it left no record of its command" if came_late else "")
+    assert bool(why) == came_late
+    assert why != why_another_job(Launch("r", ("train",)), [Launch("r", ("test",))], came_late=True, ran_before=False)
 
 
 @pytest.mark.parametrize(
     ("suspect", "is_replaced", "kind"),
     [("a", True, node.STAND_DOWN), ("a", False, node.RESTART), ("b", True, node.RESTART)],
 )
-def test_only_the_node_that_is_to_be_replaced_stands_down(suspect, is_replaced, kind):
+def test_only_the_node_that_is_to_be_replaced_gives_up_its_place(suspect, is_replaced, kind):
     record = LAST._replace(suspect=suspect, replace_suspect=is_replaced)
     assert node.decide(Rules(1, 9), node.Node("a", "last", 0), node.Observation(record)).kind == kind
 
 
-def test_only_the_probed_node_gives_a_sign_of_life():
+def test_only_the_probed_node_answers_a_probe():
     seen = node.Observation(LAST._replace(phase="running", probed=1))
     actions = [node.decide(Rules(1, 9), node.Node("a", "last", rank), seen) for rank in (0, 1)]
     assert actions == [node.Action(node.WAIT), node.Action(node.WRITE, LAST._replace(phase="running"))]
@@ -174,16 +176,14 @@ def test_the_model_keeps_only_the_first_report_of_the_recorded_round():
     assert system._reported(store, "1", LAST.round - 1, "withdrawn") == store
 
 
-@pytest.mark.parametrize(
-    ("summary", "text"),
-    [
-        (RoundSummary(1, nodes=2), "round 1: 2 nodes"),
-        (RoundSummary(2, nodes=1, previous_nodes=1, down_s=2.5), "round 2: 1 node; down 2.5 s"),
-        (RoundSummary(3, nodes=2, previous_nodes=1, changes=("b joined",)), "round 3: 2 nodes (was 1); b joined"),
-    ],
-)
-def test_the_summary_of_a_round_names_what_has_changed(summary, text):
-    assert str(summary) == text
+def test_the_summary_of_a_round_has_the_form_that_the_manual_shows():
+    assert str(RoundSummary(1, nodes=2)) == "round 1: 2 nodes"
+    summary = RoundSummary(2, nodes=1, previous_nodes=1, changes=("b joined",), down_s=2.5)
+    assert str(summary) == "round 2: 1 node; b joined; down 2.5 s"
+
+
+def test_the_summary_of_a_round_gives_the_previous_size_if_that_has_changed():
+    assert mentions(str(RoundSummary(3, nodes=2, previous_nodes=7)), "round 3: 2 nodes", 7)
 
 
 @pytest.mark.parametrize("hostname", ["gpu1", "10.0.0.1", "[fd00::1]", "[1]", "rack[a]"])

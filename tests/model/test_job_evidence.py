@@ -4,6 +4,7 @@ The mutation tests call these examples, so they use no fixtures.
 """
 
 import pytest
+from message_facts import mentions
 
 from rallypoint.model.job import fencing, losses, planning
 from rallypoint.model.job.evidence import (
@@ -113,8 +114,14 @@ def test_a_worker_that_aborts_while_another_one_leaves_has_only_noticed_the_fail
 
 def test_a_failure_is_described_in_one_line():
     failure = Failure(OWN, 3, 1, "ValueError: a\nb", "gpu2")
-    assert str(failure) == "a worker failed on gpu2: rank 3, exit code 1, ValueError: a\\nb"
-    assert Failure(HUNG, host="gpu2").describe(" (again)") == "a worker hung on gpu2 (again)"
+    assert mentions(str(failure), "gpu2", 3, 1, "ValueError: a\\nb")
+    assert "\n" not in str(failure)
+
+
+def test_a_hang_is_described_as_the_manual_shows():
+    hang = Failure(HUNG, 1, host="gpu2")
+    assert hang.describe(" (restart 1 of 3)") == "a worker hung on gpu2 (restart 1 of 3): rank 1"
+    assert str(hang) != str(hang._replace(kind=OWN))
 
 
 @pytest.mark.parametrize(

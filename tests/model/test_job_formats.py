@@ -1,4 +1,4 @@
-"""What is accepted as stored text, as the same command, and as a trace of the machine."""
+"""Tests what is accepted as stored text, as the same command, and as a trace of the machine."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import pytest
+from message_facts import mentions
 from scripted_node import LIMITS, MEMBER_IDS, OUTAGE, RECORD, ROSTER, make_node
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.job import codec, identity, limits
 from rallypoint.model.job.events import Began
 from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.launch_time import remove_launch_time
+from rallypoint.model.job.launch_time import LAUNCH_TIME_MINUTES, remove_launch_time
 from rallypoint.model.job.machine import events, life, recording
 from rallypoint.model.job.machine.values import Link
 from rallypoint.model.job.record import Label, Member
@@ -96,7 +97,7 @@ def test_a_recorded_run_replays_unless_it_was_altered(flaw, line, is_reachable):
     except recording.ReplayError as error:
         assert flaw not in ("none", "reason")
         replayed, message = results, str(error)
-        assert f"line {line}" in message
+        assert mentions(message, line)
     else:
         assert flaw in ("none", "reason")
     assert replayed == results
@@ -114,7 +115,9 @@ def test_a_label_is_stored_as_all_releases_do(hostname, pid):
     "form",
     ["%H.%M.%S", "%H:%M", "%Y%m%d_%H%M%S", "%F", "%FT%T", "unix", "%b%d_%H-%M-%S", "%m%d-%H%M", "%y%m%d%H%M%S.%f"],
 )
-@pytest.mark.parametrize("age", [timedelta(0), timedelta(minutes=15), timedelta(days=3, minutes=16)])
+@pytest.mark.parametrize(
+    "age", [timedelta(0), timedelta(minutes=LAUNCH_TIME_MINUTES), timedelta(days=3, minutes=LAUNCH_TIME_MINUTES + 1)]
+)
 @pytest.mark.parametrize("is_utc", [False, True])
 def test_only_the_time_of_the_launch_is_removed_from_a_command(form, age, is_utc):
     moment = (NOW - age).astimezone(timezone.utc if is_utc else NOW.tzinfo)

@@ -1,4 +1,4 @@
-"""When a round ends, who is in the next one, and what its line in the log says."""
+"""Tests when a round ends, which nodes are in the next one, and what the log says about that round."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_newcomers_end_a_round_only_if_it_can_grow_and_nobody_saves(
 @pytest.mark.parametrize("unit", [1, 3])
 @pytest.mark.parametrize("high", [3, 6])
 @pytest.mark.parametrize("waiting", [0, 2, 3, 4])
-def test_a_regrouping_admits_other_nodes_only_for_the_bench(unit, high, waiting):
+def test_a_regrouping_admits_other_nodes_only_with_a_node_unit(unit, high, waiting):
     others = tuple("wxyz"[:waiting])
     record = Rules(3, high, unit).regrouping(RECORD, roll_call(MEMBERS, MEMBER_IDS | set(others), {}))
     entering = [name for name in others if not planning.is_place_reserved(record, name)]
@@ -140,7 +140,7 @@ def test_a_regrouping_admits_other_nodes_only_for_the_bench(unit, high, waiting)
 @pytest.mark.parametrize("workers", [RUNNING, SUCCEEDED, FAILED])
 @pytest.mark.parametrize("serves", [False, True])
 def test_a_leaving_member_never_restarts_regroups_or_reports_a_failure(phase, workers, serves):
-    """It goes on deciding until it departs, which it does unless it has finished and the others need its store."""
+    """The member goes on deciding until it departs. It stays only if it has finished and the others need its store."""
     me, record = Node("a", "round", 0, serves, workers, leaving=True), RECORD._replace(phase=phase)
     for _ in range(5):
         call = roll_call(MEMBERS, MEMBER_IDS, {"ticket-a": me.report} if me.report else {})
@@ -329,7 +329,7 @@ def test_the_line_of_a_round_names_the_nodes_and_counts_the_down_time(third, cau
 @pytest.mark.parametrize("low", [2, 3])
 @pytest.mark.parametrize("is_known", [False, True])
 def test_a_host_that_keeps_losing_agents_uses_up_restarts(earlier, restarts, low, is_known):
-    """With none left, the job goes on without that host, or fails if it cannot."""
+    """With no restart left, the job goes on without that host, or fails if it cannot."""
     second = Loss("host-c", "second", NOW - 20)
     seconds = {
         "together": second._replace(time=NOW - 10),

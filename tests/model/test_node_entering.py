@@ -1,4 +1,4 @@
-"""What happens between a rendezvous and the start of the workers: the exchange, the port and the address."""
+"""Tests what happens between a rendezvous and the start of the workers: the exchange, the port and the address."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from scripted_node import (
     Play,
     enter,
     make_assignment,
+    make_meeting,
     make_member,
     make_node,
-    meet,
     start,
     start_regrouping,
 )
@@ -72,7 +72,7 @@ def test_a_newcomer_gives_a_members_place_back_but_not_forever(name, phase, stor
     assert isinstance(play.phase, phases.ShutOut) == (phase == FAILED and is_outside and store != "is away")
     if gives_back:
         assert play.has_waited(LIMITS.rejoin_s(MEMBERS, 0))
-        play.script.answers[do.Join] = events.Joined(meet(1))
+        play.script.answers[do.Join] = events.Joined(make_meeting(1))
         assert len(play.run(do.PublishOffer).all(do.Leave)) == 1
 
 
@@ -80,7 +80,7 @@ def test_a_newcomer_gives_a_members_place_back_but_not_forever(name, phase, stor
 def test_of_two_newcomers_that_have_displaced_a_member_only_one_gives_its_place_back(name, keeps_place):
     """Member c is lost, and member b still stops its workers."""
     node = make_node(name)._replace(job_id="job").with_place(may_have_to_give_way=True)
-    meeting = replace(meet(1), nodes=("id-a", "id-x", "id-y"))
+    meeting = replace(make_meeting(1), nodes=("id-a", "id-x", "id-y"))
     record, living = RECORD._replace(phase=INTERRUPTED, missing=(2,)), frozenset({"id-b", *meeting.nodes})
     play = Play(phases.Entering(phases.Joining(), meeting), node, record=record, living=living)
     assert play.run(do.OpenExchange, do.Leave).did(do.OpenExchange) == keeps_place
@@ -126,8 +126,8 @@ def test_an_interrupted_exchange_is_repeated_until_join_timeout(standby_s, probl
     play.script.answers[do.AwaitAssignment] = Failed(problem)
     play.run().wait(standby_s)
     play.node = play.node._replace(link=play.node.link._replace(standby_until=START_TIME + standby_s))
-    play.script.answers[do.Join] = events.Joined(meet(1))
-    assert play.run(event=events.Joined(meet(1)), until_s=1000).trouble is Trouble.TIMED_OUT
+    play.script.answers[do.Join] = events.Joined(make_meeting(1))
+    assert play.run(event=events.Joined(make_meeting(1)), until_s=1000).trouble is Trouble.TIMED_OUT
     assert play.has_waited(standby_s + LIMITS.join_s)
     assert play.script.reports == {"new ticket": WITHDRAWN}
     assert len(play.all(do.WriteReport)) == len(play.all(do.PublishOffer)) < 2 * LIMITS.join_s
@@ -146,7 +146,7 @@ def test_a_withdrawal_waits_for_the_store_until_the_same_deadline(spent_s, has_d
 @pytest.mark.parametrize("job", ["has units", "has none", "has ended", "is dead"])
 @pytest.mark.parametrize("is_member", [False, True])
 @pytest.mark.parametrize("does_misfit_exit", [False, True])
-def test_a_round_that_breaks_the_unit_starts_no_workers(result, unit, job, is_member, does_misfit_exit):
+def test_a_round_that_is_no_multiple_of_node_unit_starts_no_workers(result, unit, job, is_member, does_misfit_exit):
     """Only a member posts the refusal. A newcomer waits only beside a living job with its own unit."""
     node = (make_member if is_member else make_node)(rules=Rules(2, 4, unit), link={"is_member": True})
     node = node._replace(predecessor=RECORD if job == "is dead" else Record())
@@ -165,7 +165,7 @@ def test_a_round_that_breaks_the_unit_starts_no_workers(result, unit, job, is_me
 @pytest.mark.parametrize(
     "change", ["none", "closed", "broken", "a finished member has left", "all have left", "outage"]
 )
-def test_a_benched_node_waits_until_the_round_is_over(change):
+def test_a_node_that_completes_no_unit_waits_until_the_round_is_over(change):
     play = Play(phases.Benched(), make_member()).run(until_s=1)
     script = play.script
     script.is_closed, script.is_reachable = change == "closed", change != "outage"

@@ -1,4 +1,4 @@
-"""How a node ends: its exit code, a round under PyTorch's rules, and for how long the store's host stays."""
+"""Tests how a node ends: its exit code, a round under PyTorch's rules, and for how long the store's host stays."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_member_exits_with_the_outcome_of_its_job(outcome, workers, was_broken
     if outcome == FAILED:
         assert play.has_waited(LIMITS.traceback_s) == (workers == RUNNING)
     elif hosts_store:
-        assert play.elapsed_s == (LIMITS.late_reader_s if was_broken else 0)
+        assert play.elapsed_s == pytest.approx(LIMITS.late_reader_s if was_broken else 0)
     else:
         assert play.elapsed_s == (0 if is_reachable else LIMITS.join_s)
 

@@ -1,4 +1,4 @@
-"""What a member does while its workers run, and for how long it waits."""
+"""Tests what a member does while its workers run, and for how long it waits."""
 
 from __future__ import annotations
 
@@ -247,7 +247,7 @@ def test_workers_outlast_an_outage_for_outage_timeout(outage_s, is_notified):
 
 @pytest.mark.parametrize("cause", ["guard", "doubt", "regrouping", "slow store"])
 def test_workers_stop_when_their_lifetime_is_over_and_only_then(cause):
-    """Workers that the guard has killed are no failure. A look that outlasts the lifetime is no outage."""
+    """Workers that the guard has killed are no failure. A read that outlasts the lifetime is no outage."""
     play = play_member(record=RECORD._replace(phase=REGROUPING) if cause == "regrouping" else RECORD)
     if cause == "guard":
         play.script.news = News(FAILED, has_guard_struck=True)
@@ -273,7 +273,7 @@ def test_workers_that_fail_shortly_before_outage_timeout_need_no_restart(share, 
 @pytest.mark.parametrize("workers", [FAILED, SUCCEEDED])
 @pytest.mark.parametrize("restarts", [0, 1])
 @pytest.mark.parametrize("serves", [False, True])
-def test_without_the_store_a_node_waits_only_while_it_has_a_future(workers, restarts, serves):
+def test_without_the_store_a_node_waits_only_as_long_as_that_can_help(workers, restarts, serves):
     phase = phases.Running(make_round(0, RECORD._replace(restarts=restarts), serves=serves), START_TIME)
     play = Play(phase, make_member(), is_reachable=False, news=News(workers)).run()
     if workers == FAILED:
@@ -426,7 +426,7 @@ def test_a_node_with_failed_workers_does_not_wait_for_a_lost_neighbour(has_faile
 
 
 @pytest.mark.parametrize("answering", [0, 1, 2])
-def test_every_missing_member_is_asked_for_a_sign_of_life(answering):
+def test_every_missing_member_is_probed(answering):
     play = Play(phases.Probing(phases.Running(make_round(), START_TIME), "round", (1, 2), 0.1), make_member())
     for rank in (1, 2)[:answering]:
         assert play.run(do.UpdateRecord).script.record.probed == rank

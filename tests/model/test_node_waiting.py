@@ -1,4 +1,4 @@
-"""What a node without workers does from its arrival to a rendezvous, and what it tells the rendezvous."""
+"""Tests what a node without workers does from its arrival to a rendezvous, and what it tells the rendezvous."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def await_end_of_last_call(play: Play, joined: frozenset[str]) -> object:
 @pytest.mark.parametrize("living", [NOBODY, frozenset({"id-y"}), MEMBER_IDS])
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_a_new_node_finds_out_whether_it_follows_another_job(phase, living, is_closed):
-    """It has come late if the run is closed, or if members that have succeeded are about to close it."""
+    """A node has come late if the run is closed, or if members that have succeeded are about to close it."""
     record = RECORD._replace(phase=phase) if phase else Record()
     play = Play(phases.Arriving(), make_node(), record=record, living=living, is_closed=is_closed).run(phases.Queuing)
     assert play.node.predecessor == (record if phase in ENDED or not living else Record())
@@ -78,7 +78,7 @@ def test_a_new_node_finds_out_whether_it_follows_another_job(phase, living, is_c
 
 @pytest.mark.parametrize("phase", [RUNNING, FINISHING, INTERRUPTED])
 @pytest.mark.parametrize("fault", ["none", "command", "argument", "losses", "has finished"])
-def test_a_running_job_turns_a_misfit_away_before_it_joins(phase, fault):
+def test_a_running_job_refuses_an_unsuitable_node_before_it_joins(phase, fault):
     command = {"command": ("other", "a"), "argument": ("train", "b")}.get(fault, ("train", "a"))
     node = make_node(launch=Launch("r", command), label="host-c" if fault == "has finished" else "host-x")
     losses = tuple(Loss("host-x", f"x{age}", -age) for age in range(3 if fault == "losses" else 2))
@@ -341,7 +341,7 @@ def test_a_last_call_on_a_new_store_waits_for_the_members_that_did_not_host_the_
 @pytest.mark.parametrize("job_id", ["job", "other"])
 @pytest.mark.parametrize("is_predecessor", [False, True])
 def test_a_node_joins_no_round_once_its_own_job_has_ended(job_id, is_predecessor):
-    """It closes the run, because the members may have failed to."""
+    """The node closes the run, because the members may have failed to do so."""
     record = RECORD._replace(phase=SUCCEEDED)
     node = make_node()._replace(job_id=job_id, predecessor=record if is_predecessor else Record())
     play = Play(phases.Queuing(phases.Joining(), is_standby=False), node, record=record).run()
@@ -414,7 +414,7 @@ def test_a_left_over_node_holds_a_regrouping_open_for_a_member_but_not_forever(i
 )
 @pytest.mark.parametrize("join_s", [LIMITS.join_s, LIMITS.last_call_s + 4])
 def test_a_round_waits_for_counted_nodes_that_complete_a_unit(joined, expected, unit, waits, join_s):
-    """They get one heartbeat timeout, unless this node would time out by then."""
+    """The counted nodes get one heartbeat timeout, unless this node would time out by then."""
     node = with_limits(make_member(rules=Rules(2, 6, unit), link={"lists_every_node": True}), join_s=join_s)
     names = [f"id-{name}" for name in "abcd"]
     record = RECORD._replace(phase=INTERRUPTED, expected=expected)

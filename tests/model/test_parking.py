@@ -1,4 +1,4 @@
-"""Who is kept when a round ends, and for how long a stop waits for that."""
+"""Tests which workers are kept when a round ends, and for how long a stop waits for them."""
 
 from itertools import product
 
@@ -26,7 +26,7 @@ def fates(worker, stop, cause=None):
     return [choose_fate(worker, stop, cause, seconds) for seconds in range(TIMEOUT_S + 1)]
 
 
-def test_a_worker_is_kept_only_by_its_own_word_and_if_nothing_speaks_against_it():
+def test_a_worker_is_kept_only_if_it_has_parked_and_nothing_rules_that_out():
     for worker, stop, cause in CASES:
         is_ruled_out = worker.was_signalled or cause == Failure(HUNG, 1) or stop.is_final or stop.needs_new_processes
         assert (Fate.KEEP in fates(worker, stop, cause)) == (worker.word.is_parked and not is_ruled_out)
@@ -66,7 +66,7 @@ def test_a_handler_gets_its_signal_if_only_a_checkpoint_can_save_the_steps():
 
 
 @pytest.mark.parametrize("symptom", Symptom)
-def test_only_a_victim_with_a_whole_state_parks_unasked(symptom):
+def test_a_worker_parks_by_itself_only_after_a_peers_failure_and_with_an_intact_state(symptom):
     is_victim = symptom in (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
     assert may_park(symptom, was_told_to_leave=False, is_state_torn=False, is_error_old=False) == is_victim
     assert not may_park(symptom, was_told_to_leave=True, is_state_torn=True, is_error_old=False)

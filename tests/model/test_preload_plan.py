@@ -1,4 +1,4 @@
-"""Which imports of a script ``preload=true`` may run in advance."""
+"""Tests which imports of a script ``preload=true`` may run in advance."""
 
 import sys
 from pathlib import Path

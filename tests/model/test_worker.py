@@ -121,8 +121,8 @@ def test_the_explorer_gives_the_manifests_verdict_and_counts(config: manifest.Co
 
 
 def test_every_invariant_is_checked_and_all_but_the_listed_ones_are_violated_somewhere() -> None:
-    judged = {name for config in ALL for name in config.invariants if config.expected.verdict == "holds"}
-    assert judged == set(INVARIANTS)
+    checked = {name for config in ALL for name in config.invariants if config.expected.verdict == "holds"}
+    assert checked == set(INVARIANTS)
     violated = {config.expected.property for config in ALL}
     assert set(INVARIANTS) - violated == {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
 
@@ -165,7 +165,7 @@ def test_every_hardening_rule_has_a_configuration_that_fails_without_it() -> Non
 @pytest.mark.parametrize(
     "config", [config for config in KILLS.values() if config.specification == "Spec"], ids=lambda config: config.name
 )
-def test_with_the_switch_on_the_property_holds(config: manifest.Config) -> None:
+def test_the_property_holds_once_its_rule_is_switched_on(config: manifest.Config) -> None:
     """The manifest says that it fails without the rule, which a test above checks. tests/spec covers liveness."""
     found = explored(twin.model_config(hardened(config)), tuple(INVARIANTS), False)
     assert found.complete

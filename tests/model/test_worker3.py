@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from message_facts import mentions
 from samples import slow_except
 
 from rallypoint.cli.shared import spaces
@@ -34,11 +35,11 @@ SMALL = {
 
 
 def every_state(config: Config, note: Callable[[State], None]) -> None:
-    def judge(_: Config, state: State) -> bool:
+    def visit(_: Config, state: State) -> bool:
         note(state)
         return True
 
-    assert Explorer(config).explore({"": judge}).complete
+    assert Explorer(config).explore({"": visit}).complete
 
 
 @pytest.mark.ci
@@ -50,16 +51,17 @@ def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
 
 
 def test_every_state_has_a_description() -> None:
-    told: set[str] = set()
+    reasons: set[str] = set()
     for config in SMALL.values():
         every_state(
             config,
-            lambda state, config=config: told.update(  # type: ignore[misc]
+            lambda state, config=config: reasons.update(  # type: ignore[misc]
                 machine.reason(system3.rules_of(config, worker), worker) for worker in state.workers
             ),
         )
-    assert {"waiting for nodes: 1 of 2 nodes joined", "waiting for 1.0 to confirm"} <= told
-    assert any("is for --nnodes=1:2, and this node has --nnodes=2:2" in reason for reason in told)
+    assert all(reasons)
+    for facts in ("waiting for nodes", 1, 2), ("1.0",), ("the run is for --nnodes=1:2", "--nnodes=2:2"):
+        assert any(mentions(reason, *facts) for reason in reasons), facts
 
 
 @pytest.mark.ci
@@ -104,8 +106,8 @@ def test_each_decision_is_needed(switch: str) -> None:
     assert without.expected.verdict == "violated"
     on = twin3.model_config(replace(without, constants={**without.constants, "Rules": list(SWITCHES)}))
     if without.properties:
-        judged = [LIVENESS[name] for name in without.properties]
-        verdicts = liveness.check(on, judged, ttls=without.specification == "Fair")
+        properties = [LIVENESS[name] for name in without.properties]
+        verdicts = liveness.check(on, properties, ttls=without.specification == "Fair")
         assert [(it.violation, it.obliged > 0) for it in verdicts.values()] == [(None, True)]
     else:
         checks = {name: {**INVARIANTS, **NEVER}[name] for name in without.invariants}

@@ -32,12 +32,13 @@ def stand(last: WorkerStatus, seconds: float, *, is_asleep: bool = False) -> Tra
     return status.follow(status.follow(None, sample, 100), sample, 100 + seconds)
 
 
-@pytest.mark.parametrize("collectives", [10, 11])
+@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("is_uncaught", [False, True])
-def test_the_exception_that_ends_a_script_counts_however_old_it_is(collectives, is_uncaught):
+def test_the_exception_that_ends_a_script_counts_however_old_it_is(is_old, is_uncaught):
+    collectives = status.TRAINING_COLLECTIVES + is_old
     found = status.make_status([("last", False, 99), ("cause", True, collectives)], is_uncaught=is_uncaught)
-    assert found.errors == ("last",) * is_uncaught + ("cause",) * (collectives == 10)
-    assert found.has_runtime_error == (collectives == 10)
+    assert found.errors == ("last",) * is_uncaught + ("cause",) * (not is_old)
+    assert found.has_runtime_error == (not is_old)
 
 
 RUNTIME_ERROR = TRAINING._replace(has_runtime_error=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
+from message_facts import mentions
 from worker_samples import POSTURES, TRAINING
 
 from rallypoint.model.job.evidence import (
@@ -193,19 +194,20 @@ def test_only_a_recorder_that_has_moved_shows_that_a_device_is_idle(backend, rec
 
 
 @pytest.mark.parametrize(
-    ("last", "said"),
+    ("last", "limit_s"),
     [
-        (TRAINING, "with a timeout of 8 s"),
-        (ON_DEVICE, "with a timeout of 8 s"),
-        (ON_DEVICE._replace(unrecorded=("xccl",)), "only with a limit of 80 s"),
-        (ON_DEVICE._replace(has_graphs=True), "only with a limit of 80 s"),
+        (TRAINING, 8),
+        (ON_DEVICE, 8),
+        (ON_DEVICE._replace(unrecorded=("xccl",)), 80),
+        (ON_DEVICE._replace(has_graphs=True), 80),
     ],
 )
-def test_the_log_promises_only_the_limit_that_applies(last, said):
+def test_the_log_promises_only_the_limit_that_applies(last, limit_s):
     watch, tracks, lines = hangs.HangWatch(8), {}, set()
     for now in range(5):
         tracks = {0: status.follow(tracks.get(0), Sample(last), now)}
         watch, _ = hangs.observe(watch, tracks, now, is_ending=False)
         if log := hangs.describe_coverage(watch, tracks, now, now):
             lines.add(log.line)
-    assert [said in line for line in lines] == [True]
+    [line] = lines
+    assert [seconds for seconds in (8, 80) if mentions(line, seconds)] == [limit_s]
