@@ -111,7 +111,9 @@ class Round:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         self._is_over = True
-        return error is not None and self._member.park(error)
+        has_parked = error is not None and self._member.park(error)
+        self._end_start_up()
+        return has_parked
 
     def _check_is_open(self) -> None:
         if self._is_over or not self._is_entered:

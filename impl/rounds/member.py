@@ -165,6 +165,8 @@ class Member:
             self.version = FRESH
         has_timed_out = symptom is Symptom.COLLECTIVE_TIMEOUT
         self._owes_round = agent.park(Word(True, True, line, has_timed_out, lacks_state=not self._state))
+        if not self._owes_round:  # While Python closes the loop of rounds, the hook cannot see the error.
+            self.close()
         return self._owes_round
 
     def close(self) -> None:

@@ -58,7 +58,7 @@ SOURCES = (
     ),
     *(f"rallypoint/{folder}/*.py" for folder in ("live/model_walks", "live/mutants")),
     "tests/*.py",
-    *sorted({f"{file.parent.relative_to(ROOT)}/*.py" for file in ROOT.glob("tests/*/**/*.py")} - {"tests/model/*.py"}),
+    *sorted({f"{file.parent.relative_to(ROOT)}/*.py" for file in ROOT.glob("tests/*/**/*.py")}),
 )
 TERSE = re.compile(r"(?:May|Must not) live here|\bplain nodes?\b|^Who (?:has|is|waits)\b|^``\w+``: ", re.M)
 """Say what the module does, write "node of PyTorch", and begin a sentence with its subject."""

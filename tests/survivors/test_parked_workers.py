@@ -25,9 +25,16 @@ def started(nnodes, nodes, *options, **more):
     return job
 
 
+SLOW_THREADS = """
+import threading
+threading.Thread.join = lambda thread, *more, join=threading.Thread.join: time.sleep(0.5) or join(thread, *more)
+"""
+
+
 @isolated(400)
 def test_a_worker_that_has_parked_fails_with_its_own_error_if_no_restart_is_left():
-    job = started("1", "A", "--max-restarts=1")
+    """Its agent must also see that error while the worker waits for a thread, as it does on a busy machine."""
+    job = started("1", "A", "--max-restarts=1", before=SLOW_THREADS)
     job.goes_on("A", partial(job.order, "A", "step", LOSE_PEER))
     job.order("A", "step", LOSE_PEER)
     job.ends(A=1)

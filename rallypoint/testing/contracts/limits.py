@@ -7,7 +7,14 @@ from collections.abc import Sequence
 from hypothesis import strategies as st
 
 from rallypoint.impl.core.options import MAX_DURATION_S
-from rallypoint.model.job.limits import DEFAULT_LIMITS, Limits, compute_limits, roll_call_delay_s, silence_s
+from rallypoint.model.job.limits import (
+    DEFAULT_LIMITS,
+    MAX_SHARE_OF_JOIN_TIMEOUT,
+    Limits,
+    compute_limits,
+    roll_call_delay_s,
+    silence_s,
+)
 from rallypoint.model.job.machine.common import GUARD_UPDATE_INTERVAL_S
 from rallypoint.model.job.machine.joining import COUNT_AHEAD_S
 from rallypoint.model.job.record import Member
@@ -53,7 +60,8 @@ def a_node_that_stops_its_workers_counts_neither_as_blocked_nor_as_silent(limits
 def a_last_call_waits_for_a_stopping_member_and_ends_before_join_timeout(
     owner: Limits, member: Limits, slack_s: float
 ) -> None:
-    assert min(member.stop_s, 0.9 * owner.join_s) <= owner.rejoin_s([member_with(member)], slack_s) < owner.join_s
+    longest_s = MAX_SHARE_OF_JOIN_TIMEOUT * owner.join_s
+    assert min(member.stop_s, longest_s) <= owner.rejoin_s([member_with(member)], slack_s) < owner.join_s
 
 
 @Contract.drawing(nodes=st.integers(1, 1000), rank=st.integers(0, 999))
