@@ -18,7 +18,7 @@ from launchers import (
     Launcher,
 )
 
-MINUTES = 15
+MINUTES = 20
 FAULTS = 3
 TRAINING_NODES, IDLE_NODES = 2, 16
 SIZES = (16, 64, 256, 1024)
