@@ -48,7 +48,8 @@ def test_a_save_that_never_ends_keeps_nobody_out(backend):
     with punctual_cluster(JobSpec(backend, 2, 3, conf={"join_timeout": "40", "last_call_timeout": "1"})) as cluster:
         join_during_save(cluster)
         assert 10 < seconds_until_training(cluster, "ABC") < 16
-        assert "still write a checkpoint after 20 s" in cluster.timeline()
+        facts = cluster.host_name("B"), "checkpoint", "20 s", "join_timeout"
+        assert any(all(fact in line.text for fact in facts) for line in cluster.world.warnings), cluster.timeline()
 
 
 def test_a_whole_unit_of_newcomers_waits_too():

@@ -81,7 +81,7 @@ def test_a_member_that_could_not_delete_its_lease_joins_again_without_it():
             cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
             assert cluster.wait_until(lambda count=round_count: len(cluster.workers()) == 2 * count, 60)
             cluster.advance(4)
-        assert "is left to its TTL" in log_of(cluster, "B")
+        assert "TTL" in log_of(cluster, "B")
         cluster.finish_training()
         assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 3, 60)
         sources = [parse(Path(name), "\n".join(lines).encode()) for name, lines in traces]

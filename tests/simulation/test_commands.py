@@ -96,7 +96,7 @@ def assert_undisturbed(cluster):
 
 def find_final(cluster):
     """Return the nodes that ask their scheduler for no retry."""
-    return "".join(node for node in cluster.agents if "exits with 64" in log_of(cluster, node))
+    return "".join(node for node in cluster.agents if "64 (no_retry_exit_code)" in log_of(cluster, node))
 
 
 def failure_counts(cluster):

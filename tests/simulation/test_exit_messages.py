@@ -3,6 +3,7 @@
 import pytest
 from scripted_jobs import C10D, EVERY_BACKEND, log_of, punctual_cluster, start
 
+from rallypoint.model.job.messages import NO_NEW_ROUND, STORE_IS_LOST
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 
 
@@ -17,9 +18,9 @@ def log_after_losing(backend, lost, survivor):
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
 def test_a_member_that_waits_in_vain_says_that_nodes_were_lost(backend):
     log = log_after_losing(backend, "B", "A")
-    assert "replace lost nodes" in log
+    assert NO_NEW_ROUND in log
     assert "--rdzv-id" not in log
 
 
 def test_a_member_says_that_the_host_of_its_store_is_gone():
-    assert "has lost the job's store" in log_after_losing(C10D, "A", "B")
+    assert STORE_IS_LOST in log_after_losing(C10D, "A", "B")

@@ -1,5 +1,7 @@
 """An exit code in ``fatal_exit_codes`` ends the job, although restarts are left."""
 
+import re
+
 import pytest
 from scripted_jobs import ETCD3, EVERY_BACKEND, log_of, punctual_cluster, round_sizes, seconds_until_training, start
 
@@ -16,8 +18,8 @@ def assert_fails_at_once(cluster, nodes):
     assert (round_sizes(cluster), cluster.world.crashes) == ([2], [])
     for node in nodes:
         assert cluster.exit_codes()[node] == 1
-        line = f"on {cluster.host_name('B')}, and fatal_exit_codes forbids a restart: rank 1, exit code 43"
-        assert line in log_of(cluster, node), cluster.timeline()
+        line = f"on {cluster.host_name('B')}.* fatal_exit_codes forbids a restart.* rank 1.* exit code 43"
+        assert re.search(line, log_of(cluster, node)), cluster.timeline()
 
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)

@@ -1,5 +1,7 @@
 """What a failure, a loss or a signal costs a job, which exit codes follow, and what the log says."""
 
+import re
+
 import pytest
 from scripted_jobs import (
     C10D,
@@ -100,7 +102,7 @@ def test_a_finished_node_leaves_without_disturbing_the_one_that_saves(backend):
             cluster.inject(Fault(FaultKind.TERMINATE, node))
         cluster.advance(15)
         assert cluster.exit_codes().keys() == {"C"}
-        assert "the other nodes still need this node's store" in log_of(cluster, "A")
+        assert re.search("store.*signal", log_of(cluster, "A")), "A must say why it stays, and how to end it"
         expect_exits(cluster, B=0, S=0)
         assert round_sizes(cluster) == [3]
 
@@ -157,7 +159,7 @@ def test_a_node_that_gave_up_may_come_back_and_one_that_comes_after_the_success_
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         cluster.start_node("X", rdzv_configs={"timeout": "4"})
         expect_exits(cluster, X=1)
-        assert "rendezvous timed out after 4 s" in log_of(cluster, "X")
+        assert re.search("rendezvous timed out .* 4 s", log_of(cluster, "X"))
         start(cluster, "AB", A=NodeSpec(host="X"))
         finish(cluster, "AB")
         cluster.start_node("C")
@@ -172,7 +174,7 @@ def test_all_end_when_one_node_has_failed_for_good(backend):
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
         expect_exits(cluster, A=1, B=1, S=1)
         for node in "BS":
-            assert f"failed on {cluster.host_name('A')}, and --max-restarts is exhausted" in log_of(cluster, node)
+            assert re.search(f"failed on {cluster.host_name('A')}.* --max-restarts is exhausted", log_of(cluster, node))
 
 
 @on_etcd
@@ -202,7 +204,7 @@ def test_nodes_whose_host_never_comes_say_what_to_do():
     with punctual_cluster(JobSpec(C10D, 2, 2, conf={"join_timeout": "5", "is_host": "false"})) as cluster:
         cluster.start_node("A")
         expect_exits(cluster, A=1)
-        assert "the machine that --rdzv-endpoint or --master-addr names must be one of the" in log_of(cluster, "A")
+        assert all(option in log_of(cluster, "A") for option in ("--rdzv-endpoint", "--master-addr", "is_host=1"))
 
 
 def test_a_host_that_hangs_costs_no_round_and_one_that_comes_back_one():

@@ -4,6 +4,7 @@ import pytest
 from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
 from test_closed_runs import lose_the_data, run_another_command_from_now_on
 
+from rallypoint.model.job.messages import MISSED_ROSTER
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation.cluster import installed_program
 
@@ -42,7 +43,7 @@ def expect_the_stranger_to_fail(cluster):
     assert cluster.wait_until(lambda: {"A", "S"} <= cluster.exit_codes().keys(), 60), cluster.timeline()
     assert "is not needed" not in log_of(cluster, "S"), cluster.timeline()
     assert (cluster.exit_codes()["A"], cluster.exit_codes()["S"]) == (0, 1), cluster.timeline()
-    assert "its record was lost before this node could compare their commands" in log_of(cluster, "S")
+    assert MISSED_ROSTER in log_of(cluster, "S")
 
 
 def test_the_data_is_lost_after_a_stranger_has_heard_of_the_success(backend, monkeypatch):

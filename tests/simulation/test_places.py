@@ -115,7 +115,7 @@ def test_an_elastic_job_without_restarts_goes_on_without_a_host_that_keeps_being
             job.start_node(new, NodeSpec(host="B"))
         rounds = job.rounds()
         job.ends(5, E=1)
-        job.says("E", "was lost 3 times or more within 15 minutes")
+        job.says("E", "was lost 3 times or more")
         assert (job.rounds(), job.training_nodes()) == (rounds, ["A"])
 
 

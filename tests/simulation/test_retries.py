@@ -19,7 +19,7 @@ def final_among(cluster, nodes):
     """Wait until these nodes have failed, and return those that ask for no retry."""
     assert cluster.wait_until(lambda: set(nodes) <= cluster.exit_codes().keys(), 600), cluster.timeline()
     assert all(cluster.exit_codes()[node] for node in nodes)
-    return "".join(node for node in nodes if "exits with 64" in log_of(cluster, node))
+    return "".join(node for node in nodes if "64 (no_retry_exit_code)" in log_of(cluster, node))
 
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)

@@ -1,5 +1,7 @@
 """A newcomer with other options than the job's gets the error, and the members go on."""
 
+import re
+
 import pytest
 from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
 
@@ -22,7 +24,7 @@ def test_another_node_unit_restarts_nobody(backend, of_job, of_node):
         start(cluster, "AB")
         cluster.start_node("X", rdzv_configs={"node_unit": str(of_node)})
         cluster.advance(20)
-        assert f"the job has node_unit={of_job}, and this node has node_unit={of_node}" in cluster.timeline()
+        assert re.search(f"the job has node_unit={of_job}.* node_unit={of_node}", cluster.timeline())
         assert (cluster.training_nodes(), round_sizes(cluster)) == (["A", "B"], [2])
 
 
@@ -34,7 +36,7 @@ def test_another_nnodes_does_not_take_the_run_over_between_two_rounds(backend):
         cluster.advance(2)
         cluster.start_node("C")
         cluster.advance(20)
-        assert "the run is for --nnodes=2:4, and this node has --nnodes=3:3" in cluster.timeline()
+        assert re.search("the run is for --nnodes=2:4.* --nnodes=3:3", cluster.timeline())
         assert (cluster.training_nodes(), round_sizes(cluster)) == (["A", "B", "C"], [2, 3])
 
 
@@ -65,4 +67,4 @@ def test_a_standby_on_an_idle_host_points_out_two_nodes_on_one_host(backend, hos
         start(cluster, "AB", B=NodeSpec(host=host_of_b))
         cluster.start_node("C", NodeSpec(host=host_of_c))
         cluster.advance(10)
-        assert log_of(cluster, "C").count("2 nodes of the round are on the same host") == warnings
+        assert len(re.findall("2 nodes.* --ntasks-per-node=1", log_of(cluster, "C"))) == warnings

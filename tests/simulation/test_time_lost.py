@@ -94,7 +94,7 @@ def test_without_a_hook_the_log_gives_a_lower_bound_and_says_what_is_missing():
         start(cluster, "AB", A=SLOW_START)
         lost_s = interrupt(cluster, Fault(FaultKind.POWER_OFF, "B"), "A")
         finish(cluster, "A")
-        line = r"round 2: at least (\S+) s \(heartbeat timeout .*; the time for noticing and starting is unknown"
+        line = r"round 2: at least (\S+) s \(heartbeat timeout [^)]*\).*noticing.*starting"
         logged_s = float(re.search(line, log_of(cluster, "A"))[1])
         assert 5 < logged_s < lost_s
         assert float(logged_total(cluster, "A").removeprefix("at least ")) == pytest.approx(logged_s, abs=0.2)

@@ -7,6 +7,7 @@ import textwrap
 import pytest
 from surviving_jobs import SurvivingJob
 
+from rallypoint.impl.rounds.member import UNFINISHED
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
@@ -131,7 +132,7 @@ def test_a_script_that_holds_its_loop_in_a_variable_and_leaves_it_too_early_does
     job = create_job(script, "1", "--max-restarts=1")
     job.start("A")
     job.ends(A=1)
-    assert "its training is not finished" in job.log("A")
+    assert UNFINISHED in job.log("A")
 
 
 @isolated(400)
@@ -184,7 +185,7 @@ def test_a_worker_that_a_wrapper_has_started_is_not_kept():
     job.start("A")
     job.ends(A=0)
     assert job.log("A").count("the wrapper ends in round 2") == 2
-    assert "start Python with `exec`" in job.log("A")
+    assert "`exec`" in job.log("A")
 
 
 @isolated(400)

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from rallypoint.impl.rounds import transfer
 from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.mistakes import NO_SCHEDULER
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds
 
@@ -185,7 +186,7 @@ def test_a_scheduler_that_is_missing_from_the_state_gets_a_warning(is_forgotten)
     for round in alone({"optimizer": optimizer} | ({} if is_forgotten else {"scheduler": scheduler})):
         with round, redirect_stderr(io.StringIO()) as log, round.commit():
             pass
-    assert ("scheduler that is not in the state" in log.getvalue()) == is_forgotten
+    assert (NO_SCHEDULER in log.getvalue()) == is_forgotten
 
 
 @pytest.mark.parametrize(

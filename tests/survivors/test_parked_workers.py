@@ -1,6 +1,7 @@
 """How a parked worker ends, when a worker is not kept, and that a kept one does not grow."""
 
 import io
+import re
 import signal
 from contextlib import redirect_stdout
 from functools import partial
@@ -10,6 +11,7 @@ import pytest
 from surviving_jobs import RAISE, SurvivingJob, is_alive
 
 from rallypoint.cli.main import main
+from rallypoint.impl.rounds.member import UNFINISHED
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
@@ -59,7 +61,7 @@ def test_a_script_that_leaves_its_loop_after_a_broken_round_does_not_succeed():
     job.order("A", "step", LOSE_PEER)
     job.start("A")
     job.ends(A=1)
-    assert "its training is not finished" in job.log("A")
+    assert UNFINISHED in job.log("A")
 
 
 SAVES_AT_EXIT = """
@@ -104,7 +106,7 @@ def test_an_ordered_restart_runs_changed_code_also_on_a_standby():
         job.write("small_model.py", (job.path / "small_model.py").read_text() + "\nprint('the code has changed')")
         with redirect_stdout(io.StringIO()), patch("signal.signal"):
             job.goes_on(node, partial(main, [*command, "--endpoint", job.endpoint]))
-    assert "small_model.py has changed" in job.log("B")
+    assert re.search("rallypoint: .*small_model.py", job.log("B"))
     assert all("the code has changed" in job.log(node) for node in "AB")
 
 

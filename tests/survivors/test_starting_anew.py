@@ -125,7 +125,7 @@ def test_a_standbys_worker_that_asks_to_die_with_its_parent_gets_its_round():
     job.add_standby("B")
     job.send_signal("A", signal.SIGTERM)
     job.ends(B=0)
-    assert "while it waited for a round" not in job.log("B")
+    assert "exit code" not in job.log("B"), "the worker that B started in advance has died"
 
 
 LEAVES_ITS_FOLDER = """

@@ -23,6 +23,7 @@ from whole_jobs import ON_ETCD
 
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd3.client import EtcdV3
+from rallypoint.impl.etcd_rendezvous import V2_UNPROTECTED_WARNING
 from rallypoint.impl.etcd_rendezvous_backend import create_backend
 from rallypoint.impl.etcd_server import EtcdServer, ServerTls
 from rallypoint.impl.etcd_store import EtcdStore
@@ -375,13 +376,13 @@ def test_an_etcd_that_needs_no_user_on_its_v2_api_gets_a_warning(
 ) -> None:
     """etcdctl creates users only for the v3 API, and v2 has its own. Nodes of all releases still choose one API."""
     meets("rallypoint", guarded_etcd.get_endpoint(), prefix[6:], username="worker", password=PASSWORD)
-    assert "asks for a user" not in caplog.text
+    assert V2_UNPROTECTED_WARNING not in [record.msg for record in caplog.records]
     with EtcdServer() as server:
         meets("rallypoint", server.get_endpoint(), "job")
-        assert "asks for a user" not in caplog.text
+        assert V2_UNPROTECTED_WARNING not in [record.msg for record in caplog.records]
         guard_v3(server)
         meets("rallypoint", server.get_endpoint(), "job2", username="root", password=PASSWORD)
-        assert caplog.text.count("asks for a user in its v3 API only") == 1
+        assert [record.msg for record in caplog.records].count(V2_UNPROTECTED_WARNING) == 1
         for backend in ("rallypoint", "rallypoint-etcd", "rallypoint-etcd-v2", "rallypoint-etcd3"):
             refusal(backend, server.get_endpoint(), "job3", username="worker", password=WRONG)
 

@@ -41,6 +41,7 @@ from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.dynamic.wire import unpickle_state
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
+from rallypoint.model.job import NODE_FAILED
 
 SOON = 30  # seconds for what must happen; a STEADY node is lost only after twice as long
 both = pytest.mark.parametrize("backend", [BACKENDS[0], pytest.param(BACKENDS[1], marks=pytest.mark.ci)])
@@ -326,7 +327,7 @@ def test_pytorchs_agents_learn_that_the_job_has_failed_and_finish_one_that_succe
         called = int(error is not None)
         assert (members[1].num_nodes_waiting(), plain.num_nodes_waiting()) == (called, called)
         if error:
-            with pytest.raises(RendezvousClosedError, match="a node has failed permanently"):
+            with pytest.raises(RendezvousClosedError, match=NODE_FAILED):
                 members[1].next_rendezvous()
         with pytest.raises(RendezvousClosedError):
             plain.next_rendezvous()
@@ -345,7 +346,7 @@ def test_a_lost_node_that_fails_closes_the_run_if_the_others_cannot_go_on_withou
             waiting = pool.submit(other.next_rendezvous)
             assert wait_until(lambda: lost.num_nodes_waiting() == 1, SOON)
             end(lost, WORKERS_FAILED)
-            with pytest.raises(RendezvousClosedError, match="a node has failed permanently"):
+            with pytest.raises(RendezvousClosedError, match=NODE_FAILED):
                 waiting.result(SOON)
 
 

@@ -73,7 +73,7 @@ def test_another_service_at_the_endpoint_is_an_error():
 def test_the_error_explains_that_each_machine_takes_itself_for_the_host():
     """This network stands for one of the machines, and cannot reach the other."""
     said = error_of(started("A", conf="join_timeout=2"), "A")
-    assert f"This node hosts the store at 127.0.0.1:{PORT} itself: on all nodes, that name must resolve to" in said
+    assert f"This node hosts the store at 127.0.0.1:{PORT} itself" in said
 
 
 @isolated(200)

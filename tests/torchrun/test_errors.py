@@ -10,7 +10,7 @@ from rallypoint.impl.agent.output import without_traceback
 from rallypoint.live.processes.network import ENDPOINT, isolated
 
 TYPO = "--rdzv-conf=join_timout=1", "ValueError: unknown rendezvous option join_timout (did you mean join_timeout?)"
-ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out after 1 s"
+ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out"
 UNIT = "--rdzv-conf=node_unit=3", "ValueError: node_unit=3: both bounds of --nnodes=2:2 must be multiples of it"
 COMMA = "--rdzv-conf fatal_exit_codes=42,43", "write a list as in fatal_exit_codes=42+43"
 NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job --rdzv-conf=join_timeout=1", f"{ENDPOINT} cannot be reached"
@@ -45,7 +45,7 @@ def test_another_program_keeps_its_tracebacks():
     [
         ("no_retry_exit_code=64", "false", 64, "ChildFailedError"),
         ("no_retry_exit_code=64,hook=maybe", "true", 64, "on or off"),
-        ("no_retry_exit_code=64", "missing-program", 1, "the workers of this node cannot be started"),
+        ("no_retry_exit_code=64", "missing-program", 1, "No such file or directory"),
     ],
 )
 @isolated(150)

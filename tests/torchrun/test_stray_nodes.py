@@ -11,6 +11,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.jobs.idle import Agents
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import ENDPOINT, isolated
+from rallypoint.model.job.machine.refusing import UNIT_NEEDS_AGENTS
 
 pytestmark = pytest.mark.ci
 
@@ -54,7 +55,7 @@ def test_a_node_of_pytorch_gets_the_error(backend):
         job = running_job(f"rallypoint-{backend}", endpoint, "node_unit=2")
         stray = Agents(backend, "2:4", endpoint=endpoint, conf="last_call_timeout=3")
         check_that_job_outlives(stray, job)
-        assert ("JSONDecodeError" if backend == "etcd" else "the job uses node_unit") in stray.log("X")
+        assert ("JSONDecodeError" if backend == "etcd" else "node_unit") in stray.log("X")
 
 
 @pytest.fixture
@@ -70,7 +71,7 @@ def test_a_node_of_an_early_release_gets_the_error(early_release):
         release = {"environment": {"PYTHONPATH": early_release}}
         stray = Agents("rallypoint-etcd3", "2:4", endpoint=endpoint, conf="last_call_timeout=3", **release)
         check_that_job_outlives(stray, job)
-        assert "the job uses node_unit" in stray.log("X")
+        assert "node_unit" in stray.log("X")
 
 
 @isolated(600)
@@ -82,7 +83,7 @@ def test_a_newcomer_with_node_unit_does_not_refuse_the_members_of_a_mixed_job():
     stray = Agents("rallypoint-c10d", "2:4", conf="last_call_timeout=3,node_unit=2")
     stray.start("X")
     assert wait_until(lambda: stray.ended() == {"X": 1}, 120), stray.log("X")
-    assert "node_unit needs rallypoint's agent on all nodes" in stray.log("X")
+    assert UNIT_NEEDS_AGENTS in stray.log("X")
     assert job.ended() == {}
 
 

@@ -122,7 +122,7 @@ def test_a_disk_that_hangs_holds_up_neither_an_event_nor_the_exit(tmp_path, monk
         file.append("alive", time.monotonic(), {})
     opened.get(timeout=60)
     file.close()
-    assert ["the disk does not answer" in line for line in warnings] == [True]
+    assert [str(file.path) in line for line in warnings] == [True]
     released.put(None)
     monkeypatch.setattr(history_file, "CLOSE_TIMEOUT_S", 60)
     file.close()

@@ -1,6 +1,7 @@
 """How a job ends, who may exit with 0, and the seam to PyTorch's launcher."""
 
 import os
+import re
 from functools import partial, wraps
 from unittest import mock
 
@@ -46,7 +47,7 @@ def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backen
     job.add_standby("B2")
     (job.path / "saving-A").unlink()
     job.ends(A=0, B2=1)
-    job.says("B2", "this node had finished its part before this launch")
+    job.says("B2", "this node had finished its part")
 
 
 @isolated(300)
@@ -56,7 +57,7 @@ def test_the_next_command_of_a_script_does_not_join_the_running_job(backend):
     job.command.append("--evaluate")
     job.start("B2")
     job.ends(B2=1)
-    job.says("B2", "a job with another command is running under this id")
+    job.says("B2", "a job with another command is running")
     job.says("B2", "(--evaluate)")
     job.start("C")  # On a host of its own, a node may have its own arguments.
     job.trains("AC").finishes("AC")
@@ -71,10 +72,10 @@ def test_another_program_or_slurm_step_disturbs_no_running_job_and_does_not_exit
     job.command = ["true"]
     job.start("C")
     job.ends(C=1)
-    job.says("C", "a job with another command is running under this id")
+    job.says("C", "a job with another command is running")
     job.finishes("A")
     job.ends(B=1)
-    job.says("B", "it ran in another Slurm job or step")
+    job.says("B", "it ran in another Slurm job")
 
 
 @isolated(300)
@@ -102,7 +103,7 @@ def test_only_a_late_node_of_the_same_job_exits_with_0_without_work(backend):
     job.ends(B=0, C=0, D=0, E=1, F=1)
     assert {event.node for event in job.events("finished")} == set("ACD")
     job.says("E", "it ran in another Slurm job")
-    job.says("F", "it ran another command. Give this job its own --rdzv-id")
+    job.until(lambda: re.search("it ran another command.*--rdzv-id", job.log("F")))
 
 
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3"])

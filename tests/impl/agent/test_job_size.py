@@ -107,7 +107,7 @@ def test_a_huge_maximum_only_gets_a_warning(backend):
     with SimulatedCluster(JobSpec(backend, 1, 100_000)) as cluster:
         cluster.start_node("A")
         assert cluster.wait_until(cluster.training_nodes, 120), cluster.timeline()
-        assert sum("--nnodes allows 100,000 nodes" in line.text for line in cluster.world.warnings) == 1
+        assert sum("--nnodes" in line.text and "100,000" in line.text for line in cluster.world.warnings) == 1
 
 
 def test_the_manual_states_these_limits():

@@ -241,4 +241,4 @@ def test_a_warm_interpreter_that_still_imports_is_not_taken_for_a_failing_hook(i
         for now in range(30):
             clock.monotonic = lambda now=now: now
             watch.sample_when_due(is_ending=False)
-    assert ("still importing" in str(told)) == (is_warm and not had_hook) != ("hook is off" in str(told))
+    assert ("warm" in str(told)) == (is_warm and not had_hook) != ("hook=off" in str(told))

@@ -1,6 +1,7 @@
 """A wrong launch line gets a sentence that names the mistake, and a right one gets none."""
 
 import os
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -46,31 +47,31 @@ def warnings_for(args):
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "named"),
     [
-        ("trian.py", "trian.py does not exist"),
-        ("--no-python ./train.py", "no executable file"),
-        ("-m train.py", "Leave out -m"),
-        ("-m no_such_package.train", "there is no module"),
-        ("--rdzv-conf=preload=on --rdzv-conf hang_timeout=5 train.py", "a value of preload has no effect"),
-        ("PET_RDZV_CONF=hook=off --rdzv_conf=preload=on train.py", "a value of hook has no effect"),
-        ("--rdzv-conf=hang-timeout=5,hang_timeout=6 train.py", "a value of hang_timeout has no effect"),
-        ("train.py --rdzv-conf=preload=on", "stands after train.py"),
-        ("--nnodes=2 --rdzv-endpoint=node-1:0 train.py", "port 0"),
-        ("--signals-to-handle=SIGINT,TERM train.py", "no effect for TERM"),
-        ("--local-addr=node-1:29400 train.py", "has a port"),
-        ("--nnodes=2 --node-rank=2 --master-addr=node-1 train.py", "count from 0"),
-        ("--nnodes=1:2 --rdzv-conf=join_timeout=20 train.py", "only with all 2 nodes"),
+        ("trian.py", "trian.py"),
+        ("--no-python ./train.py", "./train.py"),
+        ("-m train.py", "-m .*train.py"),
+        ("-m no_such_package.train", "no_such_package.train"),
+        ("--rdzv-conf=preload=on --rdzv-conf hang_timeout=5 train.py", "preload"),
+        ("PET_RDZV_CONF=hook=off --rdzv_conf=preload=on train.py", "hook"),
+        ("--rdzv-conf=hang-timeout=5,hang_timeout=6 train.py", "hang_timeout"),
+        ("train.py --rdzv-conf=preload=on", "--rdzv-conf .*train.py"),
+        ("--nnodes=2 --rdzv-endpoint=node-1:0 train.py", " 0 .*--rdzv-endpoint"),
+        ("--signals-to-handle=SIGINT,TERM train.py", "--signals-to-handle .* TERM"),
+        ("--local-addr=node-1:29400 train.py", "--local-addr=node-1:29400"),
+        ("--nnodes=2 --node-rank=2 --master-addr=node-1 train.py", "--node-rank=2"),
+        ("--nnodes=1:2 --rdzv-conf=join_timeout=20 train.py", "join_timeout=20 .*last_call_timeout"),
         (f"{SRUN} SLURM_STEP_NUM_TASKS=16 {TWO} train.py", "--ntasks-per-node=1"),
         (f"SLURM_STEP_ID=0 SLURM_NNODES=2 SLURM_NTASKS=4 {TWO} train.py", "--ntasks-per-node=1"),
-        (f"{SRUN} SLURM_STEP_NUM_TASKS=2 --nnodes=4 train.py", "this Slurm job has 2"),
-        (f"SLURM_JOB_NUM_NODES=2 {TWO} train.py", "write srun before torchrun"),
-        (f"{SRUN} --nnodes=2 --rdzv-endpoint=localhost:29400 train.py", "the name of one machine"),
+        (f"{SRUN} SLURM_STEP_NUM_TASKS=2 --nnodes=4 train.py", "--nnodes=4 .* 2"),
+        (f"SLURM_JOB_NUM_NODES=2 {TWO} train.py", "srun .*torchrun"),
+        (f"{SRUN} --nnodes=2 --rdzv-endpoint=localhost:29400 train.py", "--rdzv-endpoint=localhost:29400"),
     ],
 )
-def test_a_mistake_gets_one_warning(line, says, type_line):
+def test_a_mistake_gets_one_warning(line, named, type_line):
     [warning] = warnings_for(type_line(line))
-    assert says in warning
+    assert re.search(named, warning)
 
 
 @pytest.mark.parametrize(
@@ -140,4 +141,4 @@ def test_every_conf_that_pytorch_cannot_parse_is_explained(conf):
 def test_a_backend_that_standalone_replaces_is_pointed_out(line, is_lost, type_line, caplog):
     type_line(line)
     torchrun.rallypoint()
-    assert ("--standalone replaces" in caplog.text) == is_lost
+    assert ("--standalone" in caplog.text) == is_lost

@@ -34,7 +34,7 @@ def test_a_newcomer_waits_for_a_checkpoint_on_another_node_but_not_for_a_log():
     job = ScriptJob(C10D, "2:3", conf="last_call_timeout=1").runs(script, "AB")
     job.hears("writing", 2)
     job.start("C")
-    job.says("A", "write a checkpoint, for up to")
+    job.says("A", "a new node waits while workers on")
     assert not wait_until(lambda: "sent SIGTERM" in job.logs(), 3)
     job.touch("saved")
     job.hears("writing", 3, round=2)

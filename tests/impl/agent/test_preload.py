@@ -66,12 +66,11 @@ def test_a_warm_worker_behaves_like_a_cold_one(program):
         outputs = [file.read_text() for file in job.path.glob("logs/**/stdout.log")]
         results.append(repr([outputs, *(worker["seen"] for worker in workers)]).replace(str(job.path), "."))
     assert results[0] == results[1]
-    assert "have read SETTING before the script set it" in job.log("A")
+    assert re.search("rallypoint: .*SETTING", job.log("A"))
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"),
-    [("script", ""), ("module", "torch.py has changed"), ("hiding", "random is new"), ("death", "interpreter is gone")],
+    ("change", "reason"), [("script", ""), ("module", "torch.py"), ("hiding", "random"), ("death", "exit code")]
 )
 @isolated(120)
 def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
@@ -90,15 +89,15 @@ def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
     os.kill(first["pid"], signal.SIGKILL)
     (second,) = job.hears("edited", round=2, is_warm=not reason)
     assert (second["seen"]["version"] == 22, second["number"] == 7) == (change == "module", change == "hiding")
-    assert reason in job.log("A")
+    assert bool(re.search(f"starts cold: .*{reason}", job.log("A"))) == bool(reason)
 
 
 @pytest.mark.parametrize(
     ("torch", "reason"),
     [
-        (f"{TORCH}os.environ._data[b'RANK']", "it raises KeyError"),
-        (f"{TORCH}os.getenv('RANK')", "it uses RANK"),
-        (f"{TORCH}class cuda: is_initialized = lambda: True", "it initializes a device"),
+        (f"{TORCH}os.environ._data[b'RANK']", "KeyError"),
+        (f"{TORCH}os.getenv('RANK')", "RANK"),
+        (f"{TORCH}class cuda: is_initialized = lambda: True", "device"),
     ],
     ids=["failure", "rank", "device"],
 )
@@ -106,7 +105,7 @@ def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
 def test_a_doubtful_import_makes_the_worker_start_cold(torch, reason):
     job = job_with(torch=torch).runs(SCRIPT, "A")
     job.hears("started", is_warm=False)
-    assert f"rank 0 starts cold: preloading ends at `import torch` ({reason}" in job.log("A")
+    assert re.search(f"rank 0 starts cold: preloading ends at `import torch` .*{reason}", job.log("A"))
     assert "starts warm" not in job.log("A")
 
 
@@ -129,7 +128,7 @@ def test_an_import_that_copies_the_environment_sees_the_right_rank(statement, ra
     job = job_with("--nproc-per-node=2", torch=f"{TORCH}{statement}")
     job.runs(f"from torch import SEEN; say('started', seen=int({rank} or 7))", "A")
     assert sorted(worker["seen"] for worker in job.hears("started", 2)) == [0, 1]
-    assert "RANK, which only the round sets" in job.log("A")
+    assert re.search(r"starts cold: .*\bRANK", job.log("A"))
 
 
 @isolated(120)
@@ -154,7 +153,7 @@ def test_a_worker_warns_of_one_variable_at_most_and_not_of_a_restored_one():
     """
     job = job_with(torch=f"{TORCH}os.getenv('OTHER'); list(os.environ.items())").runs(script, "A")
     job.hears("started")
-    assert re.findall(r"have read (\w+) before", job.log("A")) == ["SETTING"]
+    assert re.findall("rallypoint: .*(SETTING|OTHER)", job.log("A")) == ["SETTING"]
 
 
 @isolated(120)

@@ -72,7 +72,7 @@ def test_only_installed_libraries_are_preloaded():
     modules = restart(job.runs(script("import first, uses_own", "uses_own.SEEN"), "A"))
     assert modules & {"first", "uses_own", "beside", "last"} == {"first"}
     assert not (job.path / "ran-early").exists()
-    assert "preloading ends at `import uses_own` (beside is no installed library)" in job.log("A")
+    assert "preloading ends at `import uses_own` (beside " in job.log("A")
 
 
 @pytest.mark.ci

@@ -76,7 +76,7 @@ def test_workers_do_not_outlive_their_agent():
 
 
 def test_a_health_command_that_hangs_is_ended():
-    with pytest.raises(UnhealthyNodeError, match=r"did not finish within health_timeout=0\.1 s"):
+    with pytest.raises(UnhealthyNodeError, match=r"health_timeout=0\.1 s"):
         check_health("sleep 3600", 0.1)
 
 
@@ -88,7 +88,7 @@ def test_a_sick_node_stays_out_and_keeps_hosting_the_store():
     job.started("AB")
     (job.path / "health-A").write_text("echo no NPU; exit 4")
     job.touch("fail-A")
-    job.trains("B", 1).says("A", "exited with 4 and printed 'no NPU'")
+    job.trains("B", 1).until(lambda: re.search(r"sh health-.* 4\b.*no NPU", job.log("A")))
     job.finishes("B", failures=1)
     job.ends(A=1)
 

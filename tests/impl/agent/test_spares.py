@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from contextlib import closing
@@ -96,11 +97,11 @@ def test_a_spare_that_does_not_fit_is_ended_and_not_used(problem):
         ("site-packages/middle.py", GENERATE_AS_OLD_TORCH, ""),
         ("site-packages/middle.py", "try: import missing\nexcept ImportError: pass", ""),
         ("site-packages/middle.py", "import importlib.util; importlib.util.find_spec('mine')", ""),
-        ("site-packages/middle.py", "assert b'RANK' in os.environ._data", "it raises Assert"),
-        ("site-packages/middle.py", "try: os.getenv('RANK')\nexcept BaseException: pass", "it uses RANK"),
-        ("site-packages/middle.py", "try: import mine\nexcept BaseException: pass", "mine is no installed library"),
-        ("site-packages/middle.py", "torch.cuda.is_used = True", "it initializes a device"),
-        ("source/middle.py", "", "middle is no installed library"),
+        ("site-packages/middle.py", "assert b'RANK' in os.environ._data", "AssertionError"),
+        ("site-packages/middle.py", "try: os.getenv('RANK')\nexcept BaseException: pass", "RANK"),
+        ("site-packages/middle.py", "try: import mine\nexcept BaseException: pass", "mine"),
+        ("site-packages/middle.py", "torch.cuda.is_used = True", "device"),
+        ("source/middle.py", "", "middle"),
     ],
 )
 @in_own_process
@@ -111,7 +112,7 @@ def test_preloading_ends_at_the_first_library_that_is_left_out_and_the_log_says_
     words = [sys.executable, "job/train.py"]
     with keep_script_spare(words) as spares:
         assert run_worker(words, spares).preloaded == (["first"] if reason else ["first", "middle", "last"])
-    assert (f"preloading ends at `import middle` ({reason}" if reason else "job/train.py:4") in read_log()
+    assert re.search(f"preloading ends at `import middle` .*{reason}" if reason else "job/train.py:4", read_log())
 
 
 @pytest.mark.ci
@@ -136,7 +137,7 @@ def test_a_spare_never_initializes_a_device_and_its_worker_can():
         assert not list(Path().glob("device-*"))
         assert run_worker(words, spares).preloaded == ["first"]
     assert list(Path().glob("device-*"))
-    assert "it initializes a device" in read_log()
+    assert re.search("preloading ends at `import last` .*device", read_log())
 
 
 @pytest.mark.ci
@@ -175,4 +176,4 @@ def test_an_edited_script_starts_warm_only_if_it_begins_with_the_same_imports(pa
         spares.refill()
         write_file(path, f"import os; os.environ['SETTING'] = '1'\n{read_file(path)}")
         assert spares.take(0, words, {**os.environ, **ROUND}, [1, 2]) is None
-    assert "the script no longer begins with" in read_log()
+    assert re.search("starts cold: .*imports", read_log())

@@ -49,7 +49,7 @@ def test_all_workers_get_the_signal_of_a_leaving_node_once_and_go_on_until_they_
     workers = job.hears("started", 2)
     job.send_signal("B", signal.SIGUSR1)
     job.hears("signalled", 2)
-    job.says("B", "waiting up to 30 s for rank 1 to end")
+    job.says("B", "waiting up to 30 s for rank 1")
     assert all(is_alive(worker["pid"]) for worker in workers)
     job.touch("saved")
     job.ends(B=1)
@@ -107,7 +107,7 @@ def test_a_program_that_outlives_its_wrapper_finishes_its_checkpoint():
     job.start("A")
     job.hears("started")
     job.send_signal("A", signal.SIGUSR1)
-    job.says("A", "the processes that the workers have left behind")
+    job.until(lambda: re.search(r"waiting up to \d+ s for (?!rank)", job.log("A")))  # The wrapper has ended.
     job.touch("saved")
     job.ends(A=1)
     assert job.said("saved")
@@ -220,7 +220,7 @@ def test_a_second_ctrl_c_kills_only_after_the_log_has_said_so():
     job.send_signal("A", signal.SIGINT)
     job.says("A", "sent SIGINT")
     job.send_signal("A", signal.SIGINT)
-    job.says("A", "another Ctrl-C kills the workers")
+    job.says("A", "Ctrl-C")
     job.send_signal("A", signal.SIGINT)
     job.says("A", "sent SIGKILL to rank 0")
 

@@ -24,7 +24,8 @@ def test_a_quoted_timeout_wins_over_the_one_that_torchrun_adds(backend):
 
 def test_an_option_of_another_backend_warns(backend, caplog):
     parse("use_libuv=1,is_host=0,protocol=http", backend)
-    assert caplog.text.count("has no effect") == 2
+    assert [record.levelname for record in caplog.records if record.module == "options"] == ["WARNING"] * 2
+    assert "use_libuv" in caplog.text
 
 
 @pytest.mark.parametrize(

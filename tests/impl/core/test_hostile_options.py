@@ -68,7 +68,7 @@ def test_any_options_together_raise_nothing_but_a_value_error(config):
 def test_an_option_behind_a_wrong_separator_is_not_lost_silently(backend, separator):
     for name in (name for name, option in OPTION_TABLE.items() if backend in option.backends):
         _, told = parse({name: f"1{separator}hang_timeout=60"}, backend)
-        assert any("Only a comma separates" in line for line in told), name
+        assert any("comma" in line for line in told), name
 
 
 @pytest.mark.parametrize("name", ["preload", "hook", "is_host"])

@@ -25,7 +25,9 @@ def test_there_is_room_for_1024_nodes_of_8_workers(monkeypatch, caplog, hard, ho
 
 def test_a_hard_limit_that_is_too_low_is_used_up_and_named(monkeypatch, caplog):
     assert soft_limit_after(monkeypatch, 1024, 4096, 1024, True) == 4096
-    assert "allowed only 4096: raise the hard limit to 26824 (ulimit -Hn" in caplog.text
+    wanted = soft_limit_after(monkeypatch, 1024, resource.RLIM_INFINITY, 1024, True)
+    [warning] = [record.getMessage() for record in caplog.records if record.module == "open_files"]
+    assert all(fact in warning for fact in ("4096", str(wanted), "ulimit -Hn")), warning
 
 
 def test_a_small_job_keeps_the_limit_that_its_workers_inherit(monkeypatch, caplog):

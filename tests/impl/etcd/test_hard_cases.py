@@ -167,7 +167,7 @@ def test_a_version_of_the_same_number_is_another_one() -> None:
     )
     mine = machine.membership_status(rules, Worker("mine", machine.MEMBER, version=5, rank=0, world=1), text, keys)
     assert mine.stale
-    assert "another one of this number" in mine.reason
+    assert "version 5" in mine.reason
 
 
 @pytest.mark.parametrize("bound", [1.0, "1", True, None])

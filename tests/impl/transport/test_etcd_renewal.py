@@ -90,7 +90,7 @@ def test_the_last_usable_files_stand_in_for_a_broken_one(connect, tmp_path, capl
         write(tmp_path, {name: files[name][:length]})
     reconnect(client)
     reconnect(client)
-    assert caplog.text.count("going on with the previous certificates") == 1
+    assert [record.levelname for record in caplog.records if record.module == "credentials"] == ["WARNING"]
 
 
 def test_a_certificate_is_used_once_its_key_is_there(connect, tmp_path):
