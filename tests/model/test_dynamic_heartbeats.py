@@ -22,8 +22,8 @@ def test_only_a_listed_node_of_a_run_without_legacy_nodes_follows_the_leader(nod
     ("node", "holder", "unchanged_ticks", "leads"),
     [
         ("a", "a", 0, True),
-        ("b", "a", heartbeats.LEASE_TICKS - 0.1, False),
-        ("b", "a", heartbeats.LEASE_TICKS + 0.1, True),
+        ("b", "a", 1.2, False),
+        ("b", "a", 1.9, True),
         ("b", "", 0, True),
         ("b", "gone", 0, True),
         ("gone", "gone", 9, False),
@@ -63,6 +63,7 @@ def test_reads_are_paced_by_the_size_of_the_run_and_the_speed_of_the_store():
     usual = heartbeats.read_pause(2, 0.001, TTL)
     assert 0 < usual < heartbeats.read_pause(1000, 0.001, TTL)
     assert usual < heartbeats.read_pause(2, 0.1, TTL)
+    assert heartbeats.read_pause(2, 5, TTL) <= TTL / 3
 
 
 def first_loss(last_beat, skew, takeover, in_contact_since):
@@ -88,8 +89,8 @@ def test_clock_skew_moves_a_loss_by_one_tick_at_most(skew, last_beat):
 
 
 @given(st.floats(-1000, 1000))
-def test_a_new_leader_gives_everyone_time_for_two_heartbeats_and_a_whole_ttl_after_an_outage(skew):
-    assert first_loss(-100, skew, 0, -100) >= 2 * TICK - 1e-6
+def test_a_new_leader_gives_everyone_half_a_ttl_and_a_whole_one_after_an_outage(skew):
+    assert first_loss(-100, skew, 0, -100) >= TTL / 2 - 1e-6
     assert first_loss(-100, skew, 0, 0) >= TTL - 1e-6
 
 
