@@ -56,7 +56,7 @@ WHOLLY_CI = re.compile(r"^pytestmark = \[?pytest\.mark\.ci\b", re.MULTILINE)
 LISTED_RULES = re.compile(r"sampled_from\(\[Rule\(.*")
 """In the statistics of a state machine, hypothesis spells out all rules in lines of thousands of characters."""
 left_out: dict[str, Counter[str]] = {"tests": Counter(), "whole files": Counter()}  # by folder
-RUN = "quick" if "ci" in TOO_LONG else "ci"
+RUN = "quick" if "ci" in TOO_LONG else "ci" if TOO_LONG else "slow"
 
 # hypothesis mixes the literals of all imported modules into its examples. With a fixed seed, these would still depend
 # on the tests that the same process has run before. And each process would spend seconds on parsing those modules.
