@@ -22,10 +22,10 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
-from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import replay_handlers
+from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.results import Result, Violation, describe_count
 from rallypoint.testing.run import replay

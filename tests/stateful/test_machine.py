@@ -18,7 +18,6 @@ from rallypoint.testing.campaign import search
 from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.etcd import Etcd, EtcdMonitor, ends_long_poll
-from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.monitor import CallError
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
 from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS
@@ -26,6 +25,7 @@ from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import COUNTED
 from rallypoint.testing.handlers.servers import OwnEtcd, RunningEtcd
 from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget, Session
+from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.schedule import Method, Schedule
 from rallypoint.testing.schedule_reader import load_schedule

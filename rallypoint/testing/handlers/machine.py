@@ -182,7 +182,7 @@ class RendezvousMachine(RuleBasedStateMachine):
 
     @invariant()
     def zero_promises_are_broken(self) -> None:
-        """Rounds form in time, calls raise only what is documented, and so on. ``invariants.py`` has the list.
+        """Rounds form in time, calls raise only what is documented, and so on. The manual has the list.
 
         hypothesis checks in alphabetical order, so this speaks only if the invariants above have found nothing.
         """

@@ -8,8 +8,8 @@ from typing import Any, ClassVar, NamedTuple
 from rallypoint.live.traces.ranks import find_rank_violations
 from rallypoint.live.traces.record import Met
 from rallypoint.testing.cluster import JobSpec
-from rallypoint.testing.handlers.invariants import DEFINITIONS, EXCUSES, Observation, Observations
 from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.invariants.promises.handlers import DEFINITIONS, EXCUSES, Observation, Observations
 from rallypoint.testing.schedule import Method
 
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"

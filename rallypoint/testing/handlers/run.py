@@ -12,11 +12,11 @@ from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.handlers.backend_calls import find_deviation
 from rallypoint.testing.handlers.cluster import HandlerCluster
-from rallypoint.testing.handlers.invariants import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.invariants.history import History, Incident, Node
 from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
+from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import (

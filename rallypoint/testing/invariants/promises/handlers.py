@@ -1,7 +1,7 @@
 """What bare handlers must do.
 
-Most of it depends on what the store holds at one moment. So ``monitor.py`` compares at that moment and records an
-``Observation``, and the invariants are about those.
+Most of it depends on what the store holds at one moment. So ``handlers/monitor.py`` compares at that moment and records
+an ``Observation``, and the invariants are about those.
 """
 
 from __future__ import annotations
