@@ -221,7 +221,7 @@ def test_a_closed_pipe_ends_the_command_quietly(tmp_path: Path, flush: bool) -> 
 
 @pytest.mark.ci
 def test_a_dash_is_the_standard_output(shell: Shell) -> None:
-    """It has the file and nothing else, so that another program can read it."""
+    """Stdout gets only the JSON or SVG, so that another program can parse it. Messages go to stderr."""
     ran = shell.run("explore", "closing-upstream", "--json", "-")
     assert json.loads(ran.stdout)["as_expected"]
     assert "every search as expected" in ran.stderr
@@ -233,7 +233,7 @@ def test_a_dash_is_the_standard_output(shell: Shell) -> None:
 
 @pytest.mark.parametrize("arguments", [["--help"], ["doctor", "--endpoint", "localhost:1"]])
 @pytest.mark.ci
-def test_a_full_disk_is_one_line(shell: Shell, arguments: list[str]) -> None:
+def test_a_full_disk_gives_a_one_line_error(shell: Shell, arguments: list[str]) -> None:
     more = without_torch(shell)
     environment = {**os.environ, **more, "TMPDIR": str(shell.folder / "tmp"), MARK: shell.mark}
     with open("/dev/full", "w") as full:

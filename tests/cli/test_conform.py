@@ -162,7 +162,7 @@ def test_an_import_error_is_described_in_the_chosen_language_and_without_paths()
     assert Words("zh").reason(odd.text).endswith("不存在 (ImportError: cannot import name '_x' from 'm')")
 
 
-def test_a_torch_npu_that_stands_apart_is_in_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_separately_installed_torch_npu_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "torch_npu").mkdir()
     (tmp_path / "torch_npu" / "__init__.py").touch()
     (tmp_path / "torch_npu-2.9.0.dist-info").mkdir()
@@ -252,7 +252,7 @@ LOADED: dict[str, Any] = {
 ENDED_A: dict[str, Any] = {"kind": "ended", "test": "m.C.test_a", "outcome": "ok", "seconds": 1.0}
 
 
-def test_findings_that_break_off_are_no_pass() -> None:
+def test_a_test_run_that_is_cut_short_does_not_pass() -> None:
     lines = [LOADED, {"kind": "started", "test": "m.C.test_a"}, ENDED_A, {"kind": "started", "test": "m.C.test_b"}]
     result = judged(EMPTY, lines, "ended after 400 s")
     assert [one.outcome for one in result.outcomes] == ["ok", "error", "not run"]

@@ -77,7 +77,7 @@ def test_a_complete_record_lists_six_apis_and_concludes():
         (report_of(TEST_BUG_OUTCOME), "EtcdRendezvousHandler", "failed", "失败"),
     ],
 )
-def test_a_test_that_did_not_pass_reads_so(report, api, status, chinese):
+def test_the_record_marks_missing_skipped_and_failed_tests(report, api, status, chinese):
     assert not report.holds
     assert f"| **`{api}`** |  | **{status}** |" in english(report)
     assert "Not verified." in english(report)

@@ -101,7 +101,7 @@ def test_random_walks_say_what_they_sampled(capsys: pytest.CaptureFixture[str], 
     assert 0 < found["states"] <= found["steps"] + 1
 
 
-def test_a_walk_that_breaks_what_nobody_expects_is_a_surprise(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unexpected_violation_in_a_random_walk_fails_the_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert "NoFatalRace" in explore(capsys, FAILING, "--random", "200")
     assert f"violated, or cut off: {FAILING}" in explore(capsys, FAILING, "--random", "200", "--all-invariants", code=1)
 
@@ -125,7 +125,7 @@ def test_the_register_is_bounded_too(capsys: pytest.CaptureFixture[str], monkeyp
     ("name", "violated"), [("reach-final", "NeverFinal"), ("dead-participant-upstream", "EventuallyFree")]
 )
 @pytest.mark.ci
-def test_what_is_to_be_violated_is_shown_and_survives_other_numbers(
+def test_an_expected_violation_is_shown_and_still_found_with_an_overridden_constant(
     name: str, violated: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     shown = explore(capsys, name, "--svg", tmp_path / "run.svg")

@@ -110,7 +110,7 @@ def test_an_optional_feature_is_one_line_only_if_no_part_of_it_is_installed() ->
 
 
 @pytest.mark.ci
-def test_what_only_an_option_needs_is_absent_not_missing() -> None:
+def test_a_missing_optional_dependency_is_no_failure() -> None:
     (condition,) = examine([Probe("npu", missing, only_for="NPU workers")])
     assert condition.todo == missing().todo
     assert condition.verdict is Verdict.ABSENT

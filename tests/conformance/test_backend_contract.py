@@ -140,7 +140,7 @@ def test_the_store_of_a_backend_waits_for_a_key(side: Side, endpoint: str) -> No
     params = parameters(endpoint)
     _, waiting = side.backend.create_backend(params)
     _, setting = side.backend.create_backend(params)
-    # The directory exists, and the key comes late: the wait that PyTorch can miss is another one (S-G).
+    # Create the directory first, so that PyTorch's store does not miss the write (defect S-G).
     setting.set(f"before-{params.run_id}", "x")
     got: list[bytes] = []
     reader = threading.Thread(target=lambda: got.append(waiting.get(f"late-{params.run_id}")), daemon=True)

@@ -129,7 +129,7 @@ class Trainer:
             sys.exit(1)
 
     def checkpoint(self, who):
-        """Our agent would know a function with the name ``save`` for what it is."""
+        """This is not named ``save``, because our agent recognizes a save by that function name."""
         Path("save-has-begun").touch()
         if self.case["save"] == "to a file":
             write_slowly("model")

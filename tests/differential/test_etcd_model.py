@@ -114,7 +114,7 @@ class EtcdMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.store.nodes)
     @rule(data=st.data(), value=VALUES, ttl=TTLS)
     def change_what_is_there(self, data: st.DataObject, value: str, ttl: float | None) -> None:
-        """Compared with what is there, so that it mostly succeeds."""
+        """Compare against a key's current value or index, so that most of these writes succeed."""
         key, node = data.draw(st.sampled_from(self.store.nodes))
         if node.value:
             self.both(model.Cas(key, node.value, value, ttl))

@@ -252,7 +252,7 @@ def test_the_python_of_a_page_runs(page: Path, endpoint: str) -> None:
 
 @pytest.fixture
 def own_ports() -> dict[str, str]:
-    """For a page's own etcd: its first words, with ports that are free here; and where it is then."""
+    """Return the text replacements that move a page's etcd command and its endpoint to free ports."""
     with find_free_port() as client, find_free_port() as peer:
         urls = [f"http://localhost:{one.getsockname()[1]}" for one in (client, peer)]
     told = f"--listen-client-urls {urls[0]} --advertise-client-urls {urls[0]} --listen-peer-urls {urls[1]}"

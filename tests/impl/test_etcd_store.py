@@ -279,7 +279,7 @@ def test_an_etcd_without_v2_is_named() -> None:
         server.stop()
 
 
-def test_what_nobody_will_write_is_awaited_no_longer(etcd_store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wait_is_aborted_when_the_round_ends(etcd_store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([False, True])
     monkeypatch.setattr(rallypoint.impl.etcd_store, "LOOK", 0.1)
     etcd_store.should_abort = lambda: next(answers)

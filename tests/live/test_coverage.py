@@ -39,7 +39,7 @@ def recorded(rules: Rules) -> History:
 def test_a_recorded_run_adds_its_kinds() -> None:
     coverage = Coverage()
     coverage.add_histories(Rules(1, 2), [recorded(Rules(1, 2))])
-    assert coverage.kinds["Create > read"] == 1  # its own success stands in its way
+    assert coverage.kinds["Create > read"] == 1  # The retry fails because the first write succeeded.
     assert coverage.kinds["LastCallOver > freeze"] == 1
     assert coverage.kinds["Confirm > member"] == 1
     assert not [kind for kind in coverage.kinds if kind.startswith("Deadline")]
@@ -72,7 +72,7 @@ def test_runs_add_up() -> None:
     assert one.share() == 0.4
 
 
-def test_a_table_survives_its_file(tmp_path: Path) -> None:
+def test_coverage_is_saved_and_loaded_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "table.json"
     one = Coverage({"x": Row(10, 4, {"WakeEarly": 2}, 1)}, Counter({"A": 3}), {"A", "B"})
     assert Coverage.load(path) == Coverage()

@@ -254,7 +254,7 @@ def test_a_lost_reply_comes_back_as_the_same_request(
         again = gate.await_request()
         assert (purpose_of(again.exchange), again.exchange.form) == (takes_a_place, held.exchange.form)
         again.release()
-        assert gate.await_reply(again) == 412  # compare failed: its own success stands in the way
+        assert gate.await_reply(again) == 412  # The comparison fails because the first write succeeded.
         http.call("PUT", held.exchange.key, {"value": '{"status": "closed"}'}, time.monotonic() + 10)
         gate.hand_to(HeldRequest.release)
         assert isinstance(doing.done(), RendezvousClosedError)

@@ -134,7 +134,7 @@ def test_planted_faults_are_differences(plant: str, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.ci
-def test_a_worker_that_does_not_notice_time_is_a_difference(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_ignores_the_fake_clock_deviates_from_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rallypoint.live.model_walks.stepped_node.IMPL", "no such module")  # the real clock
     result = walks.run_walks({"other-minimum": CONFIGS["other-minimum"]}, 30)
     assert result.verdict == VIOLATED
@@ -166,7 +166,7 @@ def test_a_difference_is_replayed_from_its_file(tmp_path: Path, capsys: pytest.C
     assert "holds: 1 walk," in capsys.readouterr().out
 
 
-def test_a_walk_that_the_seed_does_not_draw(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_refuses_a_walk_number_out_of_range(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "walk.json").write_text('{"walk": "other-minimum/100000", "seed": 1}')
     assert main(["replay", str(tmp_path / "walk.json")]) == 2
     assert "this seed generates fewer walks" in capsys.readouterr().err

@@ -70,7 +70,7 @@ def members_are_listed_by_rank(first: int) -> None:
 
 
 def a_round_ends_with_its_last_participant(size: int, gone: int, number: int) -> None:
-    """Until then, the remaining nodes keep their ranks and the round keeps its size."""
+    """Until the last participant leaves, the remaining nodes keep their ranks and the round keeps its size."""
     ranked = tuple((name, rank) for rank, name in enumerate(NAMES[:size]))
     before = Document(number, True, participants=ranked, beating=NAMES[:size], size=size)
     rest = before._replace(participants=ranked[gone:], beating=NAMES[gone:size])

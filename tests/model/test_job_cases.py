@@ -58,7 +58,7 @@ def test_a_new_job_starts_only_if_all_its_nodes_came_after_the_last_one():
     assert (record.job_id, record.round, record.restarts) == ("new", 6, 0)
 
 
-def test_one_witness_is_enough_for_a_job_that_has_died_out():
+def test_a_new_job_starts_if_one_node_saw_the_last_one_dead_and_no_member_returns():
     assert plan(LAST, offer("a", predecessor="job"), offer("b")).record.job_id == "new"
     assert plan(LAST, offer("a", predecessor="job"), offer("b", known=LAST)).record.job_id == "job"
 

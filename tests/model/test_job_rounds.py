@@ -156,7 +156,7 @@ def test_a_leaving_member_never_restarts_regroups_or_reports_a_failure(phase, wo
 
 @pytest.mark.parametrize("probed", [None, 0, 1])
 @pytest.mark.parametrize("doubt", ["", "token"])
-def test_a_member_answers_a_doubt_and_a_question_for_itself(probed, doubt):
+def test_a_member_clears_the_doubt_token_and_only_its_own_probe(probed, doubt):
     record = RECORD._replace(probed=probed, doubt=doubt)
     while (action := node.decide(Rules(2, 3), Node("a", "round", 0), Observation(record))).kind == node.WRITE:
         assert action.record != record
@@ -168,7 +168,7 @@ def test_a_member_answers_a_doubt_and_a_question_for_itself(probed, doubt):
 @pytest.mark.parametrize("offer", ["none", "stopped", "running", "of another round"])
 @pytest.mark.parametrize("is_confirmed", [False, True])
 def test_a_round_follows_another_only_on_proof_of_a_stop(report, offer, is_confirmed):
-    """Without proof the plan is a doubt, which keeps its token."""
+    """Without proof that workers have stopped, the plan is to retry. An existing ``doubt`` token is kept."""
     offers = {
         "stopped": [returning(1)],
         "running": [returning(1, workers_running=True)],
@@ -201,7 +201,10 @@ def test_after_a_lost_store_the_members_carry_the_job_on(witnessed, has_member, 
 @pytest.mark.parametrize("second", ["a member", "a follower", "a latecomer"])
 @pytest.mark.parametrize("does_first_follow", [False, True])
 def test_a_new_job_begins_only_where_the_last_one_is_gone(phase, second, does_first_follow):
-    """One node that has seen a job without living nodes is enough. After an end, all must have come after it."""
+    """An interrupted job is gone if one node has found it dead and no member returns.
+
+    After a success, a new job begins only if all nodes have arrived since.
+    """
     other = returning(1) if second == "a member" else newcomer("y", predecessor="job" * (second == "a follower"))
     offers = [newcomer(predecessor="job" * does_first_follow), other]
     last = after(OVER._replace(phase=phase), stopped=() if phase == SUCCEEDED else (0,))

@@ -79,7 +79,7 @@ def test_a_member_exits_with_the_outcome_of_its_job(outcome, workers, was_broken
     "doubt", ["none", "predecessor", "came late", "other command", "finished before", "failed workers"]
 )
 def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, doubt):
-    """The record has the last word, unless it is that of a job which was over before this node's began."""
+    """The outcome in the job record takes precedence, unless the record belongs to an earlier job."""
     record = RECORD._replace(phase=phase)
     node = make_node(launch=Launch("r", ("other",)) if doubt == "other command" else LAUNCH)._replace(
         predecessor=record if doubt in ("predecessor", "came late") else Record(),

@@ -124,7 +124,10 @@ def test_healthy_workers_stop_for_a_lost_node_only_if_a_round_can_follow(rank, l
 @pytest.mark.parametrize("sequel", ["silence", "answer", "failure", "roll call", "end"])
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_a_neighbour_is_evicted_only_if_it_does_not_answer(rank, sign, sequel, is_slow):
-    """Failed workers are a second sign. A refused connection never proves that the neighbour's workers have stopped."""
+    """If its own workers fail too, the node does not wait for the answer.
+
+    A refused connection never proves that the neighbour's workers have stopped.
+    """
     slack_s, neighbour = 3.0 if is_slow else 0.0, MEMBERS[rank + 1]
     node = make_member(rank, link={"slack_s": slack_s, "had_outage": is_slow})
     play = play_member(rank, node, news=News(RUNNING, sign=sign)).run(do.UpdateRecord)
@@ -383,7 +386,7 @@ def test_a_fatal_exit_code_ends_the_job_of_its_own_round(moment, had_failed):
 @pytest.mark.parametrize("workers", [RUNNING, FAILED])
 @pytest.mark.parametrize("was_signalled", [False, True])
 def test_a_member_with_an_error_tells_the_others_if_it_can(kind, workers, was_signalled):
-    """If the store is lost, failed workers say more than the agent, unless they have only obeyed a signal."""
+    """The node reports its workers' failure instead of an unreachable store, unless the workers were signalled."""
     round = make_round(0, RECORD._replace(signal_time=5.0 * was_signalled), workers=workers, failure=CRASH)
     node = make_member()._replace(outage_since=START_TIME - 10 * LIMITS.join_s)
     play = Play(phases.Running(round, START_TIME), node, answers={do.ReadRecord: events.Failed(Problem(kind))})
@@ -396,7 +399,7 @@ def test_a_member_with_an_error_tells_the_others_if_it_can(kind, workers, was_si
 
 @pytest.mark.parametrize("was_lost", [False, True])
 def test_the_host_stays_after_a_success_only_if_a_heartbeat_was_lost(was_lost):
-    """That node may still have to read the outcome."""
+    """The node whose heartbeat was lost may still have to read the outcome from the store."""
     play = play_member(0, make_member(link={"hosts_store": True}), news=News(SUCCEEDED))
     play.script.reports = {"ticket-b": FINISHED, "ticket-c": FINISHED}
     play.script.living = WITHOUT_C if was_lost else MEMBER_IDS

@@ -302,7 +302,10 @@ def test_a_last_call_is_not_cut_short_for_the_record_of_a_job_that_has_died_out(
 @pytest.mark.parametrize("slack_s", [0.0, 1.0])
 @pytest.mark.parametrize("lists_every_node", [False, True])
 def test_a_regrouping_waits_for_members_and_gives_up_on_newcomers_in_time(absent, slack_s, lists_every_node):
-    """The workers' lifetime ends before either is due. Without a member, the workers would stop in any case."""
+    """The workers' lifetime ends in 10 s, and the node gives up on a newcomer before then.
+
+    It waits longer for a member, without which the workers would stop anyway.
+    """
     node = make_member(link={"slack_s": slack_s, "lists_every_node": lists_every_node})
     node = node._replace(renewed_at=START_TIME + 10 - LIMITS.outage_s)
     joined = frozenset(lease(rank, 1) for rank in range(2 if absent == "member" else 3))

@@ -266,7 +266,7 @@ def _read_source(item: pytest.Item) -> str:
 
 
 def _spread_variants(tests: Sequence[Text]) -> list[Text]:
-    """A test with many sets of parameters must not use up all turns. So each further set moves farther back."""
+    """Move the further cases of a parametrized test back in the order, so that they do not crowd out other tests."""
     seen: Counter[str] = Counter()
     first_places: dict[str, int] = {}
     places = {}

@@ -92,7 +92,7 @@ class _Switcher(ast.NodeTransformer):
         return node
 
     def _switch_case(self, case: ast.match_case) -> list[ast.match_case]:
-        """A pattern has no room for a switch. So a case with a mutated number is doubled, and the guards decide."""
+        """A pattern cannot call a switch, so add a mutated copy of the case and select one by ``if`` guards."""
         numbers = {node: self._changes.pop(node)[0] for node in ast.walk(case.pattern) if node in self._changes}
         self.generic_visit(case)
         cases = []

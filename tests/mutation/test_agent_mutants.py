@@ -45,7 +45,7 @@ def test_the_tests_kill_exactly_the_mutants_that_fail_them_alone(switched):
 
 @pytest.mark.parametrize(("slow_runs", "is_unusable"), [({0}, False), ({0, 2, 3}, True)])
 def test_a_busy_machine_kills_nothing(switched, tmp_path, slow_runs, is_unusable):
-    """The runs are: with the mutant, without it, with it and patiently, and without it."""
+    """Runs 0 and 2 have the mutant, and runs 1 and 3 do not. Run 2 is the retry with longer deadlines."""
     _, switches, function = switched
     runs = tmp_path / "runs"
     runs.touch()

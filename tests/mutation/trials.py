@@ -22,9 +22,9 @@ from switches import Switches
 
 TEST_TIMEOUT_S = 300
 PATIENCE = 3
-"""The deadlines are so many times as long when a failure is repeated. Only then does a failure count."""
+"""A failure counts only if it recurs with the deadlines multiplied by this factor."""
 CHEAP_CASE_S = 0.1
-"""Such a case tries its mutants one by one, because a failure can take a hundred times as long as a pass."""
+"""A case faster than this tries its mutants one by one, because a failure can take 100 times as long as a pass."""
 POLL_INTERVAL_S = 0.02
 
 
@@ -37,7 +37,7 @@ class Case(NamedTuple):
     reaches: Collection[int] | None = None
     """The mutants that it reaches, if that was recorded. Such a case is deterministic, and known to pass."""
     cpu_s: float = math.inf
-    """What it took when it was recorded."""
+    """The CPU time of the recorded run."""
     run_patiently: Callable[[], object] | None = None
     """If the test has a deadline of its own: the same test with one that is ``PATIENCE`` times as long."""
     timeout_s: float = TEST_TIMEOUT_S
@@ -54,11 +54,14 @@ class Outcome(NamedTuple):
     killed: Collection[int] = ()
     """The mutants that the last of these cases has killed."""
     is_unusable: bool = False
-    """Whether the last one has also failed without a mutant. Then it has killed nothing."""
+    """Whether the last case also fails without a mutant, so that its failure counts as no kill."""
 
 
 def try_cases(cases: Sequence[Case], living: Collection[int], switches: Switches) -> Iterator[Outcome]:
-    """The cases share one process up to a failure, and so its fixtures. None runs after the last mutant's death."""
+    """Run the cases in order and yield their outcomes. Stop early once all mutants are killed.
+
+    Cases share one process and its fixtures until one of them fails.
+    """
     living = set(living)
     while cases and living:
         passed = _count_passes(cases, living, switches)

@@ -126,7 +126,7 @@ def test_a_real_npu_that_cannot_be_used_is_one_line(
 
 
 @pytest.mark.ci
-def test_what_was_built_before_is_not_taken_for_the_systems(cann: Cann) -> None:
+def test_emulated_libraries_are_not_mistaken_for_system_libraries(cann: Cann) -> None:
     """Every process that runs on the emulation has our libraries on the linker's path."""
     if not cann.emulated:
         pytest.skip("not checked: the build of the emulation: there is a real NPU")
@@ -153,7 +153,7 @@ def test_what_must_come_before_torchs_own_libraries_is_loaded_first(
 
 
 @pytest.mark.slow
-def test_a_torch_without_a_torch_npu_gets_what_it_misses(cache: Path) -> None:
+def test_stub_libraries_are_built_for_torch_without_torch_npu(cache: Path) -> None:
     torch = cann._package("torch", "install it")
     libraries = build.built(torch, None, "none")
     surroundings = build.environment(libraries, None)

@@ -106,12 +106,13 @@ def awaited(script: Script, cann: Cann) -> Any:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", asynchrony.CASES)
-def test_a_device_works_behind_its_host_and_the_rank_that_waits_fails(name: str, awaited: Any) -> None:
+def test_devices_run_asynchronously_and_the_waiting_rank_fails(name: str, awaited: Any) -> None:
     assert asynchrony.CASES[name].expected in awaited[name]
 
 
 @pytest.mark.ci
 def test_it_is_said_what_it_runs_on(cann: Cann) -> None:
+    """The description of CANN says whether the devices are emulated."""
     assert cann.text == "CANN: emulated (4 devices)" if cann.emulated else cann.text.startswith("CANN ")
 
 

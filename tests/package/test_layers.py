@@ -25,7 +25,7 @@ MAY_IMPORT = {
     "impl": ("model",),
     "impl/core": BASE,
     "impl/agent": (*BASE, "model.workers", "impl.job", "impl.workers"),
-    "impl/job": (*BASE, "impl.workers.guard"),  # The guard and the agent say their last word in the same way.
+    "impl/job": (*BASE, "impl.workers.guard"),  # The agent reuses the guard's tell_watchers.
     # Workers have a TCPStore on every backend, and one that starts in advance waits for its round.
     "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore", "impl.rounds.advance"),
     "impl/rounds": (*BASE, "model.workers", "impl.workers"),

@@ -35,7 +35,7 @@ def close_the_run_before(action_name, monkeypatch, afterwards=lambda: None):
 
 
 def start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, fault_kind, seconds=0):
-    """The fault strikes it before it has published the ranks."""
+    """The coordinator gets the fault before it has published the ranks."""
 
     def inject():
         cluster.world.call_later(0, cluster.inject, Fault(fault_kind, current_process().name, seconds))

@@ -14,7 +14,7 @@ from rallypoint.testing.simulation.loader import PACKAGE
 
 pytestmark = pytest.mark.ci
 SEEDS = range(40)
-"""A race needs a few of these."""
+"""A planted race may take several seeds to show."""
 SLOW_NODE = NodeSpec(2, stop_s=5, habits="handler,idle child")
 TRAINING = Start("A"), Start("B", SLOW_NODE), Settle(), Wait(3)
 PAUSE = Fault(FaultKind.PAUSE, "B", 70)

@@ -41,7 +41,7 @@ def test_a_rejected_liveness_port_restarts_nobody(backend):
 
 @on_all
 @pytest.mark.parametrize("loss", [FaultKind.KILL, FaultKind.KILL_AGENT])
-def test_a_surviving_member_needs_no_word_of_the_killed_one(backend, loss):
+def test_a_survivor_does_not_wait_for_proof_that_the_killed_member_has_stopped(backend, loss):
     with Job(backend, 1, 2, hangs=True).started("AB") as job:
         job.hit(loss, "B")
         job.trains("A", 3)

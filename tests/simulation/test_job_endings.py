@@ -202,7 +202,7 @@ def test_a_standby_learns_of_the_success_although_a_reply_is_lost(request_number
         assert cluster.wait_until(lambda: cluster.exit_codes() == dict.fromkeys("HAS", 0), 5), cluster.timeline()
 
 
-def test_a_node_leaves_the_bench_when_all_members_of_a_finishing_round_are_lost():
+def test_a_standby_stops_waiting_when_all_members_of_a_finishing_round_are_lost():
     with punctual_cluster(JobSpec(ETCD3, 2, 4, 3, {"node_unit": "2", "last_call_timeout": "2"})) as cluster:
         start(cluster, "AB", standbys="C", B=NodeSpec(finish_s=100))
         cluster.advance(3)

@@ -207,7 +207,7 @@ def test_nodes_whose_host_never_comes_say_what_to_do():
         assert all(option in log_of(cluster, "A") for option in ("--rdzv-endpoint", "--master-addr", "is_host=1"))
 
 
-def test_a_host_that_hangs_costs_no_round_and_one_that_comes_back_one():
+def test_a_paused_store_host_causes_no_restart_and_a_replaced_one_causes_one():
     with punctual_cluster(JobSpec(C10D, 2, 2, collectives_hang=True)) as cluster:
         start(cluster, "AB")
         cluster.inject(Fault(FaultKind.PAUSE, "A", 11))

@@ -114,7 +114,7 @@ def test_parked_workers_wait_for_a_node_beyond_their_lifetime():
         assert_goes_on(run, [Fault(FaultKind.KILL, "B"), Wait(300), Start("C")], state_of(run, "B"))
 
 
-def test_the_checks_find_an_agent_that_keeps_workers_without_their_word():
+def test_the_checks_find_an_agent_that_keeps_workers_that_have_not_parked():
     file = "model/workers/parking.py"
     source, condition = (PACKAGE / file).read_text(), "if worker.word.is_parked:"
     assert condition in source

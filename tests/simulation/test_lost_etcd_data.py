@@ -29,7 +29,7 @@ def start_a_stranger(cluster, monkeypatch, pause_s):
 
 
 def keep_standbys_from_reading_the_record(monkeypatch):
-    """Otherwise, only a job that lasts for less than a second would escape their threads."""
+    """Slow down the standbys' polling, which would otherwise miss only a job shorter than a second."""
     monkeypatch.setattr(installed_program().module("rallypoint.impl.job.standby"), "WATCH_INTERVAL_S", 3600)
 
 

@@ -267,7 +267,7 @@ def test_a_member_that_stops_slowly_after_a_failed_regrouping_is_waited_for():
     with SimulatedCluster(JobSpec(ETCD3, 2, 4, conf={"last_call_timeout": "1", "node_unit": "2"})) as cluster:
         start(cluster, "AB", B=NodeSpec(stop_s=8))
         cluster.start_node("C")
-        cluster.advance(0.5)  # The members have begun to regroup, to let it wait on the bench.
+        cluster.advance(0.5)  # The members have begun to regroup, to make C a standby.
         cluster.start_node("D")
         seconds_until_training(cluster, "ABCD", 8 + 8)
         assert round_sizes(cluster) == [2, 4]
@@ -290,7 +290,7 @@ def test_a_round_that_breaks_while_it_starts_keeps_its_places_for_its_members(mi
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D, ETCD3))
 @pytest.mark.parametrize("last_call", ["1", "30"])
-def test_a_newcomer_that_is_paused_on_its_way_to_the_bench_stops_no_workers(backend, last_call):
+def test_a_newcomer_that_is_paused_while_it_becomes_a_standby_stops_no_workers(backend, last_call):
     conf = {"last_call_timeout": last_call, "node_unit": "2", "outage_timeout": "15"}
     for request in range(1, 20, 3):
         with SimulatedCluster(JobSpec(backend, 2, 4, conf=conf)) as cluster:

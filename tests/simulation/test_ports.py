@@ -18,7 +18,7 @@ def test_the_only_port_is_not_opened_again_while_a_member_behind_a_firewall_has_
 
 @on_all
 @pytest.mark.parametrize("loses_guard", [False, True])
-def test_the_word_of_a_guard_frees_the_only_port(backend, loses_guard):
+def test_the_only_port_is_free_once_the_guard_reports_that_the_workers_have_stopped(backend, loses_guard):
     with Job(backend, 1, 2, ports=ONE_STORE_PORT).started("AB") as job:
         if loses_guard:
             job.hit(FaultKind.KILL_GUARD, "B")

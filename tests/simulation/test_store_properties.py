@@ -90,7 +90,7 @@ def test_keys_that_come_during_a_wait_are_read_together():
         assert cluster.requests < 20
 
 
-def test_a_bell_is_not_quiet_while_its_ring_is_on_the_way():
+def test_is_quiet_detects_a_notification_that_is_still_in_flight():
     with SimulatedCluster(JobSpec(C10D, 1, 1)) as cluster:
         cluster.start_node("host")
         cluster.advance(1)

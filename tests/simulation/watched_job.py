@@ -16,7 +16,7 @@ on_all = pytest.mark.parametrize("backend", BACKENDS)
 SHORT = {"outage_timeout": "40"}
 LIFETIME_S = 40 + 30 + 2
 ONE_STORE_PORT = "29500-29501"
-"""The other one is the liveness port."""
+"""Two ports: one for the workers' store, and one for liveness connections."""
 
 
 class Job(SimulatedCluster):

@@ -113,7 +113,7 @@ def test_the_command_warns_if_its_tlc_has_the_bug(has_bug, is_warned, tmp_path, 
 
 
 def test_doctor_tries_the_bug(monkeypatch):
-    """With a domain that is listed, our TLC evaluates the trial as a corrected one does."""
+    """An enumerated domain does not trigger the bug, so it imitates a TLC in which the bug is fixed."""
     assert "has the bug" in probes.tlc_bug().found
     monkeypatch.setattr(lazy_functions, "_TRIAL", lazy_functions._TRIAL.replace("SUBSET {1}", "{{}, {1}}"))
     assert "does not have the bug" in probes.tlc_bug().found

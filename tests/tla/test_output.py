@@ -47,21 +47,21 @@ def test_complete_output_gives_a_verdict() -> None:
         (2112, "Action property {} is violated."),
     ],
 )
-def test_a_part_of_a_property_has_a_place_and_no_name(code: int, text: str) -> None:
+def test_a_property_that_tlc_reports_only_by_location_gets_a_generic_name(code: int, text: str) -> None:
     for said, name in (("Kept", "Kept"), ("line 9, col 5 to line 9, col 20 of module M", TEMPORAL)):
         result = judged(INITIAL + message(code, text.format(said), 1) + TRACE + TOTALS + DEPTH + FINISHED, 13)
         assert (result.verdict, result.violates) == ("violated", name)
 
 
 @pytest.mark.parametrize("missing", [INITIAL, SUCCESS, TOTALS, DEPTH, FINISHED])
-def test_nothing_holds_with_a_piece_missing(missing: str) -> None:
+def test_incomplete_output_of_a_success_is_a_harness_failure(missing: str) -> None:
     result = judged(HOLDS.replace(missing, ""))
     assert result.verdict == "harness failed"
     assert result.reason
 
 
 @pytest.mark.parametrize("missing", [VIOLATION, TRACE, FINISHED])
-def test_nothing_is_violated_with_a_piece_missing(missing: str) -> None:
+def test_incomplete_output_of_a_violation_is_a_harness_failure(missing: str) -> None:
     assert judged(VIOLATED.replace(missing, ""), 12).verdict == "harness failed"
 
 

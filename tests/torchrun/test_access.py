@@ -259,7 +259,7 @@ def test_a_password_counts_only_once_etcd_accepts_it(
 
 @pytest.mark.ci
 @ON_BOTH_APIS
-def test_a_store_waits_for_a_password_that_etcd_has_got_first(
+def test_a_store_waits_for_the_password_file_after_the_password_changes_in_etcd(
     version: str, guarded_etcd: EtcdServer, password_file: Path
 ) -> None:
     store = store_of_worker(guarded_etcd, version, password_file)
@@ -280,7 +280,7 @@ def test_a_store_waits_for_a_password_that_etcd_has_got_first(
 
 @pytest.mark.ci
 @ON_BOTH_APIS
-def test_nobody_waits_for_a_right_or_for_a_password_that_has_never_worked(
+def test_a_missing_permission_or_a_wrong_initial_password_fails_without_waiting(
     version: str, guarded_etcd: EtcdServer, password_file: Path
 ) -> None:
     store = store_of_worker(guarded_etcd, version, password_file)

@@ -70,7 +70,7 @@ def test_a_newcomer_that_gets_rank_0_publishes_the_new_address(backend: str) -> 
             assert wait_until(lambda: old.num_nodes_waiting() == 1, SOON)
             meeting = [pool.submit(old.next_rendezvous), entering]
             for one in wait(meeting, return_when=FIRST_EXCEPTION).done:
-                one.result()  # whoever fails first says why the other is alone
+                one.result()  # Raise the first error, which explains why the other node is left waiting.
             both = [one.result() for one in meeting]
         assert [info.rank for info in both] == [1, 0]
         assert address_of(both[0]) == address_of(both[1]) != address_of(alone)

@@ -84,4 +84,4 @@ while (walker.nextNode()) {
 }
 return [...found];
 """
-"""Returns what is hard to read."""
+"""JavaScript that returns the elements whose text has too little contrast."""

@@ -28,7 +28,7 @@ from rallypoint.spec.etcd_shape import doubts
     ],
     ids=["crash", "rejoin-close", "deadline", "lost-reply", "lost-run", "mixed", "three"],
 )
-def test_no_state_that_the_model_reaches_is_doubted(config: Config) -> None:
+def test_no_reachable_state_is_reported_as_suspicious(config: Config) -> None:
     """Each of these states also has an outlook, in which no node loops."""
     known: set[Store] = set()
 
@@ -51,7 +51,7 @@ def test_no_state_that_the_model_reaches_is_doubted(config: Config) -> None:
     assert len(known) > 50
 
 
-def test_what_PyTorchs_rules_reach_after_a_lost_reply_is_doubted() -> None:
+def test_pytorchs_rules_reach_a_suspicious_state_after_a_lost_reply() -> None:
     config = Config(upstream(FIXED), 2, Budget(lost_replies=1))
     found = Explorer(config).explore({"sound": lambda config, state: not doubts(config.rules, state.store)})
     assert set(found.violations) == {"sound"}
@@ -85,7 +85,7 @@ def test_what_the_model_cannot_reach_is_named(text: str, ttl: bool, count: str, 
     assert any(doubt in one for one in found), found
 
 
-def test_a_healthy_final_state_is_not_doubted() -> None:
+def test_a_healthy_final_state_is_not_reported_as_suspicious() -> None:
     assert doubts(FIXED, stored(FINAL)) == ()
     store, _ = apply(stored(FINAL), Create(version_directory(FIXED, 1) + "/alive_w", ""))
     assert doubts(FIXED, store) == ("the lease alive_w has no TTL: it never runs out",)

@@ -62,7 +62,7 @@ def test_a_node_that_was_held_up_takes_no_value_of_another_round(origin, is_over
 @pytest.mark.parametrize("ending", ["last word", "another word", "silence"])
 @pytest.mark.parametrize("had_hiccup", [False, True])
 @in_own_process
-def test_only_a_nodes_last_word_proves_its_end(ending, had_hiccup):
+def test_a_closed_liveness_connection_proves_a_stop_only_after_the_guards_message(ending, had_hiccup):
     """The watched node listens on the loopback address."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         watcher = LivenessWatcher("127.0.0.1", listener.getsockname()[1], "node1")

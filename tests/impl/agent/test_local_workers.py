@@ -118,7 +118,7 @@ def test_a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen(sit
 @pytest.mark.parametrize("has_expired", [False, True])
 @pytest.mark.parametrize("has_watchdog_fired", [False, True])
 @in_own_process
-def test_a_failed_worker_is_logged_once_and_reported_unless_the_guard_has_struck(
+def test_a_failed_worker_is_logged_once_and_reported_unless_its_lifetime_has_expired(
     exit_code, known_from, has_expired, has_watchdog_fired
 ):
     with ExitStack() as patched:

@@ -114,7 +114,7 @@ def test_a_suspend_after_the_renewing_read_does_not_extend_the_lifetime(monkeypa
         assert worker.wait(30) == -signal.SIGKILL
 
 
-def test_a_worker_that_has_only_begun_to_exit_ends_no_wait_without_its_alarm(guard):
+def test_a_worker_that_has_only_begun_to_exit_does_not_end_a_plain_wait(guard):
     """The agent polls PyTorch after a wait, and that would signal the other workers while they save."""
     processes = WorkerProcesses(guard)
     lingers = "import atexit, time; input(); atexit._run_exitfuncs(); print(flush=True); time.sleep(60)"

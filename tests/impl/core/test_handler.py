@@ -138,7 +138,7 @@ def test_the_api_is_the_one_that_etcd_offers(etcd_server: EtcdServer, prefix: st
             assert isinstance(handler, kind)
             handler._rdzv_impl.leave()
         assert get_rendezvous_handler(RendezvousParameters("rallypoint", other.get_endpoint(), "j", 1, 1)).shutdown()
-        # A part of a cluster that lacks v2 is told of; it does not part the workers.
+        # It is an error if only some endpoints have the v2 API, so that nodes cannot choose different APIs.
         both = f"{other.get_endpoint()},{etcd_server.get_endpoint()}"
         with pytest.raises(RendezvousConnectionError, match=f"no v2 API.*{other.get_port()}"):
             get_rendezvous_handler(RendezvousParameters("rallypoint", both, "job", 1, 1))

@@ -121,7 +121,7 @@ OURS, PLAIN = f"host0_100_{wire.FIRST_RALLYPOINT_ID}", "host_1_101_1/plain"
     ],
 )
 def test_a_document_is_read_as_it_was_written(document: Document) -> None:
-    """Through PyTorch's own classes, which see of our marks no more than nodes that do nothing."""
+    """The round trip uses PyTorch's own classes, to which our markers look like idle nodes."""
     state = pickle.loads(wire.dump_state(wire.state_of(document, _RendezvousState(), OURS, 30)))
     assert wire.document_of(state) == document
     assert set(state.last_heartbeats) == {wire.node_of(name) for name in document.beating}

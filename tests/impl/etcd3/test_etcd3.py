@@ -279,7 +279,7 @@ def test_tokens_are_renewed(own_etcd: EtcdServer) -> None:
     assert member.shutdown()
 
 
-def test_a_fork_is_no_member_and_leaves_its_parent_one(make: Make) -> None:
+def test_a_fork_neither_inherits_nor_ends_its_parents_membership(make: Make) -> None:
     member = make(1, 1)
     member.next_rendezvous()
 
@@ -377,12 +377,12 @@ def _plain(reply: model.Reply | None) -> object:
         (200, b'{"error":{"grpc_code":14,"message":"etcdserver: no leader"}}', "no leader"),
     ],
 )
-def test_what_is_no_answer_has_a_name(status: int, content: bytes, meaning: str) -> None:
+def test_an_unusable_reply_raises_an_error_that_names_the_cause(status: int, content: bytes, meaning: str) -> None:
     with pytest.raises((UnusableError, EtcdUnavailable), match=meaning):
         parse_reply(status, content, "http://etcd:2379")
 
 
-def test_a_refusal_is_an_answer() -> None:
+def test_lease_not_found_is_returned_as_a_refusal_and_not_raised() -> None:
     text = b'{"error":"etcdserver: requested lease not found","code":5}'
     assert parse_reply(404, text, "http://etcd:2379") == Refusal(5, "etcdserver: requested lease not found")
 

@@ -186,7 +186,7 @@ def test_the_given_client_is_left_alone(etcd_server: EtcdServer, prefix: str) ->
 
 
 def test_connections_that_have_gone_silent_cost_one_attempt() -> None:
-    """A proxy has forgotten them. Each answers once; the first three are open at the same time, and idle then."""
+    """Three pooled connections each answer once and then go silent, as if a proxy had dropped them."""
     body = b'{"action":"get","node":{"key":"/k","value":"v"}}'
     together, numbers = threading.Barrier(3), itertools.count()
     opened: list[socket.socket] = []

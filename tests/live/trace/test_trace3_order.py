@@ -38,7 +38,7 @@ def rejoin(is_revoked=True):
 
 
 def join_seen_before_it_was_sent():
-    """Before its revoke, node 1 gets a reply that is younger than what node 0 has seen."""
+    """An impossible run: node 1 gets a later revision before it rejoins than the one at which node 0 saw that join."""
     job = rejoin()
     last_seen = job.histories[0][-1].index
     job.histories[1].insert(3, Record(2, ASK, etcd.Grant("other", 1), etcd.Done(), last_seen + 1))
@@ -46,7 +46,10 @@ def join_seen_before_it_was_sent():
 
 
 def farewell(is_revoked=True):
-    """Node 1 repeats its last revoke. If that ends nothing, node 0 sees its key after its next reply."""
+    """Node 1 retries a revoke whose reply was lost.
+
+    Without ``is_revoked``, the run is impossible: node 0 still sees node 1's key after node 1's next request.
+    """
     job = gathering()
     before, revoke = job.store, etcd.Revoke(job.workers[1].lease)
     job.ask(1, revoke, lost=True)
@@ -68,7 +71,7 @@ def refused_confirmation():
 
 
 def join_that_arrives_twice():
-    """The first copy registers node 1, and the second opens the next version."""
+    """etcd applies node 1's join twice: first it registers the node, and then it opens the next version."""
     job = Simulation(3, 4, 4)
     job.step(0, 0, 1)
     job.lose(1)

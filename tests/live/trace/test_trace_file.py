@@ -103,7 +103,7 @@ def test_a_directory_that_cannot_be_written_is_one_line(
     assert "\n" not in str(error.value)
 
 
-def test_what_cannot_be_written_any_more_stops_nobody(tmp_path: Path) -> None:
+def test_a_failed_write_to_the_trace_raises_no_error(tmp_path: Path) -> None:
     one = trace.Trace(str(tmp_path), Rules(1, 1), TRACE_FORMAT)
     file = one._file
     assert file is not None
@@ -156,7 +156,7 @@ def test_a_last_line_that_is_cut_off_is_reported_and_the_rest_is_validated(lost:
         data = source.path.read_bytes()
         (tmp_path / source.path.name).write_bytes(data[:-lost])
     [run] = read_runs([tmp_path])
-    assert sum(source.cut for source in run.sources) >= len(run.sources) - 1  # one may end where a line does
+    assert sum(source.cut for source in run.sources) >= len(run.sources) - 1  # One cut may fall between two lines.
     assert replay(run.rules, run.histories).requests > 50
 
 
@@ -211,7 +211,7 @@ def test_a_broken_document_is_a_rejection(job: Run) -> None:
         for source in job.sources
         for place, item in enumerate(source.history)
         if isinstance(item, Record) and item.kind == ASK and item.request == look and isinstance(item.reply, etcd.Done)
-        if any(isinstance(earlier, Met) for earlier in source.history[:place])  # before, no member is told anything
+        if any(isinstance(earlier, Met) for earlier in source.history[:place])  # The node has joined a round.
     )
     record = history[at]
     assert isinstance(record, Record)

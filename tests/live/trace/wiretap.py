@@ -192,7 +192,7 @@ def request_of(rules: Rules, exchange: Exchange) -> Request:
         return etcd.Mkdir(key)
     if "prevValue" in form:
         return etcd.Cas(key, form["prevValue"], value, ttl)
-    if "prevIndex" in form and key == version_counter_key(rules):  # of what was read, whose value is one less
+    if "prevIndex" in form and key == version_counter_key(rules):  # The model compares the previous value instead.
         return etcd.Cas(key, str(int(value) - 1), value, ttl)
     return etcd.Create(key, value, ttl) if form.get("prevExist") == "false" else etcd.Put(key, value, ttl)
 
