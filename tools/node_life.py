@@ -38,7 +38,7 @@ def _errands_of(phase: type[Phase]) -> Iterator[str]:
 def limits_table() -> str:
     [definition] = ast.parse(inspect.getsource(Limits)).body
     assert isinstance(definition, ast.ClassDef)
-    rows = ["| limit | seconds | for how long, or when |", "|---|--:|---|"]
+    rows = ["| limit | seconds | meaning |", "|---|--:|---|"]
     for statements in pairwise(definition.body):
         match statements:
             case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(sentence))):

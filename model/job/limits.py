@@ -27,95 +27,95 @@ class Limits:
     """
 
     join_s: float
-    """A node waits for a round, or for an unreachable store (``join_timeout``)."""
+    """How long a node waits for a round, or for an unreachable store (``join_timeout``)."""
     last_call_s: float
-    """A round that has its minimum of nodes waits for more (``last_call_timeout``)."""
+    """How long a round that has its minimum of nodes waits for more (``last_call_timeout``)."""
     heartbeat_s: float
-    """A silent node still counts as living."""
+    """How long a silent node still counts as alive."""
     health_check_s: float
-    """The health command may run (``health_timeout``). It is 0 without a command."""
+    """How long the health command may run (``health_timeout``). It is 0 without a command."""
     stop_s: float
-    """Workers get to stop (``--shutdown-timeout``)."""
+    """How long workers get to stop (``--shutdown-timeout``)."""
     barrier_s: float
-    """A node whose workers have finished waits for the others."""
+    """How long a node whose workers have finished waits for the others."""
     outage_s: float
-    """Workers go on after their node's last contact with the store (``outage_timeout``)."""
+    """How long workers go on after their node's last contact with the store (``outage_timeout``)."""
     kill_s: float
-    """After the last contact with the store, the guard kills the workers."""
+    """How long after the last contact with the store the guard kills the workers."""
     lifetime_s: float
-    """After the last contact with the store, all workers have surely ended. A takeover waits 1 % longer."""
+    """How long workers can live at most after the last contact with the store. A takeover waits 1 % longer."""
     max_outage_s: float
-    """A node stays without its store while its workers run. If you set ``outage_timeout``, that is added."""
+    """How long a node with running workers waits for its store. If you set ``outage_timeout``, that is added."""
     idle_poll_s: float
-    """A member reads the record even without a notification, because one can get lost."""
+    """How long a member waits for a notification before it reads the record anyway, because one can get lost."""
     blocked_s: float
-    """An agent that is blocked keeps its heartbeat while others wait for it."""
+    """How long an agent that is blocked keeps its heartbeat while others wait for it."""
     survivors_s: float
-    """A job with no restart left waits for the members that it has counted on."""
+    """How long a job with no restart left waits for the members that it has counted on."""
     save_s: float
-    """A newcomer waits for workers that write a checkpoint. It is half of ``join_timeout``."""
+    """How long a newcomer waits for workers that write a checkpoint. It is half of ``join_timeout``."""
     save_watch_s: float = 1.0
-    """A newcomer waits in any case while the workers go on, because they may be between two files of a checkpoint."""
+    """How long a newcomer always waits for running workers, which may be between two files of a checkpoint."""
     save_answer_s: float = 5.0
-    """A newcomer waits for a member that does not say whether its workers save. A slow store adds to this."""
+    """How long a newcomer waits for a member to say whether its workers save. A slow store adds to this."""
     announce_s: float = 0.8
-    """A node that has received a signal may take to tell the others, before it passes the signal to its workers."""
+    """How long a node may take to tell the others of a signal, before it passes the signal to its workers."""
     grace_s: float = GRACE_S
-    """Healthy workers keep running without a node that nobody could replace."""
+    """How long healthy workers keep running without a node that nobody could replace."""
     store_grace_s: float = 10.0
-    """A node that is ready to exit waits for an unreachable store."""
+    """How long a node that is ready to exit waits for an unreachable store."""
     probe_s: float = 0.2
-    """A member whose liveness connection has ended may take to answer, beyond one poll."""
+    """How long a member whose liveness connection has ended may take to answer, beyond one poll."""
     finishing_probe_s: float = 5.0
-    """A member without a heartbeat may take to answer, once other members have finished."""
+    """How long a member without a heartbeat may take to answer, once other members have finished."""
     signal_settle_s: float = 0.5
-    """A node whose worker was killed delays its answer to the roll call, in case the agent is killed next."""
+    """How long a node whose worker was killed delays its roll call answer, in case the agent is killed next."""
     evidence_s: float = 2.0
-    """Workers that wait for a failed peer get to fail, too, before their node answers the roll call."""
+    """How long workers that wait for a failed peer get to fail, too, before their node answers the roll call."""
     traceback_s: float = 1.5
-    """Once the job has failed, workers get to fail with their own error."""
+    """How long workers get to fail with their own error, once the job has failed."""
     settle_s: float = 2.0
-    """A living node may be without a lease between two rounds. A slow store adds to this."""
+    """How long a living node may be without a lease between two rounds. A slow store adds to this."""
     return_s: float = 15.0
-    """After an outage, the other members get to follow the first one that is back."""
+    """How long the other members get to return after an outage, once the first one is back."""
     connect_s: float = 3.0
-    """One attempt to reach the workers' store, or the members that have not come back, may take."""
+    """How long one attempt may take to reach the workers' store, or the members that have not come back."""
     own_address_s: float = 10.0
-    """Rank 0 tries its own address, because the name in ``--local-addr`` may appear after its node."""
+    """How long rank 0 tries its own address, because the name in ``--local-addr`` may appear after its node."""
     partition_s: float = 20.0
-    """A node that has never reached rank 0 tries, before it takes the address for wrong."""
+    """How long a node that has never reached rank 0 keeps trying, before it treats the address as wrong."""
     late_reader_s: float = 3.0
-    """The store's host stays after a success, if a node of the last round had lost its heartbeat."""
+    """How long the store's host stays after a success, if a node of the last round had lost its heartbeat."""
     cut_off_reader_s: float = 30.0
-    """The store's host waits for a finished node that has not yet learnt the outcome."""
+    """How long the store's host waits for a finished node that has not yet learnt the outcome."""
     unnoticed_s: float = 300.0
-    """A blocked agent keeps its heartbeat beyond ``blocked_s`` if nobody seems to wait for it."""
+    """How long a blocked agent keeps its heartbeat beyond ``blocked_s`` if nobody seems to wait for it."""
     loss_window_s: float = 900.0
-    """The loss of an agent counts against its host."""
+    """How long the loss of an agent counts against its host."""
     offer_s: float = 10.0
-    """A node waits for the offers of the others if ``TORCH_ELASTIC_WORKER_IDENTICAL`` is set."""
+    """How long a node waits for the offers of the others if ``TORCH_ELASTIC_WORKER_IDENTICAL`` is set."""
     pytorch_arrival_s: float = 2.0
-    """A last call waits for a node of PyTorch's ``etcd``, which sleeps while a round is opened."""
+    """How long a last call waits for a node of PyTorch's ``etcd``, which sleeps while a round is opened."""
     stall_s: float = 0.9
-    """A worker's collectives or its hook may stand still before that counts as evidence."""
+    """How long a worker's collectives or its hook may stand still before that counts as evidence."""
     missing_hook_s: float = 10.0
-    """A worker may have no hook before the log says that hangs are not watched."""
+    """How long a worker may have no hook before the log says that hangs are not watched."""
     missing_group_s: float = 60.0
-    """Workers may have no counted collective before the log says the same."""
+    """How long workers may have no counted collective before the log says that hangs are not watched."""
     abandoned_file_s: float = 30.0
-    """An open file still counts as a checkpoint after its last change."""
+    """How long an open file still counts as a checkpoint after its last change."""
     slow_stop_s: float = 2.0
-    """Workers may take to stop before the log names them."""
+    """How long workers may take to stop before the log names them."""
     leftover_idle_s: float = 3.0
-    """Processes that workers have left behind may be idle before they get SIGTERM."""
+    """How long processes that workers have left behind may be idle before they get SIGTERM."""
     npu_recovery_s: float = 10.0
-    """New workers wait for the NPU of a killed process, as CANN demands."""
+    """How long new workers wait for the NPU of a killed process, as CANN demands."""
     device_wait_s: float = 50.0
-    """New workers wait for their devices at most."""
+    """How long new workers wait for their devices at most."""
     closed_run_s: float = 60.0
-    """A node goes on waiting for its ranks after somebody has closed the run."""
+    """How long a node goes on waiting for its ranks after somebody has closed the run."""
     linger_s: float = 5.0
-    """The store's host waits for the other nodes to exit, once the run is closed."""
+    """How long the store's host waits for the other nodes to exit, once the run is closed."""
 
     def takeover_s(self, members: Iterable[Member]) -> float:
         """Return how long a doubt must last until the workers of all these members have ended.

@@ -89,7 +89,7 @@ def _with_seed(play: Callable[[Any, int, Coverage, Tell], str]) -> Callable[[Any
 
 
 def _run_handlers(target: HandlerTarget, profile: str, choices: Choices, coverage: Coverage, tell: Tell) -> str:
-    """A profile's minimum counts apply only to that profile as it is."""
+    """Run random jobs of handlers. The profile's minimum counts apply only if no option changes the jobs."""
     target = target.with_profile(profile)
     if choices.options:
         target = replace(target, floors={}, endpoint=choices.endpoint)

@@ -33,8 +33,9 @@ SHARED = ("-shared", *FLAGS)
 EMULATION = "emulation.o"
 EXPORTED = "{ global: acl*; Hccl*; rt*; Msprof*; rallypoint_cann_*; _Z*; *_s; cu*; __cuda*; nv*; nccl*; local: *; };\n"
 LIBRARY = "-l:libstdc++.so.6"  # The short name -lstdc++ exists only where a C++ compiler is installed.
-LONGEST = 300.0  # One compilation or import may take so many seconds on a busy machine.
-ROUNDS = 20  # The dynamic linker may ask for so many names that the libraries do not list, one in each attempt.
+LONGEST = 300.0  # The timeout of one compilation or import on a busy machine, in seconds.
+# The limit on build attempts. Each adds one name that the dynamic linker needs and the libraries do not list.
+ROUNDS = 20
 IMPORT = "import torch, torch_npu; assert torch.npu.device_count() == 1, torch.npu.device_count()"
 IMPORT_TORCH = "import torch"
 

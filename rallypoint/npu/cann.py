@@ -26,7 +26,7 @@ REMEDY = f"pip install --no-deps --target DIRECTORY torch-npu pyyaml, and set {P
 IMPORTING = 240.0  # With the default time limit, the imports and the opening of a device may take so many seconds.
 EMULATED = "CANN: emulated"
 EMULATED_DEVICES = 8
-MIN_CONNECT_TIMEOUT_S = 120  # HCCL accepts no shorter one.
+MIN_CONNECT_TIMEOUT_S = 120  # HCCL accepts no shorter timeout.
 # A collective with a dead member must raise an error; by default torch_npu would end the process.
 # torch_npu 2.7.1 to 2.11.0 know only the first of these names, and 2.13.0 knows both.
 WATCHDOG_VARIABLES = ("HCCL_ASYNC_ERROR_HANDLING", "TORCH_HCCL_ASYNC_ERROR_HANDLING")
@@ -48,7 +48,7 @@ class Cann:
     text: str
     """What reports say about CANN and the hardware."""
     environment: dict[str, str] = field(repr=False)
-    """A process that imports torch_npu needs it. Pass it through ``pool.lease_devices`` before a device is used."""
+    """The environment for importing torch_npu. Pass it through ``pool.lease_devices`` before using a device."""
 
 
 def find_cann(devices: int | None = None) -> Cann:

@@ -26,7 +26,7 @@ class Version(NamedTuple):
 
 
 class Library(NamedTuple):
-    """``needed`` names other libraries, and ``undefined`` has the symbols, except weak ones, that they define."""
+    """A shared library. ``needed`` names its dependencies, and ``undefined`` the non-weak symbols it imports."""
 
     needed: tuple[str, ...]
     undefined: dict[str, Version | None]

@@ -27,8 +27,8 @@ RELEASE = "RALLYPOINT_NPU_RELEASE"
 ONE_JOB = "RALLYPOINT_NPU_ONE_JOB"  # If it is set, each job leases the whole pool.
 DEFAULT_TIMEOUT_S = 120.0
 DEFAULT_RELEASE_S = 10.0
-MAX_TIMEOUT_S = 7200.0  # HCCL accepts no longer one.
-WAIT_S = 12 * 3600.0  # The parts of a long check take their turns.
+MAX_TIMEOUT_S = 7200.0  # HCCL accepts no longer timeout.
+WAIT_S = 12 * 3600.0  # The wait can be long, because the parts of a check take turns on the devices.
 QUIET_WAIT_S = 120.0
 
 # The first port of each range lies above Linux's ephemeral ports, which any connection may take.
@@ -62,7 +62,7 @@ def pool_size(environment: Mapping[str, str]) -> int:
 
 def pool_variables(devices: Sequence[int]) -> dict[str, str]:
     """Return the environment variables that make these devices the pool."""
-    # Not in TMPDIR, which may differ between processes that must see the same locks.
+    # The locks are not in TMPDIR, which may differ between processes that must share them.
     locks = os.environ.get(LOCKS) or f"/tmp/rallypoint-npu-{os.getuid()}"
     return {VISIBLE: ",".join(map(str, devices)), LOCKS: os.path.abspath(locks)}
 
@@ -149,7 +149,10 @@ def _lock_free_devices(folder: Path, pool: Sequence[int], count: int, locks: Exi
 
 
 def _job_environment(environment: Mapping[str, str], devices: Sequence[int]) -> dict[str, str]:
-    """With port ranges, a worker can start on a device whose last worker is paused or still exiting."""
+    """Return the environment of a job on these devices.
+
+    It has port ranges, so that a worker can start on a device whose last worker is paused or still exiting.
+    """
     ranges = {name: _port_ranges(first, devices) for name, first in FIRST_PORTS.items()}
     inherited = {name: LOCAL_VALUES.get(name, value) for name, value in environment.items()}
     # All workers run on this machine, some of them in a network namespace that has no other interface.

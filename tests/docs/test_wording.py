@@ -51,6 +51,7 @@ SOURCES = (
     *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
     "rallypoint/cli/check/*.py",
     "rallypoint/npu/*.py",
+    *("tla/tools/*.py", "tla/tools/prover/*.py"),
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
     *(
         f"rallypoint/{folder}/*.py"

@@ -29,7 +29,7 @@ from rallypoint.tla.tools.values import State, UnreadableError, changes, in_orde
 
 Edge: TypeAlias = tuple[State, str, State]
 Moves: TypeAlias = Counter[tuple[str, State]]
-"""What can be done in one state: (action, next state) -> number of instances."""
+"""The transitions from one state, as the number of instances of each (action, next state)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +42,14 @@ class Graph:
 
     @classmethod
     def from_edges(cls, initial: Iterable[State], edges: Iterable[Edge] | Mapping[Edge, int]) -> Graph:
-        """The graph with these initial states and these edges, repeated edges counted."""
+        """Build a graph from its initial states and its edges. Repeated edges are counted."""
         starts = frozenset(initial)
         counted = Counter(edges)
         states = {state for source, _, target in counted for state in (source, target)}
         return cls(starts | states, starts, counted)
 
     def moves(self) -> dict[State, Moves]:
-        """state -> what can be done in it."""
+        """Return the transitions from each state."""
         moves: dict[State, Moves] = defaultdict(Counter)
         for (source, action, target), count in self.edges.items():
             moves[source][action, target] += count
@@ -66,7 +66,7 @@ _FRAME = re.compile(r"(strict )?digraph \w+ \{|(node|edge|graph) \[.*|\w+ ?=.*|s
 
 @collector_off()
 def read_dot(path: Path) -> Graph:
-    """The graph that TLC dumped. Unknown attributes are ignored.
+    """Read the graph that TLC dumped. Unknown attributes are ignored.
 
     Raises UnreadableError for any unknown line, a missing state or a missing end.
     """
@@ -100,7 +100,7 @@ def read_dot(path: Path) -> Graph:
 
 def _state(label: str) -> State:
     try:
-        return parse_state(json.loads(f'"{label}"', strict=False))  # its escapes are JSON's, too
+        return parse_state(json.loads(f'"{label}"', strict=False))  # The label's escapes are also valid in JSON.
     except json.JSONDecodeError as error:
         raise UnreadableError(f"{error}: {label[:80]!r}") from error
 
@@ -110,10 +110,10 @@ def _state(label: str) -> State:
 
 @collector_off()
 def compare(tlc: Graph, model: Graph, names: tuple[str, str] = ("TLC", "model")) -> str:
-    """How the graphs differ in states, initial states, or edges with their numbers; "" if they do not.
+    """Describe how the graphs differ in states, initial states, edges or edge counts. Return "" if they are equal.
 
-    It tells the first difference, how much differs in all, a shortest path there, and what each side can do there.
-    The text calls the two graphs by their ``names``.
+    The text has the first difference, a shortest path to it, each side's transitions there, and the totals of all
+    differences. It calls the two graphs by their ``names``.
     """
     model = _sharing(tlc, model)
     if tlc == model:
@@ -142,7 +142,7 @@ def compare(tlc: Graph, model: Graph, names: tuple[str, str] = ("TLC", "model"))
 
 
 def _sharing(left: Graph, right: Graph) -> Graph:
-    """The right graph made of the left one's state objects where they are equal: what follows compares by identity."""
+    """Rebuild ``right`` with the equal state objects of ``left``, so that later comparisons succeed by identity."""
     known = {state: state for state in left.states}
     same = {state: known.get(state, state) for state in right.states}
     edges = {(same[source], action, same[target]): count for (source, action, target), count in right.edges.items()}
@@ -150,7 +150,7 @@ def _sharing(left: Graph, right: Graph) -> Graph:
 
 
 def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State], names: tuple[str, str]) -> str:
-    """Names one move that the sides do not share, preferring one that leads to a state of one side only."""
+    """Name one move in which the graphs differ. Prefer a move to a state that only one graph has."""
     move = min((tlc - model) + (model - tlc), key=lambda move: (move[1] in shared, move[0], show(move[1])))
     (least, fewer), (most, more) = sorted([(tlc[move], names[0]), (model[move], names[1])])
     action, to = move[0], _effect(state, move[1])

@@ -41,7 +41,7 @@ Constant: TypeAlias = "int | str | bool | list[Any]"
 TimeClass: TypeAlias = Literal["quick", "full", "long"]
 
 LARGE = 20_000
-"""States from which on a JVM that compiles for speed is worth its start."""
+"""Above this number of states, the JVM's optimising compiler is worth its slower start."""
 
 TIMEOUT_S: Mapping[TimeClass, float] = {"quick": 300.0, "full": 300.0, "long": 3600.0}
 """How long a run of each class may take before it counts as a failed harness."""
@@ -59,7 +59,7 @@ The module cannot define them itself, because ``INSTANCE Job WITH`` substitutes 
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """The verdict that a run must have. ``steps``: transitions of the shortest counterexample, None for any."""
+    """The verdict that a run must have. ``steps`` is the shortest counterexample's length, or None for any."""
 
     verdict: Literal["holds", "violated"]
     property: str | None = None
@@ -68,7 +68,7 @@ class Expected:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Exact sizes of the state space, None where they are not pinned; meanings as in ``TlcResult``."""
+    """The exact sizes of the state space, as ``TlcResult`` defines them. A size that is None is not checked."""
 
     states: int | None = None
     edges: int | None = None
@@ -99,11 +99,11 @@ class Config:
     deadlock: bool = False
 
     def source(self) -> str:
-        """The text of its module and of those that this one needs, without comments; "" if it is not there."""
+        """Return the text of the module and its dependencies without comments, or "" if the module is missing."""
         return "".join(map(uncommented, sources(self.spec_dir, self.module).values()))
 
     def cfg(self, *, checking: bool = True) -> str:
-        """The text of TLC's cfg file; without ``checking``, no property is in it (to get the whole state graph)."""
+        """Return the text of the cfg file. Without ``checking`` it has no properties, so TLC visits every state."""
         lines = [f"SPECIFICATION {self.specification}"]
         lines += [f"CONSTANT {name} = {_constant(value)}" for name, value in self.constants.items()]
         lines += [f"CONSTANT {name} <- {other}" for name, other in self.replaced.items()]
@@ -116,19 +116,23 @@ class Config:
         return "\n".join(lines) + "\n"
 
     def job(self, *, workers: int = 1, checking: bool = True) -> Job:
-        """The run of TLC for this configuration; ``state_graph(config.job(checking=False))`` gives its graph."""
+        """Return the TLC job for this configuration. ``state_graph(config.job(checking=False))`` gives its graph."""
         return Job(
             self.spec_dir,
             self.module,
             self._with_later_constants(self.cfg(checking=checking)),
-            workers=1 if self.properties else workers,  # With more, TLC 2.15 can miss a violation of liveness.
+            # With several threads, TLC 2.15 can miss a violation of liveness.
+            workers=1 if self.properties else workers,
             deadlock=self.deadlock and checking,
             timeout_s=TIMEOUT_S[self.time],
             large=self.time == "long" or (self.counts.states or 0) > LARGE,
         )
 
     def _with_later_constants(self, cfg: str) -> str:
-        """Add those that the cfg file lacks. One that a module defines stays out, because TLC would override it."""
+        """Add the ``LATER_JOB_CONSTANTS`` that the cfg file lacks.
+
+        A name that a module defines is left out, because TLC would override the definition.
+        """
         source = self.source()
         given = {*re.findall(r"\w+", uncommented(cfg)), *re.findall(r"\b(\w+)\s*==", source)}
         missing = set(declared(source)) - given if "Job" in sources(self.spec_dir, self.module) else set()
@@ -136,15 +140,15 @@ class Config:
         return "\n".join((cfg, *lines))
 
     def violated(self, result: TlcResult) -> str | None:
-        """The name of what the result violates; a lone property gets its name although TLC does not say it."""
+        """Return the name of the violated property. TLC names no temporal property, but a single one is inferred."""
         if result.violates == TEMPORAL and len(self.properties) == 1:
             return self.properties[0]
         return result.violates
 
     def surprises(self, result: TlcResult, *, workers: int = 1) -> list[str]:
-        """How the result differs from the manifest, one phrase each; empty if it is as expected.
+        """Return one phrase for each difference between the result and the manifest.
 
-        Depth and steps are compared for one worker only: with several, TLC does not promise the shortest trace.
+        Depth and steps are compared only if TLC ran with one thread. With several, it may not find the shortest trace.
         """
         if result.verdict == "harness failed":
             return [result.reason]
@@ -162,9 +166,9 @@ class Config:
 
 
 def load_manifest(*paths: Path) -> tuple[Config, ...]:
-    """The configurations in the order of the files; without any, of the project's own, one for each protocol.
+    """Load the configurations of these files in order. The default is the project's manifest of each protocol.
 
-    Raises UnusableError for a file that does not keep the format, and for two configurations of one name.
+    Raises UnusableError if a file is malformed, or if two configurations have the same name.
     """
     if not paths:
         return _load_own()
@@ -197,19 +201,19 @@ def _load(path: Path) -> tuple[Config, ...]:
 
 @cache
 def replacements(file: str, *names: str) -> Mapping[str, str]:
-    """What these ``[variants]`` of one of the project's own manifests replace; of two for one operator, the later."""
+    """Return the operators that these ``[variants]`` of one of our manifests replace. A later variant wins."""
     variants = read(SPEC_DIR / file)["variants"]
     return {old: new for name in names for old, new in variants[name].items()}
 
 
 def changed(config: Config, changes: Sequence[str]) -> Config:
-    """The configuration with other numbers, each as "NAME=NUMBER". Raises UnusableError for what is none."""
+    """Return the configuration with each "NAME=NUMBER" applied. Raises UnusableError for an invalid change."""
     constants = dict(config.constants)
     source = config.source()
     numbers = [name for name, value in constants.items() if type(value) is int and re.search(rf"\b{name}\b", source)]
     for change in changes:
         name, _, number = change.partition("=")
-        allowed = range(1, 101) if name == "N" else range(1001)  # more would only fill the memory
+        allowed = range(1, 101) if name == "N" else range(1001)  # Larger values would exhaust the memory.
         number_fits = number.isdecimal() and len(number) <= 4 and int(number) in allowed
         if name not in numbers or not number_fits:
             known = ", ".join(sorted(numbers))
@@ -228,7 +232,7 @@ def changed(config: Config, changes: Sequence[str]) -> Config:
 
 
 def select(configs: Sequence[Config], names: Sequence[str]) -> list[Config]:
-    """The named configurations, in the order of the manifest. Raises UnusableError for an unknown name."""
+    """Return the named configurations, in the order of the manifest. Raises UnusableError for an unknown name."""
     known = [config.name for config in configs]
     unknown = [name for name in names if name not in known]
     if unknown:
@@ -268,7 +272,7 @@ def _config(entry: dict[str, Any], file: _File, path: Path) -> Config:
 
 
 def _nonsense(config: Config) -> Iterator[str]:
-    """Combinations that TLC would run, and whose verdict would then mean nothing."""
+    """Yield each mistake with which TLC would still run, but give a meaningless verdict."""
     checked = [*config.invariants, *config.properties, *[DEADLOCK] * config.deadlock]
     want = config.expected
     if config.symmetry and config.properties:
@@ -290,13 +294,14 @@ def _nonsense(config: Config) -> Iterator[str]:
 
 
 def _unknown(config: Config, own: set[str], variants: Mapping[str, Any]) -> Iterator[str]:
-    """TLC takes a constant that its module does not declare, and a text that occurs nowhere in it, without a word.
+    """Yield a message for each constant or string that the module does not know. TLC accepts both silently.
 
-    ``own``: the constants that this entry names itself; the defaults are for several modules. ``Rules`` is for the
-    model, too: a module need not declare it, and then its members are names of ``variants``.
+    ``own`` has the constants that the entry sets itself. Only those must be declared, because the defaults serve
+    several modules. The Python model also reads ``Rules``, so a module need not declare it. Its members are then names
+    of ``variants``.
     """
     source = config.source()
-    if not source:  # TLC says so
+    if not source:  # TLC reports the missing module.
         return
     known = {*settable(source), "Rules"}
     for name in sorted(own - known):

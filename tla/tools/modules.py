@@ -1,4 +1,4 @@
-"""The texts of TLA+ modules: which ones a module needs, and all of them as one."""
+"""Reads TLA+ modules, finds their dependencies, and merges them into one module."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def uncommented(text: str) -> str:
 
 @cache
 def declared(text: str) -> tuple[str, ...]:
-    """The constants of a text without comments."""
+    """Return the constants that a module declares. The text must have no comments."""
     return tuple(re.findall(r"\w+", " ".join(re.findall(r"^CONSTANTS?\b([\w\s,]*?)^(?=\S)", text, re.M))))
 
 
@@ -44,7 +44,10 @@ def read_source(file: Path) -> str:
 
 
 def sources(folder: Path, module: str) -> dict[str, str]:
-    """Name -> text of a module, after those in the folder that it extends or instantiates; {} if it is not there."""
+    """Return the texts of a module and its dependencies by name, or {} if the module is missing.
+
+    The dependencies come first. They are the modules in the folder that it extends or instantiates.
+    """
     file = folder / f"{module}.tla"
     if not file.is_file():
         return {}
@@ -56,10 +59,10 @@ def sources(folder: Path, module: str) -> dict[str, str]:
 
 
 def flattened(module: str, replaced: Mapping[str, str], name: str) -> str:
-    """A module of ours with all that it extends as the one module ``name``, in which operators are ``replaced``.
+    """Merge one of our modules and all that it extends into the module ``name``, with operators ``replaced``.
 
-    A cfg file does that for a whole run of TLC; this is for a run with several instances that differ. As there,
-    ``Ours!Operator`` is the definition that was replaced.
+    A cfg file replaces an operator for a whole run of TLC, whereas this lets the instances in one run differ. In both
+    cases, ``Ours!Operator`` is the original definition.
     """
     texts = sources(SPEC_DIR, module)
     standard: set[str] = set()
@@ -78,7 +81,8 @@ def flattened(module: str, replaced: Mapping[str, str], name: str) -> str:
             definitions[word] = unit
     for old, new in replaced.items():
         head = definitions[old].partition("==")[0]
-        definitions[f"Ours_{old}"] = "Ours_" + definitions[old].replace("\n ", "\n      ")  # lists stay aligned
+        # Indent by the length of the prefix, so that bulleted lists stay aligned.
+        definitions[f"Ours_{old}"] = "Ours_" + definitions[old].replace("\n ", "\n      ")
         definitions[old] = f"{head}== {new}{head.removeprefix(old)}\n"
     uses = {
         word: [used for used in re.findall(r'"[^"]*"|\w+', unit) if used in definitions and used != word]

@@ -1,4 +1,4 @@
-"""What TLC prints under ``-tool``, read message by message, and the verdict that it amounts to.
+"""Parses the messages that TLC prints under ``-tool``, and derives a verdict from them.
 
 A verdict needs positive evidence. ``holds`` takes the success message, exit code 0, a state count above zero and an
 empty queue; ``violated`` takes one of the known messages, the exit code that belongs to it and a trace. Everything
@@ -21,7 +21,7 @@ DEADLOCK = "deadlock"
 TEMPORAL = "temporal"
 """Stands in for a property's name. TLC does not say *which* liveness property failed: check one per run to know it."""
 UNNAMED = "something"
-"""The same for TLC's distributed server, which shows the end of a counterexample and never says to what."""
+"""Stands in for a property's name in a distributed run, where TLC shows only the end of a counterexample."""
 
 _INITIAL_INVARIANT, _INITIAL_PROPERTY = 2107, 2108
 _SUCCESS, _TOTALS, _DEPTH, _FINISHED, _SIMULATION = 2193, 2199, 2194, 2186, 2188
@@ -36,10 +36,10 @@ _TRACE_FOLLOWS = (_BEHAVIOUR, 2264)
 _ASSERTION, _PARSING_FAILED = 2132, 3002
 _ERROR, _WARNING = 1, 3
 
-_NAMED = r"(\S+|line .+ of module \S+)"  # a part of a property that has no name of its own is told by its place
+_NAMED = r"(\S+|line .+ of module \S+)"  # TLC identifies an unnamed part of a property by its location.
 
 _VIOLATIONS = {
-    # message: (exit code, how the text names the property)
+    # Each message code maps to TLC's exit code, and to a pattern that finds the property's name.
     _INITIAL_INVARIANT: (12, r"Invariant (\S+) is violated by the initial state"),
     2110: (12, r"Invariant (\S+) is violated"),
     _INITIAL_PROPERTY: (13, rf"Property {_NAMED} is violated by the initial state"),
@@ -70,22 +70,25 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class TlcResult:
-    """What one run of TLC established.
+    """The result of one run of TLC.
 
-    ``states`` are distinct states, ``generated`` counts every transition taken plus the ``initial`` states,
-    ``depth`` the breadth-first levels (a lone initial state is depth 1; exact with one worker only).
-    ``coverage``: action -> (distinct states it found first, transitions it took); an action at (0, 0) never happened.
-    ``collisions``: TLC's estimate of the probability that two states shared a fingerprint and one was missed.
-    ``sampled``: the run was a simulation, so ``holds`` means "not seen to fail" and ``states`` and ``depth`` are 0.
+    ``states`` counts distinct states, and ``generated`` all transitions plus the ``initial`` states. ``depth`` counts
+    the breadth-first levels from 1, and is exact only with one thread.
+
+    ``coverage`` gives for each action the states that it found first and the transitions that it took, so (0, 0) means
+    that it never happened. ``collisions`` is TLC's estimate of the probability that it missed a state because two had
+    the same fingerprint.
+
+    ``sampled`` marks a simulation. Then ``holds`` means "not seen to fail", and ``states`` and ``depth`` are 0.
     """
 
     verdict: Verdict
     seconds: float
     violates: str | None = None
-    """The invariant or property that fails, by name; TEMPORAL where there is none."""
+    """The name of the violated invariant or property, or TEMPORAL if TLC gives no name."""
     trace: tuple[Step, ...] = ()
     ending: str = ""
-    """How an infinite counterexample goes on: ``stutters for ever``, or ``Wrap, back to step 1`` (the first is 0)."""
+    """How an infinite counterexample goes on: ``stutters for ever``, or ``Wrap, back to step 1`` (counted from 0)."""
     states: int = 0
     generated: int = 0
     initial: int = 0
@@ -108,15 +111,15 @@ class TlcResult:
 
     @property
     def edges(self) -> int:
-        """Transitions taken, one per enabled instance of an action, self loops included.
+        """The number of transitions: one for each enabled instance of an action, including self loops.
 
-        Equals the number of edges of the dumped graph, unless a constraint cuts: cut transitions count here only.
+        The dumped graph has as many edges, except that it lacks the transitions that a constraint cuts off.
         """
         return max(0, self.generated - self.initial)
 
     @property
     def steps(self) -> int:
-        """Transitions from the initial state to the last state of the counterexample."""
+        """The number of transitions from the initial state to the last state of the counterexample."""
         return max(0, len(self.trace) - 1)
 
 
@@ -130,7 +133,7 @@ class _Message:
 class Output:
     """Collects the lines of one run. ``feed`` each line, then ask for the ``result``.
 
-    ``serving``: the distributed server waits for workers; ``registered``: how many have come.
+    ``serving`` is true once the distributed server accepts workers, and ``registered`` counts those that connected.
     """
 
     def __init__(self, *, distributed: bool = False) -> None:
@@ -141,12 +144,13 @@ class Output:
         self._messages: list[_Message] = []
         self._tail: deque[str] = deque(maxlen=TAIL_LINES)
         self._printed: list[str] = []
-        self._loose: list[str] = []  # the first lines outside all messages, where the parser says what it did not like
+        # The first lines outside any message are kept, because the parser prints its errors there.
+        self._loose: list[str] = []
 
     def feed(self, line: str) -> Progress | None:
-        """Take one line without its line end; returns the progress if the line completed such a message."""
+        """Consume one line without its line end. If it completes a progress message, return the progress."""
         start = re.search(r"@!@!@STARTMSG (-?\d+):(\d+) @!@!@", line)
-        if start:  # in the middle of a line, and inside another message, when TLC reports an exception
+        if start:  # When TLC reports an exception, a message can start in mid-line and inside another message.
             self._text(line[: start.start()])
             self._open.append((int(start[1]), int(start[2]), []))
             return None
@@ -158,7 +162,7 @@ class Output:
             self._messages.append(message)
             self.serving = self.serving or code == _SERVING
             self.registered += code == _REGISTERED
-            if self._open:  # the cause of an exception belongs to its text
+            if self._open:  # Add the cause of an exception to the enclosing message.
                 self._open[-1][2].append(message.text)
             return _progress(message)
         self._text(line)
@@ -169,7 +173,7 @@ class Output:
             self._open[-1][2].append(line)
             if self._open[-1][0] == _COVERAGE_DETAIL:
                 return
-        elif line.startswith('"'):  # PrintT of a string: the only values that TLC prints on one line
+        elif line.startswith('"'):  # This is PrintT of a string. TLC may wrap any other value over several lines.
             self._printed.append(line.strip('"').replace('\\"', '"'))
         elif len(self._loose) < TAIL_LINES and not line.startswith(("Parsing file", "Semantic processing")):
             self._loose.append(line)
@@ -177,7 +181,7 @@ class Output:
             self._tail.append(line.rstrip())
 
     def result(self, exit_code: int, seconds: float, stopped: str = "") -> TlcResult:
-        """The verdict. ``stopped`` says why the process was ended from outside, if it was."""
+        """Return the result with its verdict. If the process was killed, ``stopped`` says why."""
         facts = TlcResult("harness failed", seconds)
         try:
             facts = self._facts(seconds)
@@ -195,7 +199,7 @@ class Output:
         return next((message.text for message in reversed(self._messages) if message.code in codes), "")
 
     def _facts(self, seconds: float) -> TlcResult:
-        """Everything that was counted and shown, with no verdict yet. Raises UnreadableError."""
+        """Return a result with the counts and the trace, but no verdict yet. Raises UnreadableError."""
         sampled = bool(self._last(_SIMULATION))
         totals = _numbers(r"([\d,]+) states generated.*?, ([\d,]+) distinct", self._last(_TOTALS, _PROGRESS))
         sampled_totals = _numbers(r"([\d,]+) states generated", self._last(_SIMULATION_PROGRESS))
@@ -220,11 +224,11 @@ class Output:
         )
 
     def _coverage(self) -> dict[str, tuple[int, int]]:
-        """Summed by name: TLC counts each place separately where an action occurs in the next-state relation."""
+        """Sum the counts by action. TLC counts each occurrence in the next-state relation separately."""
         coverage: dict[str, tuple[int, int]] = {}
         for message in self._messages:
             if message.code == _COVERAGE_START:
-                coverage.clear()  # the statistics come again, grown, with each progress and at the end
+                coverage.clear()  # TLC repeats the running totals with each progress report and at the end.
             counted = re.match(r"<([^\s(]+).*>: (\d+):(\d+)", message.text) if message.code == _COVERAGE else None
             if counted:
                 found, taken = coverage.get(counted[1], (0, 0))
@@ -253,7 +257,7 @@ class Output:
         return f"{back[2] or back[4]}, back to step {int(back[1] or back[3]) - 1}"
 
     def _violation(self) -> tuple[int, str] | None:
-        """The exit code that belongs to the first reported violation, and the name of what is violated."""
+        """Return the exit code and the property's name for the first violation, or None if there is none."""
         for message in self._messages:
             if message.code in _VIOLATIONS:
                 exit_code, pattern = _VIOLATIONS[message.code]
@@ -265,7 +269,7 @@ class Output:
         return (0, UNNAMED) if self._distributed and self._last(_BEHAVIOUR) else None
 
     def _doubt(self, facts: TlcResult, exit_code: int) -> str:
-        """Why the run proves nothing; empty if it does prove something."""
+        """Return why the run supports no verdict, or "" if it supports one."""
         expected = {*_VIOLATIONS, *_TRACE_FOLLOWS}
         for message in self._messages:
             if message.severity == _ERROR and message.code not in expected:
@@ -283,7 +287,7 @@ class Output:
         return self._missing_evidence(facts)
 
     def _details(self, message: _Message) -> list[str]:
-        """What TLC says about an error outside the message itself."""
+        """Return what TLC says about an error outside the message itself."""
         if message.code == _PARSING_FAILED:
             return self._loose
         assertion = self._last(_ASSERTION)
@@ -302,16 +306,16 @@ class Output:
 
 
 def computed(said: Sequence[str], registered: int) -> int | None:
-    """The transitions that the distributed workers computed, from what they printed; None unless all have said it.
+    """Sum the transitions that the distributed workers have printed, or return None unless all have done so.
 
-    ``registered``: how many took part. The server's own total is higher: it counts some states twice.
+    ``registered`` is the number of workers. The server's own total is higher, because it counts some states twice.
     """
     counts = [int(count) for text in said for count in re.findall(r"work completed at: .* Computed: (\d+)", text)]
     return sum(counts) if len(counts) == registered > 0 else None
 
 
 def with_transitions(result: TlcResult, transitions: int | None) -> TlcResult:
-    """The result of a distributed run with the workers' count of transitions; nothing holds without it."""
+    """Add the workers' count of transitions to a distributed result. Without it, "holds" becomes "harness failed"."""
     if transitions is None and result.verdict == "holds":
         return replace(result, verdict="harness failed", reason="a worker ended without saying what it computed")
     return replace(result, generated=result.initial + (transitions or 0))

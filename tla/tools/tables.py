@@ -1,4 +1,4 @@
-"""Tables of TOML files as dataclasses: their fields say which keys there are, and of which types."""
+"""Reads TOML tables into dataclasses, whose fields define the allowed keys and their types."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _hints = cache(get_type_hints)
 
 
 def read(path: Path) -> dict[str, Any]:
-    """The whole file. Raises UnusableError, as all functions here do."""
+    """Parse a TOML file. Raises UnusableError, as all functions here do."""
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -34,7 +34,7 @@ def wrong(what: str, where: str) -> UnusableError:
 
 
 def filled(kind: Any, table: dict[str, Any], where: str, **given: Any) -> Any:
-    """The dataclass with the values of a table. ``given``: its fields that are not the table's to say."""
+    """Build a dataclass from a table. ``given`` has the values of the fields that the table must not set."""
     hints = _hints(kind)
     if unknown := [key for key in table if key not in hints or key in given]:
         raise wrong(f"unknown keys: {', '.join(sorted(unknown))}", where)
@@ -46,9 +46,9 @@ def filled(kind: Any, table: dict[str, Any], where: str, **given: Any) -> Any:
 
 
 def typed(key: str, value: Any, hint: Any, where: str) -> Any:
-    """The value as one of this type: a list becomes a tuple, a table a dataclass."""
+    """Check a value against a type hint, and convert a list to a tuple and a table to a dataclass."""
     kind, parts = get_origin(hint) or hint, get_args(hint)
-    if kind is UnionType:  # with None, which TOML does not have
+    if kind is UnionType:  # The hint is ``X | None``, and TOML has no None.
         return typed(key, value, parts[0], where)
     if kind is tuple:
         return tuple(typed(f"an item of {key}", item, parts[0], where) for item in typed(key, value, list, where))

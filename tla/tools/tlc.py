@@ -25,18 +25,19 @@ from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, r
 from rallypoint.tla.tools.toolchain import Jar, Java, archive_options, find_jar, find_java
 from rallypoint.tla.tools.values import UnreadableError
 
-_FINGERPRINT_POLYNOMIAL = "7"  # fixed, so that two runs give the same node ids and the same order
+_FINGERPRINT_POLYNOMIAL = "7"  # It is fixed, so that two runs give the same node ids in the same order.
 _SMALL = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g", "-Xmn32m")
 _LARGE = ("-XX:+UseParallelGC", "-XX:MaxRAMPercentage=50")
-_STACK = "-Xss64m"  # a recorded run of 48 workers needs more than Java's 1 MB
-_NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # a killed JVM would leave them behind
-_NO_FLIGHT_RECORDER = "-Djfr.unsupported.vm=true"  # registering TLC's events for it takes a tenth of a short run
+_STACK = "-Xss64m"  # A recorded run of 48 nodes needs more than Java's default of 1 MB.
+_NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # A killed JVM would leave these files behind.
+# Registering TLC's events with the flight recorder takes a tenth of a short run.
+_NO_FLIGHT_RECORDER = "-Djfr.unsupported.vm=true"
 _SPEAK_ENGLISH = ("-Duser.language=en", "-Duser.country=US", "-Dfile.encoding=UTF-8")
 
 
 @dataclass(frozen=True, slots=True)
 class Simulation:
-    """Random behaviours instead of all: their number, the longest length in states, the seed."""
+    """The settings of a random simulation. ``depth`` is the maximum number of states in a behaviour."""
 
     behaviours: int
     depth: int
@@ -45,15 +46,16 @@ class Simulation:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run of TLC.
+    """One run of TLC. ``cfg`` is the text of the configuration file.
 
-    ``cfg`` is the text of the configuration file. ``dump`` names the dot file to write (it must end in ``.dot``).
-    ``large`` gives the JVM half of the memory and its optimising compiler, which pays from about a minute on.
-    Traces are shortest, and depth exact, with one worker only.
-    ``coverage`` counts how often each action is taken; without it, short runs take a third less time.
-    ``processes``, if any, replace the ``workers`` threads: TLC's distributed server and so many of its worker
-    processes, on this machine. It knows no dump, simulation, coverage or temporal property, and it shows only the end
-    of a counterexample, without the name of what is violated (``output.UNNAMED``).
+    ``dump`` names the dot file to write, and must end in ``.dot``. ``large`` gives the JVM half of the memory and its
+    optimising compiler, which pays off in runs of about a minute or more. Only one worker thread guarantees the
+    shortest trace and the exact depth. ``coverage`` counts how often each action is taken; without it, short runs take
+    a third less time.
+
+    If ``processes`` is set, TLC's distributed server and that many local processes replace the ``workers`` threads. The
+    server supports no dump, simulation, coverage or temporal property. It shows only the end of a counterexample, and
+    does not name the violated property (``output.UNNAMED``).
     """
 
     spec_dir: Path
@@ -70,7 +72,7 @@ class Job:
 
 
 OnProgress: TypeAlias = Callable[[int, Progress], None]
-"""Called with the index of the job and what it reported."""
+"""A callback that receives the job's index and its progress."""
 
 
 def ask_version(java: Java, jar: Jar) -> str:
@@ -133,12 +135,12 @@ def state_graph(job: Job) -> tuple[TlcResult, Graph | None]:
 def state_graphs(
     jobs: Sequence[Job], parallel: int, wanted: Sequence[bool] | None = None
 ) -> Iterator[tuple[int, TlcResult, Graph | None]]:
-    """``run_all``, with the whole state graph of each job; None unless the verdict is ``holds``.
+    """Run the jobs as ``run_all`` does, and also yield each state graph, or None unless the verdict is ``holds``.
 
-    TLC stops at the first violation and the dump with it: leave the properties out of the cfg to get the whole graph.
-    With SYMMETRY or VIEW, the graph has one arbitrary state of each class and is good for nothing but counting.
-    A dump with another number of states than TLC counted makes the verdict ``harness failed``.
-    ``wanted`` says for each job whether its graph is needed. Writing one takes a third of TLC's time.
+    TLC stops at the first violation, so leave the properties out of the cfg to get the whole graph. With SYMMETRY or
+    VIEW, the graph has one arbitrary state of each class, and is useful only for counting. If the dump's number of
+    states differs from TLC's count, the verdict is ``harness failed``. ``wanted`` says for each job whether its graph
+    is needed. Writing one takes a third of TLC's time.
     """
     with tempfile.TemporaryDirectory(prefix="rallypoint-graph-") as place:
         wanted = wanted or [True] * len(jobs)
@@ -166,7 +168,7 @@ def _with_graph(result: TlcResult, dump: Path) -> tuple[TlcResult, Graph | None]
 
 
 class _Run:
-    """One JVM with its directory. Ends by itself, by ``finish`` after the deadline, or by ``kill``."""
+    """One JVM with its directory. It ends by itself, by ``finish`` after the deadline, or by ``kill``."""
 
     def __init__(self, index: int, job: Job, java: Java, jar: Jar) -> None:
         self.index = index
@@ -187,11 +189,11 @@ class _Run:
             raise
 
     def _main(self) -> list[str]:
-        """The main class, after the properties that it needs."""
+        """Return the Java arguments that end with the main class, including the system properties that it needs."""
         return ["tlc2.TLC"]
 
     def _start(self, temporary: str, arguments: list[str], output: int) -> subprocess.Popen[bytes]:
-        """A JVM. ``temporary``: where its files go, below our place."""
+        """Start a JVM. ``temporary`` names the subfolder of the run's directory for its temporary files."""
         (self._place / temporary).mkdir()
         settings = [*(_LARGE if self._job.large else _SMALL), _STACK, *_NO_FILES, _NO_FLIGHT_RECORDER, *_SPEAK_ENGLISH]
         settings += archive_options(self._java, self._jar)
@@ -203,7 +205,7 @@ class _Run:
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            start_new_session=True,  # Ctrl-C goes to us, and we end the JVM
+            start_new_session=True,  # Only this process gets Ctrl-C, and it then ends the JVM.
         )
 
     def fileno(self) -> int:
@@ -223,14 +225,14 @@ class _Run:
         return self._closed or time.monotonic() >= self.deadline
 
     def finish(self) -> TlcResult:
-        """The result of a run that is over; ends the JVM if it is the deadline that came first."""
+        """Return the result of a run that has ended or timed out. Kill the JVM if it is still running."""
         stopped = ""
         try:
             if not self._closed:
                 stopped = f"not finished after {self._job.timeout_s:g} s, ended"
             else:
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    self._process.wait(timeout=10)  # output closed: it is on its way out
+                    self._process.wait(timeout=10)  # The JVM has closed its output, so it is about to exit.
         finally:
             self.kill()
         seconds = time.monotonic() - self.started
@@ -244,7 +246,7 @@ class _Run:
 
 
 class _DistributedRun(_Run):
-    """TLC's distributed server, and its worker processes as soon as it is ready for them."""
+    """A run of TLC's distributed server. The worker processes start as soon as the server is ready."""
 
     def __init__(self, index: int, job: Job, java: Java, jar: Jar) -> None:
         self._reservation = _reserve_port()
@@ -267,7 +269,8 @@ class _DistributedRun(_Run):
         super().read(on_progress)
         if self._output.serving and not self._workers:
             arguments = [*self._network, "tlc2.tool.distributed.TLCWorker", "127.0.0.1"]
-            for number in range(self._job.processes):  # one by one: ``kill`` ends those that are started
+            # Append each worker at once, so that ``kill`` finds it if a later start fails.
+            for number in range(self._job.processes):
                 with self._said(number).open("wb") as said:
                     self._workers.append(self._start(f"worker-{number}", arguments, said.fileno()))
 
@@ -279,7 +282,7 @@ class _DistributedRun(_Run):
         return with_transitions(super().finish(), transitions)
 
     def _computed(self) -> int | None:
-        """What the workers that took part computed, once they have said so; one that came too late never will."""
+        """Wait for the workers' counts of transitions, and return the sum. A worker that came too late has none."""
         deadline = time.monotonic() + 10
         while True:
             said = [self._said(number).read_text(errors="replace") for number in range(len(self._workers))]
@@ -329,7 +332,7 @@ def _reserve_port() -> socket.socket:
 
 
 def _working_copy(job: Job, place: Path) -> Path:
-    """A directory with the modules and the cfg: newer TLC versions write beside the module they check."""
+    """Copy the modules and the cfg to a new directory, because newer versions of TLC write beside the module."""
     modules = sorted(job.spec_dir.glob("*.tla"))
     if not any(module.stem == job.module for module in modules):
         raise UnusableError(f"no module {job.module}", str(job.spec_dir), "name a module that is there as a .tla file")
@@ -348,12 +351,12 @@ def _options(job: Job, place: Path) -> list[str]:
         options.append("-deadlock")  # This flag switches the check off.
     if job.processes:
         return options
-    options += ["-lncheck", "final"]  # temporal properties once, at the end, not again and again on the way
+    options += ["-lncheck", "final"]  # Check temporal properties only once, at the end.
     options += ["-workers", str(job.workers)]
     if not job.large:
         options += ["-fpmem", "0.02"]  # Clearing the default table takes a tenth of a short run. The rest goes to disk.
     if job.coverage:
-        options += ["-coverage", "9999"]  # minutes between reports: at the end only
+        options += ["-coverage", "9999"]  # The interval is in minutes, so TLC reports only at the end.
     if job.dump:
         options += ["-dump", "dot,actionlabels", str(job.dump.absolute())]
     if job.simulation:
@@ -363,6 +366,6 @@ def _options(job: Job, place: Path) -> list[str]:
 
 
 def _dies_with_us() -> list[str]:
-    """Linux: let the kernel end the JVM if this process is killed and cannot do it itself."""
+    """Return a command prefix with which Linux kills the JVM when this process dies, or [] without ``setpriv``."""
     setpriv = shutil.which("setpriv")
     return [setpriv, "--pdeathsig", "KILL"] if setpriv else []

@@ -1,4 +1,4 @@
-"""Recorded runs as a generated module for TLC, which finds out whether their protocol's specification can do the same.
+"""Generates a module from recorded runs, with which TLC checks that their protocol's specification allows them.
 
 ``trace_PROTOCOL.py`` has each protocol's values. ``rallypoint.live`` validates the same traces with the Python model,
 and the two checks share no rules.
@@ -17,23 +17,27 @@ from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import Job, run
 from rallypoint.tla.tools.values import Value, parse, show
 
-MANY = 5000  # events for which a small JVM may lack the memory
+MANY = 5000  # With more events than this, a small JVM may run out of memory.
 MODULE = "MCTrace"
 CFG = "INIT TraceInit\nNEXT TraceNext\n"
-GENEROUS = 1_000  # of each fault and free choice: recorded runs have what they have
+GENEROUS = 1_000  # The budget for each kind of fault and free choice. It is meant never to limit a recorded run.
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """One recorded thing, in etcd's order, of the worker in ``slot``. ``kind``:
+    """One recorded event of the node in ``slot``. A trace has its items in etcd's order.
 
-    "attempt", a new start; "close", the start of closing with this ``outcome``, by a member of the version in ``met``
-    (0: by anybody); "met", what next_rendezvous returned: ``met`` is (version, rank, world size); "lost", a request
-    whose reply did not come. Else a request that was answered, as the protocol's specification tells them apart.
-    ``after``: the line of the worker's table that it was at then, "" if that was not recorded. ``index``: etcd's.
-    ``by``: the id of its worker. ``worker``: as an attempt starts. ``address``: what next_rendezvous returned.
-    ``earliest``: if its place is not known, the first one that it can have; it stands at the last one.
-    ``has_left``: whether the worker had left its round before this attempt, or before it began to close.
+    ``kind`` is one of these, or else the specification's name for a request that was answered:
+
+    * "attempt": the node starts a new attempt, in the state ``worker``.
+    * "close": a member of the version in ``met`` (any node, if that is 0) begins to close the run with ``outcome``.
+    * "met": next_rendezvous has returned ``address`` and ``met``, which is (version, rank, world size).
+    * "lost": a request has got no reply.
+
+    ``after`` is the node's line in its transition table at that point, or "" if that was not recorded. ``index`` is
+    etcd's index, and ``by`` is the node's id. An item whose position is uncertain stands at the last possible one, and
+    ``earliest`` is the first. ``has_left`` says whether the node had left its round before this attempt, or before it
+    began to close.
     """
 
     slot: int
@@ -53,8 +57,11 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """One run. ``names``: the id of each attempt -> (slot, number of the attempt in it). ``others``: by slot, the rules
-    of workers that were started with others."""
+    """One recorded run.
+
+    ``names`` maps the id of each attempt to its slot and its number in that slot. ``others`` has, by slot, the rules of
+    the nodes that were not started with ``rules``.
+    """
 
     rules: Any
     items: Sequence[Item]
@@ -63,11 +70,11 @@ class Trace:
 
 
 class Specification(NamedTuple):
-    """A module that TLC validates traces by: ``name`` and ``name``Trace, which has these ``variables``.
+    """The modules against which TLC validates traces: ``name``, and ``name``Trace with these ``variables``.
 
-    ``constants``: but for the number of workers; ``own``: those that each run has its own values of. ``events``: the
-    items of a run as that module has them, beyond what ``Tables.event`` gives all. ``replaced``: the operators that
-    others stand in for under a run's rules.
+    ``constants`` has the constants that all runs share, except for the number of nodes. ``own`` returns those that
+    differ between runs. ``events`` returns each item's fields, apart from the common ones that ``Tables.event`` adds.
+    ``replaced`` returns the operator replacements for a run's rules.
     """
 
     name: str
@@ -80,7 +87,7 @@ class Specification(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Where TLC got stuck: the place of the item, the worker's line there, and what is wrong with the item."""
+    """Why TLC rejected a trace: the item's position, the node's line at that point, and what is wrong."""
 
     place: int
     line: str
@@ -89,7 +96,11 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Validated:
-    """By trace: None for an accepted one. ``states``: distinct states that TLC visited, both runs together."""
+    """The result of ``validate``.
+
+    ``refusals`` has an entry for each trace, which is None if TLC accepted it. ``states`` is the sum of the distinct
+    states of both TLC runs.
+    """
 
     refusals: tuple[Refusal | None, ...]
     states: int
@@ -102,7 +113,7 @@ class Validated:
 def validate(
     traces: Sequence[Trace], specification: Specification, *, workers: int = 1, timeout_s: float = 300.0
 ) -> Validated:
-    """Have TLC explain all traces in one JVM; what it does not explain, it is asked once more for the reason."""
+    """Validate all traces in one run of TLC. If it rejects some, a second run finds the reasons."""
     if not traces:
         return Validated((), 0, 0.0, "no trace to validate")
     result = _run(specification, traces, False, workers, timeout_s)
@@ -122,7 +133,7 @@ def validate(
 
 
 def _refusal(said: Sequence[tuple[int, str, Iterable[str]]]) -> Refusal:
-    """Of a trace's furthest item, from all the ways that lead there."""
+    """Return the refusal of the furthest item that TLC reached, with the reasons from all paths to that item."""
     furthest, line, _ = max(said, key=lambda it: it[0], default=(1, "", ()))
     wrong = {name for position, _, names in said if position == furthest for name in names}
     return Refusal(furthest - 1, line, tuple(sorted(wrong)))
@@ -139,7 +150,7 @@ def _run(
 
 
 def modules(specification: Specification, traces: Sequence[Trace], diagnose: bool = False) -> dict[str, str]:
-    """The generated modules. Equal documents and equal events are written once, whatever trace they belong to."""
+    """Return the generated modules by name. Equal documents and events are written once for all traces."""
     kinds: dict[tuple[tuple[str, str], ...], str] = {}
     tables = Tables()
     parameters: dict[str, int] = {}
@@ -151,7 +162,8 @@ def modules(specification: Specification, traces: Sequence[Trace], diagnose: boo
         events = map(tables.event, trace.items, specification.events(trace, tables))
         lines.append(f"[parameters |-> {number}, events |-> <<{', '.join(map(str, events))}>>]")
     named = {slot for trace in traces for slot, _ in trace.names.values()}
-    slots = 1 + max(0, *named, *(item.slot for trace in traces for item in trace.items))  # who left may still look
+    # A node that has left may still read, so the slots of the items count, too.
+    slots = 1 + max(0, *named, *(item.slot for trace in traces for item in trace.items))
     constants = {"N": slots, **specification.constants, "Diagnose": str(diagnose).upper()}
     constants |= {"D": _sequence(map(show, tables.documents)), "Events": _sequence(tables.events)}
     constants |= {"Traces": _sequence(lines)}
@@ -167,18 +179,18 @@ def modules(specification: Specification, traces: Sequence[Trace], diagnose: boo
 
 
 def generous(budget: Any) -> dict[str, int]:
-    """The constants that stand for the fields of a model's ``Budget``."""
+    """Return a constant with the value ``GENEROUS`` for each field of a model's ``Budget``."""
     return {it.name.title().replace("_", ""): GENEROUS for it in fields(budget)}
 
 
 def bounds(trace: Trace) -> dict[str, int]:
-    """Of the world size: the run's, and those of the workers that were started with others."""
+    """Return the run's bounds on the world size, and those of the nodes that were started with other rules."""
     pairs = [(rules.min_workers, rules.max_workers) for rules in (trace.rules, *trace.others.values())]
     return dict(zip(("Min", "Max", "OtherMin", "OtherMax"), (*pairs[0], *pairs[-1]), strict=True))
 
 
 def record(parts: Mapping[str, str]) -> str:
-    """A record of TLA+ from the texts of its fields."""
+    """Format a TLA+ record from the texts of its fields."""
     return "[" + ", ".join(f"{name} |-> {value}" for name, value in parts.items()) + "]"
 
 
@@ -188,7 +200,7 @@ def _sequence(texts: Iterable[str]) -> str:
 
 @dataclass(slots=True)
 class Tables:
-    """Documents and texts of events -> their numbers, from 1."""
+    """Numbers the distinct documents and the distinct events, each from 1."""
 
     documents: dict[Value, int] = field(default_factory=dict)
     events: dict[str, int] = field(default_factory=dict)

@@ -1,6 +1,7 @@
-"""Recorded runs of the dynamic rendezvous in the values of ``DynamicTrace``.
+"""Translates recorded runs of the dynamic rendezvous into the values of ``DynamicTrace``.
 
-Ranks follow the names of the nodes, so these are numbered in their order. An address stands for who published it.
+Nodes are numbered in the order of their names, because ranks follow that order. An address is represented by the node
+that published it.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace, bound
 from rallypoint.tla.tools.twin_dynamic import UNSEEN, _address, _document, _id, _worker
 from rallypoint.tla.tools.values import canonical, show
 
-UNKNOWN = "0.2"  # a node whose trace is not there
+UNKNOWN = "0.2"  # The id of any node whose trace is missing.
 
 
 class _Translation:
-    """One trace in the specification's values."""
+    """Translates one trace into the specification's values."""
 
     def __init__(self, trace: Trace, tables: Tables) -> None:
         self._tables = tables
@@ -70,7 +71,7 @@ class _Translation:
         return record({"what": show(type(request).__name__.lower()), **parts})
 
     def _start(self, live: Worker) -> Worker:
-        """What no start has is left to the model's judge."""
+        """Translate a node's state at the start of an attempt. Only the model checks what no start should have."""
         names = {"id": self._name(live.id), "expected": self._names(live.expected), "roster": self._names(live.roster)}
         return replace(live, seen=None, address=self._address(-1, live.address), **names)  # type: ignore[arg-type]
 

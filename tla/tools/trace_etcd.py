@@ -1,7 +1,7 @@
-"""Recorded runs over etcd's v2 API in the values of ``RendezvousTrace``.
+"""Translates recorded runs on etcd's v2 API into the values of ``RendezvousTrace``.
 
-Ids become <<slot, attempt>>. Version numbers are counted anew: etcd's index, from which the first one comes, is 0 in
-the specification; a counter that was made holds the highest number so far, and each bump counts on, above that number.
+Ids become <<slot, attempt>>, and versions are renumbered. The first version comes from etcd's index, which is 0 in the
+specification. A newly created counter holds the highest number so far, and each increment continues from there.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace, bound
 from rallypoint.tla.tools.twin_etcd import _document, _key, replaced
 from rallypoint.tla.tools.values import Value, canonical, show
 
-UNKNOWN = "99.0"  # a participant whose trace is not there
+UNKNOWN = "99.0"  # The id of any participant whose trace is missing.
 ANY = -9
 _KEY = re.compile(r"/v_(\d{1,18})/(alive|waiter|rank)_([^/]+)")
 _DIRECTORY = re.compile(r"/v_(\d{1,18})")
 
 
 class _Translation:
-    """One trace in the specification's values."""
+    """Translates one trace into the specification's values."""
 
     def __init__(self, trace: Trace, tables: Tables) -> None:
         self._trace = trace
@@ -36,14 +36,15 @@ class _Translation:
         self._active, self._counter = active_version_key(trace.rules), version_counter_key(trace.rules)
         self._root = trace.rules.root
         self._versions: dict[int, int] = {}
-        self._next: dict[int, int] = {}  # by worker: the number that follows from what it was told of the counter
+        self._next: dict[int, int] = {}  # For each slot, the next version according to its last read of the counter.
         self._floor = 0
-        self._known: dict[str | None, str] = {}  # by the text of a document; its numbers are known once it is there
+        # Translations are cached by text, because a document's version numbers are known by the time it appears.
+        self._known: dict[str | None, str] = {}
 
     # --- version numbers -------------------------------------------------------------------------------------------
 
     def _count(self, item: Item) -> None:
-        """Learn the numbers that a write of the counter gives, also one that was carried out without a reply."""
+        """Record the version numbers that a write of the counter creates, even if its reply was lost."""
         request, reply, restored = item.request, item.reply, self._trace.rules.counter_restored
         if request is None or request.key != self._counter or isinstance(reply, etcd.Failed):
             return
@@ -73,7 +74,7 @@ class _Translation:
         return UNKNOWN if slot is None else f"{slot}.{attempt}"
 
     def _key(self, live: str) -> str:
-        """The key's model name; the root's own name stands for anything that is no leased key."""
+        """Return the key's name in the model. All keys other than leased ones share one placeholder."""
         found = _KEY.fullmatch(live.removeprefix(self._root))
         if found is None:
             return "/v_0/rank_99"
@@ -105,7 +106,11 @@ class _Translation:
     # --- events ----------------------------------------------------------------------------------------------------
 
     def event(self, item: Item) -> Mapping[str, str]:
-        """Of a reply: it was carried out ("ok"), found "none", or has read a "doc", a number ("n") or "keys"."""
+        """Translate an item.
+
+        The reply's fields say whether the request succeeded ("ok") or found no key ("none"), and whether it read a
+        document ("doc"), a number ("n") or "keys".
+        """
         self._count(item)
         request, reply = item.request, item.reply
         text, number, keys, crowd = None, 0, tuple[str, ...](), tuple[str, ...]()
@@ -134,7 +139,7 @@ class _Translation:
         }
 
     def _guests(self, request: etcd.Await, crowd: tuple[str, ...]) -> tuple[Value, ...]:
-        """Who is let in next, in the order of their names, which the specification does not have."""
+        """Return the nodes that are admitted next, ordered by their real names, which the specification lacks."""
         if request.crowd is None or request.crowd.value is not None:
             return ()
         new = [key for key in crowd if key not in request.alive]

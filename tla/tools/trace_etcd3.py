@@ -1,6 +1,6 @@
-"""Recorded runs over etcd's v3 API in the values of ``Rendezvous3Trace``.
+"""Translates recorded runs on etcd's v3 API into the values of ``Rendezvous3Trace``.
 
-Ids become <<slot, attempt>>, and revisions are counted anew, by writes of the document.
+Ids become <<slot, attempt>>, and revisions are renumbered so that they count only the writes of the document.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from rallypoint.tla.tools.trace import Item, Specification, Trace, bounds, gener
 from rallypoint.tla.tools.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark, replaced
 from rallypoint.tla.tools.values import canonical, show
 
-UNKNOWN = "99.0"  # a participant whose trace is not there
+UNKNOWN = "99.0"  # The id of any participant whose trace is missing.
 NO_REQUEST = canonical({"what": "none", "by": (), "rev": 0, "doc": NO_DOCUMENT, "outcome": UNTOLD})
 
 
 class _Translation:
-    """One trace in the specification's values."""
+    """Translates one trace into the specification's values."""
 
     def __init__(self, trace: Trace) -> None:
         self.rules = trace.rules
@@ -35,7 +35,7 @@ class _Translation:
         self._revisions = sorted(set(self._written()))
 
     def _written(self) -> Iterator[int]:
-        """The revisions of the document's writes, also of those without a reply."""
+        """Yield the revision of each write of the document, even if its reply was lost."""
         for item in self._items:
             for node in getattr(item.reply, "view", ()):
                 if node.key == self._version:
@@ -50,7 +50,7 @@ class _Translation:
         return bisect_right(self._revisions, live)
 
     def _name(self, live: str) -> str:
-        """Of a worker, and of a lease."""
+        """Translate the id of a node or the name of a lease."""
         own = live.removesuffix(machine.CLOSING_LEASE_SUFFIX)
         return self._names.get(own, UNKNOWN) + live[len(own) :]
 
@@ -71,12 +71,16 @@ class _Translation:
         try:
             document = docs.parse(value)
         except BrokenDocumentError:
-            return docs.render(docs.open_round(UNKNOWN, 1, 1))  # as good as any that nobody can have written
+            # Any document that no node can have written will do in place of a broken one.
+            return docs.render(docs.open_round(UNKNOWN, 1, 1))
         members = tuple(map(self._name, document.members))
         return docs.render(replace(document, leader=self._name(document.leader), members=members))
 
     def _node(self, node: Node, opened: int) -> Node:
-        """``opened``: when the version was; of a worker's key only matters whether it is younger."""
+        """Translate a key. ``opened`` is the revision at which the document was created.
+
+        For any other key, the new ``modified`` says only whether it was written after that.
+        """
         of_document = node.key == self._version
         return Node(
             self._key(node.key),
@@ -108,7 +112,7 @@ class _Translation:
         return _request(self.rules, Txn(compare, tuple(map(self._write, request.then))))
 
     def events(self) -> list[Mapping[str, str]]:
-        """Each item names the position of the next one in its slot, if that may be explained ahead of its turn."""
+        """Translate all items. Each names the position of the next in its slot, if TLC may take that one early."""
         events, frees = [], dict[int, frozenset[int]]()
         reached = list(accumulate((item.index for item in self._items), max, initial=0))
         for position, item in reversed(list(enumerate(self._items, 1))):

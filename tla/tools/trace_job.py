@@ -205,7 +205,7 @@ def _without_inquiry(record: Record) -> Record:
 
 
 def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, object] | None]]:
-    """Yield where each event stands and the event as ``JobTrace`` takes it, or None if that cannot judge it."""
+    """Yield each event's location, and the event in the form of ``JobTrace``, or None if it cannot be validated."""
     events = [event for trace in traces for _, event in trace.events]
     times_sent, successors = count_versions(events)
     sent_rounds = {record.round_id for record in times_sent}
@@ -234,7 +234,7 @@ def _claims(traces: Sequence[AgentTrace]) -> Iterator[tuple[str, Mapping[str, ob
 
 
 class _Slots:
-    """Numbers nodes in the order in which they are named, as the specification has numbers for names."""
+    """Numbers the nodes in the order of their first mention, because the specification identifies them by number."""
 
     def __init__(self, *names: str) -> None:
         self._numbers: dict[str, int] = {}
@@ -252,7 +252,8 @@ def _options(opened: Opened) -> dict[str, int]:
 def _decision(opened: Opened, event: Decided) -> Mapping[str, object]:
     me, seen, action = event
     call, record = seen.call or _NO_CALL, seen.record
-    slot = _Slots(*(member.node for member in call.members), *call.waiting)  # So a member's number is its rank.
+    # The members come first, so that a member's number is its rank.
+    slot = _Slots(*(member.node for member in call.members), *call.waiting)
     first = next((rank for rank, member in enumerate(call.members) if member.node == record.suspect), None)
     culprit = {"node": -1, "certain": False}
     if first is not None:
@@ -286,7 +287,11 @@ def _decision(opened: Opened, event: Decided) -> Mapping[str, object]:
 
 
 def _is_specified(event: Planned) -> bool:
-    """Job.tla has no explicit node ranks. For a second job or a lost store, it needs more than one plan shows."""
+    """Return whether the plan can be validated against ``Job.tla``.
+
+    The specification has no explicit node ranks. For a second job or a lost store, a single plan gives it too little
+    information.
+    """
     record, offers = event.record, event.offers
     is_one_job = all(offer.known.job_id in ("", record.job_id) and not offer.predecessor for offer in offers)
     is_store_whole = all(offer.known.round <= record.round for offer in offers) and bool(event.members) == bool(

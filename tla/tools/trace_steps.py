@@ -74,7 +74,7 @@ class NodeStep(NamedTuple):
     assignment: str
     """The action of the assignment that the node has received and not yet given up."""
     effect: str = ""
-    """It can be "start", "not needed", a report, or "stopped" for any word that its workers have ended."""
+    """It can be "start", "not needed", a report, or "stopped" for any report that the workers have ended."""
     is_cut_off: bool = False
 
     @property
@@ -100,7 +100,7 @@ class StepObserver:
         self._is_closed_as_success = False
 
     def describe(self, event: Event, ready: Ready) -> Iterator[NodeStep]:
-        """One step of the machine can be several of ``Job.tla``: of the workers, of the node, and its reports."""
+        """Yield the steps of ``Job.tla`` for one step of the machine: the workers', the node's, and its reports."""
         before, actions = self._view(), list(map(unwrap, ready.actions))
         if isinstance(event, News) and before.workers == RUNNING and event.workers in (SUCCEEDED, FAILED):
             # Workers that end with their own lifetime or with that of their peers count as stopped.
@@ -139,7 +139,7 @@ class StepObserver:
         return ""
 
     def _stands_for_itself(self, phase: Phase, actions: list[Action]) -> bool:
-        """Otherwise, the node stays in the state of its last phase that does."""
+        """Does ``Job.tla`` see this phase? If not, the node counts as still being in the last phase that it saw."""
         match phase:
             case Queuing(caller):
                 return isinstance(caller, Joining)

@@ -1,4 +1,4 @@
-"""What the twins of all protocols share: the model's workers, states and graph in the values of TLA+.
+"""Translates a model's nodes, states and graph into TLA+ values. The twins of all protocols share this code.
 
 A twin (``twin_PROTOCOL.py``) has ``model_config``, the model's configuration for an entry of the manifest, and
 ``tla_state``, a state of the model as TLC prints it.
@@ -18,28 +18,28 @@ from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.values import State, Value, canonical, function
 
 TTLS_RUN_OUT = {"Fair": True, "FairWithoutTtl": False}
-"""The formulas whose twin is a protocol's ``fair.py``, and whether TTLs run out in them."""
+"""The formulas that a protocol's ``fair.py`` implements, and whether TTLs expire in each."""
 
 
 def budget(kind: Any, constants: Mapping[str, Any]) -> Any:
-    """The budget of this class: ``lost_replies`` is the constant LostReplies."""
+    """Build a budget of the class ``kind`` from the constants. For example, LostReplies sets ``lost_replies``."""
     return kind(**{field.name: constants[field.name.title().replace("_", "")] for field in fields(kind)})
 
 
 def sizes(kind: Any, constants: Mapping[str, Any]) -> dict[str, Any]:
-    """What the configurations of all protocols have besides their rules. ``kind``: the class of the budget."""
+    """Return the fields that all protocols' configurations have besides the rules. ``kind`` is the budget's class."""
     others = {"others": tuple(constants["Others"]), "other_bounds": (constants["OtherMin"], constants["OtherMax"])}
     return {"workers": constants["N"], "budget": budget(kind, constants), **others}
 
 
 def worker(it: Any, **own: object) -> Value:
-    """A worker as a record: what those of all protocols have, and the fields that are its protocol's ``own``."""
+    """Return a node as a TLA+ record, with the common fields and its protocol's ``own``."""
     place = {"version": it.version or 0, "rank": -1 if it.rank is None else it.rank, "world": it.world or 0}
     return canonical({"pc": it.pc, "outcome": it.outcome, **place, **own})
 
 
 def variables(state: Any, record: Callable[[Any], Value], **own: Value) -> State:
-    """The same for a state, in which each worker is its ``record``."""
+    """Return a TLA+ state with the common variables and the protocol's ``own``. ``record`` translates each node."""
     workers = function(dict(enumerate(map(record, state.workers))))
     return State({"w": workers, "left": record_of(state.left), "hist": record_of(state.history), **own})
 
@@ -50,7 +50,7 @@ def record_of(it: Any) -> Value:
 
 
 def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[str, int]]]]:
-    """Every state, breadth first, with its steps: the action, and the place of its target in this order."""
+    """Yield each state breadth first, with its steps as pairs of the action and the target's index in this order."""
     explorer, ttls = Explorer(config), TTLS_RUN_OUT.get(specification)
     queue = [explorer.start]
     numbers = {queue[0]: 0}
@@ -68,7 +68,7 @@ def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[
 
 @collector_off()
 def model_graph(config: Any, tla_state: Callable[[Any, Any], State], specification: str = "Spec") -> Graph:
-    """The labelled state graph of the model, to be compared with TLC's dump of the ``specification`` of that name."""
+    """Return the model's labelled state graph, for a comparison with TLC's dump of this ``specification``."""
     found = [(tla_state(config, state), steps) for state, steps in numbered(config, specification)]
     states = [state for state, _ in found]
     if len(set(states)) != len(states):

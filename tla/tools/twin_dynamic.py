@@ -1,7 +1,4 @@
-"""The dynamic protocol's model and its spec side by side: one configuration for both, one form of a state for both.
-
-It translates manifest entries of the modules Dynamic* for the model, and the model's states into TLA+ values.
-"""
+"""Translates manifest entries of the modules Dynamic* for the model, and the model's states into TLA+ values."""
 
 from __future__ import annotations
 
@@ -17,11 +14,11 @@ from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.values import Value, canonical
 
 UNSEEN = View(Document(round=-1))
-"""The view of a node that has not looked."""
+"""The view of a node that has not read the state yet."""
 
 
 def model_config(config: manifest.Config) -> Config:
-    """The model's configuration with the constants of a manifest entry."""
+    """Return the model's configuration with the constants of a manifest entry."""
     constants = config.constants
     return Config(
         without(*config.without)(constants["Min"], constants["Max"]),
@@ -78,5 +75,5 @@ def _worker(worker: Worker) -> Value:
 
 
 def tla_state(config: Config, state: State) -> tla.State:
-    """A model state as TLC prints it, in canonical values."""
+    """Return a model state as TLC prints it, in canonical values."""
     return twin.variables(state, _worker, store=_store(state.store))

@@ -1,7 +1,4 @@
-"""The model and the spec side by side: one configuration for both, one form of a state for both.
-
-It translates manifest entries for the model, and the model's states into TLA+ values.
-"""
+"""Translates manifest entries of the module Rendezvous for the model, and the model's states into TLA+ values."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ MODULES = (MODULE, "RendezvousPyTorch", "RendezvousVariants")
 
 
 def model_config(config: manifest.Config) -> system.Config:
-    """The model's configuration with the constants of a manifest entry of module Rendezvous."""
+    """Return the model's configuration with the constants of a manifest entry of module Rendezvous."""
     constants = config.constants
     on = {name: name in constants["Rules"] for name in (*machine.HARDENING, "reread")}
     rules = Rules(constants["Min"], constants["Max"], bootstrap=constants["Bootstrap"], **on)  # type: ignore[arg-type]
@@ -35,7 +32,7 @@ def model_config(config: manifest.Config) -> system.Config:
 
 
 def replaced(rules: Rules, *, mixed: bool = False) -> Mapping[str, str]:
-    """The operators of RendezvousVariants for workers of these rules; ``mixed``: beside some of PyTorch's."""
+    """Return the replacements from RendezvousVariants for these rules. With ``mixed``, nodes of PyTorch take part."""
     names = ["reread"] if rules.reread else [name for name in VARIANTS if not getattr(rules, name)]
     return manifest.replacements("manifest.toml", *["pytorch"] * (mixed or rules.reread), *names)
 
@@ -71,7 +68,7 @@ def _document(document: Document | None) -> dict[str, object]:
 
 
 def _seen(worker: Worker) -> dict[str, object]:
-    """The document that the worker remembers, or the version counter."""
+    """Return the document that the node remembers, or the version counter if it is about to increment that."""
     if worker.pc == "bump":
         return {**_document(None), "version": int(worker.seen or 0)}
     return _document(None if worker.seen is None else docs.parse(worker.seen))
@@ -107,5 +104,5 @@ def _store(rules: Rules, store: Store) -> Value:
 
 
 def tla_state(config: system.Config, state: system.State) -> State:
-    """A model state as TLC prints it, in canonical values."""
+    """Return a model state as TLC prints it, in canonical values."""
     return twin.variables(state, _worker, store=_store(config.rules, state.store))

@@ -1,7 +1,4 @@
-"""The v3 protocol's model and its spec side by side: one configuration for both, one form of a state for both.
-
-It translates manifest entries of module Rendezvous3 for the model, and the model's states into TLA+ values.
-"""
+"""Translates manifest entries of the module Rendezvous3 for the model, and the model's states into TLA+ values."""
 
 from __future__ import annotations
 
@@ -26,25 +23,25 @@ NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "m
 
 
 def model_config(config: manifest.Config) -> Config:
-    """The model's configuration with the constants of a manifest entry of module Rendezvous3."""
+    """Return the model's configuration with the constants of a manifest entry of module Rendezvous3."""
     constants = config.constants
     on: dict[str, Any] = {name: name in constants["Rules"] for name in SWITCHES}
     return Config(Rules(constants["Min"], constants["Max"], **on), **twin.sizes(Budget, constants))
 
 
 def replaced(rules: Rules) -> Mapping[str, str]:
-    """The operators of Rendezvous3Variants for workers of these rules."""
+    """Return the replacements from Rendezvous3Variants for nodes with these rules."""
     return manifest.replacements("manifest_etcd3.toml", *(name for name in SWITCHES if not getattr(rules, name)))
 
 
 UNSEEN = {"doc": {**NO_DOCUMENT, "status": "unseen"}, "workers": (), "asked": set(), "confirmed": set()}
-"""The view of a worker that has not looked."""
+"""The view of a node that has not read the keys yet."""
 UNTOLD = "untold"
-"""The outcome, if an older release closes the run."""
+"""The outcome of a run that an older release has closed."""
 
 
 def _id(name: str | None) -> tuple[int, ...]:
-    """A worker's id, and its lease; that of a closed mark has a third part."""
+    """Translate a node's id or a lease's name into a tuple. The lease of a closed marker gets a third element."""
     if name is None:
         return ()
     slot, incarnation = name.removesuffix(machine.CLOSING_LEASE_SUFFIX).split(".")
@@ -65,7 +62,7 @@ def _document(node: Node | None, document: Document | None) -> dict[str, object]
 
 
 def _view(rules: Rules, view: View) -> dict[str, object]:
-    """What the specification tells apart of the keys that are there."""
+    """Translate etcd's keys into the specification's view: the document, and who registered, asked and confirmed."""
     workers, confirmed = machine.worker_key(rules, ""), machine.confirmed_key(rules, "")
     registered = sorted((node for node in view if node.key.startswith(workers)), key=lambda node: node.created)
     version, document = machine.find_document(rules, view) or (None, None)
@@ -86,7 +83,7 @@ def _worker(rules: Rules, worker: Worker) -> Value:
 
 
 def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
-    """What the closed mark says: the job's outcome, and the version; () if there is none."""
+    """Return the job's outcome and the version from the closed marker, or () if there is no marker."""
     mark = machine.closed_marker(rules, view)
     if mark is None:
         return ()
@@ -95,7 +92,7 @@ def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=1 << 14)
 def _request(rules: Rules, request: Request) -> Value:
-    """A write that is under way, as the specification names it: by its first write, and what it compares with."""
+    """Translate a pending request. The specification identifies it by its first write and the compared revision."""
     named = {"rev": 0, "doc": NO_DOCUMENT, "outcome": UNTOLD}
     if isinstance(request, Revoke):
         return canonical({**named, "what": "revoke", "by": _id(request.lease)})
@@ -128,7 +125,7 @@ def _store(rules: Rules, keys: Store) -> Value:
 
 
 def tla_state(config: Config, state: State) -> tla.State:
-    """A model state as TLC prints it, in canonical values."""
+    """Return a model state as TLC prints it, in canonical values."""
     rules = config.rules
     late = frozenset(_request(rules, request) for request in state.store.late)
     return twin.variables(state, partial(_worker, rules), store=_store(rules, state.store.keys), late=late)

@@ -1,7 +1,4 @@
-"""The register's model and its spec side by side: one configuration for both, one form of a state for both.
-
-It translates manifest entries of module Register for the model, and the model's states into TLA+ values.
-"""
+"""Translates manifest entries of the module Register for the model, and the model's states into TLA+ values."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ MODULE = "Register"
 
 
 def model_config(config: manifest.Config) -> Config:
-    """The model's configuration with the constants of a manifest entry of module Register."""
+    """Return the model's configuration with the constants of a manifest entry of module Register."""
     constants = config.constants
     switches, clients = constants["Rules"], constants["N"]
     rules = Rules(**{field.name: field.name in switches for field in fields(Rules)})
@@ -50,7 +47,7 @@ def _late(late: Late) -> Value:
 
 
 def tla_state(config: Config, state: State) -> tla.State:
-    """A model state as TLC prints it, in canonical values."""
+    """Return a model state as TLC prints it, in canonical values."""
     node = state.store.keys.get(KEY)
     value, modified = (None, 0) if node is None else (node.value, node.modified)
     return tla.State(

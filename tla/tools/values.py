@@ -70,14 +70,14 @@ class Fn(Mapping[Any, Value]):
 
 
 State: TypeAlias = Fn
-"""A state of a specification: variable name -> value."""
+"""A state of a specification, which maps each variable's name to its value."""
 
 
 _ATOMS = (str, int, ModelValue)
 
 
 def function(items: Mapping[Any, Value]) -> Value:
-    """The canonical value of a function given by its pairs: a tuple where the domain is ``1..n``, else ``Fn``."""
+    """Return the canonical value of a function: a tuple if its domain is ``1..n``, else an ``Fn``."""
     if all(type(key) is int and 1 <= key <= len(items) for key in items):
         return tuple(items[index] for index in range(1, len(items) + 1))
     return Fn(items)
@@ -95,7 +95,8 @@ def canonical(value: object) -> Value:
         return tuple(map(canonical, value))
     if isinstance(value, (set, frozenset)):
         return frozenset(map(canonical, value))
-    if isinstance(value, (dict, Mapping)):  # Most items are atoms, and this loop is what a graph of the model costs.
+    # This loop dominates the time to build a model's graph, so it avoids the call for atoms, which most items are.
+    if isinstance(value, (dict, Mapping)):
         return function(
             {
                 key if isinstance(key, _ATOMS) else canonical(key): it if isinstance(it, _ATOMS) else canonical(it)
@@ -118,13 +119,13 @@ _STRING = r'"[^"\\\[\]]*"'
 _FLAT_RECORD = rf'\[ [^\[\]"]* (?: {_STRING} [^\[\]"]* )* \]'
 _RECORD = rf'\[ [^\[\]"]* (?: (?: {_STRING} | {_FLAT_RECORD} ) [^\[\]"]* )* \]'
 _RECORDS_AND_TOKENS = re.compile(f"{_RECORD} | {_TOKEN}", re.VERBOSE | re.ASCII)
-"""Takes a record of up to two levels as one token: few such texts come again and again, and each is read once."""
+"""Matches a record of up to two levels as one token. The same few records recur, so each is parsed only once."""
 _TOKENS_OF_RECORD = re.compile(rf"^\[ | {_FLAT_RECORD} | {_TOKEN}", re.VERBOSE | re.ASCII)
 _TRUTH = {"TRUE": True, "FALSE": False}
 _END = ""
 
 
-LONGEST = 1_000_000  # numbers in an interval, which is read as a set
+LONGEST = 1_000_000  # The maximum size of an interval, which is expanded into a set.
 
 
 class UnreadableError(ValueError):
@@ -137,20 +138,20 @@ def _parse_record(text: str) -> Value:
 
 
 def parse(text: str, tokens: re.Pattern[str] = _RECORDS_AND_TOKENS) -> Value:
-    """The canonical value of TLC's printed text. Raises UnreadableError."""
+    """Parse a value that TLC has printed into its canonical form. Raises UnreadableError."""
     reader = _Reader(text, tokens)
     try:
         value = reader.value()
         reader.expect(_END)
     except UnreadableError:
         raise
-    except (RecursionError, ValueError) as error:  # deeper, or with longer numbers, than Python reads
+    except (RecursionError, ValueError) as error:  # The nesting is too deep for Python, or a number is too long.
         raise UnreadableError(f"{error}: {text[:200]!r}") from error
     return value
 
 
 def parse_state(text: str) -> State:
-    r"""The state that TLC prints as ``/\ x = 1`` lines, or as ``x = 1`` where there is one variable.
+    r"""Parse a state that TLC prints as ``/\ x = 1`` lines, or as ``x = 1`` where there is one variable.
 
     A value never holds the start of such a line: TLC escapes its line ends. Raises UnreadableError.
     """
@@ -159,7 +160,7 @@ def parse_state(text: str) -> State:
 
 @lru_cache(maxsize=1 << 18)
 def _assignment(chunk: str) -> tuple[str, Value]:
-    """One ``name = value`` piece. States differ in few variables, so each distinct text is read once."""
+    """Parse one ``name = value``. States differ in few variables, so each distinct text is read once."""
     name, equals, text = chunk.partition(" = ")
     if not equals or not name.isidentifier():
         raise UnreadableError(f"not a variable and its value: {chunk!r}")
@@ -167,7 +168,7 @@ def _assignment(chunk: str) -> tuple[str, Value]:
 
 
 class _Reader:
-    """Recursive descent over the tokens of one value."""
+    """Parses the tokens of one value by recursive descent."""
 
     def __init__(self, text: str, tokens: re.Pattern[str]) -> None:
         self._text = text
@@ -247,7 +248,7 @@ class _Reader:
 
 
 def show(value: Value) -> str:
-    """The value as TLA+ text on one line; equal values give equal text."""
+    """Format the value as TLA+ on one line. Equal values give equal text."""
     if isinstance(value, bool):
         return "TRUE" if value else "FALSE"
     if isinstance(value, str):
@@ -267,14 +268,14 @@ def show(value: Value) -> str:
 
 
 def in_order(values: frozenset[Value] | Fn) -> list[Value]:
-    """Numbers by size, everything else by its text."""
+    """Sort numbers by size, followed by all other values by their text."""
     return sorted(values, key=lambda value: (0, value, "") if isinstance(value, int) else (1, 0, show(value)))
 
 
 def changes(before: State, after: State) -> list[str]:
-    """What differs, one ``path = new value`` line per smallest changed part: ``worker[2].phase = "joined"``.
+    """Return a line for each smallest part that has changed, such as ``worker[2].phase = "joined"``.
 
-    Shared by counterexamples and graph differences; a variable that only one side has is shown whole.
+    Counterexamples and graph differences both use this. A new variable is shown whole, and a removed one is named.
     """
     lines: list[str] = []
     for name in in_order(after):

@@ -29,7 +29,7 @@ def check_driver_contracts(examples: int, seed: int) -> Checked:
 
 
 def _used_cpu_s() -> float:
-    """This includes the children that have ended."""
+    """Return the CPU seconds of this process and of its children that have ended."""
     return sum(os.times()[:4])
 
 

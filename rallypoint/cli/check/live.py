@@ -20,7 +20,8 @@ from rallypoint.testing.results import Result, describe_count
 from rallypoint.testing.target import Target
 from rallypoint.testing.validation import model_coverage
 
-TORCHRUN = {"cpu": 240.0, "npu": 480.0}  # seconds for one job on a busy machine; torch_npu is imported in each process
+# The timeout of one job on a busy machine, in seconds. On NPUs, each process also imports torch_npu.
+TORCHRUN = {"cpu": 240.0, "npu": 480.0}
 
 
 def subject_of_backend(backend: str) -> str:
@@ -53,7 +54,8 @@ def _run_torchrun_jobs(devices: Devices, no_network: str) -> Checked:
         return found
 
     rows = [] if no_network else [network.isolated(2 * seconds)(row)("rallypoint-c10d", "127.0.0.1:29400")]
-    upstream = ("etcd", "etcd-v2") if devices.kind == "npu" else ()  # their figures on NPUs are a matter of record
+    # On NPUs, PyTorch's etcd backends also run, so that the report records their results there.
+    upstream = ("etcd", "etcd-v2") if devices.kind == "npu" else ()
     with EtcdServer() as server:
         for backend in ("rallypoint", "rallypoint-etcd3", "rallypoint-etcd-v2", *upstream):
             rows.append(row(backend, server.get_endpoint()))

@@ -12,7 +12,7 @@ from typing import Any
 
 from rallypoint.spec.clauses import ROOT
 
-MATRIX = ROOT / "benchmarks" / "results" / "mutation.json"  # in a checkout
+MATRIX = ROOT / "benchmarks" / "results" / "mutation.json"  # Only a checkout has this file.
 PLANTED_INTO = (
     *("model/fair.py", "model/relation.py", "model/etcd/*.py"),
     *("tla/Rendezvous.tla", "tla/RendezvousPyTorch.tla", "tla/RendezvousVariants.tla"),
@@ -33,7 +33,7 @@ def fingerprint(protocol: str = "etcd") -> str:
 
 
 def load(file: Path) -> dict[str, Any]:
-    """Read a stored matrix. One of an earlier release is about etcd alone, and does not say how many mutants exist."""
+    """Read a stored matrix. A file from an earlier release covers only etcd, and lacks the total of mutants."""
     found: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     if "protocols" not in found:
         found["protocols"] = {"etcd": {"date": found["date"], "fingerprint": found["fingerprint"], "possible": None}}
@@ -58,7 +58,7 @@ def matrix() -> dict[str, Any] | None:
         "date": max(part["date"] for part in found["protocols"].values()),
         "current": all(part["current"] for part in found["protocols"].values()),
         "layers": layers,
-        "mutants": sorted(mutants, key=lambda one: bool(one["told"])),  # survivors first
+        "mutants": sorted(mutants, key=lambda one: bool(one["told"])),  # Surviving mutants come first.
         "caught": sum(bool(one["told"]) for one in mutants),
         "unexplained": [one for one in mutants if not one["told"] and not one["reason"]],
         "sides": {

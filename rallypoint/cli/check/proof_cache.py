@@ -19,7 +19,10 @@ REUSED = "proved earlier from the same sources"
 
 
 def prove_unless_unchanged(name: str) -> Checked:
-    """Only a virtual environment gets a file. If that cannot be read or written, the proof is made anew."""
+    """Return the cached rows of a proof, or run it if its inputs have changed.
+
+    The cache is written only in a virtual environment. If it cannot be read or written, the proof runs each time.
+    """
     file, checksum = Path(sys.prefix, f"rallypoint-proof-{name}.json"), _checksum_of_inputs()
     with suppress(OSError, ValueError, LookupError, TypeError):
         if rows := [Row(**fields) for fields in json.loads(file.read_bytes())[checksum]]:

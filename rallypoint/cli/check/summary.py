@@ -46,7 +46,7 @@ def summary_table(rows: Sequence[Row]) -> Table:
 
 
 def _concerns(row: Row, subject: str) -> bool:
-    """A part that has died or could not run, and names no subject, leaves its whole column in doubt."""
+    """Does the row count for this subject? A part without a subject counts for all if it died or could not run."""
     return row.subject == subject or (not row.subject and row.verdict in (HARNESS_FAILED, NOT_CHECKED))
 
 

@@ -14,7 +14,7 @@ from rallypoint.cli.conform.words import Words
 from rallypoint.cli.shared.console import markdown_table
 from rallypoint.model.text import printable
 
-# An underscore within a word is no Markdown.
+# Markdown gives no meaning to an underscore within a word.
 MARKDOWN = re.compile(r"[\\`*\[\]<>|&~$#]|(?<![^\W_])_|_(?![^\W_])")
 
 # PyTorch's server looks for an etcd on PATH, or here.

@@ -152,7 +152,7 @@ def jar() -> Finding:
     def describe(it: Jar) -> str:
         try:
             version = ask_version(find_java(), it)
-        except UnusableError:  # The probe "java" reports it.
+        except UnusableError:  # The probe "java" reports this error.
             version = ""
         return f"TLC {version or 'of unknown version'}, sha256 {it.sha256} verified, by {it.rule}: {it.path}"
 
@@ -160,7 +160,7 @@ def jar() -> Finding:
 
 
 def tlc_bug() -> Finding:
-    """The bug does not concern our own modules, so a TLC that has it is good enough for ``rallypoint check``."""
+    """Check for TLC's bug with lazy functions. Our modules avoid it, so a TLC that has it still passes."""
     from rallypoint.tla.tools.lazy_functions import BUG, NEWER_TLC, has_bug
 
     try:

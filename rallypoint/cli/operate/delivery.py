@@ -69,7 +69,7 @@ class Delivery:
         return step
 
     def _observe(self) -> Observation:
-        """The record is read first, so that a write of it fails if anything has happened to the job meanwhile."""
+        """Read the job's state. The record is read first, so that replacing it fails if the job has changed since."""
         record = self._read_record()
         roster = decode(Roster, self._read(f"roster/{record.round_id}") or b"[]")
         report = self._runs.report(self._run_id)

@@ -41,7 +41,7 @@ class Change:
 
     def diff(self) -> str:
         before, after = (side.text.splitlines() if side else [] for side in (self.before, self.after))
-        lines = list(difflib.unified_diff(before, after, n=CONTEXT_LINES))[3:]  # without the header
+        lines = list(difflib.unified_diff(before, after, n=CONTEXT_LINES))[3:]  # Skip the header.
         return "\n".join(" ..." if line.startswith("@@") else line for line in lines)
 
 

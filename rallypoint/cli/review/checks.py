@@ -33,7 +33,7 @@ MAX_CONFIGS_PER_REASON = 3
 TLC_START_STATES = 1_500  # A start of TLC takes as long as comparing a graph of about this size.
 TLC_TIMEOUT_S = 120.0
 TESTS_TIMEOUT_S = 300.0
-NO_TESTS_COLLECTED = 5  # an exit code of pytest
+NO_TESTS_COLLECTED = 5  # This is pytest's exit code.
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ def check_protocol(
 
 
 def _size(config: Config) -> int:
-    """A search that ends with its violation has no count, and is short."""
+    """Return the manifest's number of states, or 0. A search that stops at a violation has none, and is short."""
     return config.counts.states or 0
 
 
@@ -140,7 +140,7 @@ def _choose_for_tlc(
 
 
 def _cover_actions(configs: Sequence[Config], searches: Mapping[str, Found], chosen: Sequence[Config]) -> list[Config]:
-    """Return a few of the configurations, which take all the actions that the chosen ones do not."""
+    """Return a few configurations that together take every action that the ``chosen`` ones miss."""
     missing = {action for config in configs for action in searches[config.name].actions}
     missing -= {action for config in configs if config in chosen for action in searches[config.name].actions}
     cover = []

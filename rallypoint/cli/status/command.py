@@ -241,7 +241,7 @@ def _job_rows(report: Report) -> Iterator[tuple[str, Text]]:
 
 
 def _nodes_table(report: Report) -> Table:
-    """If the table is cut short, it keeps the nodes that are missing, and then those that are no members."""
+    """Return the table of nodes. If not all fit, missing nodes have priority, and members have the lowest."""
     urgent_first = sorted(enumerate(report.nodes), key=lambda pair: (pair[1].role != MISSING, pair[1].role == "member"))
     rows = (
         (name, "" if rank is None else str(rank), role, "" if ago is None else f"{ago:g} s ago")
@@ -276,7 +276,7 @@ def _describe_failure(failure: Failure) -> str:
 
 
 def _time_of_day(seconds: float | None) -> str:
-    """A damaged roster may hold a time that no calendar has."""
+    """Format a time, or return "" if it is unknown or out of range, as it may be in a damaged roster."""
     with suppress(OverflowError, OSError, ValueError):
         return "" if seconds is None else clock(int(seconds))
     return ""

@@ -100,7 +100,7 @@ def _find_files(folders: Iterable[Path]) -> Iterator[Path]:
 
 
 def _parse(text: bytes) -> Line | None:
-    """An event or a field of a later release is no error."""
+    """Parse a line, or return None if it is invalid. Unknown events and fields of later releases are accepted."""
     try:
         fields = json.loads(text)
         if _fits(fields, _EVERY_LINE) and _fits(fields, _FIELDS.get(fields["event"], {})):

@@ -27,7 +27,10 @@ Kind = Literal["launch", "training", "unseen", "stalled", "starting", "unknown"]
 
 
 class Period(NamedTuple):
-    """What a job did for some time. In an "unseen" period workers ran, and of an "unknown" one no file tells."""
+    """What a job did for some time.
+
+    In an "unseen" period, workers ran but no training was observed. No file covers an "unknown" period.
+    """
 
     kind: Kind
     start: float
@@ -36,7 +39,7 @@ class Period(NamedTuple):
 
 @dataclass
 class Node:
-    """One start of an agent. It has no times if only the files of others tell of it."""
+    """One start of an agent. It has no times if it appears only in the files of other agents."""
 
     host: str
     label: str
@@ -66,7 +69,7 @@ class Round:
     lost: Interruption | None = None
     """The interruption that this round has ended."""
     periods: list[Period] = field(default_factory=list)
-    """They reach from its start to that of the next round."""
+    """The periods from the start of this round to the start of the next."""
 
 
 @dataclass
@@ -161,7 +164,7 @@ def _find_span(files: Sequence[AgentFile]) -> tuple[float, float]:
 
 
 def _split_by_job(file: AgentFile) -> Iterator[tuple[str, AgentFile]]:
-    """An agent can outlive its job, for example if the store is lost."""
+    """Yield an agent's lines by job id. An agent can outlive its job, for example if the store is lost."""
     named = [line.fields["job"] if line.event in ("round", "end") else "" for line in file.lines]
     job_id, labelled = next(filter(None, named), ""), []
     for name, line in zip(named, file.lines, strict=True):
@@ -172,7 +175,7 @@ def _split_by_job(file: AgentFile) -> Iterator[tuple[str, AgentFile]]:
 
 
 def _align_clocks(files: Sequence[AgentFile]) -> dict[str, float]:
-    """Return what to add to each agent's uptime. Without a shared event, its own clock counts."""
+    """Return the offset from each agent's uptime to Unix time. An agent that shares no event uses its own clock."""
     shared: dict[tuple[float, str], dict[str, Line]] = defaultdict(dict)
     for file in files:
         for line in file.lines:
@@ -231,7 +234,7 @@ def _read_failures(failures: Iterable[dict[str, str]]) -> tuple[HostFailure, ...
 
 
 def _read_rounds(files: Sequence[AgentFile], offsets: dict[str, float], nodes: dict[str, Node]) -> list[Round]:
-    """Members without a file are added to ``nodes``."""
+    """Return the rounds in the order of their starts, and add the members that have no file to ``nodes``."""
     rounds: dict[str, Round] = {}
     for file in files:
         round = None
@@ -253,13 +256,13 @@ def _read_rounds(files: Sequence[AgentFile], offsets: dict[str, float], nodes: d
 
 
 def _note_stall(round: Round, moment: float, is_seen: bool) -> None:
-    """The earliest time counts, of those that were seen if there are any."""
+    """Record the earliest time at which the round stalled. Observed times take precedence over the others."""
     if round.stalled_at is None or (is_seen, -moment) > (round.is_stall_seen, -round.stalled_at):
         round.stalled_at, round.is_stall_seen = moment, is_seen
 
 
 def _note_training(round: Round, moment: float, is_seen: bool, lost: dict[str, float] | None) -> None:
-    """As for the job's total in the log, the longest of the complete measurements counts."""
+    """Record when training began, and the time lost. As in the log, the longest complete measurement counts."""
     if round.training_at is None or (is_seen, moment) > (round.is_training_seen, round.training_at):
         round.training_at, round.is_training_seen = moment, is_seen
     if lost is not None:
@@ -268,7 +271,7 @@ def _note_training(round: Round, moment: float, is_seen: bool, lost: dict[str, f
 
 
 def _divide_into_periods(rounds: Sequence[Round], nodes: dict[str, Node], ended: float) -> None:
-    """Also fill in the interruptions that no agent has measured, because all nodes were replaced."""
+    """Fill in each round's periods, and the interruptions that no agent measured because all were replaced."""
     has_run = has_seen_training = False
     stalled_s = 0.0
     for round, following in zip(rounds, [*rounds[1:], None], strict=False):

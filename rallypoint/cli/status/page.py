@@ -22,7 +22,8 @@ from rallypoint.model.text import count_nodes, list_names, printable
 MAX_LANES = 48
 OPEN_ROUNDS = 25
 MAX_ROUNDS = 1000
-COLUMNS = 500  # A period that is shorter than one of so many columns gets no bar, which would exaggerate it.
+# The timeline's resolution. A period shorter than one column gets no bar, because a bar would exaggerate it.
+COLUMNS = 500
 MAX_TICKS = 6
 TICK_STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400)
 ROUND_LABEL_PERCENT = 7
@@ -151,7 +152,7 @@ def _draw_timeline(job: Job) -> _Markup:
 
 
 def _find_lanes(job: Job) -> dict[str, list[Period]]:
-    """Return each node's periods as a member. Those of a node that is not in the next round end with the training."""
+    """Return each node's periods as a member. If it is not in the next round, they end when training stops."""
     lanes: dict[str, list[Period]] = defaultdict(list)
     for round, following in zip(job.rounds, [*job.rounds[1:], None], strict=False):
         before_stall = [period for period in round.periods if period.kind not in ("stalled", "unknown")]
@@ -163,7 +164,7 @@ def _find_lanes(job: Job) -> dict[str, list[Period]]:
 
 
 def _find_waits(job: Job) -> dict[str, list[tuple[float, float]]]:
-    """Return when each node's agents lived. Their periods as members cover that."""
+    """Return when each node's agents were alive. The bars of their periods as members cover parts of these spans."""
     waits = defaultdict(list)
     for agent, node in job.nodes.items():
         if node.first_sign is not None and node.last_sign is not None:
@@ -197,7 +198,7 @@ def _draw_bars(job: Job, periods: Iterable[Period]) -> list[_Markup]:
 
 
 def _draw_brief_stalls(job: Job) -> Iterator[_Markup]:
-    """Those that are too short for a bar get a notch at the edge of the job's row."""
+    """Yield a notch at the edge of the job's row for each stall that is too short for a bar."""
     column_s = (job.ended - job.began) / COLUMNS
     brief = (it.start for it in job.periods if it.kind == "stalled" and it.end - it.start < column_s)
     for left in sorted({round(_percent(job, moment), 1) for moment in brief}):

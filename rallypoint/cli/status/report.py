@@ -156,7 +156,8 @@ class Report:
         ranked = {member.rendezvous_id for member in self.roster.members}
         back = {present[it].who for it in map(_locate, ranked - by_id.keys()) if it in present}
         for found in (member for member in self.members if member.who not in ranked and member.who not in back):
-            is_ranked = self.record is None and found.role.startswith("member ")  # Then the protocol gives the ranks.
+            # Without a job record, the ranks come from the protocol.
+            is_ranked = self.record is None and found.role.startswith("member ")
             own_rank = int(found.role.removeprefix("member ")) if is_ranked else None
             rows.append(NodeRow(self.name_of(found.who), own_rank, self._describe_role(found), found.renewed_ago))
         return tuple(rows)

@@ -28,7 +28,7 @@ def describe_time_lost(lost: TimeLost) -> str:
 
 
 def describe_share(job: Job) -> str:
-    """It is rounded down, so that a job which has lost time never shows 100 %."""
+    """Format the share of time spent training, rounded down so that a job that lost time never shows 100 %."""
     return f"{'at most ' if job.seconds_in('unseen') else ''}{int(1000 * job.training_share) / 10:.1f} %"
 
 
@@ -59,7 +59,7 @@ def describe_causes(job: Job, round: Round) -> str:
 
 
 def list_departures(job: Job) -> list[str]:
-    """Describe the last agents that left with an error while the job went on. No round may name them as its cause."""
+    """Describe the last agents that left with an error while the job went on, even if no round mentions them."""
     exits = sorted((it.last_sign or 0, job.names[agent], it.error) for agent, it in job.nodes.items() if it.error)
     lines = [printable(f"{name} left at {clock(int(at))}: {error}") for at, name, error in exits if at < job.ended]
     return lines[-MAX_DEPARTURES:]

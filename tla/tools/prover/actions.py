@@ -40,7 +40,10 @@ class Step:
 
 @dataclass(frozen=True)
 class Walk:
-    """``limit`` is as for ``Space.pick``. ``only`` selects one action. ``omitted`` is a conjunct to leave out."""
+    """Enumerates the ways through an action.
+
+    ``limit`` is as for ``Space.pick``. ``only`` selects one action. ``omitted`` is a conjunct to leave out.
+    """
 
     limit: int | None = None
     only: str | None = None

@@ -116,7 +116,7 @@ def _leaves(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]
 
 
 def _lines(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]:
-    """A record or a function has a line for each of its parts."""
+    """Yield a path and a text for each part of a record or a function, or one pair for any other value."""
     if isinstance(value, dict):
         yield from ((f"{path}.{name}", _show(item, read)) for name, item in value.items())
     elif isinstance(value, Function) and not value.length:
@@ -126,7 +126,7 @@ def _lines(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]:
 
 
 def _show(value: Value, read: _Reader) -> str:
-    """Every term is read, whatever the others' values are. So a first pass finds all terms that the model needs."""
+    """Format a value as TLA+. This reads every term unconditionally, so a first pass finds all that are needed."""
     if isinstance(value, Term):
         found = read(value)
         return UNTYPED if found is None else json.dumps(found).upper() if isinstance(found, bool) else json.dumps(found)

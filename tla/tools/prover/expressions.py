@@ -180,7 +180,7 @@ class Scope:
         return value.force(self.primed) if isinstance(value, _Deferred) else value
 
     def _special(self, expression: Expression) -> Value:
-        """The operators that do not simply evaluate all their operands."""
+        """Evaluate an operator that does not simply evaluate all its operands first."""
         name, operands = expression.name, expression.operands
         if name == "$FcnApply":
             return operators.apply(self.evaluate(operands[0]), self.evaluate(operands[1]), self.known)
@@ -217,7 +217,7 @@ class Scope:
         raise UnsupportedError(f"{name.lstrip('$')}{' with several bound variables' if expression.bound else ''}")
 
     def _conjunction(self, parts: Sequence[tuple[Expression, bool]]) -> Term:
-        """Each part, or its negation, is evaluated on the assumption of those before it."""
+        """Return the conjunction of the parts or their negations. Each is evaluated assuming those before it."""
         scope, claims = self, [TRUE]
         for part, positive in parts:
             scope = scope.assuming(claims[-1])
@@ -267,7 +267,7 @@ class Scope:
         if expression.name == "$SubsetOf":
             return sets.compare_with_others(sets.filtered(source, test), object())
         if expression.name == "$BoundedChoose":
-            first, *others = body.conjuncts()  # as in "the least k such that ..."
+            first, *others = body.conjuncts()  # The hint helps with the form "the least k such that ...".
             hint = sets.has_least(sets.filtered(source, partial(self._holds_for, key, first))) if others else TRUE
             return sets.choose(source, test, hint)
         if expression.name == "$SetOfAll":

@@ -153,7 +153,10 @@ def tail(value: Value) -> Value:
 
 
 def select(value: Value, test: Callable[[Value, Term], Term], expression: object) -> Value:
-    """``SelectSeq``. Unless the length is small, the result is as many items that pass the test, in no known order."""
+    """Evaluate ``SelectSeq``.
+
+    Unless the sequence is short, only the result's length and that its items pass the test are known, not their order.
+    """
 
     def of(items: Function, _: Term) -> Value:
         kept = filtered(items.domain, lambda place, guard: test(apply(items, place, Known().assuming(guard)), guard))
@@ -164,7 +167,7 @@ def select(value: Value, test: Callable[[Value, Term], Term], expression: object
 
 
 def _kth(numbers: Set, k: Term) -> Term:
-    """Return an element for each k from 1 to the size. Of a listed set it is the k-th in the list."""
+    """Return an element of the set, for k from 1 to its size. If the set is listed, return its k-th element."""
     if not numbers.is_listed:
         element = unknown(Sort.INT, numbers, k)
         state_fact(element, lambda: implies(contains(places(size(numbers)), k), contains(numbers, element)))

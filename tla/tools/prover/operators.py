@@ -51,7 +51,7 @@ NOTHING_KNOWN = Known()
 MEMBER = Symbol(Sort.BOOL)
 """TLA+'s membership, for a set of the sort ANY and an element of that sort."""
 APPLY = Symbol(Sort.ANY)
-"""TLA+'s function application, likewise."""
+"""TLA+'s function application, for a function and a key of the sort ANY."""
 
 # --- case distinctions ------------------------------------------------------------------------------------------------
 
@@ -85,7 +85,7 @@ def either(test: Term, then: Value, otherwise: Value) -> Value:
 
 
 def _either_set(test: Term, then: Set, otherwise: Set) -> Set:
-    """Pieces that differ only in their guards become one."""
+    """Evaluate an IF between two sets. Pieces that differ only in their guards are merged."""
     if then == otherwise:
         return then
     pieces, rest = [], list(otherwise.pieces)
@@ -242,7 +242,7 @@ def _form(value: Value) -> Hashable:
 
 
 def size(of: Set) -> Term:
-    """The number of elements, where the set is finite."""
+    """Return the number of elements. The result is meaningful only if the set is finite."""
     if of.count or not of.is_listed:
         return of.count or ZERO
     total = ZERO
@@ -306,7 +306,7 @@ def as_sequence(items: tuple[Value, ...], like: Function) -> Function:
 
 
 def value_at(function: Function, key: Term) -> Value:
-    """The value for a key of the right sort. It means something only if the key is in the domain."""
+    """Return the value for a key of the right sort. It means something only if the key is in the domain."""
     return function.value if key is function.key else map_terms(substitution([function.key], [key]), function.value)
 
 

@@ -184,7 +184,7 @@ def _set_with_size(number: Term) -> Set | None:
 
 
 def _is_ahead(element: Value, smaller: Set, larger: Set) -> Term:
-    """``smaller`` is a proper subset of ``larger``, and the element shows it."""
+    """Return the claim that ``smaller`` is a subset of ``larger``, and that only ``larger`` has the element."""
     return all_of([_surely_subset(smaller, larger), contains(larger, element), negate(contains(smaller, element))])
 
 
@@ -207,7 +207,10 @@ def _compare_sizes(one: Set, other: Set) -> Term:
 
 
 def _surely_subset(one: Set, other: Set) -> Term:
-    """Of two filters of one source, compare only the tests. That names no new element of the source to z3."""
+    """Return a claim that implies that ``one`` is a subset of ``other``.
+
+    If both filter the same source, only their tests are compared, so that z3 sees no new element of the source.
+    """
     if [(it.variables, it.element) for it in one.pieces] != [(it.variables, it.element) for it in other.pieces]:
         return is_subset(one, other)
     claims = []

@@ -24,7 +24,7 @@ except Exception as error:
 VERSION: str = z3.get_version_string()
 MAX_DROPPED_PREFERENCES = 30
 KEPT_BYTES = 32 << 20
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of glibc's mallopt
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # These are parameters of glibc's mallopt.
 
 _PRELUDE = """(declare-sort Text 0)
 (declare-datatypes ((Value 0)) (((ofInt (asInt Int)) (ofBool (asBool Bool)) (ofText (asText Text))
@@ -89,7 +89,10 @@ def _write(formulas: Iterable[Term], wanted: Sequence[Term], preferred: Sequence
 
 @cache
 def _keep_freed_memory() -> None:
-    """Each context of z3 has tables of several MB. Getting them from the kernel anew takes a tenth of a proof."""
+    """Make malloc keep freed memory.
+
+    Each context of z3 has tables of several MB. Getting them from the kernel anew takes a tenth of a proof's time.
+    """
     if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
         mallopt(M_MMAP_THRESHOLD, KEPT_BYTES)
         mallopt(M_TRIM_THRESHOLD, 4 * KEPT_BYTES)

@@ -153,6 +153,9 @@ def _all_values_in(value: Value, of: Value) -> Term:
 
 
 def _undecided(value: Value, *parts: Value) -> Term:
-    """Membership of a value of another shape. It depends on all that the membership in the parts depends on."""
+    """Return an unknown truth value for the membership of a value whose shape does not fit the space.
+
+    It depends on the value, and on everything that membership in the ``parts`` depends on.
+    """
     anything = unknown(Sort.ANY)
     return unknown(Sort.BOOL, value, *(contains(part, anything) for part in parts))

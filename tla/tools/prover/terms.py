@@ -47,8 +47,11 @@ class Symbol:
 
 
 class Term:
-    """``free``: the variables that no quantifier inside binds. ``height``: above the index of each binder inside.
-    ``bounds``: the least and the greatest value of a number, if its form tells them."""
+    """A term of first-order logic.
+
+    ``free`` has the variables that no quantifier in it binds. ``height`` exceeds the index of every binder in it.
+    ``bounds`` has the least and the greatest value of a number, if they follow from its form.
+    """
 
     __slots__ = ("__weakref__", "args", "bounds", "data", "free", "height", "op", "sort")
 
@@ -154,7 +157,7 @@ def ite(test: Term, then: Term, otherwise: Term) -> Term:
 
 @lru_cache(maxsize=1 << 16)
 def same(one: Term, other: Term) -> Term:
-    """Equality of two terms of one sort."""
+    """Return the claim that two terms of the same sort are equal."""
     if one is other:
         return TRUE
     if one.op == "literal":
@@ -212,7 +215,7 @@ def exists(variables: Iterable[Term], claim: Term, weight: int = 1) -> Term:
 
 
 def always(claim: Term, weight: int = 1) -> Term:
-    """The claim for all values of its free variables."""
+    """Quantify the claim universally over its free variables."""
     return negate(exists(in_order(claim.free), negate(claim), weight))
 
 

@@ -98,7 +98,7 @@ def cases(value: Value) -> tuple[tuple[Term, Value], ...]:
 
 
 def shape(value: Value) -> Hashable:
-    """Two values of one shape can be merged part by part."""
+    """Return the value's shape. Two values of the same shape can be merged part by part."""
     if isinstance(value, Term):
         return value.sort
     if isinstance(value, tuple):
@@ -169,7 +169,7 @@ def is_flat(value: Value) -> bool:
 
 
 def boxed(value: Value) -> Term:
-    """Return the value as a term of the sort ANY. Only of a flat value is the structure kept."""
+    """Return the value as a term of the sort ANY. Only terms and tuples keep their structure."""
     if isinstance(value, Term):
         return value if value.sort is Sort.ANY else construct(f"of{value.sort.value}", value)
     if isinstance(value, tuple):
