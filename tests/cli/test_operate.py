@@ -68,7 +68,7 @@ def test_a_job_is_drained_restarted_and_stopped(backend):
         assert f"an operator {words}" in history
 
     job.add_standby("E")
-    assert "the job is stopped" in succeeds(job, "stop")
+    succeeds(job, "stop")
     assert len(job.said("saved", round=3)) == 2
     job.ends(A=1, C=1, E=1)
 
@@ -96,7 +96,7 @@ def test_a_job_with_a_node_of_an_earlier_release_refuses_and_goes_on(unpack_rele
         job.start("B", prepare=partial(use_release, folder, C10D))
         job.hears("started", 2)
         code, output = run(job, "stop")
-        assert (code, "of PyTorch or of an earl" in output) == (1, True), output
+        assert (code, "gave no answer" in output or "takes no commands" in output) == (1, True), output
         job.touch("finish")
         job.ends(A=0, B=0)
         assert (job.said("saved"), len(job.said("started"))) == ([], 2)

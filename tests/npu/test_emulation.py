@@ -111,8 +111,7 @@ def test_devices_run_asynchronously_and_the_waiting_rank_fails(name: str, awaite
 
 
 @pytest.mark.ci
-def test_it_is_said_what_it_runs_on(cann: Cann) -> None:
-    """The description of CANN says whether the devices are emulated."""
+def test_the_description_says_whether_cann_is_emulated(cann: Cann) -> None:
     assert cann.text == "CANN: emulated (4 devices)" if cann.emulated else cann.text.startswith("CANN ")
 
 

@@ -28,7 +28,7 @@ DEVICES = 4  # The fixture has so many.
 
 
 @pytest.mark.ci
-def test_members_prove_their_group_while_others_die_and_come(script: Script, etcd_server: EtcdServer) -> None:
+def test_members_all_gather_while_nodes_die_and_join(script: Script, etcd_server: EtcdServer) -> None:
     """Each all-gather returns the right ranks and world size, while nodes are killed and others join."""
     told = script("members.py", etcd_server.get_endpoint(), uuid.uuid4().hex)
     proofs = [report for report in told if "rows" in report]

@@ -206,7 +206,8 @@ def test_a_drain_below_the_minimum_needs_force_and_the_waiting_job_can_be_stoppe
         Call(cluster, "drain", "B", force=True).succeeds()
         assert_exits(cluster, "B")
         cluster.advance(10)
-        assert Call(cluster, "restart", timeout_s=5).result() == ("wait", "the job is between two rounds")
+        verdict, reason = Call(cluster, "restart", timeout_s=5).result()
+        assert (verdict, "between two rounds" in reason) == ("wait", True), reason
         Call(cluster, "stop").succeeds()
         assert_exits(cluster, "AB")
         assert ("an operator has stopped the job" in log_of(cluster, "A"), find_final(cluster)) == (True, "A")

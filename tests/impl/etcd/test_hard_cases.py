@@ -155,8 +155,7 @@ def test_each_round_has_a_higher_number(make: Make) -> None:
     assert numbers == sorted(set(numbers))
 
 
-def test_a_version_of_the_same_number_is_another_one() -> None:
-    """A member is stale if another round reuses its round number."""
+def test_a_member_is_stale_if_its_round_number_is_reused() -> None:
     rules = Rules(1, 1)
     theirs = docs.confirm(docs.join(docs.publish(5, (1, 1)), "theirs", 1), "k", once=True)
     keys, text = ("k",), docs.render(theirs)
