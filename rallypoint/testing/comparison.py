@@ -39,9 +39,9 @@ SECTIONS = {
 NEEDS_EQUAL_NODES = ("ft_launcher",)
 """These compute the ranks as if every node had the same number of workers."""
 NOTES = {
-    "c10d": "A fixed job kills only an agent, whose workers then keep running under `c10d`. "
-    "It does recover in rallypoint's benchmarks, which tune it and kill all processes of a node. "
-    "Its two groups at once take a rarer sequence of faults, which `rallypoint defects C-F` runs.",
+    "c10d": "One of these jobs kills only an agent, and `c10d` leaves that agent's workers running. "
+    "rallypoint's benchmarks tune `c10d` and kill all processes of a node, so `c10d` recovers there. "
+    "`c10d` can also run two groups at once, but only after the rarer faults of `rallypoint defects C-F`.",
 }
 """What a reader needs to reconcile a backend's column with the other pages of the manual."""
 
