@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.parallel import NoResultError, compute_in_forks
+from rallypoint.live.processes.child import ChildError, wait_until
+from rallypoint.live.processes.parallel import NoResultError, compute_in_forks, run_in_forks
 
 pytestmark = pytest.mark.ci
 
@@ -90,6 +90,18 @@ def test_the_death_of_a_fork_is_noticed_while_its_own_child_holds_the_pipe():
 
     with pytest.raises(NoResultError, match="killed by SIGKILL"):
         list(compute_in_forks(die, [0], 1))
+
+
+def test_a_fork_that_dies_of_a_signal_without_a_name_is_reported():
+    number = signal.SIGRTMIN + 1
+    with pytest.raises(NoResultError, match=f"signal {number}"):
+        list(compute_in_forks(signal.raise_signal, [number], 1))
+
+
+def test_an_interrupted_fork_is_reported_without_a_traceback():
+    [(_, error)] = run_in_forks(signal.raise_signal, [signal.SIGINT], 1)
+    assert isinstance(error, ChildError)
+    assert "Traceback" not in str(error)
 
 
 def children_of(pid):

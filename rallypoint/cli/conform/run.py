@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import sys
 import tempfile
 import time
@@ -22,6 +21,7 @@ from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, Failure, Reason, TestFile, reason_of
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import SupervisedProcess
+from rallypoint.live.processes.child import name_signal
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 
@@ -158,7 +158,7 @@ def _start_child(
         if end is None:
             return f"ended after {bound:g} s"
         if end.code is not None and end.code < 0:
-            return f"the process died of {signal.Signals(-end.code).name}"
+            return f"the process died of {name_signal(-end.code)}"
         return end.tail.strip().rpartition("\n")[2][-300:]
 
     try:

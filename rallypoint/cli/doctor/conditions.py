@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
+from rallypoint.live.processes.child import name_signal
+
 
 class Verdict(str, Enum):
     """The state of a condition. ABSENT means that it is missing, but only an optional feature needs it."""
@@ -117,7 +119,7 @@ def run(probe: Probe, environment: Mapping[str, str] | None = None) -> Finding:
         return Finding(Verdict(verdict), found, todo)
     last = err.decode(errors="replace").strip().rpartition("\n")[2]
     if child.returncode < 0:
-        last = f"the process died of {signal.Signals(-child.returncode).name}; {last}"
+        last = f"the process died of {name_signal(-child.returncode)}; {last}"
     return Finding(Verdict.BROKEN, last, "repair or reinstall what the message names")
 
 

@@ -64,6 +64,11 @@ def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     return True
 
 
+def name_signal(number: int) -> str:
+    """Most real-time signals have no name."""
+    return next((known.name for known in signal.Signals if known == number), f"signal {number}")
+
+
 class _ForkedProcess:
     """Offers the part of ``Popen`` that ``Child`` needs."""
 
@@ -133,7 +138,7 @@ class Child:
         """Wait for a child that is ending, and say how it has ended."""
         self._wait(EXIT_TIMEOUT_S)
         code = self._process.poll()
-        return f"killed by {signal.Signals(-code).name}" if code and code < 0 else f"exit code {code}"
+        return f"killed by {name_signal(-code)}" if code and code < 0 else f"exit code {code}"
 
     def tail(self) -> str:
         """Return the end of the output that was captured."""
@@ -260,6 +265,8 @@ def _run(main: Main, pipe: Connection) -> int:
     except UnusableError as error:
         kind = NoNetworkError if isinstance(error, NoNetworkError) else UnusableError
         raised = _Raised(kind, (error.what, error.where, error.todo))
+    except KeyboardInterrupt:
+        raised = _Raised(ChildError, ("a signal has interrupted its process",))
     except BaseException:
         raised = _Raised(ChildError, (traceback.format_exc(),))
     _flush_output()
