@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
+from types import FrameType
 from typing import Any
 
 from rallypoint.impl.rounds import link, outdated
@@ -17,7 +19,18 @@ from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABL
 def prepare_to_wait() -> None:
     outdated.suspend(as_long_as=_has_no_process_group)
     outdated.suspend_later_handlers()
+    os.register_at_fork(after_in_child=outdated.restore_handlers)
+    # No public function runs before those that the script registers with ``atexit``.
+    threading._register_atexit(_skip_exit_handlers)  # type: ignore[attr-defined]
     _make_readers_wait()
+
+
+def _skip_exit_handlers() -> None:
+    """A script that has got its round and ends without an error keeps them, and its exit code."""
+    has_failed = hasattr(sys, "last_value")
+    has_round = link.ROUND_VARIABLE in list(os.environ)  # To read the variable would wait for a round.
+    if outdated.is_suspended() and (has_failed or not has_round):
+        outdated.exit_without_saving()
 
 
 def _has_no_process_group() -> bool:
@@ -31,8 +44,23 @@ def _make_readers_wait() -> None:
     plain, names, pid = type(os.environ), frozenset(ROUND_VARIABLES.split()), os.getpid()
 
     def read(environment: Any, name: str) -> str:
-        if name in names and os.getpid() == pid:
-            link.connect()
+        if os.getpid() == pid:
+            if _is_read_for_process_group(sys._getframe().f_back):
+                _start_anew_outside_rounds()
+            elif name in names:
+                link.connect()
         return plain.__getitem__(environment, name)
 
     os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
+
+
+def _is_read_for_process_group(reader: FrameType | None) -> bool:
+    """PyTorch reads variables before it contacts any peer, either directly or through ``os.environ.get``."""
+    frames = () if reader is None else (reader, reader.f_back)
+    return any(frame and frame.f_globals.get("__name__") == "torch.distributed.rendezvous" for frame in frames)
+
+
+def _start_anew_outside_rounds() -> None:
+    """Only ``rounds`` hands a state over. Without it, the script would train on what it has loaded in advance."""
+    if (agent := link.connect()) is not None and not agent.has_offered_to_park:
+        agent.start_anew("it creates a process group of its own, and has built its state before the round")

@@ -66,6 +66,7 @@ class AgentLink:
 
     def __init__(self, connection: socket.socket) -> None:
         self.is_asked_to_leave = self.is_interrupted = False
+        self.has_offered_to_park = False
         self.has_begun = False
         """Whether the script has got its round."""
         self._interrupt: Callable[[], None] = lambda: None
@@ -100,7 +101,7 @@ class AgentLink:
 
     def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
         """Orders come only after this. The thread calls ``interrupt`` to break the round."""
-        self._interrupt = interrupt
+        self._interrupt, self.has_offered_to_park = interrupt, True
         self._say(word)
 
     def park(self, word: Word) -> bool:

@@ -32,6 +32,7 @@ from rallypoint.model.workers.handover import (
     Version,
     commit,
     is_training_step,
+    keeps_requests_to_save,
     must_build_again,
     plan_handover,
 )
@@ -118,6 +119,8 @@ class Member:
         after = commit(before, self._handover, before.step + 1 if step is None else step)
         self.version, self._is_state_torn = after, False
         self.has_stepped = is_training_step(before, after, has_set_step=step is not None)
+        if self.has_stepped:  # Until then, the script may still have to load its checkpoint.
+            outdated.raise_delayed_signals()
 
     def finish(self) -> bool:
         """Return whether the training is over. No worker takes its state away before all have done their work."""
@@ -224,6 +227,8 @@ class Member:
         rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])
         self._handover = handover = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
         rank = dist.get_rank()
+        if not keeps_requests_to_save(self.version, handover):
+            outdated.drop_delayed_signals()
         if rank not in handover.receivers:
             outdated.resume()
         if handover.receivers:

@@ -66,20 +66,32 @@ def suspend_later_handlers() -> None:
 
 def resume() -> None:
     if _conditions.pop(os.getpid(), None) is not None:
-        for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
-            if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
-                _replace_handler(number, wrapper.handler)
-        while _delayed:
-            signal.raise_signal(_delayed.pop())
+        restore_handlers()
 
 
-def exit_without_saving(error: BaseException) -> NoReturn:
-    """Report the error as if nothing had caught it."""
+def restore_handlers() -> None:
+    for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
+        if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
+            _replace_handler(number, wrapper.handler)
+
+
+def drop_delayed_signals() -> None:
+    _delayed.clear()
+
+
+def raise_delayed_signals() -> None:
+    while _delayed:
+        signal.raise_signal(_delayed.pop())
+
+
+def exit_without_saving(error: BaseException | None = None) -> NoReturn:
+    """Report the error as if nothing had caught it. Pass none if Python has already reported why the script ends."""
     try:
         for hook in getattr(sys.modules.get("rallypoint_hook"), "hooks", ()):
             hook.function_error = error
             hook.finish()
-        sys.__excepthook__(type(error), error, error.__traceback__)
+        if error is not None:
+            sys.__excepthook__(type(error), error, error.__traceback__)
         for stream in sys.stdout, sys.stderr:
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()

@@ -65,6 +65,14 @@ def must_build_again(*, was_started_before_round: bool, does_anybody_hold_state:
     return was_started_before_round and not does_anybody_hold_state
 
 
+def keeps_requests_to_save(version: Version, handover: HandoverPlan) -> bool:
+    """A signal that came while a worker waited was meant for its own state, so it lapses unless that state wins.
+
+    It may be days old, and a handler that saves and exits would then end a healthy round.
+    """
+    return version == handover.version != FRESH
+
+
 def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
     """Return the version of a state after one more commit in the round that began with this handover.
 

@@ -4,13 +4,14 @@ import os
 import signal
 
 import pytest
-from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive
+from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive, undisturbed_weights
 
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
 ETCD = "rallypoint-etcd3"
 SAVES_ON_SIGNAL = "signal.signal(signal.SIGTERM, lambda *_: (say('saved'), os._exit(1)))"
+SAVES_ON_REQUEST = "signal.signal(signal.SIGUSR1, lambda *_: say('saved', step=round.step, weights=weights_of(model)))"
 SAVES_AT_EXIT = "import atexit; atexit.register(say, 'saved')"
 
 
@@ -19,6 +20,17 @@ def signal_worker(job, node):
     pid = job.said("built", node=node)[-1]["pid"]
     os.kill(pid, signal.SIGTERM)
     job.until(lambda: not is_alive(pid))
+
+
+def with_kept_worker(before):
+    job = SurvivingJob(C10D, "2", before=before)
+    job.start("A")
+    job.start("B")
+    job.trains("AB")
+    job.kill("B")
+    job.says("A", "keeping rank")
+    job.until(lambda: "rallypoint: waiting" in job.log("A").partition("keeping rank")[2])
+    return job
 
 
 def with_standby(before, *options):
@@ -43,13 +55,7 @@ def test_a_standby_does_not_save_on_a_signal_and_is_replaced():
 @pytest.mark.ci
 @isolated(400)
 def test_a_kept_worker_does_not_save_on_a_signal_between_two_rounds():
-    job = SurvivingJob(C10D, "2", before=SAVES_ON_SIGNAL)
-    job.start("A")
-    job.start("B")
-    job.trains("AB")
-    job.kill("B")
-    job.says("A", "keeping rank")
-    job.until(lambda: "rallypoint: waiting" in job.log("A").partition("keeping rank")[2])
+    job = with_kept_worker(SAVES_ON_SIGNAL)
     signal_worker(job, "A")
     assert not job.said("saved")
 
@@ -100,14 +106,58 @@ def test_a_standby_does_not_save_when_the_job_fails_during_its_hand_over():
 
 @pytest.mark.slow
 @isolated(400)
-def test_a_request_to_save_ends_no_worker_and_is_served_with_the_jobs_state():
-    save = "signal.signal(signal.SIGUSR1, lambda *_: say('saved', weights=weights_of(model)))"
-    job = with_standby(save, "--max-restarts=0")
+def test_a_request_to_save_during_the_hand_over_is_served_with_the_jobs_state():
+    job = with_standby(SAVES_ON_REQUEST, "--max-restarts=0")
     for node in "AC":
         job.order(node, "copy", "os.kill(os.getpid(), signal.SIGUSR1)")
     workers = job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
     job.finishes("AC")
-    assert [line["weights"] for line in job.said("saved")] == [line["weights"] for line in workers]
+    assert sorted(line["node"] for line in job.said("saved")) == ["A", "C"]
+    for line in job.said("saved"):
+        assert line["step"] >= workers[0]["step"]
+        assert line["weights"] == pytest.approx(undisturbed_weights(line["step"]), rel=0, abs=1e-12)
+
+
+@pytest.mark.ci
+@isolated(400)
+def test_a_request_to_save_lapses_if_it_reaches_a_waiting_standby():
+    job = with_standby(SAVES_ON_REQUEST, "--max-restarts=0")
+    os.kill(job.said("built", node="C")[0]["pid"], signal.SIGUSR1)
+    job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
+    job.finishes("AC")
+    assert (job.said("saved"), job.processes("C")) == ([], 1)
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
+    job = with_kept_worker(SAVES_ON_REQUEST)
+    os.kill(job.said("built", node="A")[0]["pid"], signal.SIGUSR1)
+    workers = job.goes_on("AC", lambda: job.start("C"))
+    assert [(line["node"], line["step"]) for line in job.said("saved")] == [("A", workers[0]["step"] + 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", [RAISE, "sys.exit(3)", f"os.environ['RANK']; {RAISE}"])
+@isolated(400)
+def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(ending):
+    is_in_advance = "'RANK' not in list(os.environ)"
+    job = with_standby(f"{SAVES_AT_EXIT}\nif {is_in_advance}: say('built'); {ending}")
+    if "RANK" not in ending:
+        job.until(lambda: not is_alive(job.said("built", node="C")[0]["pid"]))
+    job.goes_on("AC", lambda: job.kill("B"))
+    assert not job.said("saved")
+    assert ("ValueError" in job.log("C")) == (RAISE in ending)
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_the_agents_signal_runs_no_handler_that_a_standbys_fork_has_inherited():
+    job = with_standby(f"{SAVES_ON_SIGNAL}\nif not os.fork(): time.sleep(1000)")
+    workers = job.goes_on("AC", lambda: job.kill("B"))
+    job.send_signal("C", signal.SIGTERM)
+    job.ends(C=1)
+    assert [line["pid"] for line in job.said("saved", node="C")] == [it["pid"] for it in workers if it["node"] == "C"]
 
 
 NATIVE_HANDLER_AND_FORK = """
@@ -132,24 +182,29 @@ def test_a_standby_begins_its_round_with_the_handlers_that_it_has_installed():
     assert (job.path / "stacks-C").read_text().count("Current thread") == 2
 
 
+BY_URL = "'tcp://{MASTER_ADDR}:{MASTER_PORT}'.format_map(os.environ), rank=0, world_size=1"
 TRAINS_WITHOUT_ROUNDS = f"""
 {SAVES_ON_SIGNAL}
+has_loaded = os.path.exists("checkpoint")
 say("built")
-dist.init_process_group("gloo")
-say("trains")
+dist.init_process_group("gloo", **OPTIONS)
+say("trains", has_loaded=has_loaded)
 while True:
     time.sleep(0.1)
 """
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("options", ["", BY_URL], ids=["env", "tcp"])
 @isolated(400)
-def test_a_standby_that_imports_rounds_but_trains_without_it_saves_on_a_signal():
-    job = SurvivingJob(ETCD, "1", before=TRAINS_WITHOUT_ROUNDS)
+def test_a_standby_that_trains_without_rounds_loads_the_last_checkpoint_and_saves_on_a_signal(options):
+    job = SurvivingJob(ETCD, "1", before=TRAINS_WITHOUT_ROUNDS.replace("**OPTIONS", options))
     job.start("A")
     job.hears("trains")
     job.add_standby("B")
+    job.touch("checkpoint")
     job.send_signal("A", signal.SIGTERM)
     job.hears("trains", node="B")
+    assert job.said("trains", node="B")[0]["has_loaded"]
     job.send_signal("B", signal.SIGTERM)
     job.hears("saved", node="B")

@@ -82,7 +82,7 @@ class Hook:
         self._ended_groups: dict[str, set[str]] = {}
         self._connect(setting)
         os.register_at_fork(after_in_child=lambda: self._socket.close())  # noqa: PLW0108 (each round has a new one)
-        os.register_at_fork(after_in_child=_shield_inherited_handlers)
+        os.register_at_fork(after_in_child=shield_inherited_handlers)
         _follow_exec(lambda: self._setting)
 
     def reconnect(self, setting: str) -> None:
@@ -293,7 +293,7 @@ def _follow_exec(read_setting: "Callable[[], str]") -> None:
     vars(os).update(execv=execv_with_hook, execve=execve_with_hook)
 
 
-def _shield_inherited_handlers() -> None:
+def shield_inherited_handlers() -> None:
     """Keep the agent's signals from the handlers that this fork has inherited, which would save a stale model.
 
     The agent sees in ``/proc`` that the relay signals are caught, and sends those. Other senders notice no difference.

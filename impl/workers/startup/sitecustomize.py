@@ -30,3 +30,4 @@ if __name__ == "sitecustomize":
                 from rallypoint.impl.rounds.advance import prepare_to_wait as _prepare_to_wait
 
                 _prepare_to_wait()
+                os.register_at_fork(after_in_child=_hook.shield_inherited_handlers)  # It has no hook before its round.
