@@ -27,6 +27,13 @@ def history_of(backend, *steps, min_nodes=1, restarts=1):
     return run.history
 
 
+def history_without_b(backend):
+    """B is healthy, but seems to be missing from the second round."""
+    history = history_of(backend, Fault(FaultKind.FAIL_WORKER, "A"))
+    history.rounds[1].workers_of("B")[0].node = "A"
+    return history
+
+
 def is_violated(invariant, history, *incidents):
     forged = replace(history, ledger=Ledger(), incidents=[*history.incidents, *incidents])
     forged.update_groups()
@@ -34,8 +41,7 @@ def is_violated(invariant, history, *incidents):
 
 
 def test_only_a_long_and_recent_fault_of_a_member_or_the_store_excuses_its_absence():
-    history = history_of(ETCD3, Fault(FaultKind.FAIL_WORKER, "A"))
-    history.rounds[1].workers_of("B")[0].node = "A"
+    history = history_without_b(ETCD3)
 
     def is_excused(fault, time=FAULT_AT_S):
         return not is_violated("NoMemberLeftBehind", history, Incident(time, fault))
@@ -47,6 +53,32 @@ def test_only_a_long_and_recent_fault_of_a_member_or_the_store_excuses_its_absen
     assert not is_excused(Fault(FaultKind.PAUSE, "B", 12), time=5)
     assert not is_excused(Fault(FaultKind.PAUSE, "A", 12))
     assert not is_excused(Fault(FaultKind.SAVE, "B", 12))
+
+
+def test_a_fault_of_the_stores_host_excuses_only_the_members_that_it_keeps_from_the_store():
+    history = history_without_b(C10D)
+
+    def is_excused(fault):
+        return not is_violated("NoMemberLeftBehind", history, Incident(FAULT_AT_S, fault))
+
+    assert is_excused(Fault(FaultKind.ISOLATE, "A", 12))
+    assert is_excused(Fault(FaultKind.CUT_PEER, "A", 12, peer="B"))
+    assert not is_excused(Fault(FaultKind.CUT_PEER, "A", 12, peer="S"))
+    assert not is_excused(Fault(FaultKind.BLOCK, "A", 12))
+    assert not is_excused(Fault(FaultKind.REJECT_LIVENESS, "A", 12))
+
+
+@pytest.mark.parametrize("kind", [FaultKind.FAIL_WORKER, FaultKind.HANG_WORKER])
+def test_only_a_second_failure_in_the_last_round_excuses_a_members_absence(kind):
+    history = history_without_b(ETCD3)
+
+    def is_excused(*times):
+        return not is_violated("NoMemberLeftBehind", history, *(Incident(time, Fault(kind, "B")) for time in times))
+
+    assert is_excused(-1, FAULT_AT_S)
+    assert not is_excused(FAULT_AT_S)
+    assert not is_excused(-2, -1)
+    assert not is_excused(FAULT_AT_S, 10 * FAULT_AT_S)
 
 
 def test_only_a_fault_that_can_cost_a_members_heartbeat_excuses_its_loss():

@@ -28,6 +28,8 @@ TIMING = Promises()
 SILENCING_FAULTS = frozenset({FaultKind.PAUSE, FaultKind.BLOCK, FaultKind.ISOLATE})
 STORE_OUTAGES = frozenset({FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART, FaultKind.STORE_FULL})
 LASTING_FAULTS_OF_WORKERS = frozenset({FaultKind.SAVE, FaultKind.HANG_WORKER})
+LOCAL_FAULTS = frozenset({FaultKind.BLOCK, FaultKind.CUT_PEER, FaultKind.REJECT_LIVENESS})
+"""Even on the store's host, these leave the store within reach of all nodes that they do not name."""
 
 
 class Training:
@@ -274,16 +276,16 @@ def survivors(history: History) -> Iterator[Survivor]:
 def _was_held_up(history: History, name: str, member: Survivor) -> bool:
     """Can this node have looked lost between the member's two rounds?"""
     end = member.after.started_at
-    incidents = _faults_holding_up(history, [name], min(member.before.ended_at, end), end)
+    recent = _faults_holding_up(history, [name], min(member.before.ended_at, end), end)
+    incidents = [it for it in recent if name in (it.fault.node, it.fault.peer) or it.fault.kind not in LOCAL_FAULTS]
     is_refused = _has_kind(incidents, FaultKind.REJECT, FaultKind.REJECT_LIVENESS)
     return is_refused or _can_cost_a_heartbeat(history, incidents)
 
 
 @excuse("reference/rare_cases.md#how-a-lost-node-is-noticed")
 def nodes_were_held_up(history: History, member: Survivor) -> bool:
-    """A member may miss the next round if it, the store or the store's host was held up around the restart, because
-    it then looks like a dead node. That takes a refused connection, or faults of more than a fifth of the heartbeat
-    timeout.
+    """A member may miss the next round if it was held up or kept from the store around the restart, because it then
+    looks like a dead node. That takes a refused connection, or faults of more than a fifth of the heartbeat timeout.
     """
     return _was_held_up(history, member.name, member)
 
@@ -325,12 +327,14 @@ def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool
 
 @excuse("reference/rare_cases.md#nodes-that-keep-failing")
 def member_failed_twice(history: History, member: Survivor) -> bool:
-    """A member may be left out after its workers have failed twice, because it then gives its place to a standby. A
-    hang on any node counts, since its evidence may blame the wrong node.
+    """A member may be left out right after its workers have failed for a second time, because it then gives its place
+    to a standby. A hang on another node counts as one of the two, since its evidence may blame the wrong node.
     """
-    failures = sum(incident.fault.node == member.name for incident in history.faults_of(WORKER_FAULTS))
-    hangs = len(history.faults_of({FaultKind.HANG_WORKER}))  # The evidence of a hang may blame the wrong node.
-    return failures > 0 and failures + hangs > 1
+    name, before, after, _ = member
+    failures = [incident for incident in history.faults_of(WORKER_FAULTS) if incident.time <= after.started_at]
+    blamed = [it for it in failures if it.fault.node == name or it.fault.kind is FaultKind.HANG_WORKER]
+    is_recent = any(it.end >= worker.started_at for it in blamed for worker in before.workers)
+    return len(blamed) > 1 and is_recent and any(it.fault.node == name for it in blamed)
 
 
 REASONS_TO_LEAVE_OUT = (
