@@ -6,6 +6,7 @@ Nor does it have the job's state, so it must not save its own.
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import threading
@@ -15,22 +16,29 @@ from typing import Any
 from rallypoint.impl.rounds import link, outdated
 from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
 
+STORE_VARIABLE = "TORCHELASTIC_USE_AGENT_STORE"
+"""PyTorch reads it for a process group even if the script passes the rank and the address itself."""
+
 
 def prepare_to_wait() -> None:
     outdated.suspend(as_long_as=_has_no_process_group)
     outdated.suspend_later_handlers()
-    os.register_at_fork(after_in_child=outdated.restore_handlers)
+    outdated.suspend_forks()
     # No public function runs before those that the script registers with ``atexit``.
     threading._register_atexit(_skip_exit_handlers)  # type: ignore[attr-defined]
     _make_readers_wait()
 
 
 def _skip_exit_handlers() -> None:
-    """A script that has got its round and ends without an error keeps them, and its exit code."""
-    has_failed = hasattr(sys, "last_value")
+    if not outdated.is_suspended():
+        return
     has_round = link.ROUND_VARIABLE in list(os.environ)  # To read the variable would wait for a round.
-    if outdated.is_suspended() and (has_failed or not has_round):
+    if hasattr(sys, "last_value") or not has_round:
         outdated.exit_without_saving()
+    # Only Python knows the exit code, which now counts for the job. So Python has to end the process.
+    atexit._clear()
+    for hook in getattr(sys.modules.get("rallypoint_hook"), "hooks", ()):
+        atexit.register(hook.finish)
 
 
 def _has_no_process_group() -> bool:
@@ -44,7 +52,8 @@ def _make_readers_wait() -> None:
     plain, names, pid = type(os.environ), frozenset(ROUND_VARIABLES.split()), os.getpid()
 
     def read(environment: Any, name: str) -> str:
-        if os.getpid() == pid:
+        # The name comes first, because torch.compile follows a read of any variable, and cannot trace the rest.
+        if (name in names or name == STORE_VARIABLE) and os.getpid() == pid:
             if _is_read_for_process_group(sys._getframe().f_back):
                 _start_anew_outside_rounds()
             elif name in names:

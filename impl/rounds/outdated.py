@@ -7,6 +7,7 @@ script saves in a signal handler, in a ``finally`` block or at its exit, so thes
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 import signal
 import sys
@@ -24,6 +25,8 @@ _install = signal.signal
 _conditions: dict[int, Callable[[], bool]] = {}
 """For the id of a suspended process, whether it still is. A fork has another id."""
 _delayed: set[int] = set()
+_are_forks_suspended = mmap.mmap(-1, 1)
+"""A flag that a process shares with its forks."""
 
 
 class _SuspendedHandler:
@@ -31,7 +34,8 @@ class _SuspendedHandler:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if not is_suspended():
+        is_fork = os.getpid() not in _conditions
+        if not (is_suspended() or (is_fork and _are_forks_suspended[0] and number in ENDING_SIGNALS)):
             self.handler(number, frame)
         elif number in DELAYED_SIGNALS:
             _delayed.add(number)
@@ -64,15 +68,24 @@ def suspend_later_handlers() -> None:
     signal.signal = install
 
 
+def suspend_forks() -> None:
+    """Forks inherit the script's handlers, and a pool of ``multiprocessing`` ends its forks with SIGTERM."""
+
+    def restore_keyboard_interrupt() -> None:
+        wrapper = signal.getsignal(signal.SIGINT)
+        if isinstance(wrapper, _SuspendedHandler) and wrapper.handler is signal.default_int_handler:
+            _replace_handler(signal.SIGINT, wrapper.handler)  # The hook would take it for a handler of the script.
+
+    _are_forks_suspended[0] = True
+    os.register_at_fork(after_in_child=restore_keyboard_interrupt)
+
+
 def resume() -> None:
+    _are_forks_suspended[0] = False
     if _conditions.pop(os.getpid(), None) is not None:
-        restore_handlers()
-
-
-def restore_handlers() -> None:
-    for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
-        if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
-            _replace_handler(number, wrapper.handler)
+        for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
+            if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
+                _replace_handler(number, wrapper.handler)
 
 
 def drop_delayed_signals() -> None:

@@ -138,16 +138,19 @@ def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", [RAISE, "sys.exit(3)", f"os.environ['RANK']; {RAISE}"])
+@pytest.mark.parametrize("ending", [RAISE, "sys.exit(3)"], ids=["error", "exit"])
+@pytest.mark.parametrize("wait", ["", "os.environ['RANK'];"], ids=["without a round", "in its round"])
 @isolated(400)
-def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(ending):
+def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(wait, ending):
     is_in_advance = "'RANK' not in list(os.environ)"
-    job = with_standby(f"{SAVES_AT_EXIT}\nif {is_in_advance}: say('built'); {ending}")
-    if "RANK" not in ending:
+    job = with_standby(f"{SAVES_AT_EXIT}\nif {is_in_advance}: say('built'); {wait} {ending}")
+    if not wait:
         job.until(lambda: not is_alive(job.said("built", node="C")[0]["pid"]))
     job.goes_on("AC", lambda: job.kill("B"))
     assert not job.said("saved")
-    assert ("ValueError" in job.log("C")) == (RAISE in ending)
+    assert ("ValueError" in job.log("C")) == (ending == RAISE)
+    if wait:
+        assert f"failed with exit code {1 if ending == RAISE else 3}" in job.log("C")
 
 
 @pytest.mark.slow
@@ -158,6 +161,35 @@ def test_the_agents_signal_runs_no_handler_that_a_standbys_fork_has_inherited():
     job.send_signal("C", signal.SIGTERM)
     job.ends(C=1)
     assert [line["pid"] for line in job.said("saved", node="C")] == [it["pid"] for it in workers if it["node"] == "C"]
+
+
+FORKS_TWICE = f"""
+{SAVES_ON_SIGNAL}
+if not os.fork():
+    signal.raise_signal(signal.SIGTERM)
+os.wait()
+if not (second := os.fork()):
+    time.sleep(1000)
+"""
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_the_forks_of_a_standby_run_its_handlers_only_once_it_has_the_state():
+    job = with_standby(FORKS_TWICE)
+    job.goes_on("AC", lambda: job.kill("B"))
+    assert not job.said("saved", node="C")
+    job.order("C", "step", "os.kill(second, signal.SIGTERM)")
+    job.hears("saved", node="C")
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_former_standby_can_compile_code_that_reads_the_environment():
+    job = with_standby("def scale(x): return x * int(os.getenv('SCALE', '2'))", "--max-restarts=0")
+    job.order("C", "step", "torch.compile(scale, fullgraph=True, backend='eager')(torch.ones(1))")
+    job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
+    job.finishes("AC")
 
 
 NATIVE_HANDLER_AND_FORK = """
