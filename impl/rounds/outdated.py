@@ -25,8 +25,8 @@ _install = signal.signal
 _conditions: dict[int, Callable[[], bool]] = {}
 """For the id of a suspended process, whether it still is. A fork has another id."""
 _delayed: set[int] = set()
-_are_forks_suspended = mmap.mmap(-1, 1)
-"""A flag that a process shares with its forks."""
+_fork_flags: list[mmap.mmap] = []
+"""A process that starts in advance has one byte here, which tells its forks whether it is still suspended."""
 
 
 class _SuspendedHandler:
@@ -34,8 +34,8 @@ class _SuspendedHandler:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        is_fork = os.getpid() not in _conditions
-        if not (is_suspended() or (is_fork and _are_forks_suspended[0] and number in ENDING_SIGNALS)):
+        is_suspended_fork = os.getpid() not in _conditions and any(flag[0] for flag in _fork_flags)
+        if not (is_suspended() or (is_suspended_fork and number in ENDING_SIGNALS)):
             self.handler(number, frame)
         elif number in DELAYED_SIGNALS:
             _delayed.add(number)
@@ -76,12 +76,14 @@ def suspend_forks() -> None:
         if isinstance(wrapper, _SuspendedHandler) and wrapper.handler is signal.default_int_handler:
             _replace_handler(signal.SIGINT, wrapper.handler)  # The hook would take it for a handler of the script.
 
-    _are_forks_suspended[0] = True
+    _fork_flags.append(flag := mmap.mmap(-1, 1))
+    flag[0] = True
     os.register_at_fork(after_in_child=restore_keyboard_interrupt)
 
 
 def resume() -> None:
-    _are_forks_suspended[0] = False
+    for flag in _fork_flags:
+        flag[0] = False
     if _conditions.pop(os.getpid(), None) is not None:
         for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
             if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
