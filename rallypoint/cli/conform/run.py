@@ -21,7 +21,7 @@ from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, Failure, Reason, TestFile, reason_of
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import SupervisedProcess
-from rallypoint.live.processes.child import name_signal
+from rallypoint.live.processes.tree import name_signal
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 

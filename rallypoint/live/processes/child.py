@@ -26,7 +26,7 @@ from typing import IO, Any, NamedTuple, TypeAlias
 
 from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.live.processes.namespaces import NoNetworkError, enter_namespaces
-from rallypoint.live.processes.tree import end_with_parent
+from rallypoint.live.processes.tree import end_with_parent, name_signal
 from rallypoint.model.errors import UnusableError
 
 Main: TypeAlias = Callable[[Connection], object]
@@ -62,11 +62,6 @@ def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
             return False
         time.sleep(0.02)
     return True
-
-
-def name_signal(number: int) -> str:
-    """Most real-time signals have no name."""
-    return next((known.name for known in signal.Signals if known == number), f"signal {number}")
 
 
 class _ForkedProcess:

@@ -58,3 +58,8 @@ def starved_seconds(pid: int) -> float:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     except OSError:
         return 0.0
+
+
+def name_signal(number: int) -> str:
+    """Most real-time signals have no name."""
+    return next((known.name for known in signal.Signals if known == number), f"signal {number}")
