@@ -17,8 +17,6 @@ from rallypoint.defects.stage import Attempt, Stage, tried, wait_until
 
 SHORT = {"keep_alive_interval": 1, "keep_alive_max_attempt": 2, "last_call_timeout": 1, "read_timeout": 2}
 """A node counts as lost 2 s after its last heartbeat."""
-WITH_PEERS = SHORT | {"keep_alive_max_attempt": 5}
-"""While a node of PyTorch joins, its heartbeats can be 2 s apart. So its peers wait for 5 s."""
 
 
 def _handler(stage: Stage, *nodes: int, **options: Any) -> Any:
@@ -31,8 +29,8 @@ def _survivors(stage: Stage, nodes: int) -> list[Any]:
     The job has a fixed size, so that no last call can complete a round without a node that is slow.
     """
     lost = stage.participant(partial(stage.side.registered, "etcd-v2"))
-    others = [_handler(stage, nodes, nodes, local_addr=f"127.0.0.{2 + n}", **WITH_PEERS) for n in range(nodes - 1)]
-    lost.order("next_rendezvous", stage.direct, nodes, nodes, **WITH_PEERS)
+    others = [_handler(stage, nodes, nodes, local_addr=f"127.0.0.{2 + n}") for n in range(nodes - 1)]
+    lost.order("next_rendezvous", stage.direct, nodes, nodes, **SHORT)
     meetings = [Attempt(handler.next_rendezvous) for handler in others]
     answer = lost.answer(20)
     assert answer == (0, nodes), f"the first node got {answer}, and not rank 0 of {nodes}"
@@ -42,14 +40,14 @@ def _survivors(stage: Stage, nodes: int) -> list[Any]:
 
 
 @of_etcd_v2(
-    "D-K", "a lost member leaves the state, and the others are not told", "the loss of a member is signalled", 9
+    "D-K", "a lost member leaves the state, and the others are not told", "the loss of a member is signalled", 6
 )
 def lost_member(stage: Stage) -> Observation:
     """One of two members is lost."""
     [handler] = _survivors(stage, 2)
-    told = wait_until(lambda: bool(handler.num_nodes_waiting() > 0), 9)
+    told = wait_until(lambda: bool(handler.num_nodes_waiting() > 0), 6)
     count = handler.num_nodes_waiting()
-    return Observation(told, f"9 s after the last heartbeat (limit 5 s) num_nodes_waiting = {count}")
+    return Observation(told, f"6 s after the last heartbeat (limit 2 s) num_nodes_waiting = {count}")
 
 
 @of_etcd_v2(
@@ -72,14 +70,14 @@ def lost_state(stage: Stage) -> Observation:
     "D-B",
     "rank 0 is lost: the others use different master addresses",
     "each round has its own master address",
-    10,
+    8,
     reports=("R31", "R32"),
 )
 def lost_rank_0(stage: Stage) -> Observation:
     """The first of three members is lost, and the others rejoin together with a new node."""
     others = _survivors(stage, 3)
-    time.sleep(6)  # This is longer than the heartbeat timeout of 5 s.
-    replacement = _handler(stage, 3, 3, local_addr="127.0.0.4", **WITH_PEERS)
+    time.sleep(3)  # This is longer than the heartbeat timeout of 2 s.
+    replacement = _handler(stage, 3, 3, local_addr="127.0.0.4")
     meetings = [Attempt(handler.next_rendezvous) for handler in (*others, replacement)]
     assert all(meeting.returned(30) for meeting in meetings), [meeting.told() for meeting in meetings]
     infos = [meeting.value.bootstrap_store_info for meeting in meetings]
