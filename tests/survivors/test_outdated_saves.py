@@ -112,9 +112,9 @@ def test_a_request_to_save_during_the_hand_over_is_served_with_the_jobs_state():
         job.order(node, "copy", "os.kill(os.getpid(), signal.SIGUSR1)")
     workers = job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
     job.finishes("AC")
-    assert sorted(line["node"] for line in job.said("saved")) == ["A", "C"]
+    step = workers[0]["step"]  # A already has the state, so only C holds its handler back.
+    assert [(line["node"], line["step"]) for line in job.said("saved")] == [("A", step), ("C", step + 1)]
     for line in job.said("saved"):
-        assert line["step"] >= workers[0]["step"]
         assert line["weights"] == pytest.approx(undisturbed_weights(line["step"]), rel=0, abs=1e-12)
 
 
