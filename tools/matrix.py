@@ -79,6 +79,7 @@ TESTS = (
     "tests/impl/agent/test_recovery.py::test_a_node_of_pytorch_shares_the_job_under_its_rules",
     "tests/impl/agent/test_stopping.py::test_a_broken_error_file_does_not_end_the_agent[]",
     "tests/impl/agent/test_stopping.py::test_a_function_is_stopped_with_the_same_care",
+    "tests/impl/agent/test_stopping.py::test_a_function_cleans_up_even_if_pytorch_sees_the_failure_first",
     "tests/impl/dynamic/test_dynamic_state.py::test_a_state_that_pytorch_has_pickled_is_read_unchanged",
     "tests/impl/transport/test_tcpstore.py::test_both_clients_agree",
     "tests/benchmarks/test_benchmarks.py::test_the_training_goes_on_after_a_fault[kill_nodes-launcher0]",

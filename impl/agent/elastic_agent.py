@@ -32,7 +32,15 @@ from torch.distributed.launcher import api as launcher
 from rallypoint.impl.agent.environment import advance_commands, recorder_variables, round_variables, spare_commands
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import exit_with, log_like_torchrun, without_traceback
-from rallypoint.impl.agent.patches import find_foreign_methods, read_failure, replaced, starting_from, take_process
+from rallypoint.impl.agent.patches import (
+    find_failed_functions,
+    find_foreign_methods,
+    read_failure,
+    replaced,
+    sparing_workers,
+    starting_from,
+    take_process,
+)
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.version import VERSION
 from rallypoint.impl.core.errors import UnhealthyNodeError
@@ -406,8 +414,10 @@ class RallypointAgent(_AgentSelector):
         return state
 
     def _collect_exits(self, workers: LocalWorkers) -> None:
-        # After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
-        with replaced(self._pcontext, "close", lambda *_, **__: None):
+        if exit_codes := find_failed_functions(self._pcontext):
+            workers.note_failures(exit_codes)
+            return
+        with sparing_workers(self._pcontext):
             self._poll_pytorch()
         if (state := self._result.state) in (WorkerState.FAILED, WorkerState.SUCCEEDED):
             workers.note_failures({each.local_rank: each.exitcode for each in self._result.failures.values()})

@@ -10,7 +10,7 @@ import os
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
@@ -108,6 +108,26 @@ def take_process(context: Any, local_rank: int) -> Any:
     handler = context.subprocess_handlers[local_rank]
     process, handler.proc = handler.proc, SimpleNamespace(pid=handler.proc.pid, poll=lambda: 0, wait=lambda *_: 0)
     return process
+
+
+def find_failed_functions(context: Any) -> dict[int, int]:
+    """Return the exit codes by local rank. Those of a fork server's children are known only to ``multiprocessing``."""
+    processes = context._pc.processes if hasattr(context, "_pc") else ()
+    return {local_rank: code for local_rank, process in enumerate(processes) if (code := process.exitcode)}
+
+
+@contextmanager
+def sparing_workers(context: Any) -> Iterator[None]:
+    """After a failure, PyTorch's poll would stop the other workers, with its own signal and timeout.
+
+    For functions, ``join`` does that. The poll needs it only once all have returned, and then passes no timeout.
+    """
+    with ExitStack() as replacements:
+        replacements.enter_context(replaced(context, "close", lambda *_, **__: None))
+        if hasattr(context, "_pc"):
+            join = context._pc.join
+            replacements.enter_context(replaced(context._pc, "join", lambda timeout=None: timeout is None and join()))
+        yield
 
 
 def read_failure(local_rank: int, pid: int, exitcode: int, error_file: str) -> ProcessFailure:

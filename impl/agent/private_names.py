@@ -69,6 +69,7 @@ PRIVATE_NAMES = (
     PrivateName(AGENT, "_logs_specs", is_field=True),
     PrivateName(AGENT, "_pcontext", is_field=True),
     PrivateName("torch.distributed.elastic.multiprocessing.api", "_terminate_process_handler"),
+    PrivateName("torch.distributed.elastic.multiprocessing.api:MultiprocessContext", "_pc", is_field=True),
     PrivateName(DYNAMIC, "_NodeDesc"),
     PrivateName(DYNAMIC, "_RendezvousState"),
     PrivateName("torch.distributed.distributed_c10d:_world", "pg_names", option="hook"),

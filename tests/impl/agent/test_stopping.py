@@ -10,6 +10,7 @@ import time
 import pytest
 from scripts import ScriptJob, needs_option
 from test_processes import is_alive
+from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
@@ -259,7 +260,7 @@ def fail_or_clean_up(folder):
     try:
         if os.environ["RANK"] == "0":
             raise ConnectionResetError
-        wait_until((folder / "cleaning").exists, 60)
+        wait_until(lambda: (folder / "cleaning").exists() and (folder / "fail").exists(), 60)
         raise ValueError("sample 4711 is damaged")
     except ConnectionResetError:
         (folder / "cleaning").touch()
@@ -268,11 +269,31 @@ def fail_or_clean_up(folder):
         raise
 
 
-@isolated(120)
-def test_a_function_is_stopped_with_the_same_care(tmp_path):
-    config = LaunchConfig(1, 1, 2, rdzv_backend=C10D, max_restarts=0, start_method="fork")
+def check_function_cleans_up(folder, start_method):
+    config = LaunchConfig(1, 1, 2, rdzv_backend=C10D, max_restarts=0, start_method=start_method)
     with pytest.raises(ChildFailedError) as raised:
-        elastic_launch(config, fail_or_clean_up)(tmp_path)
+        elastic_launch(config, fail_or_clean_up)(folder)
     rank, failure = raised.value.get_first_failure()
     assert (rank, failure.message["message"]) == (1, "ValueError: sample 4711 is damaged")
-    assert (tmp_path / "cleaned").exists()
+    assert (folder / "cleaned").exists()
+
+
+@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
+@isolated(240)
+def test_a_function_is_stopped_with_the_same_care(tmp_path, start_method):
+    (tmp_path / "fail").touch()
+    check_function_cleans_up(tmp_path, start_method)
+
+
+@isolated(120)
+def test_a_function_cleans_up_even_if_pytorch_sees_the_failure_first(tmp_path, monkeypatch):
+    poll = MultiprocessContext._poll
+
+    def poll_after_failure(context):
+        if not (tmp_path / "fail").exists():
+            (tmp_path / "fail").touch()
+            os.waitid(os.P_PID, context.pids()[1], os.WEXITED | os.WNOWAIT)
+        return poll(context)
+
+    monkeypatch.setattr(MultiprocessContext, "_poll", poll_after_failure)
+    check_function_cleans_up(tmp_path, "fork")
