@@ -208,7 +208,7 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
 
 def _is_answer_awaited(worker: LivingWorker, state: StopState, now: float) -> bool:
     """The hook's earlier answer does not show an exception or a save that has begun since."""
-    is_pending = worker.status.owes_answer and not worker.status.is_silent
+    is_pending = (worker.status.owes_answer or worker.status.is_unreadable) and not worker.status.is_silent
     return is_pending and not state.stop.is_forwarded and now < state.began_at + Limits.stall_s
 
 

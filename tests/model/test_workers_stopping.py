@@ -43,10 +43,11 @@ def test_a_second_ctrl_c_kills_once_the_log_has_offered_it(first, at_s, is_forwa
     [(WorkerStatus(), 0.5, 0.5), (HANDLES_ERROR, 27, 27), (WorkerStatus(owes_answer=True), 0.5, 1)],
     ids=["it trains", "it cleans up", "it is late again"],
 )
-def test_a_stop_waits_briefly_for_the_answer_of_a_slow_hook(answer, earliest_s, latest_s):
+@pytest.mark.parametrize("first", [WorkerStatus(owes_answer=True), WorkerStatus(is_unreadable=True)])
+def test_a_stop_waits_briefly_for_the_answer_of_a_slow_hook(first, answer, earliest_s, latest_s):
     machine, times = StopState(Stop(SIGTERM, 30, has_anything_failed=True), 0), []
     for now in (quarters / 4 for quarters in range(120)):
-        worker = LivingWorker(0, WorkerStatus(owes_answer=True) if now < 0.5 else answer)
+        worker = LivingWorker(0, first if now < 0.5 else answer)
         machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), now)
         times += [now for it in actions if isinstance(it, stopping.SignalWorkers)]
     assert earliest_s <= min(times) <= latest_s
