@@ -1,27 +1,34 @@
 """Runs first in a worker that is started before its node has a round.
 
 Such a worker has no rank yet. A script that looked for one and found none might train alone, or take itself for rank 0.
-Nor does it have the job's state, so it must not save its own.
+Nor does it have the job's state, which only ``rounds`` hands over. So it must not save its own, and it starts anew if
+it needs its round before it has called ``rounds``.
 """
 
 from __future__ import annotations
 
-import atexit
 import os
+import re
 import sys
 import threading
-from types import FrameType
+import traceback
+from itertools import islice
 from typing import Any
 
 from rallypoint.impl.rounds import link, outdated
 from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
 
-STORE_VARIABLE = "TORCHELASTIC_USE_AGENT_STORE"
-"""PyTorch reads it for a process group even if the script passes the rank and the address itself."""
+GROUP_VARIABLES = ("TORCHELASTIC_USE_AGENT_STORE", "TORCH_DIST_INIT_BARRIER")
+"""PyTorch reads the first before it contacts a TCP address, and the second for every new process group."""
+GROUP_READERS = re.compile(r"torch\.distributed\..*")
+"""A script that merely copies its environment reads those variables, too."""
+HARMLESS_READERS = re.compile(r"torch_npu\..*:(_should_print_warning|_warning_fn)")
+"""torch_npu reads RANK at every warning of Python. Without a rank, it shows the warning."""
+READER_DEPTH = 4  # This covers the frames of ``read``, ``os.environ.get`` and ``os.getenv``, and their caller.
 
 
 def prepare_to_wait() -> None:
-    outdated.suspend(as_long_as=_has_no_process_group)
+    outdated.suspend()
     outdated.suspend_later_handlers()
     outdated.suspend_forks()
     # No public function runs before those that the script registers with ``atexit``.
@@ -30,21 +37,11 @@ def prepare_to_wait() -> None:
 
 
 def _skip_exit_handlers() -> None:
-    if not outdated.is_suspended():
-        return
-    has_round = link.ROUND_VARIABLE in list(os.environ)  # To read the variable would wait for a round.
-    if hasattr(sys, "last_value") or not has_round:
-        outdated.exit_without_saving()
-    # Only Python knows the exit code, which now counts for the job. So Python has to end the process.
-    atexit._clear()
-    for hook in getattr(sys.modules.get("rallypoint_hook"), "hooks", ()):
-        atexit.register(hook.finish)
-
-
-def _has_no_process_group() -> bool:
-    """A script that imports ``rounds`` may still choose to train without it. ``rounds`` suspends its saves anew."""
-    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
-    return world is None or world.default_pg is None
+    if outdated.is_suspended() and not link.has_reached_rounds():
+        try:
+            link.tell("the script was started in advance, and has ended before it called rounds")
+        finally:
+            outdated.exit_without_saving()
 
 
 def _make_readers_wait() -> None:
@@ -53,23 +50,16 @@ def _make_readers_wait() -> None:
 
     def read(environment: Any, name: str) -> str:
         # The name comes first, because torch.compile follows a read of any variable, and cannot trace the rest.
-        if (name in names or name == STORE_VARIABLE) and os.getpid() == pid:
-            if _is_read_for_process_group(sys._getframe().f_back):
-                _start_anew_outside_rounds()
-            elif name in names:
-                link.connect()
+        if name in names and os.getpid() == pid and not _is_read_by(HARMLESS_READERS):
+            link.await_round_outside_rounds(f"it reads {name} before rounds")
+        elif name in GROUP_VARIABLES and os.getpid() == pid and _is_read_by(GROUP_READERS):
+            link.await_round_outside_rounds("it creates a process group of its own")
         return plain.__getitem__(environment, name)
 
     os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
 
 
-def _is_read_for_process_group(reader: FrameType | None) -> bool:
-    """PyTorch reads variables before it contacts any peer, either directly or through ``os.environ.get``."""
-    frames = () if reader is None else (reader, reader.f_back)
-    return any(frame and frame.f_globals.get("__name__") == "torch.distributed.rendezvous" for frame in frames)
-
-
-def _start_anew_outside_rounds() -> None:
-    """Only ``rounds`` hands a state over. Without it, the script would train on what it has loaded in advance."""
-    if (agent := link.connect()) is not None and not agent.has_offered_to_park:
-        agent.start_anew("it creates a process group of its own, and has built its state before the round")
+def _is_read_by(readers: re.Pattern[str]) -> bool:
+    """``readers`` matches "MODULE:FUNCTION"."""
+    frames = islice(traceback.walk_stack(sys._getframe(1)), READER_DEPTH)
+    return any(readers.fullmatch(f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}") for frame, _ in frames)

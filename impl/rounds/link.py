@@ -21,6 +21,7 @@ from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
 OUTPUTS = (1, 2)
 ROUND_VARIABLE = "RALLYPOINT_ROUND"
 _links: list[AgentLink] = []
+_callers_of_rounds: set[int] = set()
 _connecting = threading.RLock()
 
 
@@ -29,13 +30,31 @@ def tell(line: str) -> None:
 
 
 def connect() -> AgentLink | None:
-    """Return this process's link once it has its first round, or None if it cannot be kept."""
+    """For ``rounds``, return this process's link once it has its first round, or None if it cannot be kept."""
+    _callers_of_rounds.add(os.getpid())
     with _connecting:
-        if not _links and (connection := _open_channel()):
-            _links.append(AgentLink(connection))
-            if ROUND_VARIABLE not in os.environ:
-                _links[0].await_first_round()
-    return _links[0] if _links else None
+        return _links[0] if _links else _create_link()
+
+
+def has_reached_rounds() -> bool:
+    return os.getpid() in _callers_of_rounds
+
+
+def await_round_outside_rounds(reason: str) -> None:
+    """The script may be about to train on what it has loaded in advance, unless another thread calls ``rounds``."""
+    with _connecting:
+        is_first = not _links and CHANNEL_VARIABLE in os.environ
+        if is_first and (agent := _create_link()) and agent.was_started_before_round and not has_reached_rounds():
+            agent.start_anew(f"{reason}, and what it has loaded in advance may be outdated")
+
+
+def _create_link() -> AgentLink | None:
+    if (connection := _open_channel()) is None:
+        return None
+    _links.append(agent := AgentLink(connection))
+    if ROUND_VARIABLE not in os.environ:
+        agent.await_first_round()
+    return agent
 
 
 def _open_channel() -> socket.socket | None:
@@ -66,7 +85,6 @@ class AgentLink:
 
     def __init__(self, connection: socket.socket) -> None:
         self.is_asked_to_leave = self.is_interrupted = False
-        self.has_offered_to_park = False
         self.has_begun = False
         """Whether the script has got its round."""
         self._interrupt: Callable[[], None] = lambda: None
@@ -101,7 +119,7 @@ class AgentLink:
 
     def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
         """Orders come only after this. The thread calls ``interrupt`` to break the round."""
-        self._interrupt, self.has_offered_to_park = interrupt, True
+        self._interrupt = interrupt
         self._say(word)
 
     def park(self, word: Word) -> bool:

@@ -22,8 +22,8 @@ DELAYED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 SIGACTION_BYTES = 256  # This is more than a ``struct sigaction`` has.
 
 _install = signal.signal
-_conditions: dict[int, Callable[[], bool]] = {}
-"""For the id of a suspended process, whether it still is. A fork has another id."""
+_suspended: set[int] = set()
+"""It holds the id of this process while that is suspended. A fork has another id."""
 _delayed: set[int] = set()
 _fork_flags: list[mmap.mmap] = []
 """A process that starts in advance has one byte here, which tells its forks whether it is still suspended."""
@@ -34,8 +34,8 @@ class _SuspendedHandler:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        is_suspended_fork = os.getpid() not in _conditions and any(flag[0] for flag in _fork_flags)
-        if not (is_suspended() or (is_suspended_fork and number in ENDING_SIGNALS)):
+        is_worker_suspended = any(flag[0] for flag in _fork_flags)
+        if not (is_suspended() or (is_worker_suspended and number in ENDING_SIGNALS)):
             self.handler(number, frame)
         elif number in DELAYED_SIGNALS:
             _delayed.add(number)
@@ -46,12 +46,11 @@ class _SuspendedHandler:
 
 def is_suspended() -> bool:
     """The hook asks this, too, so that the agent passes on no signal for a save."""
-    condition = _conditions.get(os.getpid())
-    return condition is not None and condition()
+    return os.getpid() in _suspended
 
 
-def suspend(as_long_as: Callable[[], bool] = lambda: True) -> None:
-    _conditions[os.getpid()] = as_long_as
+def suspend() -> None:
+    _suspended.add(os.getpid())
     for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
         if callable(handler := signal.getsignal(number)) and not isinstance(handler, _SuspendedHandler):
             _replace_handler(number, _SuspendedHandler(handler))
@@ -84,7 +83,8 @@ def suspend_forks() -> None:
 def resume() -> None:
     for flag in _fork_flags:
         flag[0] = False
-    if _conditions.pop(os.getpid(), None) is not None:
+    if is_suspended():
+        _suspended.clear()
         for number in (*ENDING_SIGNALS, *DELAYED_SIGNALS):
             if isinstance(wrapper := signal.getsignal(number), _SuspendedHandler):
                 _replace_handler(number, wrapper.handler)

@@ -41,20 +41,33 @@ for round in rounds(dict(model=model), backend="hccl"):
 """
 
 
+def create_job(cann, monkeypatch, nodes, script):
+    """Return the job, and a function that starts a node on a device of its own."""
+    monkeypatch.setattr(whole_jobs, "PATIENCE_S", 300)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    job = SurvivingJob(C10D, nodes)
+    job.write("train.py", script)
+    os.environ.update(cann.environment, RALLYPOINT_EMULATED_START="0", **{LOCKS: str(job.path / "devices")})
+    return job, lambda node: job.start(node, prepare=partial(os.environ.update, {VISIBLE: str("AB".index(node))}))
+
+
+@isolated(900)
+def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_warnings(cann, monkeypatch):
+    warns = "from torch_npu.contrib import transfer_to_npu; import warnings; warnings.warn('a warning of the test')"
+    job, start = create_job(cann, monkeypatch, "1", SCRIPT.replace('say("built")', f'{warns}\nsay("built")'))
+    start("A")
+    job.trains("A")
+    start("B")
+    job.hears("built", node="B", rank=-1)
+    assert "a warning of the test" in job.log("B")
+
+
 @isolated(900)
 def test_workers_are_kept_when_a_node_joins_and_a_broken_device_is_never_used_again(cann, monkeypatch):
     """A failed collective makes an emulated device useless to its process."""
     if not cann.emulated:
         pytest.skip("not checked: faults of emulated devices: there is a real NPU")
-    monkeypatch.setattr(whole_jobs, "PATIENCE_S", 300)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    job = SurvivingJob(C10D, "1:2")
-    job.write("train.py", SCRIPT)
-    os.environ.update(cann.environment, RALLYPOINT_EMULATED_START="0", **{LOCKS: str(job.path / "devices")})
-
-    def start(node):
-        job.start(node, prepare=partial(os.environ.update, {VISIBLE: str("AB".index(node))}))
-
+    job, start = create_job(cann, monkeypatch, "1:2", SCRIPT)
     start("A")
     job.trains("A")
     workers = job.goes_on("AB", partial(start, "B"))

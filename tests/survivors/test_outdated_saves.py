@@ -137,20 +137,36 @@ def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
     assert [(line["node"], line["step"]) for line in job.said("saved")] == [("A", workers[0]["step"] + 1)]
 
 
+ENDS_IN_ADVANCE = f"""
+{SAVES_AT_EXIT}
+if "RANK" not in list(os.environ):
+    say("built")
+    while not os.path.exists("end"):
+        time.sleep(0.1)
+    ENDING
+"""
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", [RAISE, "sys.exit(3)"], ids=["error", "exit"])
-@pytest.mark.parametrize("wait", ["", "os.environ['RANK'];"], ids=["without a round", "in its round"])
+@pytest.mark.parametrize("ending", [RAISE, "sys.exit(0)"], ids=["error", "exit"])
+@pytest.mark.parametrize("has_round", [False, True], ids=["without a round", "in its round"])
 @isolated(400)
-def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(wait, ending):
-    is_in_advance = "'RANK' not in list(os.environ)"
-    job = with_standby(f"{SAVES_AT_EXIT}\nif {is_in_advance}: say('built'); {wait} {ending}")
-    if not wait:
+def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(has_round, ending):
+    job = with_standby(ENDS_IN_ADVANCE.replace("ENDING", ending))
+
+    def end_and_replace():
+        if has_round:
+            job.kill("B")
+            job.until(lambda: "rallypoint: round" in job.log("C").partition("rallypoint: waiting")[2])
+        job.touch("end")
         job.until(lambda: not is_alive(job.said("built", node="C")[0]["pid"]))
-    job.goes_on("AC", lambda: job.kill("B"))
+        if not has_round:
+            job.kill("B")
+
+    job.goes_on("AC", end_and_replace)
     assert not job.said("saved")
     assert ("ValueError" in job.log("C")) == (ending == RAISE)
-    if wait:
-        assert f"failed with exit code {1 if ending == RAISE else 3}" in job.log("C")
+    assert "exit code 1" in job.log("C")
 
 
 @pytest.mark.slow
@@ -214,12 +230,19 @@ def test_a_standby_begins_its_round_with_the_handlers_that_it_has_installed():
     assert (job.path / "stacks-C").read_text().count("Current thread") == 2
 
 
-BY_URL = "'tcp://{MASTER_ADDR}:{MASTER_PORT}'.format_map(os.environ), rank=0, world_size=1"
+OWN_GROUPS = {
+    "env": "dist.init_process_group('gloo')",
+    "tcp": "dist.init_process_group('gloo', f'tcp://127.0.0.1:{os.environ[\"MASTER_PORT\"]}', rank=0, world_size=1)",
+    "file": "dist.init_process_group('gloo', f'file://{os.getcwd()}/{time.time_ns()}', rank=0, world_size=1)",
+    "store": "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1)",
+    "none": "shard = os.getenv('RANK')",
+}
 TRAINS_WITHOUT_ROUNDS = f"""
-{SAVES_ON_SIGNAL}
+{SAVES_AT_EXIT}
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(dist.is_initialized() and dist.destroy_process_group()))
 has_loaded = os.path.exists("checkpoint")
 say("built")
-dist.init_process_group("gloo", **OPTIONS)
+OWN_GROUP
 say("trains", has_loaded=has_loaded)
 while True:
     time.sleep(0.1)
@@ -227,10 +250,10 @@ while True:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["", BY_URL], ids=["env", "tcp"])
+@pytest.mark.parametrize("group", OWN_GROUPS)
 @isolated(400)
-def test_a_standby_that_trains_without_rounds_loads_the_last_checkpoint_and_saves_on_a_signal(options):
-    job = SurvivingJob(ETCD, "1", before=TRAINS_WITHOUT_ROUNDS.replace("**OPTIONS", options))
+def test_a_standby_that_trains_without_rounds_loads_the_last_checkpoint_and_saves_on_a_signal(group):
+    job = SurvivingJob(ETCD, "1", before=TRAINS_WITHOUT_ROUNDS.replace("OWN_GROUP", OWN_GROUPS[group]))
     job.start("A")
     job.hears("trains")
     job.add_standby("B")
@@ -240,3 +263,30 @@ def test_a_standby_that_trains_without_rounds_loads_the_last_checkpoint_and_save
     assert job.said("trains", node="B")[0]["has_loaded"]
     job.send_signal("B", signal.SIGTERM)
     job.hears("saved", node="B")
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_thread_that_asks_for_the_rank_does_not_cost_a_standby_its_model():
+    job = with_standby("import threading; threading.Thread(target=lambda: say('read', it=os.environ['RANK'])).start()")
+    job.goes_on("AC", lambda: job.kill("B"))
+    (line,) = job.hears("read", node="C")
+    assert (int(line["it"]), job.processes("C")) == (line["rank"], 1)
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_former_standby_that_leaves_the_loop_after_a_broken_round_fails_and_does_not_save():
+    job = SurvivingJob(ETCD, "2", before=SAVES_AT_EXIT)
+    job.write(
+        "train.py", (job.path / "train.py").read_text().replace('say("done"', '    if NODE == "C": break\nsay("done"')
+    )
+    job.start("A")
+    job.start("B")
+    job.trains("AB")
+    job.add_standby("C")
+    job.goes_on("AC", lambda: job.kill("B"))
+    job.order("A", "step", KILL_WORKER)
+    job.says("C", "failed with exit code 1")
+    assert "its training is not finished" in job.log("C")
+    assert not job.said("saved")
