@@ -33,6 +33,7 @@ from rallypoint.impl.agent.environment import advance_commands, recorder_variabl
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
 from rallypoint.impl.agent.output import exit_with, log_like_torchrun, without_traceback
 from rallypoint.impl.agent.patches import (
+    choose_reported_function,
     find_failed_functions,
     find_foreign_methods,
     read_failure,
@@ -470,10 +471,11 @@ class RallypointAgent(_AgentSelector):
         first = workers.first_failure()
         if first is None or first.rank is None:
             return
+        local_rank = first.rank - self._round.ranks.first_rank
+        choose_reported_function(self._pcontext, local_rank)
         self._poll_pytorch(has_failed=True)
         failures = dict(self._result.failures)
-        if first.rank not in failures:  # Of functions, PyTorch reports only one.
-            local_rank = first.rank - self._round.ranks.first_rank
+        if first.rank not in failures:
             pid: Any = self.get_worker_group().workers[local_rank].id
             error_file = self._environments[local_rank].get("TORCHELASTIC_ERROR_FILE", "")
             failures = {first.rank: read_failure(local_rank, pid, outcome.exit_code_of(first), error_file)}

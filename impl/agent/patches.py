@@ -130,6 +130,12 @@ def sparing_workers(context: Any) -> Iterator[None]:
         yield
 
 
+def choose_reported_function(context: Any, local_rank: int) -> None:
+    """Of functions, PyTorch logs and reports only one. After a stop, that would be the lowest rank that has ended."""
+    if local_rank in find_failed_functions(context):
+        context._pc.sentinels = {context._pc.processes[local_rank].sentinel: local_rank}
+
+
 def read_failure(local_rank: int, pid: int, exitcode: int, error_file: str) -> ProcessFailure:
     """Stands for ``ProcessFailure``, which raises if a full disk has left the error file incomplete."""
     try:

@@ -297,3 +297,17 @@ def test_a_function_cleans_up_even_if_pytorch_sees_the_failure_first(tmp_path, m
 
     monkeypatch.setattr(MultiprocessContext, "_poll", poll_after_failure)
     check_function_cleans_up(tmp_path, "fork")
+
+
+def return_generator_or_wait():
+    time.sleep(100 * (os.environ["RANK"] == "0"))
+    return (number for number in range(3))
+
+
+@isolated(120)
+def test_the_log_shows_why_a_function_could_not_return_its_value(tmp_path):
+    logging.getLogger(MultiprocessContext.__module__).addHandler(logging.FileHandler(tmp_path / "log"))
+    config = LaunchConfig(1, 1, 2, rdzv_backend=C10D, max_restarts=0, start_method="fork")
+    with pytest.raises(ChildFailedError):
+        elastic_launch(config, return_generator_or_wait)()
+    assert "cannot pickle 'generator'" in (tmp_path / "log").read_text()
