@@ -9,16 +9,19 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from rallypoint.impl.rounds import outdated
+from rallypoint.impl.workers import guard, procfs
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
 from rallypoint.impl.workers.hooks import CREDENTIALS
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
 
 OUTPUTS = (1, 2)
+REAP_INTERVAL_S = 0.01
 ROUND_VARIABLE = "RALLYPOINT_ROUND"
 _links: list[AgentLink] = []
 _callers_of_rounds: set[int] = set()
@@ -32,7 +35,7 @@ def tell(line: str) -> None:
 def connect() -> AgentLink | None:
     """For ``rounds``, return this process's link once it has its first round, or None if it cannot be kept."""
     _callers_of_rounds.add(os.getpid())
-    with _connecting:
+    with outdated.exiting_on_error(), _connecting:
         return _links[0] if _links else _create_link()
 
 
@@ -42,7 +45,7 @@ def has_reached_rounds() -> bool:
 
 def await_round_outside_rounds(reason: str) -> None:
     """The script may be about to train on what it has loaded in advance, unless another thread calls ``rounds``."""
-    with _connecting:
+    with outdated.exiting_on_error(), _connecting:
         is_first = not _links and CHANNEL_VARIABLE in os.environ
         if is_first and (agent := _create_link()) and agent.was_started_before_round and not has_reached_rounds():
             agent.start_anew(f"{reason}, and what it has loaded in advance may be outdated")
@@ -90,7 +93,7 @@ class AgentLink:
         self._interrupt: Callable[[], None] = lambda: None
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
-        self._is_closed = False
+        self._is_closed = self._has_parked = False
         self._answers: queue.SimpleQueue[_NextRound | Fate] = queue.SimpleQueue()
         self._socket = connection
         os.register_at_fork(after_in_child=self._socket.close)
@@ -114,6 +117,8 @@ class AgentLink:
         assert self._round is not None
         command, environment = self._round.command, self._round.environment
         tell(f"rank {environment['RANK']} starts anew: {reason}")
+        if not self._has_parked:  # The children of a kept worker may be uploading a checkpoint.
+            _kill_descendants()
         os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
         os.execvpe(command[0], command, environment)
 
@@ -124,8 +129,10 @@ class AgentLink:
 
     def park(self, word: Word) -> bool:
         """Wait for the next round, and take its variables. Return False if the agent dismisses this worker."""
+        self._has_parked = True
         self._say(word)
-        return self._await_round()
+        with outdated.exiting_on_error():
+            return self._await_round()
 
     def close(self) -> None:
         self._is_closed = True
@@ -172,6 +179,27 @@ class AgentLink:
             if must_leave_at_once(Fate(message), has_begun=self.has_begun):
                 self.is_interrupted = True
                 self._interrupt()
+
+
+def _kill_descendants() -> None:
+    """They would keep the script's ports and locks, which it needs again."""
+    with suppress(ValueError):  # Only the main thread can do this.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # The handler of a DataLoader would raise an error.
+    worker, deadline = os.getpid(), time.monotonic() + guard.KILL_TIMEOUT_S
+    living = set(procfs.find_descendants([worker])[worker]) - {worker}
+    for pid in living:
+        with suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+    while living and time.monotonic() < deadline:
+        time.sleep(REAP_INTERVAL_S)
+        living = {pid for pid in living if not _try_to_reap(pid)}
+
+
+def _try_to_reap(pid: int) -> bool:
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] == pid
+    except ChildProcessError:  # It is another's child.
+        return (process := guard.read_process(pid)) is None or not process.is_alive
 
 
 def _enter(round: _NextRound) -> None:

@@ -90,13 +90,9 @@ class Member:
 
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
-        try:
+        with outdated.exiting_on_error():
             while not self._try_round():
                 pass
-        except BaseException as error:
-            if outdated.is_suspended():
-                outdated.exit_without_saving(error)
-            raise
 
     def begin_step(self) -> None:
         if self._is_round_over:

@@ -11,8 +11,8 @@ import mmap
 import os
 import signal
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -97,6 +97,17 @@ def drop_delayed_signals() -> None:
 def raise_delayed_signals() -> None:
     while _delayed:
         signal.raise_signal(_delayed.pop())
+
+
+@contextmanager
+def exiting_on_error() -> Iterator[None]:
+    """Any exception would lead a suspended script into its ``finally`` blocks, even that of a handler for SIGALRM."""
+    try:
+        yield
+    except BaseException as error:
+        if is_suspended():
+            exit_without_saving(error)
+        raise
 
 
 def exit_without_saving(error: BaseException | None = None) -> NoReturn:
