@@ -9,19 +9,17 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from rallypoint.impl.rounds import outdated
-from rallypoint.impl.workers import guard, procfs
+from rallypoint.impl.rounds.forks import kill_forks
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
 from rallypoint.impl.workers.hooks import CREDENTIALS
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
 
 OUTPUTS = (1, 2)
-REAP_INTERVAL_S = 0.01
 ROUND_VARIABLE = "RALLYPOINT_ROUND"
 _links: list[AgentLink] = []
 _callers_of_rounds: set[int] = set()
@@ -93,7 +91,7 @@ class AgentLink:
         self._interrupt: Callable[[], None] = lambda: None
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
-        self._is_closed = self._has_parked = False
+        self._is_closed = self._has_trained = False
         self._answers: queue.SimpleQueue[_NextRound | Fate] = queue.SimpleQueue()
         self._socket = connection
         os.register_at_fork(after_in_child=self._socket.close)
@@ -117,8 +115,8 @@ class AgentLink:
         assert self._round is not None
         command, environment = self._round.command, self._round.environment
         tell(f"rank {environment['RANK']} starts anew: {reason}")
-        if not self._has_parked:  # The children of a kept worker may be uploading a checkpoint.
-            _kill_descendants()
+        if not self._has_trained:  # The forks of a kept worker may be uploading a checkpoint.
+            kill_forks()
         os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
         os.execvpe(command[0], command, environment)
 
@@ -129,7 +127,7 @@ class AgentLink:
 
     def park(self, word: Word) -> bool:
         """Wait for the next round, and take its variables. Return False if the agent dismisses this worker."""
-        self._has_parked = True
+        self._has_trained |= self.has_begun
         self._say(word)
         with outdated.exiting_on_error():
             return self._await_round()
@@ -179,27 +177,6 @@ class AgentLink:
             if must_leave_at_once(Fate(message), has_begun=self.has_begun):
                 self.is_interrupted = True
                 self._interrupt()
-
-
-def _kill_descendants() -> None:
-    """They would keep the script's ports and locks, which it needs again."""
-    with suppress(ValueError):  # Only the main thread can do this.
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # The handler of a DataLoader would raise an error.
-    worker, deadline = os.getpid(), time.monotonic() + guard.KILL_TIMEOUT_S
-    living = set(procfs.find_descendants([worker])[worker]) - {worker}
-    for pid in living:
-        with suppress(OSError):
-            os.kill(pid, signal.SIGKILL)
-    while living and time.monotonic() < deadline:
-        time.sleep(REAP_INTERVAL_S)
-        living = {pid for pid in living if not _try_to_reap(pid)}
-
-
-def _try_to_reap(pid: int) -> bool:
-    try:
-        return os.waitpid(pid, os.WNOHANG)[0] == pid
-    except ChildProcessError:  # It is another's child.
-        return (process := guard.read_process(pid)) is None or not process.is_alive
 
 
 def _enter(round: _NextRound) -> None:

@@ -2,7 +2,6 @@
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive, undisturbed_weights
@@ -293,21 +292,33 @@ def test_a_former_standby_that_leaves_the_loop_after_a_broken_round_fails_and_do
     assert not job.said("saved")
 
 
+ENDS_ON_ALARM = f"""
+import threading
+{SAVES_AT_EXIT}
+signal.signal(signal.SIGALRM, lambda *_: sys.exit(0))
+signal.signal(signal.SIGVTALRM, lambda *_: threading.active_count() > 1 and say("is in rounds"))
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("create_job", "node"), [(with_standby, "C"), (with_kept_worker, "A")])
 @isolated(400)
 def test_a_waiting_worker_does_not_save_when_its_own_time_limit_ends_it(create_job, node):
-    job = create_job(f"{SAVES_AT_EXIT}; signal.signal(signal.SIGALRM, lambda *_: sys.exit(0))")
+    job = create_job(ENDS_ON_ALARM)
     pid = job.said("built", node=node)[0]["pid"]
-    job.until(lambda: "futex" in Path(f"/proc/{pid}/wchan").read_text())
+    if node == "C":
+        job.until(lambda: os.kill(pid, signal.SIGVTALRM) or job.said("is in rounds"))
     os.kill(pid, signal.SIGALRM)
     job.until(lambda: not is_alive(pid))
     assert not job.said("saved")
 
 
-LOADER_INHERITS_PORT = """
-import socket
+HOLDS_PORT_AND_MEMORY = """
+import multiprocessing.shared_memory, socket
 metrics = socket.create_server(("127.0.0.1", 9000 + ord(NODE)))
+pool = multiprocessing.get_context("fork").Pool(4)
+if NODE == "C":
+    cache = multiprocessing.shared_memory.SharedMemory(os.path.basename(os.getcwd()), create=True, size=1)
 next(batches := iter(torch.utils.data.DataLoader(range(9), num_workers=1)))
 say("built")
 os.environ["RANK"]
@@ -316,7 +327,7 @@ os.environ["RANK"]
 
 @pytest.mark.slow
 @isolated(400)
-def test_a_standby_that_starts_anew_gets_its_port_again():
-    job = with_standby(LOADER_INHERITS_PORT, "--max-restarts=0")
+def test_a_standby_that_starts_anew_gets_its_port_and_its_shared_memory_again():
+    job = with_standby(HOLDS_PORT_AND_MEMORY, "--max-restarts=0")
     job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
     job.finishes("AC")

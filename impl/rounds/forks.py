@@ -1,0 +1,42 @@
+"""Ends the forks of a script that starts anew. They have inherited its ports and locks, which it needs again."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from contextlib import suppress
+
+from rallypoint.impl.workers import guard
+
+REAP_INTERVAL_S = 0.01
+
+
+def kill_forks() -> None:
+    """Other programs are spared, because some of them free the script's shared memory once it has gone."""
+    if threading.current_thread() is not threading.main_thread():
+        return  # The script still runs, and would fail without its forks.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # The handler of a DataLoader would raise an error.
+    os.register_at_fork(after_in_child=lambda: os._exit(1))  # A pool replaces the forks that it loses.
+    living, deadline = _list_forks(), time.monotonic() + guard.KILL_TIMEOUT_S
+    for pid in living:
+        with suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+    while living and time.monotonic() < deadline:
+        time.sleep(REAP_INTERVAL_S)
+        living = [pid for pid in living if not _try_to_reap(pid)]
+
+
+def _list_forks() -> list[int]:
+    forks, family = [process for process in guard.list_processes() if process.is_fork], [os.getpid()]
+    for parent in family:
+        family.extend(fork.pid for fork in forks if fork.parent == parent)
+    return family[1:]
+
+
+def _try_to_reap(pid: int) -> bool:
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] == pid
+    except ChildProcessError:  # It is the child of another fork, or a thread has reaped it.
+        return (process := guard.read_process(pid)) is None or not process.is_alive
