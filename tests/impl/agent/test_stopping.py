@@ -1,6 +1,5 @@
 """Checkpoints, logs and the real error survive when workers stop."""
 
-import gc
 import logging
 import os
 import re
@@ -284,7 +283,6 @@ def check_function_cleans_up(folder, start_method):
 def test_a_function_is_stopped_with_the_same_care(tmp_path, start_method):
     (tmp_path / "fail").touch()
     check_function_cleans_up(tmp_path, start_method)
-    gc.collect()  # This removes the named semaphores of a fork server from /dev/shm.
 
 
 @isolated(120)
