@@ -129,8 +129,9 @@ def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
     job.trains("ABC")
     job.add_standby("D")
     job.order(victim, "copy", fault)
+    job.order("C", "step", KILL_NODE)  # After a kill in the vote, the source alone might have committed a step.
+    job.hears("obeys", place="copy")
     job.kill("C")
-    job.hears("obeys")
     rest = "ABDE".replace(victim, "")
     job.goes_on(rest, lambda: job.start("E"))
     job.kill(victim)
