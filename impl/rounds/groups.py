@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 import torch.distributed as dist
@@ -23,6 +24,7 @@ from rallypoint.impl.rounds.sockets import RoundSockets
 SAVING_FILES = ("/torch/distributed/checkpoint/",)
 COMMUNICATING_FILES = (*SAVING_FILES, "/torch/distributed/distributed_c10d.py")
 THREAD_POLL_S = 0.05
+RELEASE_TIMEOUT_S = 5
 DTENSOR_CACHES = (
     "_C._clear_DTensor_sharding_propagator_cache",
     "distributed.tensor.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear",
@@ -43,6 +45,7 @@ class Groups:
         self._excepthook = sys.excepthook
         self._is_interrupted = False
         self._abort_lock = threading.Lock()
+        self._held_votes: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
     def create(self, options: Mapping[str, Any]) -> None:
         dist.init_process_group(**options)
@@ -66,10 +69,21 @@ class Groups:
         the others, and the host waits for its result.
         """
         votes = torch.tensor([1, wants_to_leave], dtype=torch.int32).to(self.device)
+        self._held_votes[id(votes)] = votes
         dist.all_reduce(votes)
         present, leaving = votes.cpu().tolist()
         self._check(is_complete=present == dist.get_world_size())
         return bool(leaving)
+
+    def finish(self) -> None:
+        """Destroy the groups after the last vote, once gloo's threads have freed the tensors of the votes.
+
+        They need the GIL for that. A DistributedDataParallel that is freed meanwhile holds it, and waits for them.
+        """
+        deadline = time.monotonic() + RELEASE_TIMEOUT_S
+        while self.device.type == "cpu" and self._held_votes and time.monotonic() < deadline:
+            time.sleep(THREAD_POLL_S)
+        dist.destroy_process_group()
 
     def interrupt(self) -> None:
         """Make every collective of this round fail, here and so on the peers."""

@@ -136,7 +136,7 @@ class Member:
                 return False
             raise
         self.close()
-        dist.destroy_process_group()
+        self._groups.finish()
         return True
 
     def park(self, error: BaseException) -> bool:

@@ -155,6 +155,23 @@ def test_a_wrapper_in_the_place_of_the_model_is_refused_at_the_first_commit():
 
 
 @isolated(120)
+def test_the_loop_ends_only_when_a_late_thread_of_gloo_has_freed_the_last_vote(monkeypatch):
+    """Otherwise a script that then frees its DistributedDataParallel deadlocks with that thread."""
+    held, all_reduce = [], dist.all_reduce
+
+    def reduce_and_free_late(tensor):
+        all_reduce(tensor)
+        held.append(tensor)
+        threading.Timer(0.3, held.clear).start()
+
+    monkeypatch.setattr(dist, "all_reduce", reduce_and_free_late)
+    for round in alone():
+        with round:
+            pass
+    assert not held
+
+
+@isolated(120)
 def test_nothing_that_a_function_has_built_in_its_first_round_is_kept_alive():
     for round in alone():
         built = weakref.ref(parallel := Box())
