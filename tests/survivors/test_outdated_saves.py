@@ -166,7 +166,7 @@ def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(has_rou
     job.goes_on("AC", end_and_replace)
     assert not job.said("saved")
     assert ("ValueError" in job.log("C")) == (ending == RAISE)
-    assert "exit code 1" in job.log("C")
+    assert f"{'failed' if has_round else 'ended'} with exit code 1" in job.log("C")
 
 
 @pytest.mark.slow
@@ -232,7 +232,8 @@ def test_a_standby_begins_its_round_with_the_handlers_that_it_has_installed():
 
 OWN_GROUPS = {
     "env": "dist.init_process_group('gloo')",
-    "tcp": "dist.init_process_group('gloo', f'tcp://127.0.0.1:{os.environ[\"MASTER_PORT\"]}', rank=0, world_size=1)",
+    "tcp": "os.environ.update(TORCHELASTIC_USE_AGENT_STORE='False'); "
+    "dist.init_process_group('gloo', 'tcp://127.0.0.1:29400', rank=0, world_size=1)",
     "file": "dist.init_process_group('gloo', f'file://{os.getcwd()}/{time.time_ns()}', rank=0, world_size=1)",
     "store": "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1)",
     "none": "shard = os.getenv('RANK')",

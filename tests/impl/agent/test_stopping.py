@@ -278,11 +278,10 @@ def check_function_cleans_up(folder, start_method):
     assert (folder / "cleaned").exists()
 
 
-@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
-@isolated(240)
-def test_a_function_is_stopped_with_the_same_care(tmp_path, start_method):
+@pytest.mark.parametrize(("start_method", "seconds"), [("fork", 120), ("forkserver", 240)])
+def test_a_function_is_stopped_with_the_same_care(tmp_path, start_method, seconds):
     (tmp_path / "fail").touch()
-    check_function_cleans_up(tmp_path, start_method)
+    isolated(seconds)(check_function_cleans_up)(tmp_path, start_method)
 
 
 @isolated(120)
