@@ -16,6 +16,7 @@ from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
 pytestmark = pytest.mark.slow
+BOTH_IN_FIRST_ROUND = "last_call_timeout=60"
 LOSE_PEER = "raise RuntimeError('gloo: Connection closed by peer')"
 
 
@@ -90,7 +91,8 @@ def test_a_parked_worker_outlasts_its_lifetime_but_not_its_agent_and_saves_nothi
 @isolated(400)
 def test_a_worker_that_has_got_a_signal_is_not_kept():
     """Its handler only sets a flag, with which the script would end the next round as a success."""
-    job = started("1:2", "AB", "--shutdown-timeout=3", before="signal.signal(signal.SIGTERM, lambda *_: say('flag'))")
+    sets_flag = "signal.signal(signal.SIGTERM, lambda *_: say('flag'))"
+    job = started("1:2", "AB", "--shutdown-timeout=3", conf=BOTH_IN_FIRST_ROUND, before=sets_flag)
     job.goes_on("A", partial(job.send_signal, "B", signal.SIGTERM))
     assert job.said("flag", node="A")
     assert job.processes("A") == 2

@@ -24,15 +24,10 @@ SIGNALS = st.tuples(st.just("signal"), st.just(""), st.integers(0, 2))
 def play(faults):
     """A fault hits one of at least two holders of the state, or the node that is getting it."""
     job, names, members = SurvivingJob("rallypoint-etcd3", "1:3"), iter(string.ascii_uppercase), []
-
-    def add_node():
-        members.append(next(names))
-        job.start(members[-1])
-
     for place, fault, choice in faults:
-        while len(members) < 2:
-            add_node()
-        job.trains(members)
+        while len(members) < 2:  # They come one by one, because a node that joins before the first commit builds twice.
+            members.append(next(names))
+            job.goes_on(members, partial(job.start, members[-1]))
         number, obeyed = job.last_round(), len(job.said("obeys"))
         if place == "copy" and len(members) == 3:
             job.goes_on(members[1:], partial(job.kill, members.pop(0)))

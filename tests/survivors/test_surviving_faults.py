@@ -16,7 +16,7 @@ ETCD = "rallypoint-etcd3"
 
 
 def started(backend, nnodes, nodes, *options, **more):
-    """Node A has rank 0."""
+    """Node A has rank 0. Name only as many nodes as the job needs: one that misses the last call builds twice."""
     job = SurvivingJob(backend, nnodes, *options, **more)
     for rank, node in enumerate(dict.fromkeys(nodes)):
         job.start(node, conf=f"node_rank={rank}" if nnodes == "2" else "")
@@ -110,7 +110,8 @@ def test_a_worker_that_does_not_park_in_time_is_replaced():
 @pytest.mark.slow
 @isolated(400)
 def test_nodes_join_and_leave_between_two_steps():
-    job = started(ETCD, "1:3", "AB", uses_ddp=True)
+    job = started(ETCD, "1:3", "A", uses_ddp=True)
+    job.goes_on("AB", lambda: job.start("B"))
     job.goes_on("ABC", lambda: job.start("C"))
     workers = job.goes_on("BC", lambda: job.send_signal("A", signal.SIGTERM))
     job.finishes("BC")
@@ -143,8 +144,9 @@ def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
 @isolated(400)
 def test_a_node_that_returns_from_an_old_round_does_not_override_a_later_one():
     """The later round has begun without any state, and so has fewer steps."""
-    job = started(ETCD, "1:2", "AB")
-    job.hears("step", 2 * 100)
+    job = started(ETCD, "1:2", "A")
+    job.goes_on("AB", lambda: job.start("B"))
+    job.hears("step", 100, node="A")
     job.goes_on("B", lambda: job.signal_node("A", signal.SIGSTOP))
     [fresh] = job.goes_on("B", lambda: job.order("B", "step", RAISE))
     job.order("B", "step", "sleep, time.sleep = time.sleep, lambda seconds: sleep(10 * seconds)")
