@@ -84,6 +84,7 @@ TESTS = (
     "tests/impl/transport/test_tcpstore.py::test_both_clients_agree",
     "tests/benchmarks/test_benchmarks.py::test_the_training_goes_on_after_a_fault[kill_nodes-launcher0]",
     "tests/simulation/test_fatal_exits.py::test_a_fatal_exit_fails_the_job_on_all_nodes",
+    "tests/survivors/test_children.py::test_a_kept_workers_fork_server_gives_new_children_the_present_round",
 )
 NPU_TESTS = (
     "tests/conformance/test_handler_contract.py",

@@ -15,8 +15,7 @@ import traceback
 from itertools import islice
 from typing import Any
 
-from rallypoint.impl.rounds import link, outdated
-from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
+from rallypoint.impl.rounds import link, outdated, variables
 
 GROUP_VARIABLES = ("TORCHELASTIC_USE_AGENT_STORE", "TORCH_DIST_INIT_BARRIER")
 """PyTorch reads the first before it contacts a TCP address, and the second for every new process group."""
@@ -33,7 +32,9 @@ def prepare_to_wait() -> None:
     outdated.suspend_forks()
     # No public function runs before those that the script registers with ``atexit``.
     threading._register_atexit(_skip_exit_handlers)  # type: ignore[attr-defined]
-    _make_readers_wait()
+    with outdated.exiting_on_error():  # Without shared memory, Python would run the script unwatched.
+        _watch_readers(os.getpid(), variables.share_first_round())
+    variables.send_to_new_processes()  # A thread may be starting one just when the round comes.
 
 
 def _skip_exit_handlers() -> None:
@@ -44,19 +45,23 @@ def _skip_exit_handlers() -> None:
             outdated.exit_without_saving()
 
 
-def _make_readers_wait() -> None:
-    """From now on, whoever reads a variable of the round from ``os.environ`` first waits for that round."""
-    plain, names, pid = type(os.environ), frozenset(ROUND_VARIABLES.split()), os.getpid()
+def _watch_readers(pid: int, first_round: variables.FirstRound) -> None:
+    """Before it reads a variable of the round, the worker ``pid`` waits for that round, and a child looks it up."""
+    plain, names = type(os.environ), variables.NAMES
 
     def read(environment: Any, name: str) -> str:
         # The name comes first, because torch.compile follows a read of any variable, and cannot trace the rest.
-        if name in names and os.getpid() == pid and not _is_read_by(HARMLESS_READERS):
-            link.await_round_outside_rounds(f"it reads {name} before rounds")
+        if name in names and not _is_read_by(HARMLESS_READERS):
+            if os.getpid() == pid:
+                link.await_round_outside_rounds(f"it reads {name} before rounds")
+            else:
+                first_round.provide(name)
         elif name in GROUP_VARIABLES and os.getpid() == pid and _is_read_by(GROUP_READERS):
             link.await_round_outside_rounds("it creates a process group of its own")
         return plain.__getitem__(environment, name)
 
     os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
+    variables.call_in_new_processes(_watch_readers, lambda: () if first_round.is_in_environment else (pid, first_round))
 
 
 def _is_read_by(readers: re.Pattern[str]) -> bool:

@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-from rallypoint.impl.rounds import outdated
-from rallypoint.impl.rounds.forks import kill_forks
+from rallypoint.impl.rounds import children, outdated, variables
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
 from rallypoint.impl.workers.hooks import CREDENTIALS
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
@@ -34,7 +33,10 @@ def connect() -> AgentLink | None:
     """For ``rounds``, return this process's link once it has its first round, or None if it cannot be kept."""
     _callers_of_rounds.add(os.getpid())
     with outdated.exiting_on_error(), _connecting:
-        return _links[0] if _links else _create_link()
+        agent = _links[0] if _links else _create_link()
+        if agent and variables.has_child_missed_round():
+            agent.start_anew("a child process has read a variable of the round before there was one")
+        return agent
 
 
 def has_reached_rounds() -> bool:
@@ -115,8 +117,8 @@ class AgentLink:
         assert self._round is not None
         command, environment = self._round.command, self._round.environment
         tell(f"rank {environment['RANK']} starts anew: {reason}")
-        if not self._has_trained:  # The forks of a kept worker may be uploading a checkpoint.
-            kill_forks()
+        if not self._has_trained:  # The children of a kept worker may be uploading a checkpoint.
+            children.kill_all()
         os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
         os.execvpe(command[0], command, environment)
 
@@ -186,6 +188,7 @@ def _enter(round: _NextRound) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+    variables.pass_on()
     if hook := sys.modules.get("rallypoint_hook"):
         hook.connect()
 

@@ -1,7 +1,8 @@
-"""Ends the forks of a script that starts anew. They have inherited its ports and locks, which it needs again."""
+"""Ends the children of a script that starts anew. They hold ports and locks that it needs again."""
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import threading
@@ -13,13 +14,16 @@ from rallypoint.impl.workers import guard
 REAP_INTERVAL_S = 0.01
 
 
-def kill_forks() -> None:
-    """Other programs are spared, because some of them free the script's shared memory once it has gone."""
+def kill_all() -> None:
+    """Kill its forks and the processes of ``multiprocessing``.
+
+    Other programs are spared, because some of them free the script's shared memory once it has gone.
+    """
     if threading.current_thread() is not threading.main_thread():
-        return  # The script still runs, and would fail without its forks.
+        return  # The script still runs, and would fail without its children.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # The handler of a DataLoader would raise an error.
     os.register_at_fork(after_in_child=lambda: os._exit(1))  # A pool replaces the forks that it loses.
-    living, deadline = _list_forks(), time.monotonic() + guard.KILL_TIMEOUT_S
+    living, deadline = _list_children(), time.monotonic() + guard.KILL_TIMEOUT_S
     for pid in living:
         with suppress(OSError):
             os.kill(pid, signal.SIGKILL)
@@ -28,15 +32,16 @@ def kill_forks() -> None:
         living = [pid for pid in living if not _try_to_reap(pid)]
 
 
-def _list_forks() -> list[int]:
-    forks, family = [process for process in guard.list_processes() if process.is_fork], [os.getpid()]
+def _list_children() -> list[int]:
+    forks = [process for process in guard.list_processes() if process.is_fork]
+    family = [os.getpid(), *(child.pid for child in multiprocessing.active_children() if child.pid)]
     for parent in family:
-        family.extend(fork.pid for fork in forks if fork.parent == parent)
+        family.extend(fork.pid for fork in forks if fork.parent == parent and fork.pid not in family)
     return family[1:]
 
 
 def _try_to_reap(pid: int) -> bool:
     try:
         return os.waitpid(pid, os.WNOHANG)[0] == pid
-    except ChildProcessError:  # It is the child of another fork, or a thread has reaped it.
+    except ChildProcessError:  # It is the child of another process, or a thread has reaped it.
         return (process := guard.read_process(pid)) is None or not process.is_alive
