@@ -44,7 +44,7 @@ class SimulatedModule(ModuleType):
         vars(self).update(REPLACEMENTS.get(name, {}), __name__=name, __getattr__=self._find_missing)
 
     def _find_missing(self, name: str) -> Any:
-        value = getattr(importlib.import_module(self.__name__), name)
+        value = getattr(importlib.__import__(self.__name__, fromlist=[name]), name)  # It may be a submodule.
         is_error = isinstance(value, type) and issubclass(value, BaseException)
         if is_error or isinstance(value, int | float | str | tuple):
             vars(self)[name] = value
