@@ -19,7 +19,7 @@ from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, wait_until
 )
 def run_directory(stage: Stage) -> Observation:
     """A member runs for longer than the TTL of the run's directory (7200 s, here 2 s). Then a new node arrives."""
-    member = stage.handler(1, 2, run_ttl=2)
+    member = stage.handler(1, 2, run_ttl=2, last_call_timeout=0)  # A last call would use up that TTL.
     first = member._rdzv_impl.rendezvous_barrier()
     time.sleep(4.5)  # etcd checks TTLs every 0.5 s, and PyTorch's thread tries four renewals in this time.
     newcomer = stage.meeting(1, 2, run_ttl=60)
