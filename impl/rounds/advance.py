@@ -2,20 +2,22 @@
 
 Such a worker has no rank yet. A script that looked for one and found none might train alone, or take itself for rank 0.
 Nor does it have the job's state, which only ``rounds`` hands over. So it must not save its own, and it starts anew if
-it needs its round before it has called ``rounds``.
+it needs its round, or ends, before it has called ``rounds``.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import signal
 import sys
 import threading
 import traceback
 from itertools import islice
 from typing import Any
 
-from rallypoint.impl.rounds import link, outdated, variables
+from rallypoint.impl.rounds import children, link, outdated, variables
+from rallypoint.impl.workers.first_round import FIRST_ROUND_VARIABLE, FirstRound, Flag
 
 GROUP_VARIABLES = ("TORCHELASTIC_USE_AGENT_STORE", "TORCH_DIST_INIT_BARRIER")
 """PyTorch reads the first before it contacts a TCP address, and the second for every new process group."""
@@ -24,6 +26,15 @@ GROUP_READERS = re.compile(r"torch\.distributed\..*")
 HARMLESS_READERS = re.compile(r"torch_npu\..*:(_should_print_warning|_warning_fn)")
 """torch_npu reads RANK at every warning of Python. Without a rank, it shows the warning."""
 READER_DEPTH = 4  # This covers the frames of ``read``, ``os.environ.get`` and ``os.getenv``, and their caller.
+GROUP_SIGNAL = signal.SIGURG
+"""A child sends it if it is refused a process group. It does no harm to a worker that has just started anew."""
+AWAIT_NEW_START = f"""
+import sys
+sys.path[:] = filter(None, sys.path)  # The script's folder must not hide a module of Python.
+from {link.__name__} import await_round_outside_rounds
+await_round_outside_rounds("it has ended before rounds")
+raise SystemExit(1)
+"""
 
 
 def prepare_to_wait() -> None:
@@ -31,22 +42,30 @@ def prepare_to_wait() -> None:
     outdated.suspend_later_handlers()
     outdated.suspend_forks()
     # No public function runs before those that the script registers with ``atexit``.
-    threading._register_atexit(_skip_exit_handlers)  # type: ignore[attr-defined]
-    with outdated.exiting_on_error():  # Without shared memory, Python would run the script unwatched.
-        _watch_readers(os.getpid(), variables.share_first_round())
+    threading._register_atexit(_start_anew_after_early_end)  # type: ignore[attr-defined]
+    with outdated.exiting_on_error():  # After an error here, Python would run the script unwatched.
+        _watch_readers(os.getpid(), first_round := variables.open_first_round())
+    signal.signal(GROUP_SIGNAL, lambda *_: _start_anew_for_child(first_round))
     variables.send_to_new_processes()  # A thread may be starting one just when the round comes.
 
 
-def _skip_exit_handlers() -> None:
+def _start_anew_after_early_end() -> None:
+    """The script may have failed only because it ran in advance, so this must not count against the job.
+
+    A small program takes its place until the round comes, which ends its threads and frees its memory.
+    """
     if outdated.is_suspended() and not link.has_reached_rounds():
         try:
             link.tell("the script was started in advance, and has ended before it called rounds")
+            outdated.flush_outputs()
+            children.kill_all(spares_programs=False)
+            os.execv(sys.executable, [sys.executable, "-c", AWAIT_NEW_START])
         finally:
             outdated.exit_without_saving()
 
 
-def _watch_readers(pid: int, first_round: variables.FirstRound) -> None:
-    """Before it reads a variable of the round, the worker ``pid`` waits for that round, and a child looks it up."""
+def _watch_readers(pid: int, first_round: FirstRound) -> None:
+    """Before the worker ``pid`` or one of its children reads a variable of the round, it waits for that round."""
     plain, names = type(os.environ), variables.NAMES
 
     def read(environment: Any, name: str) -> str:
@@ -55,13 +74,33 @@ def _watch_readers(pid: int, first_round: variables.FirstRound) -> None:
             if os.getpid() == pid:
                 link.await_round_outside_rounds(f"it reads {name} before rounds")
             else:
-                first_round.provide(name)
-        elif name in GROUP_VARIABLES and os.getpid() == pid and _is_read_by(GROUP_READERS):
-            link.await_round_outside_rounds("it creates a process group of its own")
+                variables.provide_to_child(first_round, name)
+        elif name in GROUP_VARIABLES and _is_read_by(GROUP_READERS):
+            if os.getpid() == pid:
+                link.await_round_outside_rounds("it creates a process group of its own")
+            else:
+                _refuse_early_group(pid, first_round)
         return plain.__getitem__(environment, name)
 
+    def get_arguments() -> tuple[Any, ...]:
+        is_needed = FIRST_ROUND_VARIABLE in os.environ or not first_round.is_set(Flag.WORKER_HAS_ROUND)
+        return (pid, first_round) if is_needed else ()
+
     os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": read})
-    variables.call_in_new_processes(_watch_readers, lambda: () if first_round.is_in_environment else (pid, first_round))
+    variables.call_in_new_processes(_watch_readers, get_arguments)
+
+
+def _refuse_early_group(pid: int, first_round: FirstRound) -> None:
+    """With its rank, a child could train with the other nodes on what the script has loaded in advance."""
+    if FIRST_ROUND_VARIABLE not in os.environ and not first_round.is_set(Flag.WORKER_HAS_ROUND):
+        first_round.set(Flag.CHILD_WAS_EARLY)
+        os.kill(pid, GROUP_SIGNAL)  # The script might wait for this child forever.
+        raise RuntimeError("rallypoint: a child creates a process group before rounds, so the script must start anew")
+
+
+def _start_anew_for_child(first_round: FirstRound) -> None:
+    if outdated.is_suspended() and not link.has_reached_rounds() and first_round.is_set(Flag.CHILD_WAS_EARLY):
+        link.await_round_outside_rounds("a child process creates a process group")
 
 
 def _is_read_by(readers: re.Pattern[str]) -> bool:

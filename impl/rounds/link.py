@@ -34,8 +34,8 @@ def connect() -> AgentLink | None:
     _callers_of_rounds.add(os.getpid())
     with outdated.exiting_on_error(), _connecting:
         agent = _links[0] if _links else _create_link()
-        if agent and variables.has_child_missed_round():
-            agent.start_anew("a child process has read a variable of the round before there was one")
+        if agent and not variables.try_to_enter_first_round():
+            agent.start_anew("a child process has needed the round too early")
         return agent
 
 
@@ -183,20 +183,18 @@ class AgentLink:
 
 def _enter(round: _NextRound) -> None:
     _redirect_outputs(round.outputs)
-    for name, value in round.changes.items():  # The script may have set variables, too, which must stay.
+    # The script's own variables stay. Removals come last, so that a fork has either the rank or the way to ask for it.
+    os.environ.update({name: value for name, value in round.changes.items() if value is not None})
+    for name, value in round.changes.items():
         if value is None:
             os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
-    variables.pass_on()
+    variables.send_to_new_processes()
     if hook := sys.modules.get("rallypoint_hook"):
         hook.connect()
 
 
 def _redirect_outputs(outputs: list[int]) -> None:
-    for stream in sys.stdout, sys.stderr:
-        with suppress(AttributeError, OSError, ValueError):
-            stream.flush()
+    outdated.flush_outputs()
     for target, output in zip(OUTPUTS, outputs, strict=True):
         os.dup2(output, target)
         os.close(output)

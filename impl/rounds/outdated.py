@@ -118,11 +118,15 @@ def exit_without_saving(error: BaseException | None = None) -> NoReturn:
             hook.finish()
         if error is not None:
             sys.__excepthook__(type(error), error, error.__traceback__)
-        for stream in sys.stdout, sys.stderr:
-            with suppress(AttributeError, OSError, ValueError):
-                stream.flush()
+        flush_outputs()
     finally:
         os._exit(1)
+
+
+def flush_outputs() -> None:
+    for stream in sys.stdout, sys.stderr:
+        with suppress(AttributeError, OSError, ValueError):
+            stream.flush()
 
 
 def _replace_handler(number: int, handler: Callable[[int, FrameType | None], object]) -> None:

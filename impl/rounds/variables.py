@@ -6,66 +6,47 @@ children the RANK of the round in which it was started. A DataLoader would then 
 
 from __future__ import annotations
 
-import json
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from multiprocessing import context, heap, spawn
+from multiprocessing import spawn
 from typing import Any
 
+from rallypoint.impl.workers.first_round import FIRST_ROUND_VARIABLE, FirstRound, Flag
 from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
 
 NAMES = frozenset(ROUND_VARIABLES.split())
-SHARED_BYTES = 1 << 15
+POLL_INTERVAL_S = 0.1
 _first_rounds: list[FirstRound] = []
-"""A worker that has started in advance has one entry here."""
+"""A worker that has started in advance has one entry here, until ``rounds`` has its first round."""
 
 
-class FirstRound:
-    """The memory that such a worker shares with its children: one byte for ``was_missed``, and then JSON."""
-
-    def __init__(self) -> None:
-        self.is_in_environment = False
-        # An Array would share its descriptor with those of the script, and spawn refuses to pass one twice.
-        self._memory = heap.Arena(SHARED_BYTES)
-
-    @property
-    def was_missed(self) -> bool:
-        return bool(self._memory.buffer[0])
-
-    def publish(self) -> None:
-        self._memory.buffer[1:] = json.dumps(_read_own()).encode().ljust(SHARED_BYTES - 1)
-        self.is_in_environment = True
-
-    def provide(self, name: str) -> None:
-        """A child is about to read this variable. It cannot wait, because the script may be waiting for the child."""
-        if not (self.is_in_environment or name in set(os.environ) or self._try_to_adopt()):
-            self._memory.buffer[0] = True
-            self._try_to_adopt()  # The worker may just have published its round, and found that nobody has missed it.
-
-    def _try_to_adopt(self) -> bool:
-        with suppress(ValueError):  # The text is empty, or half written.
-            os.environ.update(json.loads(self._memory.buffer[1:]) | _read_own())
-            self.is_in_environment = True
-        return self.is_in_environment
-
-
-def share_first_round() -> FirstRound:
-    _first_rounds.append(first_round := FirstRound())
+def open_first_round() -> FirstRound:
+    _first_rounds.append(first_round := FirstRound(os.environ[FIRST_ROUND_VARIABLE]))
     return first_round
 
 
-def has_child_missed_round() -> bool:
-    return any(first_round.was_missed for first_round in _first_rounds)
+def provide_to_child(first_round: FirstRound, name: str) -> None:
+    """A child is about to read this variable. It waits for as long as its node waits for a round."""
+    if FIRST_ROUND_VARIABLE in os.environ and name not in set(os.environ):
+        if first_round.read() is None:
+            first_round.set(Flag.CHILD_WAS_EARLY)  # The script's code may change while it waits for this child.
+        while (variables := first_round.read()) is None:
+            time.sleep(POLL_INTERVAL_S)
+        os.environ.update(variables | _read_own())
+        with suppress(KeyError):  # Another thread has been faster.
+            del os.environ[FIRST_ROUND_VARIABLE]
 
 
-@cache
-def pass_on() -> None:
-    """Call this once a round's variables are in the environment. Only the first call has an effect."""
-    for first_round in _first_rounds:
-        first_round.publish()
-    send_to_new_processes()
+def try_to_enter_first_round() -> bool:
+    """Return False if the worker must start anew because of a child."""
+    if _first_rounds:
+        if (first_round := _first_rounds.pop()).is_set(Flag.CHILD_WAS_EARLY):
+            return False
+        first_round.set(Flag.WORKER_HAS_ROUND)
+    return True
 
 
 @cache
@@ -78,8 +59,7 @@ def call_in_new_processes(function: Callable[..., None], get_arguments: Callable
 
     class Call:
         def __reduce__(self) -> tuple[Any, ...]:
-            # Shared memory can be pickled only while multiprocessing itself starts a process.
-            arguments = get_arguments() if context.get_spawning_popen() else ()
+            arguments = get_arguments()
             return (function, arguments) if arguments else (tuple, ())
 
     get_plain_data = spawn.get_preparation_data

@@ -7,13 +7,14 @@ import os
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.workers import guard
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
 from rallypoint.impl.workers.fencing import Guard, KillOnAgentDeath
+from rallypoint.impl.workers.first_round import FIRST_ROUND_VARIABLE, FirstRound, create_first_round
 from rallypoint.impl.workers.spares import Command, find_changes, plan_script
 from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
 
@@ -33,6 +34,7 @@ class Keeper:
         self._environments: dict[int, Mapping[str, str]] = {}
         """What each local rank's process was last given."""
         self._advance_commands: Sequence[Command] = ()
+        self._first_rounds = ExitStack()
         self._advance_lock = threading.Lock()
         self._parent_thread: threading.Thread | None = None
         self._closed = threading.Event()
@@ -85,6 +87,7 @@ class Keeper:
                 tell(f"the workers do not start in advance: the script's first imports lack {statement}")
                 break
             try:
+                environment[FIRST_ROUND_VARIABLE] = create_first_round(self._first_rounds)
                 self.keep(local_rank, subprocess.Popen(command.words, env=environment, start_new_session=True))
                 self._environments[local_rank] = environment
             except OSError as error:
@@ -111,6 +114,8 @@ class Keeper:
             if os.waitid(os.P_PID, parked.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
                 guard.mark_by_environment(parked.process.pid, environment)
                 parked.kernel_kill.cancel()
+                if path := before.get(FIRST_ROUND_VARIABLE):
+                    FirstRound(path).publish(environment)
                 channel.begin_round(words, environment, find_changes(before, environment), outputs)
                 return parked.process
             _end(parked)
@@ -128,6 +133,7 @@ class Keeper:
             _end(self._parked.popitem()[1])
         for channel in self.channels.values():
             channel.close()
+        self._first_rounds.close()
         self._closed.set()
         if self._parent_thread is not None:
             self._parent_thread.join()

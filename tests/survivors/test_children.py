@@ -8,7 +8,7 @@ from surviving_jobs import SurvivingJob
 from rallypoint.live.processes.network import isolated
 
 SCRIPT = """
-import json, multiprocessing, os, socket, time
+import json, multiprocessing, os, socket, subprocess, time
 from rallypoint.worker import rounds
 
 NODE = os.environ["JOB_NODE"]
@@ -18,6 +18,19 @@ def say(what, rank=0, **details):
 
 def read_place():
     return [int(os.getenv("RANK", 0)), int(os.getenv("WORLD_SIZE", 1))]
+
+def say_built_and_read_place():
+    say("built")
+    return read_place()
+
+def create_group():
+    import torch.distributed as dist
+    read_place()
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    say("has group")
+
+def require_place(*_):
+    return [int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])]
 
 def ask_new_child():
     with context.Pool(1) as pool:
@@ -48,11 +61,18 @@ KEEPS_POOL = """
     next(iter(torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context=context)))
 """
 SERVES_AND_ASKS = """
-    shard = ask_new_child()
     reader, writer = context.Pipe()
     context.Process(target=serve, args=[writer], daemon=True).start()
     reader.recv()
+    with context.Pool(1) as pool:
+        shard = pool.apply(say_built_and_read_place)
+    say("has shard", place=shard)
 """
+NEEDS_RANK = {
+    "pool": "context.Pool(1, require_place).apply(require_place)",
+    "loader": "next(iter(torch.utils.data.DataLoader([0], num_workers=1, collate_fn=require_place)))",
+    "program": "json.loads(subprocess.check_output(['sh', '-uc', 'echo [$RANK, $WORLD_SIZE]']))",
+}
 
 
 def with_second_node(**parts):
@@ -88,10 +108,27 @@ def test_a_standby_keeps_its_model_and_its_idle_pool_which_gets_its_rank(method)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", START_METHODS)
 @isolated(400)
-def test_a_standby_whose_child_has_found_no_rank_starts_anew_and_gets_its_port_again(method):
+def test_a_standby_whose_child_waits_for_its_rank_finishes_that_work_and_starts_anew_with_its_port(method):
     job = with_second_node(method=method, before=SERVES_AND_ASKS, place="shard")
     replace_second_node(job)
+    assert [line["place"] for line in job.said("has shard", node="C")] == [[1, 2], [1, 2]]
     assert list_places(job, "C") == [[1, 2]]
+
+
+@pytest.mark.slow
+@isolated(400)
+def test_a_child_with_a_rank_gets_a_process_group_only_after_a_new_start():
+    before = "say('starts'); context.Pool(1, create_group).apply(int)"
+    job = with_second_node(method="fork", before=before, place="read_place()")
+    assert (len(job.said("starts", node="B")), len(job.said("has group", node="B"))) == (2, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("child", NEEDS_RANK)
+@isolated(400)
+def test_a_node_joins_without_a_failure_although_a_child_cannot_run_without_its_rank(child):
+    job = with_second_node(method="fork", before=f"shard = {NEEDS_RANK[child]}", place="shard")
+    assert (list_places(job, "B"), job.processes("A")) == ([[1, 2]], 1)
 
 
 @pytest.mark.ci

@@ -140,7 +140,8 @@ def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
 ENDS_IN_ADVANCE = f"""
 {SAVES_AT_EXIT}
 if "RANK" not in list(os.environ):
-    say("built")
+    import subprocess
+    say("built", helper=subprocess.Popen(["sleep", "1000"]).pid)
     while not os.path.exists("end"):
         time.sleep(0.1)
     ENDING
@@ -151,7 +152,7 @@ if "RANK" not in list(os.environ):
 @pytest.mark.parametrize("ending", [RAISE, "sys.exit(0)"], ids=["error", "exit"])
 @pytest.mark.parametrize("has_round", [False, True], ids=["without a round", "in its round"])
 @isolated(400)
-def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(has_round, ending):
+def test_a_standby_that_ends_before_rounds_does_not_save_and_starts_anew_without_a_failure(has_round, ending):
     job = with_standby(ENDS_IN_ADVANCE.replace("ENDING", ending))
 
     def end_and_replace():
@@ -159,14 +160,15 @@ def test_a_standby_that_ends_before_rounds_does_not_save_and_is_replaced(has_rou
             job.kill("B")
             job.until(lambda: "rallypoint: round" in job.log("C").partition("rallypoint: waiting")[2])
         job.touch("end")
-        job.until(lambda: not is_alive(job.said("built", node="C")[0]["pid"]))
+        job.says("C", "has ended")
         if not has_round:
             job.kill("B")
 
     job.goes_on("AC", end_and_replace)
     assert not job.said("saved")
     assert ("ValueError" in job.log("C")) == (ending == RAISE)
-    assert f"{'failed' if has_round else 'ended'} with exit code 1" in job.log("C")
+    assert "exit code" not in job.log("C")
+    assert not is_alive(job.said("built", node="C")[0]["helper"])
 
 
 @pytest.mark.slow
