@@ -74,7 +74,7 @@ def test_two_torchrun_agents_all_reduce_by_hccl(cann: Cann, etcd_server: EtcdSer
 def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
     backend: str, cann: Cann, server: EtcdServer
 ) -> None:
-    # In PyTorch's shared store, a restarted worker may read what the last round has left there.
+    # In PyTorch's shared store, a restarted worker may read what the last round has left there (defect C-B).
     variables = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"} if backend == "etcd-v2" else {}
     result = job(backend, cann, server, "--max-restarts=2", str(HERE / "again.py"), **variables)
     assert result == ""

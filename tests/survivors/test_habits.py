@@ -60,9 +60,11 @@ def test_a_standby_that_looks_for_its_rank_before_rounds_gets_it(conf):
 @isolated(400)
 def test_the_timeout_of_the_process_group_limits_neither_a_build_nor_the_saving_of_the_result():
     script = """
-    time.sleep(12)
+    time.sleep(12 * (os.environ["RALLYPOINT_ROUND"] == "2"))
     for round in rounds(state, backend="gloo", timeout=datetime.timedelta(seconds=10)):
         with round:
+            with round.commit():  # With a state, rank 0 is kept, and waits for the build of the new rank 1.
+                pass
             fail_once(round)
             time.sleep(12 * (round.rank == 0 and os.environ["RALLYPOINT_ROUND"] == "2"))
     """

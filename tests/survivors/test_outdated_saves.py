@@ -154,13 +154,14 @@ if "RANK" not in list(os.environ):
 @isolated(400)
 def test_a_standby_that_ends_before_rounds_does_not_save_and_starts_anew_without_a_failure(has_round, ending):
     job = with_standby(ENDS_IN_ADVANCE.replace("ENDING", ending))
+    helper = job.said("built", node="C")[0]["helper"]
 
     def end_and_replace():
         if has_round:
             job.kill("B")
             job.until(lambda: "rallypoint: round" in job.log("C").partition("rallypoint: waiting")[2])
         job.touch("end")
-        job.says("C", "has ended")
+        job.until(lambda: not is_alive(helper))
         if not has_round:
             job.kill("B")
 
@@ -168,7 +169,6 @@ def test_a_standby_that_ends_before_rounds_does_not_save_and_starts_anew_without
     assert not job.said("saved")
     assert ("ValueError" in job.log("C")) == (ending == RAISE)
     assert "exit code" not in job.log("C")
-    assert not is_alive(job.said("built", node="C")[0]["helper"])
 
 
 @pytest.mark.slow
