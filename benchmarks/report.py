@@ -27,7 +27,7 @@ TEMPLATE = Path(__file__).with_name("page.md.in")
 README_BLOCK = re.compile(r"(?<=<!-- figures: python benchmarks/report.py -->\n).*?(?=<!-- end of figures -->)", re.S)
 DEFAULT_TIMEOUT_S = HEARTBEAT_INTERVAL_S * MAX_MISSED_HEARTBEATS
 COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d`", "with `preload`")
-REAL_MODEL_COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d` with `preload`", "with `keep_workers`")
+REAL_MODEL_COLUMNS = (*COLUMNS[:2], "`rallypoint-c10d` with `preload`", "`rallypoint-c10d` with `keep_workers`")
 REAL_MODEL_ROWS = {"lost_s": "seconds lost", "repeated_steps": "steps repeated", "step_s": "seconds for a step"}
 HEADLINES = {
     TRAINER: "Trainer: a node is killed",
@@ -66,7 +66,7 @@ CHINESE = {
     HEADLINES[HANG]: "worker 卡住",
     "with `preload`": "使用 `preload`",
     "`rallypoint-c10d` with `preload`": "`rallypoint-c10d`，使用 `preload`",
-    "with `keep_workers`": "使用 `keep_workers`",
+    "`rallypoint-c10d` with `keep_workers`": "`rallypoint-c10d`，使用 `keep_workers`",
     "seconds lost": "损失的秒数",
     "steps repeated": "重复的步数",
     "seconds for a step": "每步的秒数",
