@@ -113,13 +113,15 @@ class Keeper:
         if (parked := self._parked.pop(local_rank, None)) is not None:
             if os.waitid(os.P_PID, parked.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
                 guard.mark_by_environment(parked.process.pid, environment)
-                parked.kernel_kill.cancel()
-                if path := before.get(FIRST_ROUND_VARIABLE):
-                    FirstRound(path).publish(environment)
-                channel.begin_round(words, environment, find_changes(before, environment), outputs)
-                return parked.process
-            _end(parked)
-            problem = f"its process has ended with exit code {parked.process.returncode} while it waited for a round"
+                if (problem := _publish_first_round(before, environment)) is None:
+                    parked.kernel_kill.cancel()
+                    channel.begin_round(words, environment, find_changes(before, environment), outputs)
+                    return parked.process
+                _end(parked)
+            else:
+                _end(parked)
+                exit_code = parked.process.returncode
+                problem = f"its process has ended with exit code {exit_code} while it waited for a round"
             tell(f"rank {environment.get('RANK')} starts anew: {problem}", logging.WARNING)
         channel.forget_process()
         return None
@@ -137,6 +139,16 @@ class Keeper:
         self._closed.set()
         if self._parent_thread is not None:
             self._parent_thread.join()
+
+
+def _publish_first_round(before: Mapping[str, str], environment: Mapping[str, str]) -> str | None:
+    """Give the round to the children of a worker that has started in advance. Return the reason if that fails."""
+    try:
+        if path := before.get(FIRST_ROUND_VARIABLE):
+            FirstRound(path).publish(environment)
+    except OSError as error:
+        return f"its round cannot be written to a temporary file ({error.strerror}). Check the disk of TMPDIR"
+    return None
 
 
 def _end(parked: _Parked) -> None:

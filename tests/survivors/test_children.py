@@ -1,10 +1,14 @@
 """The child processes of a script, such as those of a DataLoader, find the rank of their worker."""
 
+import errno
+import os
 import signal
+from unittest.mock import patch
 
 import pytest
 from surviving_jobs import SurvivingJob
 
+from rallypoint.impl.workers.first_round import FirstRound
 from rallypoint.live.processes.network import isolated
 
 SCRIPT = """
@@ -90,8 +94,8 @@ def list_places(job, node):
     return [line["place"] for line in job.said("reads", node=node)]
 
 
-def replace_second_node(job):
-    job.add_standby("C")
+def replace_second_node(job, **standby_options):
+    job.add_standby("C", **standby_options)
     job.send_signal("B", signal.SIGTERM)
     job.hears("reads", node="C")
 
@@ -117,14 +121,26 @@ def test_a_standby_whose_child_waits_for_its_rank_finishes_that_work_and_starts_
 
 @pytest.mark.slow
 @isolated(400)
+def test_a_standby_that_cannot_write_the_round_for_its_children_starts_anew_without_a_failure():
+    job = with_second_node(method="fork", before=SERVES_AND_ASKS, place="shard")
+    full_disk = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    replace_second_node(job, prepare=patch.object(FirstRound, "publish", side_effect=full_disk).start)
+    assert list_places(job, "C") == [[1, 2]]
+    assert full_disk.strerror in job.log("C")
+
+
+@pytest.mark.slow
+@isolated(400)
 def test_a_child_with_a_rank_gets_a_process_group_only_after_a_new_start():
     before = "say('starts'); context.Pool(1, create_group).apply(int)"
     job = with_second_node(method="fork", before=before, place="read_place()")
     assert (len(job.said("starts", node="B")), len(job.said("has group", node="B"))) == (2, 1)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("child", NEEDS_RANK)
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "child", [pytest.param(child, marks=() if child == "loader" else pytest.mark.slow) for child in NEEDS_RANK]
+)
 @isolated(400)
 def test_a_node_joins_without_a_failure_although_a_child_cannot_run_without_its_rank(child):
     job = with_second_node(method="fork", before=f"shard = {NEEDS_RANK[child]}", place="shard")
