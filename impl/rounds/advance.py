@@ -41,12 +41,22 @@ def prepare_to_wait() -> None:
     outdated.suspend()
     outdated.suspend_later_handlers()
     outdated.suspend_forks()
-    # No public function runs before those that the script registers with ``atexit``.
-    threading._register_atexit(_start_anew_after_early_end)  # type: ignore[attr-defined]
+    _watch_for_early_end()
     with outdated.exiting_on_error():  # After an error here, Python would run the script unwatched.
         _watch_readers(os.getpid(), first_round := variables.open_first_round())
     signal.signal(GROUP_SIGNAL, lambda *_: _start_anew_for_child(first_round))
     variables.send_to_new_processes()  # A thread may be starting one just when the round comes.
+
+
+def _watch_for_early_end() -> None:
+    """No public function runs before Python waits for the script's executors, and calls its ``atexit`` functions."""
+    join_threads = threading._shutdown  # type: ignore[attr-defined]
+
+    def shut_down() -> None:
+        _start_anew_after_early_end()
+        join_threads()
+
+    threading._shutdown = shut_down  # type: ignore[attr-defined]
 
 
 def _start_anew_after_early_end() -> None:

@@ -48,7 +48,7 @@ class FirstRound:
             return None
 
     def _write(self, offset: int, content: bytes) -> None:
-        with self._path.open("r+b", buffering=0) as file:
+        with self._path.open("r+b") as file:
             file.seek(offset)
             file.write(content)
 

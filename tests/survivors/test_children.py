@@ -2,8 +2,8 @@
 
 import errno
 import os
+import resource
 import signal
-from unittest.mock import patch
 
 import pytest
 from surviving_jobs import SurvivingJob
@@ -90,6 +90,20 @@ def with_second_node(**parts):
     return job
 
 
+def cut_first_round_short():
+    """The kernel accepts only a part of that file, as it may on a full disk."""
+    publish, limits = FirstRound.publish, resource.getrlimit(resource.RLIMIT_FSIZE)
+
+    def publish_with_limit(*arguments):
+        resource.setrlimit(resource.RLIMIT_FSIZE, (40, limits[1]))
+        try:
+            publish(*arguments)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+    FirstRound.publish = publish_with_limit
+
+
 def list_places(job, node):
     return [line["place"] for line in job.said("reads", node=node)]
 
@@ -123,10 +137,9 @@ def test_a_standby_whose_child_waits_for_its_rank_finishes_that_work_and_starts_
 @isolated(400)
 def test_a_standby_that_cannot_write_the_round_for_its_children_starts_anew_without_a_failure():
     job = with_second_node(method="fork", before=SERVES_AND_ASKS, place="shard")
-    full_disk = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    replace_second_node(job, prepare=patch.object(FirstRound, "publish", side_effect=full_disk).start)
+    replace_second_node(job, prepare=cut_first_round_short)
     assert list_places(job, "C") == [[1, 2]]
-    assert full_disk.strerror in job.log("C")
+    assert os.strerror(errno.EFBIG) in job.log("C")
 
 
 @pytest.mark.slow

@@ -140,7 +140,9 @@ def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
 ENDS_IN_ADVANCE = f"""
 {SAVES_AT_EXIT}
 if "RANK" not in list(os.environ):
-    import subprocess
+    import concurrent.futures as futures, subprocess
+    for executor in (executors := [futures.ProcessPoolExecutor(1), futures.ThreadPoolExecutor(1)]):
+        executor.submit(time.sleep, 1000)
     say("built", helper=subprocess.Popen(["sleep", "1000"]).pid)
     while not os.path.exists("end"):
         time.sleep(0.1)
