@@ -38,7 +38,7 @@ HEADLINES = {
 ENGLISH = {
     "real model": "This is the time that a killed node costs distilgpt2, halfway between two checkpoints that are "
     "{steps} steps apart. The job has 2 nodes and a standby (one fault; `make figures` on {cores} cores of {cpu}). "
-    "Most of it goes into the repeated steps. Only `keep_workers` saves them, and it needs "
+    "That time includes the repeated steps. Only `keep_workers` saves them, and it needs "
     "[a few changed lines in the script](docs/guides/survivors.md). "
     "The time for a step varies from run to run under every launcher, so a few seconds of difference mean nothing.",
     "head": "These are the seconds from a fault to the next step, for "
@@ -53,7 +53,7 @@ ENGLISH = {
 CHINESE = {
     "real model": "下表是一个节点被杀死使 distilgpt2 的训练损失的时间。每 {steps} 步保存一次 checkpoint，"
     "故障发生在两次保存的正中间。作业有 2 个节点，另有一个备用节点（1 次故障；在 {cores} 核的 {cpu} 上运行 "
-    "`make figures`）。大部分时间花在重复的步骤上。只有 `keep_workers` 能省去这些步骤，"
+    "`make figures`）。该时间包含重复的步骤。只有 `keep_workers` 能省去这些步骤，"
     "它需要[修改脚本中的几行](docs/guides/survivors.md)。"
     "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此几秒的差异没有意义。",
     "head": "下表是从故障发生到完成下一步训练所需的秒数，分别使用 [Hugging Face Trainer](examples/train_trainer.py) 和"
