@@ -1,4 +1,4 @@
-"""Lists and plants single mutations of the source in model/ and impl/.
+"""Lists and plants single mutations of the source in model/.
 
 A mutant is named ``module.function kind n``, such as "etcd3.worker.notice and-or 1". It is numbered within its
 function, so changes elsewhere do not affect its name. Only the bodies of functions and methods are mutated.
@@ -18,8 +18,6 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-import rallypoint
-
 OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.Eq: ast.NotEq,
     ast.NotEq: ast.Eq,
@@ -36,7 +34,7 @@ OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
 
 @dataclass(frozen=True)
 class Mutant:
-    """One change of one function. ``module`` is below ``rallypoint.model``, or begins with "impl.".
+    """One change of one function. ``module`` is below ``rallypoint.model``.
 
     ``at`` is the changed node's place in ``ast.walk`` of the function, and ``lines`` are those of its statement.
     """
@@ -104,14 +102,12 @@ def list_functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.F
             yield from list_functions(node, f"{node.name}.")
 
 
-def _full_name(module: str) -> str:
-    return f"rallypoint.{module}" if module.startswith("impl.") else f"rallypoint.model.{module}"
+def _import(module: str) -> ModuleType:
+    return import_module(f"rallypoint.model.{module}")
 
 
 def file_of(module: str) -> str:
-    """The module is not imported, because those of impl/workers/startup act when they are."""
-    path = Path(inspect.getfile(rallypoint)).parent.joinpath(*_full_name(module).split(".")[1:])
-    return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
+    return inspect.getfile(_import(module))
 
 
 @cache
@@ -152,13 +148,6 @@ def describe(mutant: Mutant) -> str:
     return f"line {mutant.lines.start}: {_mutated(mutant)[1]}"
 
 
-def mutated_source(mutant: Mutant) -> str:
-    """Return the text of the whole module with the change, for a process that is yet to start."""
-    tree = ast.parse(Path(file_of(mutant.module)).read_text(encoding="utf-8"))
-    dict(list_functions(tree))[mutant.function].body = _mutated(mutant)[0].body
-    return ast.unparse(tree)
-
-
 def compiled(mutant: Mutant) -> CodeType:
     """Return the code of the changed function."""
     return _compile(mutant, _mutated(mutant)[0])
@@ -178,7 +167,7 @@ def _compile(mutant: Mutant, definition: ast.FunctionDef) -> CodeType:
 
 def plant(mutant: Mutant) -> None:
     """Replace the function's code, for all that have imported it. It is not undone, so call it in a child process."""
-    function_of(mutant, import_module(_full_name(mutant.module))).__code__ = compiled(mutant)
+    function_of(mutant, _import(mutant.module)).__code__ = compiled(mutant)
 
 
 def function_of(mutant: Mutant, module: ModuleType) -> Any:
