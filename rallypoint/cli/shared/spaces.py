@@ -160,12 +160,13 @@ def explore(
     length: int = 0,
     seed: int = 0,
     on_progress: Callable[..., None] | None = None,
+    max_states: int | None = None,
 ) -> Found:
     """Search one configuration for violations of its properties, or take a number of random ``walks`` through it.
 
     With ``everything``, all invariants are checked, unless the configuration has temporal properties. The last argument
     of ``on_progress`` is the number of states so far. If the manifest expects a violation, the search stops there,
-    because some of these state spaces are infinite.
+    because some of these state spaces are infinite. A search that exceeds ``max_states`` returns as incomplete.
     """
     if walks and config.properties:
         where = f"{config.name} is about {', '.join(config.properties)}"
@@ -174,7 +175,7 @@ def explore(
         raise UnusableError(f"{config.name} is left to TLC", reason, f"run `rallypoint tlc {config.name}`")
     model = Model(config)
     if config.properties:
-        return _search_fair_runs(model)
+        return _search_fair_runs(model, max_states)
     names = [*(model.protocol.properties.INVARIANTS if everything else ()), *config.invariants]
     checks = {name: _predicates(model.protocol)[name] for name in names}
     if walks:
@@ -182,18 +183,22 @@ def explore(
         runs = {name: violation.run for name, violation in seen.violations.items()}
         return Found(model, runs, seen.states, seen.steps, seen.longest, seen.seconds, False, walks=seen.walks)
     first = config.expected.verdict == "violated" and not everything
-    it = Explorer(model.space).explore(checks, stop_at_first=first, max_states=MAX_STATES, on_progress=on_progress)
+    limit = max_states or MAX_STATES
+    it = Explorer(model.space).explore(checks, stop_at_first=first, max_states=limit, on_progress=on_progress)
     runs = {name: violation.run for name, violation in it.violations.items()}
     return Found(model, runs, it.states, it.edges, it.depth, it.seconds, it.complete, it.actions, it.levels)
 
 
-def _search_fair_runs(model: Model) -> Found:
+def _search_fair_runs(model: Model, max_states: int | None) -> Found:
     """Search for fair runs that violate the temporal properties of a configuration."""
     config, started = model.config, time.monotonic()
     properties = [model.protocol.properties.LIVENESS[name] for name in config.properties]
+    limit = {"max_states": max_states} if max_states else {}
     try:
-        verdicts = liveness.check(model.space, properties, ttls=twin.TTLS_RUN_OUT[config.specification])
+        verdicts = liveness.check(model.space, properties, ttls=twin.TTLS_RUN_OUT[config.specification], **limit)
     except MemoryError as error:
+        if max_states:
+            return Found(model, {}, max_states, 0, 0, time.monotonic() - started, complete=False)
         raise UnusableError(f"{config.name} is too large for fair runs", str(error), "choose smaller numbers") from None
     runs = {name: verdict.violation.run for name, verdict in verdicts.items() if verdict.violation is not None}
     size = next(iter(verdicts.values()))
