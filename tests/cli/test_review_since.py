@@ -2,15 +2,17 @@
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
 from dataclasses import replace
+from subprocess import PIPE
 
 import pytest
 
 from rallypoint.cli.main import main
-from rallypoint.cli.review import changes, impact
+from rallypoint.cli.review import changes, checks, execution, impact, quick_tests
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.sources import ROOT
@@ -31,17 +33,26 @@ def clone(tmp_path):
     return tmp_path
 
 
-def review(clone, *edits):
-    """Return the exit code, the JSON report and the Markdown for these (file, old text, new text)."""
+def start_review(clone, *edits):
+    """Apply these (file, old text, new text), and start the command."""
     for file, old, new in edits:
         text = (clone / file).read_text()
         assert old in text
         (clone / file).write_text(text.replace(old, new))
     command = [sys.executable, "-m", "rallypoint", "review", "--since", "HEAD", "--json", "-", "--markdown", "out.md"]
     environment = {**os.environ, "PYTHONPATH": str(clone)}
-    done = subprocess.run(command, cwd=clone, env=environment, capture_output=True, text=True, timeout=600, check=False)
-    assert done.stdout, done.stderr
-    return done.returncode, json.loads(done.stdout), (clone / "out.md").read_text()
+    return subprocess.Popen(command, cwd=clone, env=environment, stdout=PIPE, stderr=PIPE, text=True)
+
+
+def review(clone, *edits):
+    """Return the exit code, the JSON report and the Markdown for these edits."""
+    with start_review(clone, *edits) as process:
+        try:
+            output, errors = process.communicate(timeout=600)
+        finally:
+            process.terminate()
+    assert output, errors
+    return process.returncode, json.loads(output), (clone / "out.md").read_text()
 
 
 def verdicts(report, kind):
@@ -50,6 +61,7 @@ def verdicts(report, kind):
 
 @pytest.mark.ci
 def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
+    (clone / "tests/model/test_a.py").write_text("def test_a(): pass\n")
     code, report, markdown = review(clone, FORGET_TOKEN_IN_PYTHON, FORGET_TOKEN_IN_TLA)
     assert report["warnings"] == []
     assert {row["subject"] for row in report["checks"]} <= {"register", ""}, "no other protocol is checked"
@@ -59,7 +71,113 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     assert "+    return _ended(client, UNKNOWN, None)" in left
     assert '+    /\\ Become(i, Ended(c[i], "unknown", NoToken))' in right
     assert "After GiveUp, the old graph has c[" in markdown
-    assert code == 0
+    kinds = [row["part"] for row in report["checks"]]
+    assert kinds.index("model") < kinds.index("tests") < kinds.index("TLC"), "the cheapest checks come first"
+    assert (code, report["unexecuted_lines"]) == (0, {})
+
+
+@pytest.mark.ci
+def test_a_failure_is_printed_with_its_message_while_other_tests_still_run(clone):
+    (clone / "tests/model/test_a.py").write_text(
+        "import pathlib, time\n"
+        "def test_fails(): assert False, 'the rank is taken'\n"
+        "def test_waits(): time.sleep(50); pathlib.Path('waited').touch()\n"
+    )
+    (clone / "model/new.py").write_text("RANK = 1\n")
+    with start_review(clone) as process:
+        try:
+            failure = next(line for line in process.stderr if "violated" in line)
+        finally:
+            process.terminate()
+        process.communicate(timeout=60)
+    assert "tests/model/test_a.py::test_fails" in failure
+    assert "the rank is taken" in failure
+    assert not (clone / "waited").exists()
+
+
+@pytest.mark.ci
+def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
+    (clone / ".coveragerc").write_text("[run]\nomit = *\n")
+    (clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
+    (clone / "tests/model/test_a.py").write_text(
+        "import os\n"
+        "from rallypoint.new import sign\n"
+        "def test_in_a_fork(): os.waitpid(os.fork() or os._exit(sign(1)), 0)\n"
+    )
+    (clone / "tla/New.tla").write_text("---- MODULE New ----\nUnused == 1\n====\n")
+    code, report, markdown = review(clone)
+    assert (code, report["holds"], verdicts(report, "tests")) == (1, False, {"holds"})
+    assert report["unexecuted_lines"] == {"rallypoint/new.py": [3]}
+    assert "not checked: coverage, `rallypoint/new.py:3`" in markdown
+    assert "not checked: coverage, `tla/New.tla:Unused`" in markdown
+
+
+@pytest.mark.slow
+def test_the_searches_alone_check_a_model_and_its_constants(clone):
+    code, report, _ = review(clone, ("model/handover/system.py", "import annotations\n", "import annotations\nX = 1\n"))
+    assert (code, report["unexecuted_lines"]) == (0, {})
+
+
+def unexecuted_lines(folder, monkeypatch, diff):
+    """Run the new side of a diff as a module, and return its changed lines that count as unexecuted."""
+    file, sides = "model/errors.py", {}
+    for side, other in (("old", "+"), ("new", "-")):
+        sides[side] = "\n".join(line[1:] for line in [' "About."', *diff] if line[0] != other)
+        (folder / side / "model").mkdir(parents=True)
+        (folder / side / file).write_text(sides[side])
+    monkeypatch.setattr(execution, "ROOT", folder / "new")
+    changed = [changes.Change(file, name, None, new) for name, new in parse_definitions(file, sides["new"]).items()]
+    measured = execution.Execution(changed, folder / "old")
+    with measured.measure():
+        runpy.run_path(str(folder / "new" / file))
+    return [sides["new"].split("\n")[line - 1].strip() for line in measured.unexecuted.get(file, ())]
+
+
+@pytest.mark.parametrize(
+    ("diff", "expected"),
+    [
+        ([" def f():", "-  pass", "+  f()  # pragma: no cover"], ["f()  # pragma: no cover"]),
+        ([" def f():", '+  "Words."', "+  # Words.", "-  return 1", "+  return 1  # Words."], []),
+        (["-def f(x=1):", "+def f(x=2):", "   return x"], ["def f(x=2):"]),
+        (["+def f(", "+  x,", "+):", "+  global y", "+  yield x", "+list(f(1))"], []),
+        (["+x = 1", "+y = (", "+  x", "+  if x", "+  else -x", "+)"], ["else -x"]),
+        (["+T = [", "+  lambda: 1,", "+  lambda: 2,", "+]", "+T[0]()"], ["lambda: 2,"]),
+        (["+if __name__:", "+  pass", "+else:", "+  print()"], ["else:", "print()"]),
+        ([" def f(x):", "   if x:", "     x += 1", "-    x += 2", "   return x", " f(0)"], ["x += 1"]),
+        ([" def f(x):", "-  if x:", "-    x += 1", "   return x", " f(0)"], []),
+        ([" def f():", "-  print()", "+  ..."], ["def f():"]),
+        ([" def f():", "   return", "+  print()", " f()"], ["print()"]),
+        (["+A = 1", "+B = 2", " def f():", "   return A", " str(B)"], ["A = 1"]),
+        (["+from typing import TYPE_CHECKING", "+if TYPE_CHECKING:", "+  import os"], []),
+        (["+class A:", "+  x: int", "+  def f(self): ..."], []),
+    ],
+)
+def test_a_changed_line_counts_only_if_it_was_tried_out(tmp_path, monkeypatch, diff, expected):
+    assert unexecuted_lines(tmp_path, monkeypatch, diff) == expected
+
+
+def test_without_coverage_no_line_counts_as_executed(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "coverage", None)
+    assert unexecuted_lines(tmp_path, monkeypatch, ["+x = 1"]) == ["x = 1"]
+
+
+def test_a_changed_model_runs_its_own_tests_first_although_no_clause_names_them():
+    change, of_clause = changes.Change("model/etcd/document.py", "join", None, None), "tests/impl/test_a.py::test_a"
+    first, second = quick_tests.choose_tests([change], [change.file], [of_clause])
+    assert "tests/model/test_document.py" in first
+    assert "tests/model/test_parking.py" not in first
+    assert second == [of_clause]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_temporal", [False, True])
+def test_a_search_that_outgrows_its_size_fails_early(is_temporal):
+    config = next(it for it in load_manifest() if bool(it.properties) == is_temporal and (it.counts.states or 0) > 9000)
+    grown = replace(config, time="quick", counts=replace(config.counts, states=10))
+    results = checks.Results()
+    checks.search_models(impact.find_impacts([], [grown], []), results, print)
+    assert [row.verdict for row in results.rows] == ["violated"]
+    assert results.searches[config.name].states < config.counts.states
 
 
 @pytest.mark.slow
@@ -85,7 +203,7 @@ def test_a_weakened_invariant_gets_a_warning_and_no_longer_catches_its_bug(clone
     assert "violated: TLC, `register-vanished-upstream`" in markdown
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
     docstring = ("model/register/operation.py", "Return the client's state after", "Return the next state after")
     code, report, _ = review(clone, docstring, ("tla/Register.tla", "\nGiveUp(i) ==", "\n\\* Stop.\nGiveUp(i) =="))

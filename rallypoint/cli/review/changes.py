@@ -18,7 +18,7 @@ from rallypoint.spec.sources import IS_CLONE, ROOT
 
 GIT_TIMEOUT_S = 60
 CONTEXT_LINES = 8
-REVIEWED_FOLDERS = ("model/", "spec/", "tla/", "impl/")
+REVIEWED_FOLDERS = ("model/", "spec/", "tla/", "impl/", "rallypoint/")
 
 
 @dataclass(frozen=True)
@@ -43,6 +43,12 @@ class Change:
         before, after = (side.text.splitlines() if side else [] for side in (self.before, self.after))
         lines = list(difflib.unified_diff(before, after, n=CONTEXT_LINES))[3:]  # Skip the header.
         return "\n".join(" ..." if line.startswith("@@") else line for line in lines)
+
+
+def module_name(file: str) -> str:
+    """Return the name under which a shipped file or folder is imported."""
+    path = f"rallypoint/{file.removeprefix('rallypoint/')}"
+    return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
 def _git(*arguments: str, failure: str = "git has failed") -> bytes:
@@ -85,7 +91,7 @@ def changed_scenarios(commit: str) -> str:
 
 
 def changed_definitions(files: Sequence[str], old_root: Path, clauses: Sequence[Clause]) -> list[Change]:
-    """Return the changes of the model, the specification and the drivers, and of whatever else a clause names.
+    """Return the changes of the shipped code and the specification, and of whatever else a clause names.
 
     A definition that has only moved to another file, or has got other comments, has not changed.
     """

@@ -7,28 +7,29 @@ are worth a start of TLC: those whose graph has changed, and enough others to ta
 from __future__ import annotations
 
 import importlib.util
+import math
 import os
-import subprocess
-import sys
-import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rallypoint.cli.check.formal import check_proof
 from rallypoint.cli.check.rows import Row, checking
-from rallypoint.cli.review.evidence import FAILED, PASSED, read_tests
+from rallypoint.cli.review.execution import Execution
 from rallypoint.cli.review.impact import Impact, evaluates, has_same_size
+from rallypoint.cli.review.quick_tests import MAX_FAILURES, run_pytest
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.tlc import state_graphs
 
+MAX_TINY_STATES = 500  # Searches of this size together take about as long as a start of pytest.
 MAX_SEARCHED_STATES = 5_000
 MAX_GRAPH_STATES = 20_000
+MAX_GROWTH = 4  # A bug can make a state space infinite, so a search ends at this multiple of its known size.
+MAX_CUT_OFF_SEARCHES = 3
 MAX_CONFIGS_PER_REASON = 3
 TLC_START_STATES = 1_500  # A start of TLC takes as long as comparing a graph of about this size.
 TLC_TIMEOUT_S = 120.0
@@ -57,16 +58,30 @@ class Results:
     """The searches that have found a violation that the manifest does not expect."""
     left_out: list[str] = field(default_factory=list)
     """A sentence for each check that the change concerns, and that takes too long to run here."""
+    searches: dict[str, Found | None] = field(default_factory=dict)
+    """The result of each search by its configuration's name, or None if the model has crashed."""
+    tlc_runs: list[Config] = field(default_factory=list)
+    """The configurations for which TLC has reached a verdict."""
+    proofs: list[str] = field(default_factory=list)
+    """The modules whose proofs have reached a verdict."""
+    execution: Execution = field(default_factory=Execution)
+    on_failure: Callable[[Row], None] | None = None
+
+    def add(self, row: Row) -> None:
+        """Add the result of a check, and report it at once unless it holds."""
+        self.rows.append(row)
+        if self.on_failure and row.verdict != HOLDS:
+            self.on_failure(row)
 
 
 def check_protocol(
     impact: Impact, old_manifest: Sequence[Config], results: Results, on_progress: Callable[[str], None]
 ) -> None:
-    """Search the model, run TLC on today's specification and on the old one, and compare the graphs."""
+    """Finish the model's searches, run TLC on today's specification and on the old one, and compare the graphs."""
     old = {config.name: config for config in old_manifest}
     small = sorted((config for config in impact.configs if _is_small(config)), key=_size)
-    on_progress(f"{impact.protocol.title}: searching the model")
-    searches = _search(impact, small, results)
+    search_models([impact], results, on_progress)
+    searches = {config.name: found for config in small if (found := results.searches.get(config.name))}
     chosen = _choose_for_tlc(impact, small, searches, old)
     on_progress(f"{impact.protocol.title}: running TLC on {len(chosen)} configurations")
     of_tlc = _run_tlc(impact, chosen, results)
@@ -91,7 +106,7 @@ def check_protocol(
 
 
 def _size(config: Config) -> int:
-    """Return the manifest's number of states, or 0. A search that stops at a violation has none, and is short."""
+    """Return the manifest's number of states, or 0. A search that stops at a violation has none."""
     return config.counts.states or 0
 
 
@@ -103,20 +118,61 @@ def _graph_size(graph: Graph) -> tuple[int, int]:
     return len(graph.states), graph.edges.total()
 
 
-def _search(impact: Impact, configs: Iterable[Config], results: Results) -> dict[str, Found]:
-    searches: dict[str, Found] = {}
-    for config in configs:
-        if spaces.left_to_tlc(config):
-            continue
-        with checking(impact.protocol.title, "model", config.name) as row:
-            found = searches[config.name] = spaces.explore(config)
-            row.detail = "; ".join(found.surprises())
-        results.rows.append(row)
-        if row.verdict == HARNESS_FAILED or not (found.complete or found.runs):
-            break  # The others would crash, too, or also take minutes to reach the limit of states.
-        if found.runs and not config.expected.property:
-            results.counterexamples.append(found)
-    return searches
+def search_models(
+    impacts: Sequence[Impact], results: Results, on_progress: Callable[[str], None], *, only_tiny: bool = False
+) -> None:
+    """Run the small searches that have not run yet: the smallest first, and those of unknown size last."""
+    waiting = [(impact, config) for impact in impacts for config in impact.configs if _is_small(config)]
+    for impact, config in sorted(waiting, key=lambda pair: _size(pair[1]) or math.inf):
+        if only_tiny and not 0 < _size(config) <= MAX_TINY_STATES:
+            return
+        if _should_search(impact, config, results):
+            on_progress(f"{impact.protocol.title}: searching {config.name}")
+            _search(impact, config, results)
+
+
+def _should_search(impact: Impact, config: Config, results: Results) -> bool:
+    """Can this search add to the earlier ones? A model that crashes or keeps outgrowing the limit would do so again."""
+    if config.name in results.searches or spaces.left_to_tlc(config):
+        return False
+    earlier = [results.searches[other.name] for other in impact.configs if other.name in results.searches]
+    cut_off = [found for found in earlier if found and _is_cut_off(found) and not _is_out_of_reach(impact, found)]
+    if None in earlier or len(cut_off) >= MAX_CUT_OFF_SEARCHES:
+        return False
+    has_counterexample = any(found.model.protocol == impact.protocol for found in results.counterexamples)
+    return not (has_counterexample and config.expected.property)
+
+
+def _is_cut_off(found: Found) -> bool:
+    return not found.complete and not (found.runs and found.config.expected.property)
+
+
+def _is_out_of_reach(impact: Impact, found: Found) -> bool:
+    """Has the search ended before the step at which the manifest expects an unchanged property to be violated?"""
+    expected = found.config.expected
+    is_too_shallow = expected.steps is not None and found.depth <= expected.steps + 1
+    return _is_cut_off(found) and is_too_shallow and expected.property not in impact.properties
+
+
+def _search(impact: Impact, config: Config, results: Results) -> None:
+    found = None
+    limit = MAX_GROWTH * max(_size(config) or MAX_SEARCHED_STATES, MAX_TINY_STATES)
+    with checking(impact.protocol.title, "model", config.name) as row, results.execution.measure():
+        found = spaces.explore(config, max_states=limit)
+        row.detail = "; ".join(found.surprises())
+    results.searches[config.name] = found
+    if found and _is_cut_off(found) and not found.runs:
+        todo = f"`rallypoint explore {config.name}` searches further"
+        if _is_out_of_reach(impact, found):
+            results.left_out.append(f"{impact.protocol.title}: one search has ended at {limit:,} states. {todo}.")
+            return
+        if _size(config):
+            row.detail = f"more than {limit:,} states where {_size(config):,} are expected"
+        else:
+            row.verdict, row.detail = NOT_CHECKED, f"no violation within {limit:,} states; {todo}"
+    results.add(row)
+    if found and found.runs and not config.expected.property:
+        results.counterexamples.append(found)
 
 
 def _choose_for_tlc(
@@ -163,8 +219,10 @@ def _run_tlc(impact: Impact, configs: Sequence[Config], results: Results) -> dic
         verdict = VIOLATED if surprises else HOLDS
         if result.verdict == HARNESS_FAILED:
             verdict = HARNESS_FAILED
+        elif result.verdict in (HOLDS, VIOLATED):
+            results.tlc_runs.append(config)
         detail = "; ".join(surprises)
-        results.rows.append(Row("TLC", config.name, "", verdict, result.seconds, detail, impact.protocol.title))
+        results.add(Row("TLC", config.name, "", verdict, result.seconds, detail, impact.protocol.title))
         if graph is not None:
             graphs[config.name] = graph
     return graphs
@@ -187,14 +245,14 @@ def _compare_sides(
 ) -> Graph | None:
     """Add the row that says whether the model and the specification have the same graph, and return the model's."""
     of_model = None
-    with checking(impact.protocol.title, "TLC = model", config.name) as row:
+    with checking(impact.protocol.title, "TLC = model", config.name) as row, results.execution.measure():
         if found and found.complete and found.states <= MAX_GRAPH_STATES:
             of_model = spaces.graph(config)
         if of_tlc and of_model:
             row.detail = compare(of_tlc, of_model)
     if row.verdict == HOLDS and not (of_tlc and of_model):
         row.verdict, row.detail = NOT_CHECKED, f"{'the model' if of_tlc else 'TLC'} gave no complete graph"
-    results.rows.append(row)
+    results.add(row)
     return of_model
 
 
@@ -202,33 +260,41 @@ def check_changed_proofs(files: Iterable[str], results: Results) -> None:
     """Run each proof whose own module has changed."""
     modules = {Path(file).stem.removesuffix("Proof") for file in files if file.endswith("Proof.tla")}
     if modules and importlib.util.find_spec("z3") is None:
-        results.rows.append(Row("proof", "the proofs", "", NOT_CHECKED, detail="run `pip install z3-solver`"))
+        results.add(Row("proof", "the proofs", "", NOT_CHECKED, detail="run `pip install z3-solver`"))
     elif modules:
         from rallypoint.tla.tools.proof import PROOFS
 
-        results.rows += [row for name in PROOFS if PROOFS[name] in modules for row in check_proof(name).rows]
+        for name in (name for name in PROOFS if PROOFS[name] in modules):
+            for row in check_proof(name).rows:
+                results.add(row)
+                if row.verdict != HARNESS_FAILED:
+                    results.proofs.append(f"{PROOFS[name]}Proof")
 
 
 def run_quick_tests(tests: Sequence[str], results: Results) -> None:
-    """Run those of the tests that ``make test`` runs, and name the others."""
-    with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
-        file = Path(folder, "tests.xml")
-        command = [sys.executable, "-m", "pytest", "-m", "not ci and not slow", f"--junitxml={file}", *tests]
-        try:
-            done = subprocess.run(
-                command, cwd=ROOT, capture_output=True, text=True, timeout=TESTS_TIMEOUT_S, check=False
-            )
-            if done.returncode not in (0, 1, NO_TESTS_COLLECTED) or not file.is_file():
-                raise subprocess.SubprocessError((done.stdout + done.stderr).strip()[-500:])
-        except subprocess.SubprocessError as error:
-            results.rows.append(Row("tests", "pytest", "", HARNESS_FAILED, detail=str(error)))
-            return
-        outcomes = {} if done.returncode == NO_TESTS_COLLECTED else read_tests(file)
-    ran = [test for test in tests if test in outcomes and (outcomes[test][PASSED] or outcomes[test][FAILED])]
-    for test in ran:
-        row = Row("tests", test, "", HOLDS)
-        if outcomes[test][FAILED]:
-            row.verdict, row.detail = VIOLATED, "it fails"
-        results.rows.append(row)
-    if others := [test for test in tests if test not in ran]:
-        results.left_out.append(f"The longer tests of these clauses: `pytest {' '.join(others)}`")
+    """Run those of the tests and test files that ``make test`` runs, and name the others."""
+    ran: set[str] = set()
+    failed: list[str] = []
+
+    def note(test_id: str, failure: str | None) -> None:
+        name, bracket, parameters = test_id.partition("[")
+        test = "::".join(name.split("::")[:2])  # The tests of a class count as one, as in a clause.
+        ran.add(test)
+        if failure is not None:
+            if test not in failed:
+                results.add(Row("tests", test, "", VIOLATED, detail=f"{bracket}{parameters} {failure}".strip()))
+            failed.append(test)
+
+    with results.execution.measured_python() as python:
+        code, output = run_pytest(python, tests, TESTS_TIMEOUT_S, note)
+    if code not in (0, NO_TESTS_COLLECTED) and not (code == 1 and failed):
+        detail = f"it has not ended within {TESTS_TIMEOUT_S:.0f} s" if code is None else output.strip()[-500:]
+        results.add(Row("tests", "pytest", "", HARNESS_FAILED, detail=detail))
+        return
+    for test in sorted(ran.difference(failed)):
+        results.add(Row("tests", test, "", HOLDS))
+    started = ran | {test.partition("::")[0] for test in ran}
+    if len(failed) >= MAX_FAILURES:
+        results.left_out.append(f"pytest has stopped after {len(failed)} failures. `make test` runs the other tests.")
+    elif others := [test for test in tests if test not in started]:
+        results.left_out.append(f"The longer tests of this change: `pytest {' '.join(others)}`")

@@ -19,6 +19,19 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config, Counts, replacements
 from rallypoint.tla.tools.modules import sources
 
+PROOF_ROOTS = (
+    "Given",
+    "Init",
+    "Next",
+    "OtherActions",
+    "Invariant",
+    "Proved",
+    "ConstantLemmas",
+    "StateLemmas",
+    "ReliesOn",
+)
+"""The definitions with which the prover starts."""
+
 
 @dataclass(frozen=True)
 class Impact:
@@ -119,19 +132,24 @@ def _predicate_uses(name: str, protocol: Protocol) -> frozenset[tuple[str, str]]
 
 
 def _affects_steps(change: Change, configs: Iterable[Config]) -> bool:
-    return any(_is_used(change, config, (config.specification, *config.replaced.values())) for config in configs)
+    return any(_is_used(change, config.module, (config.specification, *config.replaced.values())) for config in configs)
 
 
 def evaluates(config: Config, change: Change) -> bool:
     """Does TLC need this changed definition for the configuration?"""
     roots = (config.specification, *config.replaced.values(), *config.invariants, *config.properties)
-    return change.name not in config.replaced and _is_used(change, config, roots)
+    return change.name not in config.replaced and _is_used(change, config.module, roots)
 
 
-def _is_used(change: Change, config: Config, roots: Iterable[str]) -> bool:
-    if change.file not in _module_files(config.module):
+def is_used_by_proof(module: str, change: Change) -> bool:
+    """Does the prover need this changed definition for the proof in this module?"""
+    return _is_used(change, module, PROOF_ROOTS)
+
+
+def _is_used(change: Change, module: str, roots: Iterable[str]) -> bool:
+    if change.file not in _module_files(module):
         return False
-    return change.name == REST or any(change.name in _tla_uses(config.module, root) for root in roots)
+    return change.name == REST or any(change.name in _tla_uses(module, root) for root in roots)
 
 
 # --- clauses and twins ------------------------------------------------------------------------------------------------

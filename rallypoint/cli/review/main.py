@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from rich.console import Console
@@ -24,6 +25,9 @@ from rallypoint.spec.clauses import Clause
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import IS_CLONE, ROOT
 from rallypoint.tla.tools.manifest import load_manifest
+
+if TYPE_CHECKING:
+    from rallypoint.cli.check.rows import Row
 
 LAST = ROOT / ".venv"
 """The folder in which `make test CI=1` leaves its result files."""
@@ -72,7 +76,8 @@ def command(
     test that a clause names does not exist.
 
     With --since, show the changed decisions beside their TLA+ definitions, their clauses, and how the state graphs
-    differ. The exit code is then 1 unless every check that the change concerns holds.
+    differ. The cheapest checks run first, and a failure is printed at once. The exit code is then 1 unless every
+    check that the change concerns holds, and these checks have executed every changed line.
     """
     if revision is not None:
         if ids or code is not None or results or searches or fail_on_gaps:
@@ -116,8 +121,12 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None)
     except Exception as error:
         raise UnusableError("the models cannot be loaded", repr(error), "correct the code") from error
     console = wide_console()
+
+    def print_failure(row: Row) -> None:
+        console.print(coloured(row.verdict, since.describe_failure(row)), soft_wrap=True)
+
     with activity("reading the changes", console) as show:
-        reviewed = since.review_since(revision, show)
+        reviewed = since.review_since(revision, show, print_failure)
     blocks = list(since.to_blocks(reviewed))
     document.print_blocks(console, blocks)
     console.print(since.summary(reviewed), style="bold green" if reviewed.holds else "bold red")

@@ -20,24 +20,31 @@ from rallypoint.cli.review.changes import (
     unpack,
 )
 from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, SideBySide, Table
+from rallypoint.cli.review.execution import Execution
 from rallypoint.cli.review.impact import (
     Impact,
     clause_warnings,
     clauses_of,
+    evaluates,
     find_impacts,
+    is_used_by_proof,
     manifest_warnings,
     protocol_warnings,
     twin_of,
 )
+from rallypoint.cli.review.lines import format_ranges
+from rallypoint.cli.review.quick_tests import choose_tests
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, load_clauses
 from rallypoint.spec.definitions import REST, Definition
-from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.manifest import Config, load_manifest
 
 MAX_FAILURES_SHOWN = 5
 MAX_LINE_LENGTH = 160
+COVERAGE = "coverage"
+"""The kind of the rows that name changed code which no check has executed."""
 
 
 @dataclass(frozen=True)
@@ -61,11 +68,15 @@ class ChangeReview:
         return all(row.verdict == HOLDS for row in self.results.rows)
 
 
-def review_since(revision: str, on_progress: Callable[[str], None]) -> ChangeReview:
-    """Compare today's files with a revision, and run the checks that the difference concerns."""
+def review_since(
+    revision: str, on_progress: Callable[[str], None], on_failure: Callable[[Row], None] | None = None
+) -> ChangeReview:
+    """Compare today's files with a revision, and run the checks that the difference concerns.
+
+    ``on_failure`` is called as soon as a check has failed.
+    """
     commit = find_base(revision)
     files, known, manifest = changed_files(commit), load_clauses(), load_manifest()
-    results = checks.Results()
     with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
         old_root = Path(folder)
         unpack(commit, old_root)
@@ -77,23 +88,58 @@ def review_since(revision: str, on_progress: Callable[[str], None]) -> ChangeRev
         impacts = find_impacts(changes, manifest, old_manifest)
         warnings = [warning for impact in impacts for warning in protocol_warnings(impact)]
         warnings += [*manifest_warnings(old_manifest, manifest), *clause_warnings(load_clauses(old_clauses), known)]
-        for impact in impacts:
-            checks.check_protocol(impact, old_manifest, results, on_progress)
-    on_progress("running the proofs and tests")
-    checks.check_changed_proofs((change.file for change in changes), results)
-    concerned = {change.reference: clauses_of(change, impacts, known) for change in changes}
-    tests = {test for found in concerned.values() for clause in found for test in clause.tests if clauses.code(test)}
-    if tests:
-        checks.run_quick_tests(sorted(tests), results)
+        concerned = {change.reference: clauses_of(change, impacts, known) for change in changes}
+        results = checks.Results(execution=Execution(changes, old_root), on_failure=on_failure)
+        review = ChangeReview(commit, files, changes, impacts, concerned, warnings, results, changed_scenarios(commit))
+        _check_names(known, results)
+        _run_checks(review, old_manifest, on_progress)
+    results.rows += list(_unchecked_rows(changes, results))
+    return review
+
+
+def _check_names(known: Sequence[Clause], results: checks.Results) -> None:
     for clause in known:
         for name in (name for name in (*clause.code, *clause.tests) if not clauses.code(name)):
-            results.rows.append(
-                Row("clauses", clause.id, "", VIOLATED, detail=f"it names {name}, which does not exist")
-            )
+            results.add(Row("clauses", clause.id, "", VIOLATED, detail=f"it names {name}, which does not exist"))
+
+
+def _run_checks(review: ChangeReview, old_manifest: Sequence[Config], on_progress: Callable[[str], None]) -> None:
+    """Run the cheapest kind of check first, and each kind for all protocols before the next."""
+    impacts, results = review.impacts, review.results
+    checks.search_models(impacts, results, on_progress, only_tiny=True)
+    results.execution.measure_imports(change.file for impact in impacts for change in impact.python)
+    on_progress("running the quick tests")
+    named = {test for found in review.clauses.values() for clause in found for test in clause.tests}
+    for tests in choose_tests(review.changes, review.files, filter(clauses.code, named)):
+        checks.run_quick_tests(tests, results)
+    checks.search_models(impacts, results, on_progress)
+    for impact in impacts:
+        checks.check_protocol(impact, old_manifest, results, on_progress)
+    on_progress("running the proofs")
+    checks.check_changed_proofs((change.file for change in review.changes), results)
+
+
+def _unchecked_rows(changes: Sequence[Change], results: checks.Results) -> Iterator[Row]:
+    """Yield a row for each part of the change that none of the checks has reached."""
     if changes and not results.rows:
-        detail = "no quick check concerns it; run `make test CI=1`"
-        results.rows.append(Row("tests", "the changed code", "", NOT_CHECKED, detail=detail))
-    return ChangeReview(commit, files, changes, impacts, concerned, warnings, results, changed_scenarios(commit))
+        yield Row(
+            "tests", "the changed code", "", NOT_CHECKED, detail="no quick check concerns it; run `make test CI=1`"
+        )
+    reason = "no check has executed these changed lines"
+    if not results.execution.can_measure:
+        reason = "it is unknown whether a check has executed these changed lines; run `pip install coverage`"
+    gaps = {f"{file}:{format_ranges(lines)}": reason for file, lines in results.execution.unexecuted.items()}
+    for change in _unused_tla(changes, results):
+        gaps[change.reference] = "no run of TLC and no proof has used this changed definition"
+    for place, detail in gaps.items():
+        yield Row(COVERAGE, place, "", NOT_CHECKED, detail=detail, subject="changed code")
+
+
+def _unused_tla(changes: Sequence[Change], results: checks.Results) -> Iterator[Change]:
+    for change in (change for change in changes if change.is_tla and change.after):
+        by_tlc = any(evaluates(config, change) for config in results.tlc_runs)
+        if not by_tlc and not any(is_used_by_proof(module, change) for module in results.proofs):
+            yield change
 
 
 def to_json(review: ChangeReview) -> dict[str, Any]:
@@ -111,6 +157,7 @@ def to_json(review: ChangeReview) -> dict[str, Any]:
         ],
         "graphs": list(map(asdict, review.results.graphs)),
         "checks": list(map(asdict, review.results.rows)),
+        "unexecuted_lines": review.results.execution.unexecuted,
         "scenarios": review.scenarios,
         "left_out": review.results.left_out,
     }
@@ -204,8 +251,10 @@ def _is_mismatch(row: Row) -> bool:
     return row.part == "TLC = model" and row.verdict == VIOLATED
 
 
-def _brief(row: Row) -> str:
-    return "the graphs differ" if _is_mismatch(row) else " ".join(row.detail.split())
+def describe_failure(row: Row) -> str:
+    """Say in one line which check does not hold, and why."""
+    reason = "the graphs differ" if _is_mismatch(row) else " ".join(row.detail.split())
+    return f"{row.verdict}: {row.part}, `{row.what}`: {reason}"
 
 
 def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator[Block]:
@@ -219,8 +268,8 @@ def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator
     unexpected = {found.config.name for found in results.counterexamples}
     for (_, kind), rows in groups.items():
         failures = sorted((row for row in rows if row.verdict != HOLDS), key=lambda row: row.what not in unexpected)
-        lines = [f"{row.verdict}: {kind}, `{row.what}`: {_brief(row)}" for row in failures]
-        if len(lines) > MAX_FAILURES_SHOWN:
+        lines = list(map(describe_failure, failures))
+        if len(lines) > MAX_FAILURES_SHOWN and kind != COVERAGE:
             lines[MAX_FAILURES_SHOWN:] = [f"and {len(lines) - MAX_FAILURES_SHOWN} more"]
         if lines:
             yield Bullets(lines)

@@ -1,0 +1,127 @@
+"""Measure with coverage.py which of the changed lines the checks execute.
+
+Measuring slows a check down, so it covers only the files that still have an unexecuted line. Only coverage.py's raw
+record is used, on which neither a user's configuration nor ``pragma: no cover`` has any effect.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rallypoint.cli.review.changes import Change, module_name
+from rallypoint.cli.review.lines import Arc, Source
+from rallypoint.model.errors import UnusableError
+from rallypoint.spec.sources import ROOT
+
+if TYPE_CHECKING:
+    from coverage import CoverageData
+
+IMPORT_TIMEOUT_S = 60.0
+_SETTINGS = """[run]
+branch = true
+core = ctrace
+disable_warnings = no-data-collected, already-imported, no-ctracer
+include = {patterns}
+"""
+_CHILD_SETTINGS = """parallel = true
+patch = _exit
+concurrency = {concurrency}
+"""
+
+
+class Execution:
+    """Keeps track of the changed lines of Python that no check has executed yet."""
+
+    def __init__(self, changes: Iterable[Change] = (), old_root: Path = ROOT) -> None:
+        self.can_measure = find_spec("coverage") is not None
+        self.unexecuted: dict[str, list[int]] = {}
+        """The numbers of those lines, for each file that has any."""
+        self._sources: dict[str, Source] = {}
+        self._arcs: dict[str, set[Arc]] = defaultdict(set)
+        names = defaultdict(list)
+        for change in changes:
+            if change.after and not change.is_tla:
+                names[change.file].append(change.name)
+        for file, changed in names.items():
+            old, new = _read_source(old_root, file), _read_source(ROOT, file)
+            if lines := {line for name in changed for line in new.changed_lines(name, old)}:
+                self._sources[file], self.unexecuted[file] = new, sorted(lines)
+
+    @contextmanager
+    def measure(self) -> Iterator[None]:
+        """Count the lines that this process executes during the block."""
+        if not (self.can_measure and any(module_name(file) in sys.modules for file in self.unexecuted)):
+            yield
+            return
+        from coverage import Coverage
+
+        with self._settings_file() as settings:
+            coverage = Coverage(data_file=None, config_file=settings)
+        coverage.start()
+        try:
+            yield
+        finally:
+            coverage.stop()
+            self._add(coverage.get_data())
+
+    @contextmanager
+    def measured_python(self) -> Iterator[list[str]]:
+        """Yield a command to use in place of ``python``, and then count the lines that it and its forks executed."""
+        if not (self.can_measure and self.unexecuted):
+            yield [sys.executable]
+            return
+        from coverage import CoverageData, CoverageException
+
+        concurrency = "thread, greenlet" if find_spec("greenlet") else "thread"  # The simulation runs on greenlets.
+        with self._settings_file(_CHILD_SETTINGS.format(concurrency=concurrency)) as settings:
+            folder = settings.parent
+            yield [sys.executable, "-m", "coverage", "run", f"--rcfile={settings}", f"--data-file={folder / 'data'}"]
+            for file in folder.glob("data.*"):
+                with suppress(CoverageException):  # A fork may have been killed while it wrote its file.
+                    data = CoverageData(file)
+                    data.read()
+                    self._add(data)
+
+    def measure_imports(self, files: Iterable[str]) -> None:
+        """Count the lines that ran when this process imported these files, by importing them again in a child."""
+        modules = {module_name(file) for file in files if file in self.unexecuted} & sys.modules.keys()
+        if not (self.can_measure and modules):
+            return
+        with self.measured_python() as python, tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
+            script = Path(folder, "imports.py")
+            script.write_text(f"import {', '.join(sorted(modules))}\n", encoding="utf-8")
+            environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+            with suppress(subprocess.SubprocessError):  # The lines then remain unexecuted.
+                command = [*python, str(script)]
+                subprocess.run(command, env=environment, capture_output=True, timeout=IMPORT_TIMEOUT_S, check=True)
+
+    @contextmanager
+    def _settings_file(self, more: str = "") -> Iterator[Path]:
+        with tempfile.TemporaryDirectory(prefix="rallypoint-review-", ignore_cleanup_errors=True) as folder:
+            settings = Path(folder, "coveragerc")
+            patterns = ", ".join(f"*/{file}" for file in self.unexecuted)
+            settings.write_text(_SETTINGS.format(patterns=patterns) + more, encoding="utf-8")
+            yield settings
+
+    def _add(self, data: CoverageData) -> None:
+        for file, lines in self.unexecuted.items():
+            if new_arcs := set(data.arcs(str((ROOT / file).resolve())) or ()) - self._arcs[file]:
+                self._arcs[file] |= new_arcs
+                self.unexecuted[file] = self._sources[file].unexecuted(lines, self._arcs[file])
+        self.unexecuted = {file: lines for file, lines in self.unexecuted.items() if lines}
+
+
+def _read_source(root: Path, file: str) -> Source:
+    try:
+        return Source(file, (root / file).read_text(encoding="utf-8") if (root / file).is_file() else "")
+    except SyntaxError as error:
+        raise UnusableError(f"{file} cannot be parsed", str(error), "correct the file") from error
