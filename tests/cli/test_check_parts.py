@@ -1,18 +1,53 @@
-"""A part of ``rallypoint check`` that gives no result never counts as a pass."""
+"""``rallypoint check`` prints its verdicts as they arrive, and a part that gives no result never counts as a pass."""
 
 import json
 import os
 import signal
+from contextlib import redirect_stdout
 from functools import partial
 
 import pytest
 
 from rallypoint.cli.check import command as check
 from rallypoint.cli.check import parts as check_parts
+from rallypoint.cli.check.parts import Part, Task
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.main import main
+from rallypoint.live.processes.child import wait_until
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla.tools.manifest import load_manifest, select
+
+
+def plan(monkeypatch, part, *tasks):
+    monkeypatch.setitem(check_parts.PARTS, part, Part(lambda options: tasks))
+
+
+def test_a_failure_is_printed_with_its_reason_while_other_tasks_still_run(monkeypatch, tmp_path):
+    output = tmp_path / "output"
+
+    def wait_for_the_reason():
+        assert wait_until(lambda: "two nodes have rank 0" in output.read_text(), 60)
+        return Checked([Row("live", "a job", "", "holds")])
+
+    rows = [Row("model", "one", "", "holds"), Row("model", "two", "", "violated", detail="two nodes have rank 0")]
+    plan(monkeypatch, "model", Task("late", wait_for_the_reason, "live"), Task("soon", partial(Checked, rows), "model"))
+    with output.open("w") as file, redirect_stdout(file):
+        assert main(["check", "--only", "model"]) == 1
+    assert output.read_text().index("violated: soon (1 of 2)") < output.read_text().index("holds: late (1 of 1)")
+
+
+@pytest.mark.ci
+def test_the_etcd_model_comes_first_then_tlc_and_then_the_state_machine(monkeypatch, capfd):
+    def hold_in_turn(play, tasks, *limits, forked):
+        yield from enumerate(Checked([Row("live", "a claim", "", "holds")]) for _ in tasks)
+
+    monkeypatch.setattr(check, "run_as_completed", hold_in_turn)
+    main(["check"])
+    assert capfd.readouterr().out.splitlines()[1:4] == [
+        "holds: model, etcd v2 (1 of 1)",
+        "holds: TLC with the model's graph, etcd v2 (1 of 1)",
+        "holds: state machine on real etcd, rallypoint-etcd (1 of 1)",
+    ]
 
 
 @pytest.mark.ci
@@ -25,16 +60,11 @@ from rallypoint.tla.tools.manifest import load_manifest, select
     ],
 )
 def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tmp_path, part, how):
-    run, good = check.run_as_completed, partial(Checked, [Row("live", "another part", "", "holds")])
-
-    def run_with_two_dead(play, parts, *limits):
-        dead = (part if at == 0 or it.func is check_parts.check_tla else good for at, it in enumerate(parts))
-        return run(play, dead, *limits)
-
-    monkeypatch.setattr(check_parts, "load_manifest", tuple)
-    monkeypatch.setattr(check, "run_as_completed", run_with_two_dead)
+    good = partial(Checked, [Row("live", "another part", "", "holds")])
+    plan(monkeypatch, "live", Task("live jobs", part, "live"), Task("others", good, "live"))
+    plan(monkeypatch, "tlc", Task("TLC", partial(part), "TLC", is_forked=False))
     files = ["--json", str(tmp_path / "check.json"), "--html", str(tmp_path / "check.html")]
-    assert main(["check", "--only", "live", "--only", "tlc", "--only", "simulation", *files]) == 1
+    assert main(["check", "--only", "live", "--only", "tlc", *files]) == 1
     report = json.loads((tmp_path / "check.json").read_text())
     failed = [row for row in report["checks"] if row["verdict"] == "harness failed"]
     assert report["holds"] is False

@@ -66,6 +66,14 @@ def test_the_line_names_the_present_activity_without_control_characters(run_inst
     assert run_instead("explore", work).endswith(" s: 7 states\\x1b\n")
 
 
+def test_a_long_line_is_cut_to_the_width_of_a_terminal(run_instead):
+    def work(next_line):
+        with progress.activity("long " * 100):
+            return next(line for line in iter(next_line, "") if "long" in line)
+
+    assert len(run_instead("check", work).rstrip()) <= 80
+
+
 def test_a_terminal_shows_the_activity_beside_a_spinner():
     terminal = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "xterm"})
     with progress.activity("first", terminal) as show:

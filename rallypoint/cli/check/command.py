@@ -19,7 +19,7 @@ from rallypoint.cli.check.parts import PARTS, Options, Task
 from rallypoint.cli.check.proof_cache import REUSED
 from rallypoint.cli.check.report import page
 from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
-from rallypoint.cli.check.summary import headline, summary_table
+from rallypoint.cli.check.summary import headline, summary_table, verdict_line
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity
@@ -28,6 +28,8 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
 
 BASE_TIMEOUT_S = 3600.0
+TASKS_AT_ONCE = (os.cpu_count() or 1) + 2
+"""Tasks with real processes wait for much of their time. With still more at once, the first verdicts would be late."""
 BOUNDARY = (
     (
         "proved",
@@ -83,6 +85,8 @@ def command(
     with real processes and faults. With --device npu, the workers also communicate by hccl: on real NPUs if there
     are any, else on an emulation of CANN. The report says which.
 
+    It begins with the etcd rendezvous, and prints each verdict as it arrives.
+
     The exit code is 0 only if every check holds. A check that cannot run on this machine is "not checked", and makes
     the exit code 1. Use --only to leave its part out.
     """
@@ -106,9 +110,7 @@ def command(
         console.print(table("all checks", ("part", "what was checked", "size", "verdict", "seconds"), cells))
     console.print(summary_table(rows))
     console.print("; ".join([devices.text, *(f"{tool} {tools[tool]}" for tool in ("etcd", "TLC") if tool in tools)]))
-    for row in rows:
-        if row.verdict != HOLDS:
-            console.print(f"{row.verdict}: {row.part}, {row.what}: {row.detail}")
+    _print_failures(rows, console)
     for word, meaning in boundary.items():
         console.print(Text.assemble((f"{word}: ", "bold"), meaning))
     holds = bool(rows) and all(row.verdict == HOLDS for row in rows)
@@ -133,29 +135,31 @@ def _boundary(rows: Sequence[Row], devices: Devices, left_out: Sequence[str]) ->
 
 
 def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> list[Checked]:
-    """Return the results in the order of the tasks. Each processor runs one computing task at a time."""
-    results: dict[str, Checked] = {}
+    """Print the verdict of each task as it arrives, and return the results in the order in which the tasks start."""
+    tasks = sorted(tasks, key=lambda task: task.priority)
+    results: dict[int, Checked] = {}
 
-    def run_own_tasks() -> None:
-        for task in tasks:
-            if task.in_main_process:
-                results[task.name] = task.run()
-                console.print(f"checked: {task.name}")
+    def describe_progress() -> str:
+        waiting = [f"waiting for {task.name}" for index, task in enumerate(tasks) if index not in results]
+        return ", ".join([f"{len(results)} of {len(tasks)} done", *waiting[:1]])
 
-    others = sorted((task for task in tasks if not task.in_main_process), key=lambda task: task.is_short)
-    forked = [task.run for task in others if task.needs_torch]
-    at_once = sum(task.mostly_waits for task in others) + (os.cpu_count() or 1)
-    completed = run_as_completed(run_part, [task.run for task in others], timeout_s, at_once, run_own_tasks, forked)
-    with activity(f"still to check: {', '.join(task.name for task in tasks)}", console) as show, closing(completed):
+    forked = [task.run for task in tasks if task.is_forked]
+    completed = run_as_completed(run_part, [task.run for task in tasks], timeout_s, TASKS_AT_ONCE, forked=forked)
+    with activity(describe_progress(), console) as show, closing(completed):
         for index, result in completed:
-            task = others[index]
             if isinstance(result, tuple):
                 raise UnusableError(*result)
-            results[task.name] = result if isinstance(result, Checked) else _failed_task(task, result)
-            console.print(f"{'checked' if isinstance(result, Checked) else HARNESS_FAILED}: {task.name}")
-            left = ", ".join(other.name for other in others if other.name not in results)
-            show(f"still to check: {left}")
-    return [results[task.name] for task in tasks]
+            results[index] = result if isinstance(result, Checked) else _failed_task(tasks[index], result)
+            console.print(verdict_line(tasks[index].name, results[index].rows))
+            _print_failures(results[index].rows, console)
+            show(describe_progress())
+    return [results[index] for index in range(len(tasks))]
+
+
+def _print_failures(rows: Sequence[Row], console: Console) -> None:
+    for row in rows:
+        if row.verdict != HOLDS:
+            console.print(f"{row.verdict}: {row.part}, {row.what}: {row.detail}")
 
 
 def _failed_task(task: Task, error: NoResultError) -> Checked:

@@ -1,6 +1,6 @@
 """The parts of ``rallypoint check`` that start no job: the proofs, the model, and TLC.
 
-Most of them run in processes of their own, so this module must not import torch, which takes seconds.
+``rallypoint review`` uses them, too, so this module must not import torch, which takes seconds.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.tlc import state_graphs
 
 LARGEST_GRAPH = 50_000  # For a graph with more states, only the counts and the depth are compared.
+MAX_GROWTH = 4  # A bug can make a state space infinite, so a search ends at this multiple of its known size.
 
 
 def check_proof(name: str) -> Checked:
@@ -52,7 +53,7 @@ def check_model(configs: Sequence[Config]) -> Checked:
     checked = Checked([])
     for config in configs:
         with checking(_subject(config), "model", _claim(config)) as row:
-            found = spaces.explore(config)
+            found = spaces.explore(config, max_states=config.counts.states and MAX_GROWTH * config.counts.states)
             checked.seen.spaces.append(found)
             row.size, row.detail = f"{found.states:,} states, {found.edges:,} edges", "; ".join(found.surprises())
         checked.rows.append(row)

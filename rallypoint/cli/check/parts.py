@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import importlib.util
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from functools import partial
 
 from rallypoint.cli.check.contracts import check_all_contracts
@@ -24,7 +25,7 @@ from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.live.processes import network
 from rallypoint.model.verdicts import NOT_CHECKED
-from rallypoint.spec.protocols import JOB
+from rallypoint.spec.protocols import JOB, MODELLED, of_module
 from rallypoint.testing.handlers.machine import MACHINES
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.tla.tools.manifest import Config, load_manifest
@@ -43,9 +44,22 @@ class Options:
     devices: Devices
 
 
+class Priority(IntEnum):
+    """Tasks start in this order.
+
+    The etcd rendezvous comes first, because the project is its reference. Short tasks come last, so that no processor
+    is idle for long at the end.
+    """
+
+    ETCD_SPECIFICATION = auto()
+    STATE_MACHINE = auto()
+    LONG = auto()
+    SHORT = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A piece of a part that runs in a process of its own, beside the other tasks."""
+    """A piece of a part. It runs in a process of its own, and its verdict is printed as soon as it ends."""
 
     name: str
     run: Callable[[], Checked]
@@ -54,14 +68,9 @@ class Task:
     """The kind of the row that stands in for its results if its process dies."""
     subject: str = ""
     """The protocol that it is about, or "" if there are several."""
-    mostly_waits: bool = False
-    """It needs no processor of its own."""
-    is_short: bool = False
-    """It starts after the others, so that no processor is idle for long at the end."""
-    needs_torch: bool = False
-    """It runs in a fork of the command's process, which has imported torch already."""
-    in_main_process: bool = False
-    """Its results cannot be pickled, so it runs in the command's process, beside the first tasks."""
+    priority: Priority = Priority.SHORT
+    is_forked: bool = True
+    """A fork of the command's process saves the imports. Otherwise the task gets a new interpreter, without torch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,21 +100,22 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
         else:
             backends.append(name)
     run = partial(check_live, backends, options.examples, whole_jobs, options.seed, options.devices)
-    yield Task("live jobs", run, "live", mostly_waits=True, needs_torch=True)
+    yield Task("live jobs", run, "live", priority=Priority.LONG)
 
 
 def _plan_stateful(options: Options) -> Iterator[Task]:
     for name in MACHINES:
         run = partial(check_machine, name, max(2, options.examples // 5), options.seed, options.devices)
-        yield Task(f"state machine on {name}", run, "live", mostly_waits=True, needs_torch=True)
+        yield Task(f"state machine on real etcd, {name}", run, "live", priority=Priority.STATE_MACHINE)
 
 
 def _plan_simulation(options: Options) -> Iterator[Task]:
     for backends_of_task in (("rallypoint-c10d", "rallypoint-etcd-v2"), ("rallypoint-etcd3", "rallypoint-etcd")):
         run = partial(check_simulation, backends_of_task, options.examples, options.seed)
         name = f"simulated jobs on {' and '.join(backends_of_task)}"
-        yield Task(name, run, "simulation", JOB.title, needs_torch=True)
-    yield Task("contracts", partial(check_all_contracts, options.examples, options.seed), "simulation", JOB.title)
+        yield Task(name, run, "simulation", JOB.title, Priority.LONG)
+    contracts = partial(check_all_contracts, options.examples, options.seed)
+    yield Task("contracts", contracts, "simulation", JOB.title, is_forked=False)
 
 
 def is_left_to_model(config: Config) -> bool:
@@ -113,9 +123,18 @@ def is_left_to_model(config: Config) -> bool:
     return config.expected.verdict == "violated" and not spaces.left_to_tlc(config)
 
 
+def _plan_for_each_protocol(
+    name: str, check: Callable[[Sequence[Config]], Checked], kind: str, configs: Sequence[Config]
+) -> Iterator[Task]:
+    for protocol in MODELLED:
+        if own := [config for config in configs if of_module(config.module) == protocol]:
+            priority = Priority.ETCD_SPECIFICATION if protocol.name == "etcd" else Priority.SHORT
+            yield Task(f"{name}, {protocol.title}", partial(check, own), kind, protocol.title, priority)
+
+
 def _plan_tlc(options: Options) -> Iterator[Task]:
-    quick = [config for config in load_manifest() if config.time == "quick"]
-    yield Task("TLC", partial(check_tla, [config for config in quick if not is_left_to_model(config)]), "TLC")
+    configs = [config for config in load_manifest() if config.time == "quick" and not is_left_to_model(config)]
+    yield from _plan_for_each_protocol("TLC with the model's graph", check_tla, "TLC", configs)
 
 
 def _plan_proofs(options: Options) -> Iterator[Task | Row]:
@@ -128,14 +147,15 @@ def _plan_proofs(options: Options) -> Iterator[Task | Row]:
         yield not_checked("proof", "the proofs", str(error))
         return
     for name, module in PROOFS.items():
-        yield Task(f"proof of {module}", partial(prove_unless_unchanged, name), "proof", is_short=name in SHORT_PROOFS)
+        priority = Priority.SHORT if name in SHORT_PROOFS else Priority.LONG
+        yield Task(f"proof of {module}", partial(prove_unless_unchanged, name), "proof", priority=priority)
 
 
 def _plan_torchrun(options: Options) -> Iterator[Task | Row]:
     no_network = network.why_unavailable()
     if no_network:
         yield not_checked("torchrun", "a job on rallypoint-c10d", no_network, subject_of_backend("rallypoint-c10d"))
-    yield Task("torchrun", partial(check_torchrun, options.devices, no_network), "torchrun", needs_torch=True)
+    yield Task("torchrun", partial(check_torchrun, options.devices, no_network), "torchrun", priority=Priority.LONG)
 
 
 def _plan_model(options: Options) -> Iterator[Task]:
@@ -146,7 +166,10 @@ def _plan_model(options: Options) -> Iterator[Task]:
     for config in sorted(violated, key=lambda config: config.expected.steps or math.inf):
         if (config.module, config.expected.property) not in {(it.module, it.expected.property) for it in configs}:
             configs.append(config)
-    yield Task("model", partial(check_model, configs), "model", in_main_process=True)
+    holding = [config for config in configs if config.expected.verdict != "violated"]
+    yield from _plan_for_each_protocol("model", check_model, "model", holding)
+    if others := [config for config in configs if config not in holding]:
+        yield Task("searches that must find a violation", partial(check_model, others), "model")
 
 
 def _find_tlc() -> dict[str, str]:
@@ -170,4 +193,3 @@ PARTS = {
     "torchrun": Part(_plan_torchrun, _find_etcd),
     "proof": Part(_plan_proofs, _find_tlc),
 }
-"""Their tasks start in this order, but for the short ones. Those that are long or that also wait come first."""

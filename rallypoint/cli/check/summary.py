@@ -25,6 +25,12 @@ def headline(rows: Sequence[Row]) -> str:
     return ", ".join([f"{counts[HOLDS]} of {len(rows)} hold", *others])
 
 
+def verdict_line(name: str, rows: Sequence[Row]) -> Text:
+    """Give the worst verdict of these checks and how many have it, as in "holds: torchrun (4 of 4)"."""
+    verdict, count = _worst([row.verdict for row in rows])
+    return Text.assemble(coloured(verdict), f": {name} ({count})")
+
+
 def summary_cells(rows: Sequence[Row]) -> dict[str, list[tuple[str, str]]]:
     """For each subject and column, return the worst verdict and how many checks have it. Both are "" without checks."""
     return {

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from rallypoint.cli.check.formal import check_proof
+from rallypoint.cli.check.formal import MAX_GROWTH, check_proof
 from rallypoint.cli.check.rows import Row, checking
 from rallypoint.cli.review.execution import Execution
 from rallypoint.cli.review.impact import Impact, evaluates, has_same_size
@@ -28,7 +28,6 @@ from rallypoint.tla.tools.tlc import state_graphs
 MAX_TINY_STATES = 500  # Searches of this size together take about as long as a start of pytest.
 MAX_SEARCHED_STATES = 5_000
 MAX_GRAPH_STATES = 20_000
-MAX_GROWTH = 4  # A bug can make a state space infinite, so a search ends at this multiple of its known size.
 MAX_CUT_OFF_SEARCHES = 3
 MAX_CONFIGS_PER_REASON = 3
 TLC_START_STATES = 1_500  # A start of TLC takes as long as comparing a graph of about this size.

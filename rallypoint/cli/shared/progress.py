@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 FIRST_REPORT_S = 10.0
 REPORT_INTERVAL_S = 20.0
+COLUMNS_IN_A_PIPE = 80
 STOP_TIMEOUT_S = 1.0
 """The reporting thread can be blocked by a pipe that nobody reads."""
 
@@ -46,9 +47,9 @@ def report_progress(command: str) -> Iterator[None]:
             pause_s = REPORT_INTERVAL_S
             current = [_Activity("still running", has_spinner=False), *_activities][-1]
             if not current.has_spinner:
-                line = f"{command}, after {time.monotonic() - started:.0f} s: {printable(current.text)}\n"
+                line = f"{command}, after {time.monotonic() - started:.0f} s: {printable(current.text)}"
                 with suppress(OSError):  # sys.stderr has a lock, which a fork must not inherit while it is held.
-                    os.write(2, line.encode(errors="backslashreplace"))
+                    os.write(2, f"{_fit_terminal(line)}\n".encode(errors="backslashreplace"))
 
     reporter = threading.Thread(target=report, name="progress", daemon=True)
     reporter.start()
@@ -57,6 +58,11 @@ def report_progress(command: str) -> Iterator[None]:
     finally:
         is_over.set()
         reporter.join(STOP_TIMEOUT_S)
+
+
+def _fit_terminal(line: str) -> str:
+    columns = (os.isatty(2) and os.get_terminal_size(2).columns) or COLUMNS_IN_A_PIPE
+    return line if len(line) <= columns else f"{line[: columns - 3]}..."
 
 
 @contextmanager

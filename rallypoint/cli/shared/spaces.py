@@ -45,6 +45,10 @@ class Model:
         self.config, self.protocol = config, of_module(config.module)
         self.space = self.protocol.twin.model_config(config)
 
+    def __reduce__(self) -> tuple[type[Model], tuple[Config]]:
+        """Pickle only the configuration, from which the rest can be built again."""
+        return Model, (self.config,)
+
     def rows(self, run: Sequence[Any]) -> list[dict[str, Any]]:
         """Describe each step of a run as a row of a table."""
         return run_rows(self.space.rules, run, model_text(self.protocol))

@@ -87,12 +87,10 @@ def run_as_completed(
     shares: Iterable[Share],
     seconds: float,
     at_once: int,
-    meanwhile: Callable[[], object] = lambda: None,
     forked: Container[Share] = (),
 ) -> Generator[tuple[int, Result | NoResultError], None, None]:
     """Run each share in a process of its own for at most so many seconds, and yield its index with its result.
 
-    ``meanwhile`` is called once in this process, when the first shares have been started.
     The shares in ``forked`` run in forks, which saves them their imports, and all others in new interpreters.
     This call makes those forks at once, so the caller may start threads afterwards.
     """
@@ -114,7 +112,7 @@ def run_as_completed(
         return waiting[index]
 
     def collect_results() -> Generator[tuple[int, Result | NoResultError], None, None]:
-        pool = _run_pool(start, range(len(shares)), lambda ages_s: len(ages_s) < at_once, seconds, meanwhile)
+        pool = _run_pool(start, range(len(shares)), lambda ages_s: len(ages_s) < at_once, seconds)
         try:
             for index, result, child in pool:
                 yield index, _explain(result, child, shares[index], seconds)
@@ -161,7 +159,6 @@ def _run_pool(
     tasks: Sequence[Share],
     has_room: Callable[[Sequence[float]], bool],
     timeout_s: float = math.inf,
-    meanwhile: Callable[[], object] = lambda: None,
 ) -> Generator[tuple[int, Any, Child], None, None]:
     """Yield each task's index, result or ChildError, and child. ``has_room`` gets the ages of the running children."""
     left = deque(enumerate(tasks))
@@ -176,7 +173,6 @@ def _run_pool(
 
     try:
         start_more()
-        meanwhile()
         while running:
             wait([child.pipe for child in running], POLL_S)
             for child, (index, started_at) in list(running.items()):
