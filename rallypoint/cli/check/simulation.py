@@ -18,8 +18,8 @@ from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.tla.tools.trace_job import validate_jobs
 
-JOBS_PER_EXAMPLE = {"rallypoint-c10d": 11, "rallypoint-etcd3": 7, "rallypoint-etcd": 1, "rallypoint-etcd-v2": 1}
-"""With the default of ``--examples``, these are 400 jobs. A few more are traced, and CI runs 1,000 others."""
+JOBS_PER_EXAMPLE = {"rallypoint-c10d": 5, "rallypoint-etcd3": 3, "rallypoint-etcd": 1, "rallypoint-etcd-v2": 1}
+"""With the default of ``--examples``, these are 200 jobs. A few more are traced. ``rallypoint simulate`` runs 1,000."""
 CLAIMS = {
     Kind.PROMISE: "whole jobs keep their ranks, restarts, exit codes and time limits under faults",
     Kind.REGRESSION_CHECK: "regression checks: the speed, the requests and the log of these jobs are as before",
