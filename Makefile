@@ -10,9 +10,11 @@ BIN := $(VENV)/bin
 LOG := $(VENV)/setup.log
 RESULTS := $(VENV)/tests.xml
 # A run of all that CI runs, or more: what the requirements are reviewed by.
-WHOLE := $(if $(ARGS),,$(CI)$(SLOW))
+WHOLE := $(if $(ARGS)$(filter-out 1,$(SLOW)),,$(CI)$(SLOW))
 # Each process imports torch and collects all tests. The long tests wait more than the quick ones, and repay that.
-PROCESSES := $(if $(CI)$(SLOW)$(ARGS),6,4)
+# A part of the slow suite has few files, so its processes share the tests of a file.
+PARALLEL := $(if $(SLOW),-n 4 --dist worksteal,-n $(if $(CI)$(ARGS),6,4) --dist loadfile --no-loadscope-reorder)
+PYTEST := $(BIN)/python -m pytest $(PARALLEL)
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
 FRAMEWORKS := $(VENV)/frameworks/ready
@@ -31,11 +33,11 @@ unexport PYTHONPATH PYTHONHOME
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup environment check test lint matrix figures frameworks clean
+.PHONY: help setup environment check test lint matrix figures frameworks clean $(RESULTS) $(EXPLORED)
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
-	@echo 'make test    the quick tests   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=1 all'
+	@echo 'make test    the quick tests   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=PART a part of the slow suite, SLOW=1 all'
 	@echo 'make lint    ruff, and mypy --strict on the package'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
@@ -47,10 +49,19 @@ check: environment $(ARCHIVE)
 	@$(BIN)/rallypoint check $(ARGS)
 
 test: environment $(NPU) $(ARCHIVE) $(if $(CI)$(SLOW),frameworks)
-	@$(BIN)/python -m pytest -n $(PROCESSES) --dist loadfile --no-loadscope-reorder $(if $(WHOLE),--junitxml=$(RESULTS)) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
-	@$(if $(WHOLE),$(BIN)/rallypoint explore --json $(EXPLORED) >$(VENV)/explored.txt || { tail -n 3 $(VENV)/explored.txt; exit 1; }; \
-	    $(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
-	    status=$$?; grep -v '[│┃━─]' $(VENV)/review.txt; exit $$status)
+ifeq ($(WHOLE),)
+	@$(PYTEST) $(if $(ARGS),$(if $(SLOW),,-m "not slow") $(ARGS))
+else
+	@$(MAKE) --no-print-directory -j 2 $(RESULTS) $(EXPLORED)
+	@$(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
+	    status=$$?; grep -v '[│┃━─]' $(VENV)/review.txt; exit $$status
+endif
+
+# The searches use one processor, so they run beside the tests. Some tests call make, and must not inherit its flags.
+$(RESULTS):
+	@MAKEFLAGS= $(PYTEST) --junitxml=$@
+$(EXPLORED):
+	@$(BIN)/rallypoint explore --json $@ >$(VENV)/explored.txt 2>&1 || { tail -n 3 $(VENV)/explored.txt; exit 1; }
 
 # Apart, on the path of NPU workers only: with torch_npu there, every import of torch loads it.
 $(NPU): | environment

@@ -1,8 +1,7 @@
 """Which tests run when nobody says so, how many examples a property gets, and fixtures for a real etcd.
 
-Examples of a property: 40, 100 in CI, 2000 in the nightly profile (``--hypothesis-profile=nightly`` or
-RALLYPOINT_PROFILE=nightly). Only the nightly profile and ``--hypothesis-seed`` draw other ones. The nightly profile
-takes a new seed each time, and prints it.
+The seeds of the quick run and of CI are fixed. The slow suite and the nightly profile (``--hypothesis-profile=nightly``
+or RALLYPOINT_PROFILE=nightly) take a new seed each time, and print it.
 """
 
 from __future__ import annotations
@@ -29,6 +28,8 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.internal.conjecture import providers
 from hypothesis.statistics import collector, describe_statistics
 from parallel_runs import DurationRecorder, FailurePrinter, sort_longest_first
+from samples import IS_SLOW_SUITE, mark_repeated_scenarios
+from slow_parts import PARTS, part_of
 
 os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
@@ -50,7 +51,9 @@ inspect.modulesbyfile["<string>"] = "__main__"
 pytest.register_assert_rewrite(*(f"{name}_contracts" for name in ("document", "etcd", "etcd3", "dynamic")))
 
 IN_CI = bool(os.environ.get("CI"))
-TOO_LONG = () if os.environ.get("SLOW") else ("slow",) if IN_CI else ("slow", "ci")
+SLOW = os.environ.get("SLOW", "")
+"""The name of a part of the slow suite, or 1 for all parts."""
+TOO_LONG = () if IS_SLOW_SUITE else ("slow",) if IN_CI else ("slow", "ci")
 """Markers of tests that run only when a folder, a file or a marker is named on the command line."""
 WHOLLY_CI = re.compile(r"^pytestmark = \[?pytest\.mark\.ci\b", re.MULTILINE)
 LISTED_RULES = re.compile(r"sampled_from\(\[Rule\(.*")
@@ -62,10 +65,10 @@ RUN = "quick" if "ci" in TOO_LONG else "ci" if TOO_LONG else "slow"
 # on the tests that the same process has run before. And each process would spend seconds on parsing those modules.
 providers._get_local_constants = providers.Constants
 
-if RUN == "quick":
+if not IS_SLOW_SUITE:
     economize_etcd()
 
-for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
+for profile, examples in {"default": 20, "ci": 30, "slow": 100, "nightly": 2000}.items():
     settings.register_profile(
         profile,
         max_examples=examples,
@@ -76,7 +79,7 @@ for profile, examples in {"default": 40, "ci": 100, "nightly": 2000}.items():
         print_blob=True,
         suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much],
     )
-settings.load_profile(os.environ.get("RALLYPOINT_PROFILE") or ("ci" if IN_CI else "default"))
+settings.load_profile(os.environ.get("RALLYPOINT_PROFILE") or ("default" if RUN == "quick" else RUN))
 
 
 def positive(text: str) -> int:
@@ -96,20 +99,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--pytorch", action="store_true", help="test PyTorch's own EtcdRendezvousHandler, which fails")
 
 
+def print_seed(config: pytest.Config) -> None:
+    if (seed := config.option.hypothesis_seed) is not None and not hasattr(config, "workerinput"):
+        config.get_terminal_writer().line(f"to draw the same examples again: --hypothesis-seed={seed}")
+
+
 def pytest_sessionstart(session: pytest.Session) -> None:
     config = session.config
+    print_seed(config)  # A run that is killed prints no summary.
     if config.pluginmanager.has_plugin("dsession"):  # This process controls those of pytest-xdist.
         config.pluginmanager.register(FailurePrinter(config))
-        if config.option.store_durations:
+        if config.option.store_durations and not IS_SLOW_SUITE:
             config.pluginmanager.register(DurationRecorder(RUN))
 
 
 @pytest.hookimpl(tryfirst=True)  # before hypothesis reads its options
 def pytest_configure(config: pytest.Config) -> None:
+    if SLOW not in ("", "1", *PARTS):
+        raise pytest.UsageError(
+            f"SLOW={SLOW} is no part of the slow suite: name one of {', '.join(PARTS)}, or 1 for all"
+        )
     name = config.option.hypothesis_profile or settings.get_current_profile_name()
     if hasattr(config, "workerinput"):
         config.option.hypothesis_seed = config.workerinput["hypothesis_seed"]
-    elif name == "nightly" and config.option.hypothesis_seed is None:
+    elif (IS_SLOW_SUITE or name == "nightly") and config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = str(secrets.randbelow(10**9))
     if config.option.hypothesis_seed is not None:  # a profile that draws the same in every run would ignore it
         settings.register_profile(name, settings.get_profile(name), derandomize=False)
@@ -132,8 +145,12 @@ def has_named_tests(config: pytest.Config) -> bool:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The quick run does not import a file that is marked ``ci`` as a whole. Each process would have to."""
-    if RUN != "quick" or has_named_tests(config) or not collection_path.match("test_*.py"):
+    """Leave out the files of the other parts, and in the quick run those that are marked ``ci`` as a whole."""
+    if not collection_path.match("test_*.py"):
+        return None
+    if SLOW in PARTS and part_of(collection_path) != SLOW:
+        return True
+    if RUN != "quick" or has_named_tests(config):
         return None
     if not WHOLLY_CI.search(collection_path.read_text(encoding="utf-8")):
         return None
@@ -141,24 +158,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """``rallypoint-etcd-v2`` has the protocol of ``rallypoint-c10d`` and the store of ``rallypoint-etcd``.
-
-    So CI runs the agent's scenarios on those two. On this backend, it runs only those that reach code of its own.
-    """
-    parameters = getattr(item, "callspec", None)
-    has_own_code = item.path.name == "test_lost_etcd_data.py"
-    is_scenario = item.path.parent.name in ("simulation", "agent") and not has_own_code
-    if is_scenario and parameters and parameters.params.get("backend") == "rallypoint-etcd-v2":
-        item.add_marker(pytest.mark.slow)
-
-
-@pytest.hookimpl(trylast=True)  # after -k
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+    mark_repeated_scenarios(items)
+    yield  # -k and -m select here.
     if config.option.xmlpath:  # `rallypoint review` counts a result only for the sources that it was made from.
         for item in items:
             item.user_properties.append(("sources", tests_checksum()))
-    if hasattr(config, "workerinput"):
+    if hasattr(config, "workerinput") and not IS_SLOW_SUITE:
         sort_longest_first(items, RUN)
     if has_named_tests(config):
         return
@@ -180,8 +187,7 @@ def pytest_testnodedown(node: Any) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Report what was not checked or not run, whatever the verbosity."""
-    if (seed := terminalreporter.config.option.hypothesis_seed) is not None:
-        terminalreporter.write_line(f"to draw the same examples again: --hypothesis-seed={seed}")
+    print_seed(terminalreporter.config)
     ended = [report for outcome in ("passed", "failed") for report in terminalreporter.stats.get(outcome, [])]
     for devices in {dict(getattr(report, "user_properties", ())).get("devices") for report in ended} - {None}:
         terminalreporter.write_line(devices)
@@ -192,10 +198,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for unit, counts in left_out.items():
         if counts:
             folders = ", ".join(f"{folder} {count}" for folder, count in counts.most_common())
-            terminalreporter.write_line(f"left out: {counts.total()} {unit} that take longer ({folders})")
+            terminalreporter.write_line(f"left out: {counts.total()} {unit} ({folders})")
     if any(left_out.values()):
-        more = "" if IN_CI else "`make test CI=1` runs them but for the slow ones, "
-        terminalreporter.write_line(f"{more}`make test SLOW=1` runs all, `make test ARGS=FOLDER` those of a folder")
+        more = "" if IN_CI else "`make test CI=1` runs them but for repetitions, "
+        terminalreporter.write_line(f"{more}`make test SLOW=PART` runs all tests of a part: {', '.join(PARTS)}")
 
 
 @pytest.hookimpl(wrapper=True)

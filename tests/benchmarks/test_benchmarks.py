@@ -89,7 +89,7 @@ def test_wrong_ranks_are_not_timed() -> None:
     assert str(raised.value) == "wrong ranks"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "launcher"),
     [(training.kill_nodes, OUR_PRELOAD), pytest.param(training.hang_workers, OUR_HANG_TIMEOUT, marks=pytest.mark.slow)],

@@ -6,6 +6,8 @@ from base64 import b64decode
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from rallypoint.impl.dynamic.shared_state import SharedState
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
@@ -31,6 +33,7 @@ def count_changes(cluster):
     return SharedState(b64decode(keys[b"/torch.rendezvous.job"])).index
 
 
+@pytest.mark.ci
 def test_on_a_tcpstore_a_node_reads_the_membership_once_for_each_change():
     with training_job("rallypoint-c10d", NODES) as cluster:
         for kind in FAULTS.values():
@@ -39,6 +42,7 @@ def test_on_a_tcpstore_a_node_reads_the_membership_once_for_each_change():
             assert counts[-SPECIAL_NODES] <= count_changes(cluster) - before
 
 
+@pytest.mark.ci
 def test_on_etcd3_a_node_gets_the_frozen_and_the_final_members_and_nobody_writes_key_by_key():
     with training_job("rallypoint-etcd3", NODES) as cluster:
         for kind in FAULTS.values():

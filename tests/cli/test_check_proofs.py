@@ -42,7 +42,7 @@ def test_a_module_that_cannot_be_translated_fails_only_its_own_row(monkeypatch):
     assert "Job.tla, line 1" in row.detail
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["prove"], ["check", "--only", "proof"]], ids=" ".join)
 def test_a_z3_that_cannot_load_its_library_is_reported(arguments, tmp_path):
     (tmp_path / "z3.py").write_text("print('a page of advice')\nraise Exception('libz3.so not found.')\n")

@@ -322,7 +322,7 @@ def test_doctor_on_a_server_asks_for_what_jobs_need(shell: Shell, etcd_server: E
     assert found["endpoint"]["found"] == f"etcd {find_etcd().version} answers, and is healthy"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_doctor_recognizes_a_server_with_tls_and_one_that_hangs(
     shell: Shell, tls_etcd: EtcdServer, own_etcd: EtcdServer
 ) -> None:
@@ -345,7 +345,7 @@ def test_doctor_reports_an_unreachable_server_as_missing(shell: Shell, dead_port
     assert found["endpoint API"]["verdict"] == "not checked"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_doctor_says_which_apis_a_server_has(shell: Shell) -> None:
     for enable_v2, more, told in (
         (True, (), "v2 and v3: all backends work"),
@@ -380,7 +380,7 @@ def test_doctor_says_what_is_wrong_with_each_thing_that_the_user_named(shell: Sh
     assert found["python-etcd"]["verdict"] == "ok"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_doctor_reports_an_embedded_etcd_that_has_no_v2_api(shell: Shell) -> None:
     drop = 'for a; do shift; [ "$a" = --enable-v2 ] || set -- "$@" "$a"; done'
     named = script(shell.folder / "etcd", f'{drop}; exec "{find_etcd().path}" "$@"')

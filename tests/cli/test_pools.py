@@ -130,7 +130,9 @@ def simulating(folder):
             process.kill()
 
 
-@pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGTERM), (os.kill, signal.SIGINT)])
+@pytest.mark.parametrize(
+    ("send", "number"), [(os.killpg, signal.SIGTERM), pytest.param(os.kill, signal.SIGINT, marks=pytest.mark.slow)]
+)
 def test_simulate_ends_on_a_signal(send, number, tmp_path):
     with simulating(tmp_path) as (process, _):
         send(process.pid, number)

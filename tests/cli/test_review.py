@@ -130,7 +130,7 @@ def test_a_clause_whose_tests_did_not_run_is_a_gap(tmp_path: Path) -> None:
     assert "1 gaps" in shown
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_gate_passes_on_real_runs_of_todays_sources_only(tmp_path: Path) -> None:
     """This is the end of CI, for one clause."""
     tests, searches = tmp_path / "tests.xml", tmp_path / "explored.json"

@@ -20,8 +20,6 @@ from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
 from rallypoint.live.processes import namespaces
 
-QUICK, SLOW = 2, 6  # seconds
-
 
 @pytest.fixture(scope="module")
 def runner() -> Iterator[Runner]:
@@ -29,13 +27,8 @@ def runner() -> Iterator[Runner]:
         yield one
 
 
-def _marks(defect: Defect) -> list[pytest.MarkDecorator]:
-    return [pytest.mark.slow] if defect.seconds >= SLOW else [pytest.mark.ci] if defect.seconds >= QUICK else []
-
-
-@pytest.mark.parametrize(
-    "defect", [pytest.param(defect, id=defect.id, marks=_marks(defect)) for defect in DEFECTS.values()]
-)
+@pytest.mark.ci
+@pytest.mark.parametrize("defect", DEFECTS.values(), ids=list(DEFECTS))
 def test_our_class_passes_the_scenario(defect: Defect, runner: Runner) -> None:
     outcome = runner.run(defect.id, OURS, defect.bound)
     assert outcome.ok is not None, outcome.seen
@@ -118,7 +111,7 @@ def test_the_command_gives_the_verdicts_of_both_sides(tmp_path: Path, capsys: py
     assert (row["id"], row["upstream"]["verdict"], row["ours"]["verdict"]) == ("B-B", "violated", "holds")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_defect_that_pytorch_has_repaired_is_no_failure(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 from composed_jobs import DESCENDANTS, LOST_IN_A_STEP, REASONS, REMOTE_FAILURES, Case, cases, cases_with_group, run_case
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from samples import sized
 from scripts import needs_option
 
 from rallypoint.live.jobs.cluster import C10D
@@ -21,7 +22,7 @@ pytestmark = needs_option("--shutdown-timeout")
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/migration.md"
 JOBS_AT_ONCE = 8
-EXAMPLES_PER_CASE = 20  # For each reason to stop, CI's 100 examples become 5 cases.
+EXAMPLES_PER_CASE = sized(ci=40, slow=20)  # For each reason to stop, CI runs one case and the slow suite five.
 EXAMPLES_PER_GROUP = 50
 HARM = "has run the worker's handler"
 LEFT_BEHIND = "Descendants end with their round"
@@ -125,7 +126,7 @@ def test_our_agent_destroys_nothing_that_pytorchs_keeps():
 
 @pytest.mark.slow
 def test_the_search_finds_the_faults_of_ee20036(unpack_release):
-    found = find_differences(draw_cases(settings.get_profile("ci").max_examples), unpack_release("ee20036"))
+    found = find_differences(draw_cases(100, step=20), unpack_release("ee20036"))
     faults = {name_fault(case, text): (case, text) for case, text in found}
     faults.pop(None, None)
     for name, difference in faults.items():
@@ -159,7 +160,7 @@ def name_fault(case, text):
     return next((name for name, is_shown in signs.items() if is_shown), None)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", LISTED)
 def test_each_accepted_difference_is_real_and_in_the_guide(entry):
     case = LISTED[entry]

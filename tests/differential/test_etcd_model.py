@@ -224,7 +224,7 @@ def test_keys_expire_in_the_model_as_they_do_in_etcd(machine: type[EtcdMachine])
     assert OneEtcd.performed["expiry", "done"] >= max(1, few // 8)  # others end before one is due
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_wrong_model_is_noticed(machine: type[EtcdMachine], monkeypatch: pytest.MonkeyPatch) -> None:
     right = model.apply
 

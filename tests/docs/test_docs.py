@@ -217,7 +217,7 @@ def endpoint() -> Iterator[str]:
 
 
 LOOKS = ("status", "gc", "explore", "review")
-LONG = ["explore"]  # It takes a minute, and CI ends with it.
+LONG = ["explore"]  # It takes a minute, and CI runs it beside the tests.
 
 
 def looking() -> list[list[str]]:

@@ -108,6 +108,7 @@ def run_on_slurm():
     assert output.read_text().count("step 50:") == 1
 
 
+@pytest.mark.slow
 def test_two_steps_a_requeue_and_a_node_failure_on_slurm():
     require("ip", "unshare", "slurmctld", "slurmd", "munged")
     run_on_slurm()

@@ -362,8 +362,8 @@ def test_gloo_runs_collectives_on_the_store(make: Callable[[], Store]) -> None:
         assert list(pool.map(rank, range(2))) == [(3.0, 2), (3.0, 2)]
 
 
+@pytest.mark.ci
 @pytest.mark.covers("S-M")
-@pytest.mark.slow
 def test_init_process_group_works_with_the_store(etcd_server: EtcdServer, prefix: str) -> None:
     """init_process_group, new_group and monitored_barrier have global state, so each rank is a process."""
     program = f"""

@@ -64,7 +64,7 @@ def test_all_configurations_of_two_workers_of_ours_are_there() -> None:
     assert "crash-restart" not in walks.configurations(large=False)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_walks_of_the_ci_profile_hold() -> None:
     profile = walks.PROFILES["ci"]
     goal = profile.transitions, profile.kinds

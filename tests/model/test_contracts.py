@@ -13,12 +13,13 @@ from contract import Contract, Plant
 from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
 from running import run_contract
+from samples import sized
 
 from rallypoint.model.workers import hangs
 from rallypoint.testing.contracts import workers
 
-EXAMPLES_IN_CI = 150
-CROSSHAIR_BUDGET_S = 10.0  # This is processor time, for each model.
+MIN_EXAMPLES = sized(ci=0, slow=150)
+CROSSHAIR_BUDGET_S = sized(ci=2.0, slow=10.0)  # This is processor time, for each model.
 LEAST_TRIED = 5  # So many contracts of each model are tried, however slow the processor is.
 
 EVERY_CONTRACT = [pytest.param(it, id=f"{protocol} {it.name}") for protocol, some in CONTRACTS.items() for it in some]
@@ -38,8 +39,7 @@ needs_crosshair = pytest.mark.skipif(
 
 @pytest.mark.parametrize("contract", EVERY_CONTRACT)
 def test_the_contract_holds(contract: Contract) -> None:
-    least = EXAMPLES_IN_CI if settings.get_current_profile_name() == "ci" else 0
-    verdict = run_contract(contract, examples=max(least, settings().max_examples), shrink=True)
+    verdict = run_contract(contract, examples=max(MIN_EXAMPLES, settings().max_examples), shrink=True)
     if verdict.failure is not None:
         raise verdict.failure
     assert verdict.tried > 1

@@ -89,13 +89,8 @@ ALL = tuple(
 )
 
 
-def marks_of(config: manifest.Config) -> list[pytest.MarkDecorator]:
-    """CI ends with ``rallypoint explore``, which makes the same comparison for all but the long configurations."""
-    return [] if config.time == "long" and (config.counts.states or 0) <= 50_000 else [pytest.mark.slow]
-
-
 SPACES = tuple(
-    pytest.param(config, id=config.name, marks=marks_of(config))
+    pytest.param(config, id=config.name)
     for config in ALL
     if config.specification == "Spec" and (config.counts.states or 0) < 1_000_000
 )
@@ -106,8 +101,8 @@ def explored(config: system.Config, names: tuple[str, ...], stop_at_first: bool)
     return Explorer(config).explore({name: INVARIANTS[name] for name in names}, stop_at_first=stop_at_first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", SPACES)
-@pytest.mark.ci
 def test_the_explorer_gives_the_manifests_verdict_and_counts(config: manifest.Config) -> None:
     want, counts = config.expected, config.counts
     found = explored(twin.model_config(config), config.invariants, want.verdict == "violated")

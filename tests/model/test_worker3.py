@@ -84,16 +84,8 @@ def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) 
 ALL = tuple(config for config in manifest.load_manifest() if config.module in twin3.MODULES)
 
 
-def marks_of(config: manifest.Config) -> list[pytest.MarkDecorator]:
-    """CI ends with ``rallypoint explore``, which makes the same comparison for all but the long configurations."""
-    return [] if config.time == "long" and (config.counts.states or 0) <= 5_000 else [pytest.mark.slow]
-
-
-SPACES = tuple(pytest.param(config, id=config.name, marks=marks_of(config)) for config in ALL)
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("config", SPACES)
+@pytest.mark.slow
+@pytest.mark.parametrize("config", ALL, ids=lambda config: config.name)
 def test_the_model_has_the_manifests_verdict_and_counts(config: manifest.Config) -> None:
     assert spaces.explore(config).surprises() == []
 

@@ -105,7 +105,7 @@ FAULTS = {
     "stays away while the queues fill": Fault("time.sleep(900)", is_named=True, steps_ahead=10_000),
     "is killed": Fault("os.kill(os.getpid(), signal.SIGKILL)", is_named=True, conf=""),
 }
-IN_CI = ("raises", "exits slowly", "stays away", "stalls")
+IN_CI = ("raises", "stays away", "stalls")
 
 
 class NpuJob(ScriptJob):
@@ -192,7 +192,7 @@ def test_a_job_that_makes_progress_is_not_ended_as_hung(environment):
     assert "hangs are watched from now on" in job.log("A"), job.logs()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(600)
 def test_a_rank_that_waits_in_a_recv_is_not_named(environment):
     job = NpuJob(C10D, "2", "--max-restarts=0", conf=WATCHED)
@@ -220,7 +220,7 @@ def test_one_kill_with_preload_costs_one_restart(environment):
     assert len(job.said("trained", failures=1, is_warm=True)) == 2, job.logs()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(600)
 def test_without_the_wait_for_devices_one_kill_ends_the_job(environment, monkeypatch):
     monkeypatch.setattr(devices.Limits, "npu_recovery_s", 0)

@@ -13,7 +13,7 @@ from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 from rallypoint.npu.pool import LOCKS, VISIBLE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 SCRIPT = """
 import json, os, time
 from rallypoint.worker import rounds
@@ -51,6 +51,7 @@ def create_job(cann, monkeypatch, nodes, script):
     return job, lambda node: job.start(node, prepare=partial(os.environ.update, {VISIBLE: str("AB".index(node))}))
 
 
+@pytest.mark.slow
 @isolated(900)
 def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_warnings(cann, monkeypatch):
     warns = "from torch_npu.contrib import transfer_to_npu; import warnings; warnings.warn('a warning of the test')"

@@ -4,7 +4,6 @@ import re
 
 import pytest
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, with_bug
-from samples import slow_except
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.cli.check.stateful import check_machine
@@ -13,13 +12,14 @@ from rallypoint.testing.handlers.machine import MACHINES, EtcdMachine
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.parametrize("name", slow_except(MACHINES, "rallypoint-etcd"))
+@pytest.mark.parametrize("name", MACHINES)
 def test_the_machine_holds_with_npu_workers(cann, name):
     [row] = check_machine(name, 2, 0, find_devices("npu", cann.devices)).rows
     assert row.verdict == "holds", row.detail
     assert int(re.search(r"(\d+) hccl groups", row.size)[1]) >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bug", "invariant"), PLANTED_RANKS)
 def test_a_wrong_rank_or_world_size_is_found_with_npu_workers(cann, bug, invariant):
     found = find_failure(with_bug(EtcdMachine, bug), device="npu", environment=cann.environment)

@@ -29,7 +29,7 @@ print(early, torch.ones(1, device="npu").device)
 COUNT_IMPORTS = "\nwith open('imports', 'a') as file: file.write('.')"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(400)
 def test_warm_workers_train_on_hccl_and_a_hung_rank_is_named(cann):
     variables = {**cann.environment, "DEVICE": "npu", "TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}

@@ -27,7 +27,7 @@ HERE = Path(__file__).parent
 DEVICES = 4  # The fixture has so many.
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_members_all_gather_while_nodes_die_and_join(script: Script, etcd_server: EtcdServer) -> None:
     """Each all-gather returns the right ranks and world size, while nodes are killed and others join."""
     told = script("members.py", etcd_server.get_endpoint(), uuid.uuid4().hex)
@@ -63,7 +63,7 @@ def job(backend: str, cann: Cann, etcd_server: EtcdServer, *worker: str, **varia
         return run_job(*where, device="npu", environment=environment, timeout=TORCHRUN, worker=worker or WORKER)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_two_torchrun_agents_all_reduce_by_hccl(cann: Cann, etcd_server: EtcdServer, tmp_path: Path) -> None:
     assert job("rallypoint", cann, etcd_server, TMPDIR=str(tmp_path)) == ""
     assert list(tmp_path.iterdir()) == [], "something is left behind"

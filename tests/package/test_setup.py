@@ -154,7 +154,10 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("has_links", "by_sdist"), [(False, False), (False, True), (True, True)])
+@pytest.mark.parametrize(
+    ("has_links", "by_sdist"),
+    [(False, True), *(pytest.param(both, both, marks=pytest.mark.slow) for both in (False, True))],
+)
 def test_every_source_gives_the_same_wheel(
     wheel: zipfile.ZipFile, tmp_path: Path, has_links: bool, by_sdist: bool
 ) -> None:

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from samples import sized
 
 from rallypoint.cli.main import main
 from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated, simulate
@@ -15,11 +16,10 @@ from rallypoint.testing.simulation.loader import PACKAGE
     ("backend", "shape", "jobs"),
     [
         ("rallypoint-c10d", "simple", 10),
-        pytest.param("rallypoint-etcd3", "simple", 10, marks=pytest.mark.ci),
-        pytest.param("rallypoint-c10d", "simple", 130, marks=pytest.mark.ci),
-        pytest.param("rallypoint-c10d", "small", 30, marks=pytest.mark.ci),
-        pytest.param("rallypoint-etcd3", "simple", 30, marks=pytest.mark.ci),
-        pytest.param("rallypoint-etcd3", "small", 10, marks=pytest.mark.ci),
+        pytest.param("rallypoint-c10d", "simple", sized(ci=20, slow=130), marks=pytest.mark.ci),
+        pytest.param("rallypoint-c10d", "small", sized(ci=6, slow=30), marks=pytest.mark.ci),
+        pytest.param("rallypoint-etcd3", "simple", sized(ci=10, slow=30), marks=pytest.mark.ci),
+        pytest.param("rallypoint-etcd3", "small", sized(ci=4, slow=10), marks=pytest.mark.ci),
     ],
 )
 def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
@@ -33,9 +33,10 @@ def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_a_campaign_of_the_default_size_holds(tmp_path):
+def test_a_campaign_of_the_default_size_holds(tmp_path, pytestconfig):
+    seed = pytestconfig.option.hypothesis_seed or "1"
     folder, file = tmp_path / "schedules", tmp_path / "report.json"
-    code = main(["simulate", "--seed", "1", "--save", str(folder), "--json", str(file)])
+    code = main(["simulate", "--seed", seed, "--save", str(folder), "--json", str(file)])
     report = json.loads(file.read_text())
     assert (code, report["counts"]["jobs"], report["violations"]) == (0, 1000, {})
 

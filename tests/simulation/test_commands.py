@@ -387,6 +387,7 @@ def play_with_fault(backend, kind, fault, delay_s, seed):
             assert failure_counts(cluster) <= ({"0", "1"} if fault.kind is FaultKind.FAIL_WORKER else {"0"})
 
 
+@pytest.mark.ci
 @every_backend
 @pytest.mark.parametrize("kind", ["drain", "restart", "stop"])
 def test_a_command_survives_a_fault(backend, kind):

@@ -108,11 +108,12 @@ def test_a_plain_hang_is_noticed_within_its_timeout_and_one_second():
         assert "exceeds hang_timeout" in cluster.timeline()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "right", "wrong"),
     [
         ("model/workers/failures.py", " and not status.has_runtime_error", ""),
-        pytest.param("model/workers/status.py", "status.has_graphs or ", "", marks=pytest.mark.slow),
+        ("model/workers/status.py", "status.has_graphs or ", ""),
     ],
     ids=["a text accuses", "graphs are ignored"],
 )

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 import pytest
+from samples import slow_except
 from scripted_jobs import C10D, ETCD3
 
 from rallypoint.testing import Fault, FaultKind, JobSpec, NodeSpec, Settle, Start, Wait
@@ -60,7 +61,7 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.parametrize("name", slow_except(BUGS, next(iter(BUGS))))
 def test_a_planted_bug_breaks_a_job_that_holds_without_it(name):
     bug = BUGS[name]
     source = (PACKAGE / "impl" / bug.file).read_text()

@@ -1,6 +1,7 @@
 """A node is held up at each of its requests in turn, while the job goes on without it. It starts no stale workers."""
 
 import pytest
+from samples import sized
 from scripted_jobs import C10D, ETCD3, ETCD_V2, log_of, punctual_cluster, start
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -9,7 +10,7 @@ from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
 from rallypoint.testing.simulation import SimulatedCluster
 
 pytestmark = pytest.mark.ci
-REQUESTS = range(1, 64)
+REQUESTS = range(1, 64, sized(ci=6, slow=1))
 """A node sends fewer than these until its workers start."""
 
 

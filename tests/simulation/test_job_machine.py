@@ -29,10 +29,10 @@ class OneNode(Etcd3):
 
 
 TestOneNode = OneNode.TestCase
-TestOneNode.settings = settings(TestOneNode.settings, max_examples=10)
+TestOneNode.settings = settings(TestOneNode.settings, max_examples=max(1, settings().max_examples // 10))
 TestC10d = C10d.TestCase
 TestEtcd3 = Etcd3.TestCase
 TestEtcd = Etcd.TestCase
-TestEtcdV2 = EtcdV2.TestCase
+TestEtcdV2 = pytest.mark.slow(EtcdV2.TestCase)
 # Agents poll etcd's v2 API, so that a job on it takes five times as long.
 TestEtcd.settings = TestEtcdV2.settings = settings(TestEtcd.settings, max_examples=max(1, settings().max_examples // 5))

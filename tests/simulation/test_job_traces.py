@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from samples import sized
 from scripted_jobs import ETCD3, punctual_cluster, start
 from whole_jobs import Job
 
@@ -37,9 +38,10 @@ def validate_random_jobs(backends, jobs, program=None):
 
 @pytest.mark.ci
 def test_random_jobs_follow_the_specification():
-    validation = validate_random_jobs(BACKENDS, 8)
+    jobs = sized(ci=2, slow=8)
+    validation = validate_random_jobs(BACKENDS, jobs)
     assert (validation.verdict, validation.problems) == ("holds", ())
-    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start", "step")) > 30, (
+    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start", "step")) > 30 * jobs / 8, (
         validation.size
     )
 
@@ -64,7 +66,7 @@ def test_the_steps_of_an_earlier_machine_count_until_it_decides_otherwise():
     assert 0 < earlier.checked["step"] < today.checked["step"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_job_with_a_node_unit_is_validated_with_that_unit():
     with punctual_cluster(JobSpec(ETCD3, 2, 4, conf={"node_unit": "2", "last_call_timeout": "1"})) as cluster:
         texts = cluster.record_traces()
@@ -89,7 +91,7 @@ def trace_a_host_that_keeps_being_killed():
         return [parse_trace(node, bytes(text)) for node, text in texts.items()]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_plan_that_charges_a_lost_host_is_validated_as_it_is_written():
     job = trace_a_host_that_keeps_being_killed()
     events = [event for trace in job for _, event in trace.events]

@@ -1,7 +1,7 @@
 """The next round waits for every member that lives and acts, and for nobody else."""
 
 import pytest
-from samples import slow_except
+from samples import sized, slow_except
 from scripted_jobs import (
     C10D,
     ETCD3,
@@ -292,7 +292,7 @@ def test_a_round_that_breaks_while_it_starts_keeps_its_places_for_its_members(mi
 @pytest.mark.parametrize("last_call", ["1", "30"])
 def test_a_newcomer_that_is_paused_while_it_becomes_a_standby_stops_no_workers(backend, last_call):
     conf = {"last_call_timeout": last_call, "node_unit": "2", "outage_timeout": "15"}
-    for request in range(1, 20, 3):
+    for request in range(1, 20, sized(ci=9, slow=3)):
         with SimulatedCluster(JobSpec(backend, 2, 4, conf=conf)) as cluster:
             start(cluster, "AB")
             cluster.inject(Fault(FaultKind.PAUSE, "S", 50, at_request=request, within="_wait_for_change"))

@@ -53,7 +53,7 @@ def test_a_stored_scenario_is_what_the_machine_does(name):
     assert scenarios.play(scenarios.SCENARIOS[name]) == (scenarios.FOLDER / f"{name}.txt").read_text()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_one_wrong_takeover_rule_fails_the_explorer_the_comparison_with_tlc_and_the_simulation(tmp_path):
     package = shutil.copytree(PACKAGE, tmp_path / "rallypoint")
     plant(package, "doubting.py", "phase.since > takeover_s", "phase.since > takeover_s / 2")
@@ -70,7 +70,7 @@ def test_one_wrong_takeover_rule_fails_the_explorer_the_comparison_with_tlc_and_
     assert simulate(schedule, Program(package)).invariant == "OneRoundAtATime"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_tlc_rejects_the_steps_of_a_wrong_machine_although_their_replay_agrees(tmp_path):
     package = shutil.copytree(PACKAGE, tmp_path / "rallypoint")
     plant(package, "joining.py", "if record.doubt and", "if not record and")

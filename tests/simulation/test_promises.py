@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from planted_bugs import BUGS
+from samples import slow_except
 from scripted_jobs import C10D, ETCD, ETCD3
 
 from rallypoint.cli.check.simulation import check_floors, report_jobs
@@ -73,6 +74,7 @@ def test_check_does_not_report_a_regression_as_a_broken_promise():
     assert regression_checks.detail.startswith("NobodySpins: ")
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("jobs_seem_costly")
 def test_simulate_gives_a_verdict_for_each_kind_and_fails_for_either(tmp_path, capsys):
     options = ["--jobs=1", "--seed=7", f"--backend={ETCD3}", f"--save={tmp_path}", f"--json={tmp_path / 'report'}"]
@@ -113,7 +115,7 @@ def test_the_requests_of_a_job_that_fails_on_etcd_are_accepted():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.parametrize("name", slow_except(BUGS, next(iter(BUGS))))
 def test_a_planted_bug_breaks_its_invariant(name):
     file, old, new = BUGS[name]
     source = (PACKAGE / file).read_text()

@@ -36,6 +36,7 @@ def test_the_coverage_has_what_a_job_has_reached_and_what_it_has_missed():
     assert search.draw_follow_up() is None
 
 
+@pytest.mark.slow
 def test_follow_ups_bring_a_signal_into_phases_that_last_for_milliseconds():
     search = Search(installed_program(), "", [FaultKind.TERMINATE])
     play(search, RESTART)

@@ -7,6 +7,7 @@ from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.simulation.network import Server
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("node", "ABC")
 @pytest.mark.parametrize("delay_s", [2, 4])
 def test_a_node_behind_a_slow_link_keeps_its_place(node, delay_s, monkeypatch):

@@ -132,6 +132,7 @@ def test_a_node_gives_its_place_to_a_standby_although_the_store_is_too_slow_for_
         assert cluster.wait_until(cluster.training_nodes, 230), cluster.timeline()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_a_short_outage_of_a_member_does_not_put_off_its_next_heartbeat(seed):
     with SimulatedCluster(JobSpec(ETCD_V2, 2, 2, seed=seed)) as cluster:

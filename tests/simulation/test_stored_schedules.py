@@ -18,7 +18,7 @@ def test_a_rare_job_keeps_all_invariants(file):
     assert simulate(load_schedule(file.read_text())) is None
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("file", KNOWN_VIOLATIONS, ids=lambda file: file.stem)
 def test_a_known_violation_still_fails(file):
     """Any change of the code shifts a job's timing, so that another seed may be needed."""

@@ -15,6 +15,7 @@ from hypothesis.database import InMemoryExampleDatabase
 from hypothesis.stateful import run_state_machine_as_test
 from hypothesis.statistics import collector, note_statistics
 from real_settings import real_settings
+from samples import sized
 
 from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.live.traces.record import LEASE, MEET, History, Met, Record
@@ -73,7 +74,7 @@ def run_machine(target: HandlerTarget, chosen: settings) -> Result:
 @pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in PROTOCOLS])
 @pytest.mark.timeout(0)
 def test_random_jobs_hold(backend: str) -> None:
-    chosen = real_settings(examples=6, steps=20)  # `rallypoint check` runs 20 more.
+    chosen = real_settings(examples=sized(ci=3, slow=6), steps=20)  # `rallypoint check` runs 20 more.
     result = run_machine(HandlerTarget(backend), chosen)
     print(result.size)
     assert outcome(result) == HOLDS

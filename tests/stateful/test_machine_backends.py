@@ -52,7 +52,7 @@ PLANTED = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", slow_except([ETCD3, C10D, ETCD_V2], ETCD3))
 def test_planted_bugs_are_found(backend):
     found = outcomes({bug: schedule((2, 2), steps, backend=backend, fault=bug) for bug, (_, steps) in PLANTED.items()})

@@ -42,10 +42,12 @@ def test_a_wrong_rank_or_world_size_is_found(backend, bug, invariant):
     assert invariant_that_failed(find_failure(with_bug(MACHINES[backend], bug))) == invariant
 
 
+@pytest.mark.slow
 def test_ranks_that_are_unique_but_not_those_of_the_model_are_found():
     assert invariant_that_failed(find_failure(with_bug(EtcdMachine, "ranks_rotated"))) == "live_code_follows_model"
 
 
+@pytest.mark.slow
 def test_a_node_that_only_pretends_to_leave_is_found():
     state = with_bug(Etcd3Machine, "never_left")()
     first, _ = state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round")
@@ -54,6 +56,7 @@ def test_a_node_that_only_pretends_to_leave_is_found():
         state.teardown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [EtcdMachine, pytest.param(CreateBackendMachine, marks=pytest.mark.slow)])
 def test_a_compare_and_set_without_its_comparison_is_found(machine):
     """The examples of the default run suffice. Which invariant objects first depends on who overwrites whom."""

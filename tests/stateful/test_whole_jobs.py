@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
 from real_settings import KILLED_NODE, real_settings
+from samples import sized
 from worker_events import RESTARTS, find_violations
 
 from rallypoint.cli.main import main
@@ -19,7 +20,7 @@ from rallypoint.testing.run import replay
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_random_jobs_hold(backend):
     machine = type("RealJobs", (JobMachine,), {"backend": backend, "real": True})
-    run_state_machine_as_test(machine, settings=real_settings(examples=3, steps=5))
+    run_state_machine_as_test(machine, settings=real_settings(examples=sized(ci=2, slow=3), steps=5))
 
 
 @pytest.mark.ci

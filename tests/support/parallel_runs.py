@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 DURATIONS_FILE = Path(__file__).parents[1] / "durations.json"
-"""The seconds of each file, in the runs "quick", "ci" and "slow". Only their order matters."""
-UNKNOWN_FILE_S = {"quick": 10, "ci": 200, "slow": 200}
+"""The seconds of each file, in the runs "quick" and "ci". Only their order matters."""
+UNKNOWN_FILE_S = {"quick": 10, "ci": 200}
 """A new file starts early, because it may be a long one."""
 
 

@@ -14,7 +14,7 @@ KILLED_NODE = Schedule(
 
 
 def real_settings(examples, steps):
-    """The two everyday profiles get only so many. Any other profile gets the number that it asks for."""
-    if settings.get_current_profile_name() in ("default", "ci"):
+    """The three everyday profiles get only so many. Any other profile gets the number that it asks for."""
+    if settings.get_current_profile_name() in ("default", "ci", "slow"):
         return settings(max_examples=examples, stateful_step_count=steps)
     return settings()

@@ -3,6 +3,7 @@
 import json
 import sys
 import textwrap
+from functools import cache
 
 import pytest
 from torch.distributed.run import get_args_parser
@@ -18,6 +19,7 @@ def wait_for(name):
     while not os.path.exists(name):
         time.sleep(0.02)
 """
+_parse = cache(json.loads)
 
 
 def needs_option(option):
@@ -41,7 +43,8 @@ class ScriptJob(Job):
         (self.path / name).write_text(text)
 
     def said(self, what, **details):
-        lines = map(json.loads, (self.path / "said").read_text().split("\n")[:-1])
+        key = json.dumps(what)  # Tests poll this, and the steps of a training fill thousands of lines.
+        lines = (_parse(line) for line in (self.path / "said").read_text().split("\n")[:-1] if key in line)
         wanted = {"what": what, **details}
         return sorted((line for line in lines if wanted.items() <= line.items()), key=lambda line: line["rank"])
 

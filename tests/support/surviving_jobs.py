@@ -39,9 +39,11 @@ def weights_of(model):
     return torch.cat([weight.detach().flatten() for weight in model.parameters()]).tolist()
 """
 SCRIPT = """
-import json, os, signal, sys, time
+import gc, json, os, signal, sys, time
+gc.disable()  # Collections would take a fifth of the time of these imports.
 from rallypoint.worker import rounds
 import torch, torch.distributed as dist
+gc.freeze(), gc.enable()
 from small_model import build, loss_of, weights_of
 
 NODE = os.environ["JOB_NODE"]

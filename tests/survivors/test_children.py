@@ -6,6 +6,7 @@ import resource
 import signal
 
 import pytest
+from samples import slow_except
 from surviving_jobs import SurvivingJob
 
 from rallypoint.impl.workers.first_round import FirstRound
@@ -114,8 +115,8 @@ def replace_second_node(job, **standby_options):
     job.hears("reads", node="C")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("method", START_METHODS)
+@pytest.mark.ci
+@pytest.mark.parametrize("method", slow_except(START_METHODS, "fork"))
 @isolated(400)
 def test_a_standby_keeps_its_model_and_its_idle_pool_which_gets_its_rank(method):
     job = with_second_node(method=method, before=KEEPS_POOL, place="pool.apply(read_place)")
@@ -133,7 +134,7 @@ def test_a_standby_whose_child_waits_for_its_rank_finishes_that_work_and_starts_
     assert list_places(job, "C") == [[1, 2]]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_that_cannot_write_the_round_for_its_children_starts_anew_without_a_failure():
     job = with_second_node(method="fork", before=SERVES_AND_ASKS, place="shard")

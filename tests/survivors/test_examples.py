@@ -12,7 +12,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from rallypoint.checkpoints import newest_checkpoint, step_of
 from rallypoint.live.processes.network import isolated
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[2] / "examples"
 STEPS = 70
 OBSERVER = """
@@ -49,7 +49,10 @@ def final_weights(job):
     return torch.load(checkpoint / "state.pt")["model"]
 
 
-@pytest.mark.parametrize(("example", "repeated"), [("train_survivors.py", 0), ("train_survivors_fsdp2.py", 5 + 10)])
+@pytest.mark.parametrize(
+    ("example", "repeated"),
+    [("train_survivors.py", 0), pytest.param("train_survivors_fsdp2.py", 5 + 10, marks=pytest.mark.slow)],
+)
 @isolated(600)
 def test_an_example_survives_two_kills_with_the_same_weights(example, repeated):
     """The second survivor has trained with both ranks."""
@@ -72,6 +75,7 @@ def test_an_example_survives_two_kills_with_the_same_weights(example, repeated):
     assert len(steps) <= STEPS + repeated
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_the_script_of_the_guide_runs():
     guide = (EXAMPLES.parent / "docs/guides/survivors.md").read_text()

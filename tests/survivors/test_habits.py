@@ -5,13 +5,14 @@ import sys
 import textwrap
 
 import pytest
+from samples import slow_except
 from surviving_jobs import SurvivingJob
 
 from rallypoint.impl.rounds.member import UNFINISHED
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 TWO_WORKERS = "--nproc-per-node=2"
 HEAD = """
 import datetime, json, os, signal, time
@@ -37,7 +38,7 @@ def create_job(script, nodes, *options, backend=C10D, conf=""):
     return job
 
 
-@pytest.mark.parametrize("conf", ["", "hook=off"])
+@pytest.mark.parametrize("conf", slow_except(["", "hook=off"], ""))
 @isolated(400)
 def test_a_standby_that_looks_for_its_rank_before_rounds_gets_it(conf):
     script = """
@@ -57,6 +58,7 @@ def test_a_standby_that_looks_for_its_rank_before_rounds_gets_it(conf):
     assert {line["rank"] for line in job.said("rank", node="B")} == {0}
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_the_timeout_of_the_process_group_limits_neither_a_build_nor_the_saving_of_the_result():
     script = """
@@ -73,6 +75,7 @@ def test_the_timeout_of_the_process_group_limits_neither_a_build_nor_the_saving_
     job.ends(A=0)
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_the_hand_over_does_not_end_the_start_up_for_hang_timeout():
     script = """
@@ -86,6 +89,7 @@ def test_the_hand_over_does_not_end_the_start_up_for_hang_timeout():
     job.ends(A=0)
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_hang_timeout_watches_a_script_that_numbers_its_steps_itself_but_not_the_load_of_its_checkpoint():
     script = """
@@ -156,6 +160,7 @@ def test_a_script_without_a_state_gets_the_signal_on_which_it_saves():
     assert job.said("saved", node="A")
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_a_worker_that_raises_the_error_of_an_earlier_round_again_is_replaced():
     """That is what the future of an asynchronous save does, if the script keeps it."""
@@ -174,6 +179,7 @@ def test_a_worker_that_raises_the_error_of_an_earlier_round_again_is_replaced():
     job.ends(A=0)
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_a_worker_that_a_wrapper_has_started_is_not_kept():
     """The wrapper would still have the variables of the first round."""

@@ -4,6 +4,7 @@ import os
 import signal
 
 import pytest
+from samples import slow_except
 from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive, undisturbed_weights
 
 from rallypoint.live.jobs.cluster import C10D
@@ -42,7 +43,7 @@ def with_standby(before, *options):
     return job
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_does_not_save_on_a_signal_and_is_replaced():
     job = with_standby(SAVES_ON_SIGNAL)
@@ -60,7 +61,7 @@ def test_a_kept_worker_does_not_save_on_a_signal_between_two_rounds():
     assert not job.said("saved")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_the_handlers_of_a_kept_worker_and_of_a_standby_work_in_their_round():
     job = with_standby(SAVES_ON_SIGNAL, "--shutdown-timeout=20")
@@ -71,7 +72,7 @@ def test_the_handlers_of_a_kept_worker_and_of_a_standby_work_in_their_round():
     assert {line["node"] for line in job.said("saved")} == {"A", "C"}
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_does_not_save_on_a_signal_during_the_hand_over():
     job = with_standby(SAVES_ON_SIGNAL)
@@ -82,7 +83,7 @@ def test_a_standby_does_not_save_on_a_signal_during_the_hand_over():
     job.finishes("AC")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_whose_hand_over_fails_reports_its_error_and_does_not_save():
     job = with_standby(SAVES_AT_EXIT)
@@ -104,7 +105,7 @@ def test_a_standby_does_not_save_when_the_job_fails_during_its_hand_over():
     assert not job.said("saved", node="C")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_request_to_save_during_the_hand_over_is_served_with_the_jobs_state():
     job = with_standby(SAVES_ON_REQUEST, "--max-restarts=0")
@@ -128,7 +129,7 @@ def test_a_request_to_save_lapses_if_it_reaches_a_waiting_standby():
     assert (job.said("saved"), job.processes("C")) == ([], 1)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
     job = with_kept_worker(SAVES_ON_REQUEST)
@@ -150,9 +151,9 @@ if "RANK" not in list(os.environ):
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("ending", [RAISE, "sys.exit(0)"], ids=["error", "exit"])
-@pytest.mark.parametrize("has_round", [False, True], ids=["without a round", "in its round"])
+@pytest.mark.ci
+@pytest.mark.parametrize("ending", slow_except([RAISE, "sys.exit(0)"], "sys.exit(0)"), ids=["error", "exit"])
+@pytest.mark.parametrize("has_round", slow_except([False, True], False), ids=["without a round", "in its round"])
 @isolated(400)
 def test_a_standby_that_ends_before_rounds_does_not_save_and_starts_anew_without_a_failure(has_round, ending):
     job = with_standby(ENDS_IN_ADVANCE.replace("ENDING", ending))
@@ -193,7 +194,7 @@ if not (second := os.fork()):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_the_forks_of_a_standby_run_its_handlers_only_once_it_has_the_state():
     job = with_standby(FORKS_TWICE)
@@ -279,7 +280,7 @@ def test_a_thread_that_asks_for_the_rank_does_not_cost_a_standby_its_model():
     assert (int(line["it"]), job.processes("C")) == (line["rank"], 1)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_former_standby_that_leaves_the_loop_after_a_broken_round_fails_and_does_not_save():
     job = SurvivingJob(ETCD, "2", before=SAVES_AT_EXIT)

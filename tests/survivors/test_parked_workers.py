@@ -8,6 +8,7 @@ from functools import partial
 from unittest.mock import patch
 
 import pytest
+from samples import sized, slow_except
 from surviving_jobs import RAISE, SurvivingJob, is_alive
 
 from rallypoint.cli.main import main
@@ -15,7 +16,7 @@ from rallypoint.impl.rounds.member import UNFINISHED
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 BOTH_IN_FIRST_ROUND = "last_call_timeout=60"
 LOSE_PEER = "raise RuntimeError('gloo: Connection closed by peer')"
 
@@ -73,7 +74,7 @@ say("helps", helper=subprocess.Popen(["sleep", "1000"], start_new_session=True).
 """
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("number", slow_except([signal.SIGKILL, signal.SIGTERM], signal.SIGTERM))
 @isolated(400)
 def test_a_parked_worker_outlasts_its_lifetime_but_not_its_agent_and_saves_nothing(number):
     job = started("2", "AB", "--shutdown-timeout=3", conf="outage_timeout=4", before=SAVES_AT_EXIT)
@@ -112,6 +113,7 @@ def test_an_ordered_restart_runs_changed_code_also_on_a_standby():
     assert all("the code has changed" in job.log(node) for node in "AB")
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_a_node_without_the_option_gets_the_state_from_one_that_has_it():
     job = SurvivingJob(C10D, "2")
@@ -123,7 +125,8 @@ def test_a_node_without_the_option_gets_the_state_from_one_that_has_it():
     job.finishes("AB")
 
 
-CHURN = """
+ROUNDS = sized(ci=20, slow=100)
+CHURN = f"""
 import json, os
 from rallypoint.worker import rounds
 import torch
@@ -139,29 +142,29 @@ for round in rounds(dict(model=model, optimizer=optimizer), backend="gloo"):
             parallel(torch.ones(1, 500)).sum().backward()
             with round.commit():
                 optimizer.step()
-        if number in (10, 100):
+        if number in (10, {ROUNDS}):
             status = dict(line.split(":") for line in open("/proc/self/status"))
             usage = dict(descriptors=len(os.listdir("/proc/self/fd")), threads=int(status["Threads"]))
             usage["kib"] = int(status["RssAnon"].split()[0])
             with open("said", "a") as file:
                 file.write(json.dumps(dict(what="usage", rank=round.rank, pid=os.getpid(), **usage)) + "\\n")
         torch.distributed.barrier()
-        if number < 100:
+        if number < {ROUNDS}:
             loss = parallel(torch.ones(1, 500)).sum()
             if round.rank == number % 2:
                 raise RuntimeError("gloo: Connection closed by peer")
             loss.backward()
 """
-NOISE_KIB = 3000  # One leaked copy of the gradients in each round would be thirty times as much.
+NOISE_KIB = 3000  # One leaked copy of the gradients in each round would be three times as much after ten rounds.
 
 
 @isolated(800)
-def test_a_worker_has_no_more_descriptors_threads_or_memory_after_100_rounds_than_after_10(monkeypatch):
+def test_a_worker_has_no_more_descriptors_threads_or_memory_after_many_rounds_than_after_10(monkeypatch):
     monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", "65536")  # Freed tensors then go back to the system.
     job = SurvivingJob(C10D, "1", "--nproc-per-node=2", "--max-restarts=100")
     job.write("train.py", CHURN)
     job.start("A")
-    for number in range(10, 101, 10):
+    for number in range(10, ROUNDS + 1, 10):
         job.says("A", f"round {number}:")
     job.ends(A=0)
     for rank in range(2):

@@ -43,7 +43,7 @@ def create_job(backend, nodes, *options, conf="", before="", inside=""):
     return job
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_does_not_begin_with_a_checkpoint_that_it_has_loaded_in_advance():
     job = create_job("rallypoint-etcd3", "1", before=f"if NODE == 'A': {TRAIN_FOR_GOOD}")
@@ -56,7 +56,7 @@ def test_a_standby_does_not_begin_with_a_checkpoint_that_it_has_loaded_in_advanc
     assert [line["has_loaded"] for line in job.said("begins")] == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_does_not_bring_an_old_checkpoint_into_a_job_that_counts_its_rounds_anew():
     job = create_job(
@@ -86,7 +86,7 @@ def test_a_worker_that_has_parked_without_a_commit_builds_again_behind_its_wrapp
     assert [(line["has_loaded"], line["setting"]) for line in job.said("begins")] == [(False, "kept"), (True, "kept")]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_the_first_nodes_of_a_job_build_once_and_load_what_was_saved_while_they_waited():
     job = create_job(C10D, "2")

@@ -24,6 +24,7 @@ def started(backend, nnodes, nodes, *options, **more):
     return job
 
 
+@pytest.mark.slow
 @isolated(400)
 def test_a_job_without_checkpoints_survives_the_kills_of_both_its_first_nodes():
     job = started(ETCD, "2", "AB", uses_ddp=True)
@@ -45,7 +46,6 @@ def talk():
 """
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_a_silent_node_frees_the_survivor_and_breaks_no_other_connection():
     job = started(C10D, "2", "AB", before=OWN_CONNECTION)
@@ -66,7 +66,6 @@ say("helps", helper=subprocess.Popen(["sleep", "1000"]).pid)
 """
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_a_failed_worker_is_replaced_with_its_children_while_its_neighbour_keeps_its_own():
     job = started(C10D, "1", "AA", "--nproc-per-node=2", "--log-dir=logs", "--redirects=1", before=HELPER)
@@ -83,7 +82,6 @@ def test_a_failed_worker_is_replaced_with_its_children_while_its_neighbour_keeps
     assert [file.parts[-3] for file in job.path.glob("logs/**/stdout.log") if file.read_text()] == ["attempt_2"]
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_a_worker_that_hangs_in_its_second_round_is_named_and_replaced():
     job = started(C10D, "2", "AB", conf="hang_timeout=4")
@@ -107,7 +105,6 @@ def test_a_worker_that_does_not_park_in_time_is_replaced():
     assert [job.processes(node) for node in "AB"] == [1, 2]
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_nodes_join_and_leave_between_two_steps():
     job = started(ETCD, "1:3", "A", uses_ddp=True)
@@ -120,7 +117,6 @@ def test_nodes_join_and_leave_between_two_steps():
     assert not re.search("has left its round|has failed", "".join(map(job.log, "ABC")))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("victim", "fault"), [("A", KILL_NODE), ("D", SILENCE_NODE)], ids=["source", "receiver"])
 @isolated(400)
 def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
@@ -140,7 +136,6 @@ def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
     assert [job.processes(node) for node in rest] == [1, 1, 1]
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_a_node_that_returns_from_an_old_round_does_not_override_a_later_one():
     """The later round has begun without any state, and so has fewer steps."""

@@ -10,7 +10,7 @@ from rallypoint.tla.tools.tlc import run
 from rallypoint.tla.tools.toolchain import class_archive, find_jar, find_java
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_damaged_archive_is_ignored(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     archive.main()

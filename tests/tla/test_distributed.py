@@ -50,7 +50,7 @@ def test_several_workers_find_what_one_process_finds_and_leave_nothing(place: Pa
     assert list(place.iterdir()) == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_nobody_can_take_the_servers_port_while_java_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     start, ports = subprocess.Popen, []
 

@@ -64,7 +64,7 @@ def test_impossible_bounds_are_refused(name: str, folder: Path) -> None:
     assert re.search(r"Assumption line \d+, .* is false", tlc(folder, module_name(config)))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replaced", "said"), [({}, "Assumption line .* is false"), ({"Leavin": "StartOver"}, "Error: .*Leavin")]
 )
@@ -89,7 +89,7 @@ def check_copy(folder: Path, name: str, *options: str) -> tuple[int, str | None]
     return code, json.loads((folder / "result.json").read_text())["configurations"][0]["property"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "module", "old", "new"),
     [

@@ -19,13 +19,6 @@ pytestmark = pytest.mark.ci
 CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_handover.toml")}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CONFIGS)
-def test_the_model_has_the_verdicts_of_the_manifest(name):
-    """CI ends with ``rallypoint explore``, which makes the same comparison."""
-    assert spaces.explore(CONFIGS[name]).surprises() == []
-
-
 @pytest.mark.parametrize("name", slow_except(CONFIGS, "handover-most-steps"))
 def test_tlc_has_the_verdicts_of_the_manifest(name):
     assert CONFIGS[name].surprises(run(replace(CONFIGS[name].job(), coverage=False))) == []

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.shared import spaces
 from rallypoint.model.job.variants import VARIANTS
@@ -17,10 +18,14 @@ from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.tlc import state_graphs
 
 CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if config.time != "long"]
-VIOLATING_VARIANTS = [config for config in CONFIGS if config.without and config.expected.verdict == "violated"]
-IN_CI = {config.name: config for config in CONFIGS if config not in VIOLATING_VARIANTS[1:]}
-"""CI also ends with ``rallypoint explore``, which finds the violation of each variant in the model."""
-HOLDING = [name for name, config in IN_CI.items() if config.expected.verdict == "holds"]
+BY_NAME = {config.name: config for config in CONFIGS}
+WITH_EVERY_ACTION = (
+    *("job-next-job-other-command", "job-dead-guard", "job-slow-coordinator", "job-announced-signal", "job-lost-reply"),
+    *("job-dead-agent-and-guard", "job-bad-address", "job-too-few", "job-save", "job-false-refusal", "job-lost-host"),
+    *("job-fatal-exit", "job-foreign-standby", "job-second-gap", "job-hang", "job-two-lost"),
+)
+IN_CI = (*WITH_EVERY_ACTION, "job-ends", "job-without-assign-ranks")
+"""CI also runs ``rallypoint explore``, which searches the model of each other configuration."""
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +34,8 @@ def run_tlc():
 
     @cache
     def run(name):
-        [(_, result, graph)] = state_graphs([IN_CI[name].job()], 1, [name in HOLDING])
+        job = replace(BY_NAME[name].job(), timeout_s=900)  # The usual time limit is for an idle machine.
+        [(_, result, graph)] = state_graphs([job], 1, [BY_NAME[name].expected.verdict == "holds"])
         return result, graph
 
     return run
@@ -41,29 +47,17 @@ def test_every_property_and_every_rule_has_a_violating_variant():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", IN_CI)
-def test_tlc_gives_the_verdicts_of_the_manifest(name, run_tlc):
-    result, _ = run_tlc(name)
-    assert IN_CI[name].surprises(result) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("config", VIOLATING_VARIANTS[1:], ids=lambda config: config.name)
-def test_tlc_finds_the_violation_of_each_variant(config):
-    """The usual time limit is for an idle machine, and the other processes of pytest share this one."""
-    assert config.surprises(tlc.run(replace(config, time="long").job())) == []
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("name", HOLDING)
-def test_both_sides_have_the_same_graph(name, run_tlc):
-    _, graph = run_tlc(name)
-    assert not compare(graph, spaces.graph(IN_CI[name]))
+@pytest.mark.parametrize("name", slow_except(BY_NAME, *IN_CI))
+def test_tlc_gives_the_verdicts_of_the_manifest_and_the_graph_of_the_model(name, run_tlc):
+    result, graph = run_tlc(name)
+    assert BY_NAME[name].surprises(result) == []
+    if BY_NAME[name].expected.verdict == "holds":
+        assert not compare(graph, spaces.graph(BY_NAME[name]))
 
 
 @pytest.mark.ci
 def test_the_compared_graphs_have_every_action(run_tlc):
-    graphs = [graph for _, graph in map(run_tlc, HOLDING)]
+    graphs = [graph for _, graph in map(run_tlc, WITH_EVERY_ACTION)]
     assert len({action for graph in graphs for _, action, _ in graph.edges}) == 58
 
 
@@ -129,4 +123,4 @@ def test_a_written_cfg_file_has_the_budgets_that_have_a_default():
 @pytest.mark.ci
 def test_a_planted_difference_is_found(run_tlc):
     _, graph = run_tlc("job-too-few")
-    assert compare(graph, spaces.graph(replace(IN_CI["job-too-few"], without=("can_form_round",))))
+    assert compare(graph, spaces.graph(replace(BY_NAME["job-too-few"], without=("can_form_round",))))

@@ -52,6 +52,7 @@ def write(folder, definitions, cfg=CFG):
     return folder / "Mine.tla"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", slow_except([*LAZY, *COMPUTED], "functions", "recursion", "a lambda", "TLCEval"))
 def test_a_hazard_is_reported_exactly_if_tlc_is_wrong(name, tmp_path):
     module = write(tmp_path, (LAZY | COMPUTED)[name])
@@ -76,6 +77,7 @@ def test_a_lazy_function_is_followed_through_replacements_variables_instances_an
     assert found == [(f"Inner.tla, line {line}", "Outer.tla, line 5") for line in (4, 6)]
 
 
+@pytest.mark.slow
 def test_a_function_on_an_interval_is_lazy_while_it_is_applied(tmp_path):
     (tmp_path / "Mine.tla").write_text(
         "---- MODULE Mine ----\nEXTENDS Integers, TLC\nVARIABLES first, second\n"
@@ -94,6 +96,7 @@ def outermost_modules():
     return sorted(names - {used for name in names for used in sources(SPEC_DIR, name) if used != name})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", outermost_modules())
 def test_our_modules_have_no_hazard(module):
     used = sources(SPEC_DIR, module)

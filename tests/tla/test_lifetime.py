@@ -20,13 +20,6 @@ from rallypoint.tla.tools.tlc import run
 CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_lifetime.toml")}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CONFIGS)
-def test_the_model_has_the_verdicts_of_the_manifest(name):
-    """CI ends with ``rallypoint explore``, which makes the same comparison."""
-    assert spaces.explore(CONFIGS[name]).surprises() == []
-
-
 @pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(CONFIGS, "lifetime-fast-clock", "lifetime-from-reply"))
 def test_tlc_has_the_verdicts_of_the_manifest(name):

@@ -42,7 +42,7 @@ PROPERTIES {" ".join(proof.STEPS)}
 SIZES = {"w0": {1, 2}, "w1": {2}}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_proof_holds_and_needs_each_conjunct() -> None:
     findings = [*proof.proved(), *proof.needed()]
     assert [finding.what for finding in findings if not finding.good] == []
@@ -122,7 +122,7 @@ def test_z3_and_TLC_see_the_same_steps(graph: Graph) -> None:
 REFINED = ("lost-reply-meeting", "v3-lost-reply-meeting")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", slow_except(REFINED, "v3-lost-reply-meeting"))
 def test_history_variables_change_no_step(name: str) -> None:
     """The protocol has the same steps without the variables that the mapping adds."""

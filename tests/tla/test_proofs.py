@@ -115,7 +115,7 @@ MUTANTS = {
     "job loses the guard of a blocked agent": (
         "job", "UnguardedBlocks == FALSE", "UnguardedBlocks == TRUE", "KillGuard", "WorkersAreWatched"),
 }  # fmt: skip
-MUTANTS_IN_CI = ("etcd3 gives all rank 0", "etcd gives all rank 0", "dynamic reuses a round", "job reuses a round")
+MUTANTS_IN_CI = ("etcd3 gives all rank 0",)
 
 
 @pytest.mark.ci

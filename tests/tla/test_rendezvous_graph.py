@@ -88,10 +88,10 @@ BEYOND_CHECK = """
     given-up-upstream outage-upstream lost-lease-upstream lost-run-upstream closing-upstream alone-upstream
     address-upstream
 """
-"""Configurations for which ``rallypoint check`` has no time to run TLC, and which CI checks in the same way."""
+"""Configurations for which ``rallypoint check`` has no time to run TLC, and which are checked here in the same way."""
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_configurations_that_check_skips_hold() -> None:
     names = BEYOND_CHECK.split()
     rows = check_tla(select(load_manifest(), names)).rows
@@ -99,7 +99,7 @@ def test_the_configurations_that_check_skips_hold() -> None:
     assert Counter(row.part for row in rows) == {"TLC": len(names), "TLC = model": 2}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_tlc_finds_the_violations_that_check_leaves_to_the_model() -> None:
     configs = [config for config in load_manifest() if config.time == "quick" and is_left_to_model(config)]
     assert configs

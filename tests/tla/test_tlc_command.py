@@ -181,7 +181,7 @@ def test_constants_can_be_set_on_the_command_line(
         assert main(["tlc", *wrong]) == 2
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_configuration_runs_in_any_tlc(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """TLC needs no option. It reports no deadlock at the end of a run, and finds the manifest's counts."""
     names = ("lost-reply-upstream", "v3-lost-reply", "lost-reply-live")

@@ -119,7 +119,7 @@ def _plan_simulation(options: Options) -> Iterator[Task]:
 
 
 def is_left_to_model(config: Config) -> bool:
-    """The model's search shows that the property can be violated. ``rallypoint tlc`` and CI let TLC show it, too."""
+    """The model's search shows that the property can be violated. ``rallypoint tlc`` lets TLC show it, too."""
     return config.expected.verdict == "violated" and not spaces.left_to_tlc(config)
 
 

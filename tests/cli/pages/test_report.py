@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from browsing import FAINT, Browser
+from samples import slow_except
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.wait import WebDriverWait
@@ -117,7 +118,7 @@ def test_the_report_is_self_contained_and_names_no_host_or_folder(
     assert str(Path.cwd()) not in text
 
 
-@pytest.mark.parametrize("dark", [False, True])
+@pytest.mark.parametrize("dark", slow_except([False, True], False))
 @pytest.mark.parametrize("width", [360, 1600])
 def test_the_report_fits_the_screen_and_has_enough_contrast(
     shown: Callable[[str], Browser], width: int, dark: bool
@@ -173,6 +174,7 @@ def test_on_paper_the_tables_are_there_and_nothing_is_cut_off(shown: Callable[[s
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": ""})
 
 
+@pytest.mark.slow
 def test_planted_mistakes_are_shown_with_their_date(
     shown: Callable[[str], Browser], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

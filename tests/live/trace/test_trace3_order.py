@@ -136,6 +136,7 @@ def test_right_runs_hold_and_wrong_ones_are_refused():
     assert refusals(right | wrong) == dict.fromkeys(right, "holds") | dict.fromkeys(wrong, "view")
 
 
+@pytest.mark.slow
 def test_random_runs_with_many_lost_replies_hold():
     runs = {seed: walk(seed) for seed in range(25)}
     assert refusals(runs) == dict.fromkeys(runs, "holds")

@@ -205,7 +205,7 @@ def test_the_model_accepts_its_own_walks():
     assert {by_model(walk(seed)) for seed in range(4)} == {"holds"}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_model_and_tlc_accept_walks_of_the_model():
     runs = {seed: walk(seed) for seed in range(60)}
     assert by_both(runs) == dict.fromkeys(runs, ("holds", "holds"))

@@ -58,6 +58,7 @@ def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: d
     assert kill.tlc
 
 
+@pytest.mark.slow
 def test_random_runs_of_the_model_are_accepted() -> None:
     validated = validate(traces(80, 30, seed=7), ETCD)
     assert validated.failure == ""
@@ -83,6 +84,7 @@ def test_one_jvm_validates_a_thousand_runs(capsys: pytest.CaptureFixture[str]) -
     assert validated.refusals == (None,) * 1_000
 
 
+@pytest.mark.slow
 def test_faults_of_the_implementation_are_refused(etcd_server: EtcdServer, tmp_path: Path) -> None:
     found, _ = kills.implementation_kills(etcd_server, tmp_path, CHEAP)
     assert [kill.name for kill in found if not kill.killed] == []
@@ -203,6 +205,7 @@ def test_a_run_in_which_nothing_happened_is_no_pass(job: Run) -> None:
     assert validate([], ETCD).failure == "no trace to validate"
 
 
+@pytest.mark.slow
 def test_a_run_of_48_nodes_holds(etcd_server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
     endpoint, options = etcd_server.get_endpoint(), {"timeout": 60, "etcd_prefix": f"/{tmp_path.name}"}
