@@ -40,8 +40,8 @@ def weights_of(model):
 """
 SCRIPT = """
 import gc, json, os, signal, sys, time
-gc.disable()  # Collections would take a fifth of the time of these imports.
 from rallypoint.worker import rounds
+gc.disable()  # Collections would take a fifth of the time of this import.
 import torch, torch.distributed as dist
 gc.freeze(), gc.enable()
 from small_model import build, loss_of, weights_of
