@@ -336,7 +336,7 @@ def test_doctor_recognizes_a_server_with_tls_and_one_that_hangs(
     assert "takes connections, and does not answer" in found["endpoint"]["found"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_doctor_reports_an_unreachable_server_as_missing(shell: Shell, dead_ports: tuple[int, int]) -> None:
     code, found = doctor(shell, "--endpoint", f"127.0.0.1:{dead_ports[0]}", **without_torch(shell))
     assert code == 2

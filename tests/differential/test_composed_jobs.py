@@ -118,7 +118,9 @@ def describe(found):
 def test_our_agent_destroys_nothing_that_pytorchs_keeps():
     examples = settings().max_examples
     with_group = draw_cases(examples, cases_with_group, (*REMOTE_FAILURES, "peer killed"), EXAMPLES_PER_GROUP)
-    if found := find_differences([*FOUND_EARLIER, *CUT_BY_22373EA, *with_group, *draw_cases(examples)]):
+    if found := find_differences(
+        [*FOUND_EARLIER, *CUT_BY_22373EA, *sized(ci=[], slow=with_group), *draw_cases(examples)]
+    ):
         (case, text), logs = next(iter(found.items()))
         smallest = case if text.startswith("no result") else shrink(case, text)  # Each hang costs a whole deadline.
         pytest.fail(f"{describe(found)}\n\nThe first case shrinks to {smallest}. Its log was:\n{logs}")

@@ -37,7 +37,8 @@ def undisturbed(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("on_etcd", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("on_etcd", [False, True])
 @isolated(800)
 def test_the_demo_ends_with_the_weights_of_an_undisturbed_run(on_etcd, undisturbed, tmp_path):
     with EtcdServer() as server:

@@ -13,7 +13,7 @@ from contract import Contract, Plant
 from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
 from running import run_contract
-from samples import sized
+from samples import sized, slow_except
 
 from rallypoint.model.workers import hangs
 from rallypoint.testing.contracts import workers
@@ -47,7 +47,7 @@ def test_the_contract_holds(contract: Contract) -> None:
 
 @pytest.mark.ci
 @needs_crosshair
-@pytest.mark.parametrize("protocol", CONTRACTS)
+@pytest.mark.parametrize("protocol", slow_except(CONTRACTS, "etcd"))
 def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
     """Every contract on numbers and lists gets a few symbolic examples; text and JSON are beyond the solver."""
     symbolic = [contract for contract in CONTRACTS[protocol] if contract.symbolic]

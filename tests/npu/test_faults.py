@@ -105,7 +105,7 @@ FAULTS = {
     "stays away while the queues fill": Fault("time.sleep(900)", is_named=True, steps_ahead=10_000),
     "is killed": Fault("os.kill(os.getpid(), signal.SIGKILL)", is_named=True, conf=""),
 }
-IN_CI = ("raises", "stays away", "stalls")
+IN_CI = ("raises", "stays away")
 
 
 class NpuJob(ScriptJob):

@@ -39,11 +39,11 @@ def validate_random_jobs(backends, jobs, program=None):
 @pytest.mark.ci
 def test_random_jobs_follow_the_specification():
     jobs = sized(ci=2, slow=8)
-    validation = validate_random_jobs(BACKENDS, jobs)
+    validation = validate_random_jobs(sized(ci=BACKENDS[:2], slow=BACKENDS), jobs)
     assert (validation.verdict, validation.problems) == ("holds", ())
-    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start", "step")) > 30 * jobs / 8, (
-        validation.size
-    )
+    assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start", "step")) > sized(
+        ci=3, slow=30
+    ), validation.size
 
 
 @pytest.mark.slow
@@ -109,7 +109,7 @@ def test_the_plan_that_charges_a_lost_host_is_validated_as_it_is_written():
     assert sum("makes another plan" in problem for problem in problems) == 2
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_two_writes_that_have_won_the_same_comparison_are_rejected():
     running = Record("job", "job", 1, "running")
     forks = [Written(running, running._replace(phase="suspected", suspect=name)) for name in "ab"]

@@ -71,7 +71,13 @@ def run_machine(target: HandlerTarget, chosen: settings) -> Result:
     return result
 
 
-@pytest.mark.parametrize("backend", [pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3")) for it in PROTOCOLS])
+@pytest.mark.parametrize(
+    "backend",
+    [
+        pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3") + [pytest.mark.slow] * it.endswith(("-etcd", "-v2")))
+        for it in PROTOCOLS
+    ],
+)
 @pytest.mark.timeout(0)
 def test_random_jobs_hold(backend: str) -> None:
     chosen = real_settings(examples=sized(ci=3, slow=6), steps=20)  # `rallypoint check` runs 20 more.

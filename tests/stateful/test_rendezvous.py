@@ -13,6 +13,7 @@ import os
 import sys
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.model.errors import UnusableError
@@ -27,7 +28,8 @@ pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
 
 def pytest_generate_tests(metafunc):
     machines = {"pytorch": PyTorchEtcdMachine} if metafunc.config.option.pytorch else MACHINES
-    metafunc.parametrize("machine", machines.values(), ids=list(machines))
+    first, *_ = machines.values()  # CI runs the others with NPU workers, in tests/npu.
+    metafunc.parametrize("machine", slow_except(machines.values(), first), ids=list(machines))
 
 
 def test_rendezvous(machine, pytestconfig, record_property, capfd):

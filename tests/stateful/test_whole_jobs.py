@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
 from real_settings import KILLED_NODE, real_settings
-from samples import sized
+from samples import sized, slow_except
 from worker_events import RESTARTS, find_violations
 
 from rallypoint.cli.main import main
@@ -17,13 +17,13 @@ from rallypoint.testing.run import replay
 
 @pytest.mark.ci
 @pytest.mark.timeout(0)
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D, "rallypoint-etcd"))
 def test_random_jobs_hold(backend):
     machine = type("RealJobs", (JobMachine,), {"backend": backend, "real": True})
     run_state_machine_as_test(machine, settings=real_settings(examples=sized(ci=2, slow=3), steps=5))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_job_with_gloo_holds():
     cluster = RealCluster(KILLED_NODE.job, device="cpu")
     cluster.slack_s *= 2  # Each worker imports torch.

@@ -8,8 +8,8 @@ import pytest
 
 IS_SLOW_SUITE = bool(os.environ.get("SLOW"))
 SCENARIO_FOLDERS = ("simulation", "agent", "hosts")
-ON_EVERY_BACKEND = ("test_fencing.py", "test_lost_etcd_data.py", "test_campaign.py")
-"""Their outcome depends on code that each backend has of its own, and a mistake there lets two groups run at once."""
+ON_EVERY_BACKEND = ("test_lost_etcd_data.py", "test_campaign.py")
+"""These reach code that each backend has of its own."""
 
 
 def slow_except(cases, *in_ci):

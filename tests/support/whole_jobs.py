@@ -15,6 +15,12 @@ ON_ETCD = (
     pytest.param("rallypoint", marks=pytest.mark.v3, id="rallypoint-on-v3"),
 )
 """For tests with a parameter ``backend``: each of our backends, on an etcd that it is for."""
+EACH_API_IN_CI = (
+    "rallypoint",
+    pytest.param("rallypoint-etcd-v2", marks=pytest.mark.slow),
+    pytest.param("rallypoint-etcd3", marks=pytest.mark.v3),
+    pytest.param("rallypoint", marks=[pytest.mark.v3, pytest.mark.slow], id="rallypoint-on-v3"),
+)
 
 
 class Job(Cluster):

@@ -61,7 +61,7 @@ def test_a_kept_worker_does_not_save_on_a_signal_between_two_rounds():
     assert not job.said("saved")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(400)
 def test_the_handlers_of_a_kept_worker_and_of_a_standby_work_in_their_round():
     job = with_standby(SAVES_ON_SIGNAL, "--shutdown-timeout=20")
@@ -194,7 +194,7 @@ if not (second := os.fork()):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(400)
 def test_the_forks_of_a_standby_run_its_handlers_only_once_it_has_the_state():
     job = with_standby(FORKS_TWICE)

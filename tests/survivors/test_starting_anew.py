@@ -86,7 +86,7 @@ def test_a_worker_that_has_parked_without_a_commit_builds_again_behind_its_wrapp
     assert [(line["has_loaded"], line["setting"]) for line in job.said("begins")] == [(False, "kept"), (True, "kept")]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(400)
 def test_the_first_nodes_of_a_job_build_once_and_load_what_was_saved_while_they_waited():
     job = create_job(C10D, "2")

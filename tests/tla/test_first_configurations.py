@@ -40,7 +40,7 @@ def test_the_readme_lists_the_introductory_configurations() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("module", slow_except(FIRST, "MCCrash", "MCLostReplyUpstream", "MCMeeting"))
+@pytest.mark.parametrize("module", slow_except(FIRST, "MCCrash"))
 def test_a_configuration_runs_in_plain_tlc(module: str, folder: Path) -> None:
     said = tlc(folder, module)
     if module == "MCMeeting":
@@ -113,7 +113,7 @@ def test_rank_0_for_all_violates_RankUnique(name: str, module: str, old: str, ne
     assert check_copy(tmp_path, name) == (1, "RankUnique")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_invariant_in_the_mc_files_of_a_copy_is_checked(tmp_path: Path) -> None:
     assert main(["tlc", "dynamic-crash", "--write", str(tmp_path)]) == 0
     [invariant] = re.findall(r"Mine == .*", (SPEC_DIR / "README.md").read_text())

@@ -19,13 +19,11 @@ from rallypoint.tla.tools.tlc import state_graphs
 
 CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if config.time != "long"]
 BY_NAME = {config.name: config for config in CONFIGS}
-WITH_EVERY_ACTION = (
+IN_CI = (
     *("job-next-job-other-command", "job-dead-guard", "job-slow-coordinator", "job-announced-signal", "job-lost-reply"),
-    *("job-dead-agent-and-guard", "job-bad-address", "job-too-few", "job-save", "job-false-refusal", "job-lost-host"),
-    *("job-fatal-exit", "job-foreign-standby", "job-second-gap", "job-hang", "job-two-lost"),
+    *("job-bad-address", "job-too-few", "job-save", "job-false-refusal", "job-ends", "job-without-assign-ranks"),
 )
-IN_CI = (*WITH_EVERY_ACTION, "job-ends", "job-without-assign-ranks")
-"""CI also runs ``rallypoint explore``, which searches the model of each other configuration."""
+"""Together they take most actions. CI also runs ``rallypoint explore``, which searches the model of the others."""
 
 
 @pytest.fixture(scope="module")
@@ -55,9 +53,9 @@ def test_tlc_gives_the_verdicts_of_the_manifest_and_the_graph_of_the_model(name,
         assert not compare(graph, spaces.graph(BY_NAME[name]))
 
 
-@pytest.mark.ci
-def test_the_compared_graphs_have_every_action(run_tlc):
-    graphs = [graph for _, graph in map(run_tlc, WITH_EVERY_ACTION)]
+@pytest.mark.slow
+def test_the_compared_graphs_have_every_action():
+    graphs = (spaces.graph(config) for config in CONFIGS if config.expected.verdict == "holds")
     assert len({action for graph in graphs for _, action, _ in graph.edges}) == 58
 
 
@@ -83,7 +81,7 @@ def test_a_released_cfg_file_needs_no_new_constant(release):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", ["job-barrier", "job-without-has-succeeded"])
+@pytest.mark.parametrize("name", slow_except(["job-barrier", "job-without-has-succeeded"], "job-barrier"))
 def test_a_configuration_of_the_first_released_module_keeps_its_verdict(name, tmp_path):
     """That release had no cfg file, and only 13 constants."""
     (tmp_path / "manifest.toml").write_text(released("tla/manifest_job.toml", "cf02cc5"))

@@ -19,7 +19,7 @@ import trustme
 from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousHandler, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
-from whole_jobs import ON_ETCD
+from whole_jobs import EACH_API_IN_CI, ON_ETCD
 
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd3.client import EtcdV3
@@ -165,7 +165,7 @@ def guarded_etcd(own_etcd: EtcdServer, api: str) -> EtcdServer:
 
 @pytest.mark.covers("R84")
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.parametrize("backend", EACH_API_IN_CI)
 def test_a_user_logs_in_with_a_password(
     backend: str, guarded_etcd: EtcdServer, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -181,7 +181,7 @@ def test_a_user_logs_in_with_a_password(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.parametrize("backend", EACH_API_IN_CI)
 def test_a_password_is_read_from_a_file(backend: str, guarded_etcd: EtcdServer, prefix: str, tmp_path: Path) -> None:
     """torchrun logs its options, so a secret belongs in a file."""
     file = tmp_path / "password"
@@ -219,7 +219,7 @@ ON_BOTH_APIS = pytest.mark.parametrize("version", ["v2", pytest.param("v3", mark
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.parametrize("backend", EACH_API_IN_CI)
 def test_a_node_goes_on_with_a_new_password(
     backend: str, api: str, guarded_etcd: EtcdServer, password_file: Path
 ) -> None:
@@ -293,7 +293,7 @@ def test_a_missing_permission_or_a_wrong_initial_password_fails_without_waiting(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.parametrize("backend", EACH_API_IN_CI)
 def test_a_node_goes_on_with_a_new_authority_and_certificate(backend: str, api: str, tmp_path: Path) -> None:
     def issue() -> None:
         authority = trustme.CA()

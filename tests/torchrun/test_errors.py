@@ -19,7 +19,11 @@ NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job --rdzv-conf=join_time
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("option", "message", "level"),
-    [(*TYPO, "INFO"), (*UNIT, "INFO"), (*ALONE, "INFO"), (*NO_ETCD, "INFO"), (*COMMA, "INFO"), (*TYPO, "DEBUG")],
+    [
+        (*TYPO, "INFO"),
+        (*TYPO, "DEBUG"),
+        *(pytest.param(*case, "INFO", marks=pytest.mark.slow) for case in (UNIT, ALONE, NO_ETCD, COMMA)),
+    ],
 )
 @isolated(150)
 def test_an_error_that_says_what_to_do_has_a_traceback_only_for_debugging(option, message, level):
