@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.main import main
 
@@ -27,7 +28,9 @@ def _file(folder: Path, text: str) -> str:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("text", [JOB, JOB.replace("v2", "v3"), STEPS], ids=["v2", "v3", "steps"])
+@pytest.mark.parametrize(
+    "text", slow_except([JOB, JOB.replace("v2", "v3"), STEPS], JOB, STEPS), ids=["v2", "v3", "steps"]
+)
 def test_a_saved_schedule_holds(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"
     assert main(["replay", _file(tmp_path, text), "--json", str(report)]) == 0

@@ -51,9 +51,10 @@ def violated(config: Config, *, ttls: bool = True) -> set[str]:
     return {*found.violations, *(name for name, verdict in verdicts.items() if verdict.violation)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "budget",
-    [pytest.param(budget, id=name, marks=[pytest.mark.ci] * (name != "none")) for name, budget in FAULTS.items()],
+    [pytest.param(budget, id=name) for name, budget in FAULTS.items()],
 )
 @pytest.mark.parametrize(("low", "high"), BOUNDS)
 def test_two_of_our_nodes_keep_all_properties(low: int, high: int, budget: Budget) -> None:

@@ -36,7 +36,7 @@ def collected(script: Script) -> Any:
     return script("collectives.py", **AT_ONCE)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", operations.OPERATIONS)
 def test_an_operation_gives_what_it_gives_on_a_cpu(name: str, computed: Any) -> None:
     expected = operations.results(name, "cpu")
@@ -44,7 +44,7 @@ def test_an_operation_gives_what_it_gives_on_a_cpu(name: str, computed: Any) -> 
     assert computed[name] == expected
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", refusals.OPERATIONS)
 def test_no_operation_gives_made_up_data(name: str, beyond: Any, cann: Cann) -> None:
     """An operation that is not emulated either fails or gives the same result as on a CPU."""

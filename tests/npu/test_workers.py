@@ -44,7 +44,7 @@ def test_members_all_gather_while_nodes_die_and_join(script: Script, etcd_server
     assert broken, f"nobody noticed that one {DIES}"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_whole_job_with_hccl_survives_a_killed_node(cann: Cann) -> None:
     cluster = RealCluster(KILLED_NODE.job, device="npu", environment=cann.environment)
     run, violation = replay(KILLED_NODE, cluster)

@@ -26,7 +26,7 @@ def test_the_manual_lists_each_part_with_its_tests():
     assert {part: tuple(re.findall("`(.*?)`", tests)) for part, tests in rows} == PARTS
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_part_has_only_its_own_tests_and_a_new_seed_each_time():
     printed = collect(slow="graphs").stdout + collect(slow="graphs").stdout
     assert set(re.findall(r"^tests/(\S+?)::", printed, re.M)) == set(PARTS["graphs"])

@@ -9,7 +9,7 @@ from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
 C10D, ETCD3, ETCD, ETCD_V2 = BACKENDS
 EVERY_BACKEND = [ETCD3, *(pytest.param(backend, marks=pytest.mark.ci) for backend in (C10D, ETCD, ETCD_V2))]
-"""Outside CI, only ``ETCD3`` runs."""
+"""The quick run has at most the case on ``ETCD3``."""
 
 
 def seconds_until_training(cluster, nodes, limit_s=200):

@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from samples import sized
 
 from rallypoint.cli.main import main
 from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated, simulate
@@ -16,10 +15,10 @@ from rallypoint.testing.simulation.loader import PACKAGE
     ("backend", "shape", "jobs"),
     [
         ("rallypoint-c10d", "simple", 10),
-        pytest.param("rallypoint-c10d", "simple", sized(ci=20, slow=130), marks=pytest.mark.ci),
-        pytest.param("rallypoint-c10d", "small", sized(ci=6, slow=30), marks=pytest.mark.ci),
-        pytest.param("rallypoint-etcd3", "simple", sized(ci=10, slow=30), marks=pytest.mark.ci),
-        pytest.param("rallypoint-etcd3", "small", sized(ci=4, slow=10), marks=pytest.mark.ci),
+        pytest.param("rallypoint-c10d", "simple", 130, marks=pytest.mark.slow),
+        pytest.param("rallypoint-c10d", "small", 30, marks=pytest.mark.slow),
+        pytest.param("rallypoint-etcd3", "simple", 30, marks=pytest.mark.slow),
+        pytest.param("rallypoint-etcd3", "small", 10, marks=pytest.mark.slow),
     ],
 )
 def test_random_jobs_keep_all_invariants(backend, shape, jobs, pytestconfig):

@@ -192,7 +192,7 @@ FORGERIES = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in ALL if name not in BUGS])
 def test_each_invariant_notices_its_forgery(name):
     job = Forger()

@@ -46,7 +46,7 @@ def test_the_seed_decides_the_run():
     assert not set(first) & set(other)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_another_process_repeats_the_run():
     program = f"from {Path(__file__).stem} import fingerprints; print(fingerprints(1))"
     environment = {**os.environ, "PYTHONHASHSEED": "4711", "PYTHONPATH": str(Path(__file__).parent)}

@@ -51,7 +51,7 @@ def test_a_job_starts_restarts_and_ends_on_a_slow_store(backend, overload, conf)
         assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2, 2]), cluster.timeline()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("backend", "limit_s"), [(ETCD3, 130), (ETCD, 140)])
 def test_a_large_job_restarts_on_a_slow_etcd_without_reading_the_keys_of_its_nodes_one_by_one(backend, limit_s):
     names = [f"N{number}" for number in range(24)]

@@ -88,7 +88,8 @@ def test_random_jobs_hold(backend: str) -> None:
     assert result.counts["events validated"] >= 5 * (chosen.max_examples - 1)
 
 
-@pytest.mark.parametrize("backend", [ETCD, pytest.param("rallypoint-c10d", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", [ETCD, "rallypoint-c10d"])
 @pytest.mark.timeout(0)
 def test_random_mixed_jobs_hold(backend: str) -> None:
     chosen = real_settings(examples=8, steps=20)

@@ -59,7 +59,7 @@ def test_planted_bugs_are_found(backend):
     assert {bug: text.split()[0] for bug, text in found.items()} == {bug: name for bug, (name, _) in PLANTED.items()}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", [ETCD, *(pytest.param(it, marks=pytest.mark.slow) for it in (ETCD3, C10D))])
 def test_a_job_has_not_recovered_until_all_are_members_and_renew(backend, monkeypatch):
     monkeypatch.setattr(run, "RECOVERY_TIMEOUT_S", 6.0)

@@ -8,8 +8,8 @@ import pytest
 
 IS_SLOW_SUITE = bool(os.environ.get("SLOW"))
 SCENARIO_FOLDERS = ("simulation", "agent", "hosts")
-ON_EVERY_BACKEND = ("test_lost_etcd_data.py", "test_campaign.py")
-"""These reach code that each backend has of its own."""
+ON_EVERY_BACKEND = ("test_lost_etcd_data.py",)
+"""These files reach code that each backend has of its own."""
 
 
 def slow_except(cases, *in_ci):

@@ -62,7 +62,7 @@ def test_the_users_rules_and_invariants_see_a_real_job():
     assert 2 in sizes
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_wrong_rank_is_found_and_its_schedule_shows_it_again(capsys):
     class Broken(JobMachine):
         backend = "rank-zero"

@@ -64,6 +64,7 @@ def test_a_planted_difference_is_found() -> None:
     assert "c[" in difference.splitlines()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "configs",
     [

@@ -91,7 +91,9 @@ def sides(tmp_path_factory):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("module", "least"), [("Rendezvous", 30), ("Rendezvous3", 6)])
+@pytest.mark.parametrize(
+    ("module", "least"), [("Rendezvous", 30), pytest.param("Rendezvous3", 6, marks=pytest.mark.slow)]
+)
 def test_both_sides_have_the_same_graph(module, least, sides):
     assert len(sides(module)) >= least
     for config, graph, _ in sides(module):
@@ -99,7 +101,7 @@ def test_both_sides_have_the_same_graph(module, least, sides):
         assert not difference, f"{config.name}: {difference}"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["unchanged_only", "closed_checked", "tended"])
 def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
     rules = [other for other in system3.machine.SWITCHES if other != rule]
@@ -136,7 +138,7 @@ def test_the_predicates_of_both_sides_agree_in_each_state(sides):
     assert {name for name, truth in seen if (name, not truth) not in seen} == ELSEWHERE
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_predicates_of_both_sides_agree_in_each_state_on_v3(sides):
     def membership_status(space, state, worker):
         return system3.machine.membership_status(system3.rules_of(space, worker), worker, state.store.keys.nodes)
