@@ -105,11 +105,13 @@ def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
         "def test_in_a_fork(): os.waitpid(os.fork() or os._exit(sign(1)), 0)\n"
     )
     (clone / "tla/New.tla").write_text("---- MODULE New ----\nUnused == 1\n====\n")
+    (clone / "rallypoint/new.c").write_text("int unused;\n")
     code, report, markdown = review(clone)
     assert (code, report["holds"], verdicts(report, "tests")) == (1, False, {"holds"})
     assert report["unexecuted_lines"] == {"rallypoint/new.py": [3]}
     assert "not checked: coverage, `rallypoint/new.py:3`" in markdown
     assert "not checked: coverage, `tla/New.tla:Unused`" in markdown
+    assert "not checked: coverage, `rallypoint/new.c`" in markdown
 
 
 @pytest.mark.slow
@@ -148,12 +150,26 @@ def unexecuted_lines(folder, monkeypatch, diff):
         ([" def f():", "-  print()", "+  ..."], ["def f():"]),
         ([" def f():", "   return", "+  print()", " f()"], ["print()"]),
         (["+A = 1", "+B = 2", " def f():", "   return A", " str(B)"], ["A = 1"]),
+        (["+A = 1", " B = 2 * A", " def f(x=B):", "   return x"], ["A = 1"]),
+        (["+A = 1", " B = 2 * A", " def f(x=B):", "   return x", " f()"], []),
+        (["+class A:", "+  x: int = 1", "+  y = 2", " def f():", "   return A.x", " str(A.y)"], ["x: int = 1"]),
+        ([" class A(list):", "   pass", "+  def clear(self):", '+    "Keep all."'], ["def clear(self):"]),
+        ([" import typing", "+class A(typing.Protocol):", "+  def f(self): ..."], []),
         (["+from typing import TYPE_CHECKING", "+if TYPE_CHECKING:", "+  import os"], []),
         (["+class A:", "+  x: int", "+  def f(self): ..."], []),
     ],
 )
 def test_a_changed_line_counts_only_if_it_was_tried_out(tmp_path, monkeypatch, diff, expected):
     assert unexecuted_lines(tmp_path, monkeypatch, diff) == expected
+
+
+def test_a_constant_counts_once_another_file_has_read_it(tmp_path, monkeypatch):
+    reader = tmp_path / "new/impl/reader.py"
+    reader.parent.mkdir(parents=True)
+    reader.write_text("def wait():\n  return Limits.wait_s\nstr(Limits.poll_s)\n")
+    diff = [" import runpy", "+class Limits:", "+  wait_s = 1", "+  poll_s = 2"]
+    diff.append(f" runpy.run_path({str(reader)!r}, globals())")
+    assert unexecuted_lines(tmp_path, monkeypatch, diff) == ["wait_s = 1"]
 
 
 def test_without_coverage_no_line_counts_as_executed(tmp_path, monkeypatch):

@@ -1,7 +1,8 @@
 """Measure with coverage.py which of the changed lines the checks execute.
 
-Measuring slows a check down, so it covers only the files that still have an unexecuted line. Only coverage.py's raw
-record is used, on which neither a user's configuration nor ``pragma: no cover`` has any effect.
+Measuring slows a check down, so it covers only the files that still have an unexecuted line, and those that read their
+changed constants. Only coverage.py's raw record is used, on which neither a user's configuration nor
+``pragma: no cover`` has any effect.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from rallypoint.cli.review.changes import Change, module_name
+from rallypoint.cli.review.changes import REVIEWED_FOLDERS, Change, module_name
 from rallypoint.cli.review.lines import Arc, Source
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sources import ROOT
@@ -38,6 +39,14 @@ concurrency = {concurrency}
 """
 
 
+class _Reader(NamedTuple):
+    """The lines of one file that read a constant."""
+
+    constant: str
+    file: str
+    lines: set[int]
+
+
 class Execution:
     """Keeps track of the changed lines of Python that no check has executed yet."""
 
@@ -47,6 +56,7 @@ class Execution:
         """The numbers of those lines, for each file that has any."""
         self._sources: dict[str, Source] = {}
         self._arcs: dict[str, set[Arc]] = defaultdict(set)
+        self._readers: dict[str, list[_Reader]] = {}
         names = defaultdict(list)
         for change in changes:
             if change.after and not change.is_tla:
@@ -55,6 +65,14 @@ class Execution:
             old, new = _read_source(old_root, file), _read_source(ROOT, file)
             if lines := {line for name in changed for line in new.changed_lines(name, old)}:
                 self._sources[file], self.unexecuted[file] = new, sorted(lines)
+        constants = {file: self._sources[file].constants_in(set(lines)) for file, lines in self.unexecuted.items()}
+        readers = list(_find_readers(set().union(*constants.values())))
+        for file, own in constants.items():
+            self._readers[file] = [reader for reader in readers if reader.constant in own and reader.file != file]
+
+    def _with_readers(self, files: Iterable[str]) -> set[str]:
+        unfinished = self.unexecuted.keys() & files
+        return unfinished | {reader.file for file in unfinished for reader in self._readers[file]}
 
     @contextmanager
     def measure(self) -> Iterator[None]:
@@ -93,7 +111,7 @@ class Execution:
 
     def measure_imports(self, files: Iterable[str]) -> None:
         """Count the lines that ran when this process imported these files, by importing them again in a child."""
-        modules = {module_name(file) for file in files if file in self.unexecuted} & sys.modules.keys()
+        modules = {module_name(file) for file in self._with_readers(files)} & sys.modules.keys()
         if not (self.can_measure and modules):
             return
         with self.measured_python() as python, tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
@@ -108,16 +126,30 @@ class Execution:
     def _settings_file(self, more: str = "") -> Iterator[Path]:
         with tempfile.TemporaryDirectory(prefix="rallypoint-review-", ignore_cleanup_errors=True) as folder:
             settings = Path(folder, "coveragerc")
-            patterns = ", ".join(f"*/{file}" for file in self.unexecuted)
+            patterns = ", ".join(f"*/{file}" for file in self._with_readers(self.unexecuted))
             settings.write_text(_SETTINGS.format(patterns=patterns) + more, encoding="utf-8")
             yield settings
 
     def _add(self, data: CoverageData) -> None:
+        for file in self._with_readers(self.unexecuted):
+            self._arcs[file].update(data.arcs(str((ROOT / file).resolve())) or ())
         for file, lines in self.unexecuted.items():
-            if new_arcs := set(data.arcs(str((ROOT / file).resolve())) or ()) - self._arcs[file]:
-                self._arcs[file] |= new_arcs
-                self.unexecuted[file] = self._sources[file].unexecuted(lines, self._arcs[file])
+            elsewhere: dict[str, bool] = defaultdict(bool)
+            for reader in self._readers[file]:
+                elsewhere[reader.constant] |= any(line in reader.lines for _, line in self._arcs[reader.file])
+            if self._arcs[file]:
+                self.unexecuted[file] = self._sources[file].unexecuted(lines, self._arcs[file], elsewhere)
         self.unexecuted = {file: lines for file, lines in self.unexecuted.items() if lines}
+
+
+def _find_readers(constants: set[str]) -> Iterator[_Reader]:
+    for path in (path for folder in REVIEWED_FOLDERS for path in (ROOT / folder).rglob("*.py")):
+        if not (constants and path.is_file() and path == path.resolve()):  # rallypoint/ links to the other folders.
+            continue
+        file, text = str(path.relative_to(ROOT)), path.read_text(encoding="utf-8")
+        if mentioned := [constant for constant in constants if constant in text]:
+            source = _read_source(ROOT, file)
+            yield from (_Reader(name, file, lines) for name in mentioned if (lines := source.lines_reading(name)))
 
 
 def _read_source(root: Path, file: str) -> Source:

@@ -10,7 +10,8 @@ import ast
 import difflib
 import io
 import tokenize
-from collections.abc import Iterable, Iterator, Set
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Set
 from types import CodeType
 
 from rallypoint.spec.definitions import REST, parse_definitions
@@ -29,8 +30,10 @@ class Source:
         self._nodes = list(ast.walk(tree))  # A node comes before those that it contains.
         self._statements = {line: node for node in self._nodes if isinstance(node, ast.stmt) for line in _span(node)}
         self._compiled = set(_compiled_lines(compile(tree, file, "exec", dont_inherit=True)))
+        self._reads = _find_reads(self._nodes, self._compiled)
         self._code = _without_comments(text)
-        for node in self._nodes:
+        overrides = {method for node in self._nodes for method in _possible_overrides(node)}
+        for node in (node for node in self._nodes if node not in overrides):
             if isinstance(node, ast.stmt) and _is_declaration(node) and self._starts_its_line(node):
                 for line in _span(node):
                     self._code.pop(line, None)
@@ -63,10 +66,23 @@ class Source:
             return [self._definitions[name].line] if name != REST else []
         return sorted(changed)
 
-    def unexecuted(self, lines: Iterable[int], arcs: Set[Arc]) -> list[int]:
-        """Return those of the lines that have not run, according to the arcs of this file."""
+    def constants_in(self, lines: Set[int]) -> set[str]:
+        return {name for name, span in _constants(self._top_level) if not lines.isdisjoint(span)}
+
+    def lines_reading(self, constant: str) -> set[int]:
+        """Return the lines that may read a constant of another file. Names are matched without types."""
+        if constant.isidentifier() and constant in self._definitions:
+            return set()
+        return {line for name in (constant, f".{constant}") for line in self._reads.get(name, ())}
+
+    def unexecuted(self, lines: Iterable[int], arcs: Set[Arc], elsewhere: Mapping[str, bool]) -> list[int]:
+        """Return those of the lines that have not run, according to the arcs of this file.
+
+        ``elsewhere`` has the constants that other files read, and says whether one of those lines has run.
+        """
         reached = {line for _, line in arcs}
-        unused = {*self._uncalled_lines(arcs), *self._unread_lines(reached)}
+        unused = set(self._uncalled_lines(arcs))
+        unused |= self._unread_lines(reached - unused, elsewhere)
         return [line for line in lines if line in unused or not self._is_reached(line, reached)]
 
     def _is_reached(self, line: int, reached: Set[int]) -> bool:
@@ -88,15 +104,31 @@ class Source:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) and _span(node)[0] not in called:
                 yield from _span(node)
 
-    def _unread_lines(self, reached: Set[int]) -> Iterator[int]:
-        """Yield the lines of the constants that this file reads, but only on lines that have not run."""
-        reads = [node for node in self._nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)]
-        reads = [node for node in reads if node.lineno in self._compiled]
-        unread = {node.id for node in reads} - {node.id for node in reads if node.lineno in reached}
-        for statement in self._top_level:
-            match statement:
-                case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)) if name in unread:
-                    yield from _span(statement)
+    def _unread_lines(self, used: Set[int], elsewhere: Mapping[str, bool]) -> set[int]:
+        """Return the lines of the constants that are read only on unused lines, or only for other such constants."""
+        names = (name for name in (*self._reads, *elsewhere) if not elsewhere.get(name))
+        unread = {name for name in names if used.isdisjoint(self._reads.get(name, ()))}
+        lines = {line for name, span in _constants(self._top_level) if name in unread for line in span}
+        return lines if used.isdisjoint(lines) else self._unread_lines(used - lines, elsewhere)
+
+
+def _constants(body: Iterable[ast.stmt], prefix: str = "") -> Iterator[tuple[str, range]]:
+    """Yield the name and the lines of each constant. A class's constants and defaults are spelled as in ".name"."""
+    for statement in body:
+        match statement:
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name), value=ast.expr()):
+                yield prefix + name, _span(statement)
+            case ast.ClassDef():
+                yield from _constants(statement.body, ".")
+
+
+def _find_reads(nodes: Iterable[ast.AST], compiled: Set[int]) -> dict[str, set[int]]:
+    """Return the lines that read each name, and each attribute as ".name"."""
+    reads = defaultdict(set)
+    for node in nodes:
+        if isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Load) and node.lineno in compiled:
+            reads[node.id if isinstance(node, ast.Name) else f".{node.attr}"].add(node.lineno)
+    return reads
 
 
 def _is_declaration(node: ast.stmt) -> bool:
@@ -107,6 +139,13 @@ def _is_declaration(node: ast.stmt) -> bool:
         case ast.FunctionDef(body=body):  # This is the method of an interface, or an overload.
             return all(map(_is_declaration, body))
     return False
+
+
+def _possible_overrides(node: ast.AST) -> list[ast.FunctionDef]:
+    """Return the plain methods of a subclass. An empty one is no declaration: it switches off the inherited one."""
+    if not isinstance(node, ast.ClassDef) or not node.bases or any("Protocol" in ast.unparse(it) for it in node.bases):
+        return []
+    return [child for child in node.body if isinstance(child, ast.FunctionDef) and not child.decorator_list]
 
 
 def _span(node: ast.stmt | ast.expr) -> range:

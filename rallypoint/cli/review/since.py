@@ -12,6 +12,7 @@ from rallypoint.cli.check.rows import Row
 from rallypoint.cli.check.summary import headline
 from rallypoint.cli.review import checks
 from rallypoint.cli.review.changes import (
+    REVIEWED_FOLDERS,
     Change,
     changed_definitions,
     changed_files,
@@ -39,10 +40,12 @@ from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, load_clauses
 from rallypoint.spec.definitions import REST, Definition
+from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import Config, load_manifest
 
 MAX_FAILURES_SHOWN = 5
 MAX_LINE_LENGTH = 160
+OTHER_CODE = (".c", ".h", ".js", ".html", ".cfg")
 COVERAGE = "coverage"
 """The kind of the rows that name changed code which no check has executed."""
 
@@ -93,7 +96,7 @@ def review_since(
         review = ChangeReview(commit, files, changes, impacts, concerned, warnings, results, changed_scenarios(commit))
         _check_names(known, results)
         _run_checks(review, old_manifest, on_progress)
-    results.rows += list(_unchecked_rows(changes, results))
+    results.rows += list(_unchecked_rows(files, changes, results))
     return review
 
 
@@ -119,7 +122,7 @@ def _run_checks(review: ChangeReview, old_manifest: Sequence[Config], on_progres
     checks.check_changed_proofs((change.file for change in review.changes), results)
 
 
-def _unchecked_rows(changes: Sequence[Change], results: checks.Results) -> Iterator[Row]:
+def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: checks.Results) -> Iterator[Row]:
     """Yield a row for each part of the change that none of the checks has reached."""
     if changes and not results.rows:
         yield Row(
@@ -131,6 +134,9 @@ def _unchecked_rows(changes: Sequence[Change], results: checks.Results) -> Itera
     gaps = {f"{file}:{format_ranges(lines)}": reason for file, lines in results.execution.unexecuted.items()}
     for change in _unused_tla(changes, results):
         gaps[change.reference] = "no run of TLC and no proof has used this changed definition"
+    for file in files:
+        if file.startswith(REVIEWED_FOLDERS) and file.endswith(OTHER_CODE) and (ROOT / file).is_file():
+            gaps[file] = "only Python and TLA+ are checked here; run `make test CI=1`"
     for place, detail in gaps.items():
         yield Row(COVERAGE, place, "", NOT_CHECKED, detail=detail, subject="changed code")
 
