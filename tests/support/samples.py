@@ -7,9 +7,9 @@ from collections import defaultdict
 import pytest
 
 IS_SLOW_SUITE = bool(os.environ.get("SLOW"))
-SCENARIO_FOLDERS = ("simulation", "agent", "hosts")
-ON_EVERY_BACKEND = ("test_lost_etcd_data.py",)
-"""These files reach code that each backend has of its own."""
+SCENARIO_FOLDERS = ("simulation", "agent")
+ON_EVERY_BACKEND = ("test_lost_etcd_data.py", "test_hook_status.py")
+"""In these files, each backend has code or an expected result of its own."""
 
 
 def slow_except(cases, *in_ci):

@@ -95,7 +95,7 @@ def test_a_standby_whose_hand_over_fails_reports_its_error_and_does_not_save():
     job.finishes("AC")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_a_standby_does_not_save_when_the_job_fails_during_its_hand_over():
     job = with_standby(SAVES_AT_EXIT, "--max-restarts=0")
@@ -174,7 +174,7 @@ def test_a_standby_that_ends_before_rounds_does_not_save_and_starts_anew_without
     assert "exit code" not in job.log("C")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @isolated(400)
 def test_the_agents_signal_runs_no_handler_that_a_standbys_fork_has_inherited():
     job = with_standby(f"{SAVES_ON_SIGNAL}\nif not os.fork(): time.sleep(1000)")

@@ -93,7 +93,6 @@ def test_a_worker_that_hangs_in_its_second_round_is_named_and_replaced():
     assert [job.processes(node) for node in "AB"] == [2, 2]
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_a_worker_that_does_not_park_in_time_is_replaced():
     job = started(C10D, "2:3", "AB", "--shutdown-timeout=6")
