@@ -94,7 +94,7 @@ class Rendezvous(ABC, Generic[W]):
         self._waited_for = "waiting for the store"
         self._waits_as_standby = False
         self._was_standby_at = 0.0
-        self._has_own_timeout = False
+        self._own_timeout: float | None = None
         self.policy: JoinPolicy | None = None
 
     @property
@@ -198,7 +198,7 @@ class Rendezvous(ABC, Generic[W]):
         Raises RendezvousTimeoutError and RendezvousClosedError, and NoPlaceError if the ``policy`` says so.
         """
         self._deadline = time.monotonic() + (timeout or self._timeout)
-        self._has_own_timeout = timeout is not None
+        self._own_timeout = timeout
         return self.join_by_deadline()
 
     def bootstrap(self, version: str, rank: int, store: Any) -> RendezvousStoreInfo:
@@ -355,7 +355,7 @@ class Rendezvous(ABC, Generic[W]):
 
     def _join_or_wait_as_standby(self) -> W:
         """Try to join. The time as a standby does not count towards the timeout, as long as the store answers."""
-        while (ended := self._attempt_join()).pc == "timed_out" and self._standby_waits and not self._has_own_timeout:
+        while (ended := self._attempt_join()).pc == "timed_out" and self._standby_waits and self._own_timeout is None:
             if self._waits_as_standby:
                 self._waits_as_standby, self._was_standby_at = False, self._last_contact
             if (deadline := extend_join_timeout(self._was_standby_at, self._timeout, time.monotonic())) is None:
@@ -393,7 +393,8 @@ class Rendezvous(ABC, Generic[W]):
         if ended.pc == "closed":
             return errors.closed_run_error(self._run_id, ended.outcome)
         if ended.pc == "timed_out":
-            return self._timeout_error(f"run {self._run_id!r}: rendezvous timed out after {self._timeout:g} s")
+            timeout = self._own_timeout or self._timeout
+            return self._timeout_error(f"run {self._run_id!r}: rendezvous timed out after {timeout:g} s")
         return RendezvousStateError(f"run {self._run_id!r}: {self._driver.reason(ended)}")
 
     def _timeout_error(self, message: str) -> RendezvousError:

@@ -339,6 +339,8 @@ class DynamicRendezvous(Rendezvous[Worker]):
         driver = self._driver
         with self._translated_errors():
             view = driver.evict_expired_nodes()
+            if self.policy is None and driver.worker.pc not in (machine.MEMBER, "closed"):  # It has no round to lose.
+                return MembershipStatus(self.rules.count_admissible(view.document), False, "")
             status = self._status_in(view)
             if self.trace is not None:
                 told = Told(status.waiting, view)

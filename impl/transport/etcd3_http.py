@@ -212,7 +212,7 @@ def parse_reply(status: int, content: bytes, where: str) -> Answer | Refusal:
         said = json.loads(content)
         said = _field(said, "result", dict) or said
         if "header" in said:
-            return _answer(said)
+            return read_answer(said)
         said = said["error"] if isinstance(said.get("error"), dict) else said
         code = _number(said, "code") or _number(said, "grpc_code")
         reason = _field(said, "message", str) or _field(said, "error", str)
@@ -228,7 +228,7 @@ def parse_reply(status: int, content: bytes, where: str) -> Answer | Refusal:
     return _refusal(code, reason, where)
 
 
-def _answer(said: Fields) -> Answer:
+def read_answer(said: Fields) -> Answer:
     answer = Answer()
     for name in said:
         match name:
@@ -241,7 +241,9 @@ def _answer(said: Fields) -> Answer:
             case "succeeded":
                 answer.held = _field(said, name, bool)
             case "responses":
-                answer.parts = tuple(_answer(_field(part, "response_range", dict)) for part in _field(said, name, list))
+                answer.parts = tuple(
+                    read_answer(_field(part, "response_range", dict)) for part in _field(said, name, list)
+                )
             case "events":
                 answer.events = tuple(map(_event, _field(said, name, list)))
             case "TTL":

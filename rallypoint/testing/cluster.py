@@ -64,6 +64,8 @@ class JobSpec(_PrintedBriefly):
     """For bare handlers: whether etcd has 1 or 3 members."""
     bug: str = ""
     """For bare handlers: the name of a bug of ``live/mutants/faults.py`` that is planted in ours."""
+    workers: int = 1
+    """For bare handlers on real hosts: how many workers of each member take part in the collectives."""
 
 
 @dataclass(frozen=True)

@@ -58,6 +58,8 @@ class Call:
 
     node: str
     method: Method
+    timeout_s: float = 0
+    """If it is not 0, the argument of our ``next_rendezvous``."""
 
 
 class Until(str, Enum):
@@ -92,7 +94,51 @@ class Reuse:
     """If the run is closed, end all bare handlers and wait for ``closed_ttl``, so that new ones can use its id."""
 
 
-HandlerStep: TypeAlias = Call | Advance | Recover | Race | Reuse
+@dataclass(frozen=True)
+class Ask:
+    """Call each method of a bare handler that only reads, and use its last store. It may be in ``next_rendezvous``."""
+
+    node: str
+
+
+@dataclass(frozen=True)
+class Leave:
+    """Let a bare handler leave. If it is in ``next_rendezvous``, that is interrupted as by Ctrl-C."""
+
+    node: str
+
+
+@dataclass(frozen=True)
+class AwaitTimeout:
+    """Let a bare handler that joins with a timeout go on alone, until its call ends."""
+
+    node: str
+
+
+@dataclass(frozen=True)
+class Idle:
+    """Let time pass after ``Settle``, while no member joins again. For ``outage_s``, no node reaches the store."""
+
+    seconds: float
+    outage_s: float = 0
+
+
+class Ending(str, Enum):
+    SET_CLOSED = "set_closed"
+    SHUTDOWN = "shutdown"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+
+
+@dataclass(frozen=True)
+class End:
+    """Let a bare handler in any role call ``set_closed``, ``shutdown``, or ``end_job`` with an outcome."""
+
+    node: str
+    how: Ending
+
+
+HandlerStep: TypeAlias = Call | Advance | Recover | Race | Reuse | Ask | Leave | AwaitTimeout | Idle | End
 Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep
 
 

@@ -83,10 +83,12 @@ def _validate_options(schedule: Schedule) -> None:
 
 
 def _validate_handlers(schedule: Schedule) -> None:
-    if schedule.is_simulated:
-        raise ValueError('cluster: bare handlers run only on a "real" one')
+    if schedule.is_simulated and (schedule.job.backend == "rallypoint-c10d" or schedule.job.store_members != 1):
+        raise ValueError('cluster: bare handlers need a "real" one, unless their store is an etcd of one member')
     if not 1 <= schedule.job.min_nodes <= min(schedule.job.max_nodes, MAX_NODES):
         raise ValueError(f"job.min_nodes: the minimum of a job is 1 to {MAX_NODES}, and not above its maximum")
+    if not 1 <= schedule.job.workers <= MAX_WORKERS:
+        raise ValueError(f"job.workers: a job has nodes of 1 to {MAX_WORKERS} workers")
     if schedule.job.store_members not in (1, 3):
         raise ValueError("job.store_members: etcd has 1 or 3 members")
     for index, step in enumerate(schedule.steps):
@@ -102,6 +104,8 @@ def _validate_handlers(schedule: Schedule) -> None:
 def _validate_agents(schedule: Schedule) -> None:
     if schedule.job.bug or schedule.job.store_members != 1:
         raise ValueError("job: bug and store_members are only for bare handlers")
+    if schedule.job.workers != 1:
+        raise ValueError('job.workers: this is only for bare handlers; give each "start" a spec with its workers')
     starts = {index: step for index, step in enumerate(schedule.steps) if isinstance(step, Start)}
     if not 1 <= schedule.job.max_nodes <= MAX_NODES:
         raise ValueError(f"job.max_nodes: a job has 1 to {MAX_NODES} nodes")

@@ -61,6 +61,15 @@ class Exchange:
 Predicate: TypeAlias = Callable[[Exchange], bool]
 
 
+def parse_exchange(method: str, target: str, body: bytes) -> Exchange:
+    address = urlsplit(target)
+    form = dict(parse_qsl(address.query, keep_blank_values=True))
+    form.update(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
+    path = unquote(address.path)
+    key = path.removeprefix("/v2/keys") if path.startswith("/v2/keys") else ""
+    return Exchange(0, method, path, key, form, body=body)
+
+
 def is_write(exchange: Exchange) -> bool:
     """Return whether the request could change a key."""
     return exchange.method in {"PUT", "POST", "DELETE"} and exchange.path not in V3_READS
@@ -72,7 +81,7 @@ def is_any(exchange: Exchange) -> bool:
 
 
 @dataclass(slots=True)
-class _Rule:
+class Order:
     """An order to inject a fault into some of the requests that match ``when``."""
 
     fault: Fault
@@ -104,7 +113,7 @@ class FaultProxy:
     def __init__(self, upstream: tuple[str, int], reserved: socket.socket | None = None) -> None:
         self._upstream = upstream
         self._changed = threading.Condition()
-        self._rules: list[_Rule] = []
+        self._rules: list[Order] = []
         self._seen: list[Exchange] = []
         self._sockets: set[socket.socket] = set()
         self._silent: set[socket.socket] = set()
@@ -128,7 +137,7 @@ class FaultProxy:
         A delay lasts for ``seconds``, or until the returned event is set. If several orders match a request, the
         earliest one that is not used up applies.
         """
-        rule = _Rule(fault, when, range(nth, nth + times), seconds)
+        rule = Order(fault, when, range(nth, nth + times), seconds)
         with self._changed:
             self._rules.append(rule)
         return rule.gate
@@ -270,12 +279,7 @@ class FaultProxy:
         request = reader.message(HttpRequestParser)
         head, _, body = request.partition(b"\r\n\r\n")
         method, target, _ = head.decode("latin-1").split(" ", 2)
-        address = urlsplit(target)
-        form = dict(parse_qsl(address.query, keep_blank_values=True))
-        form.update(parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True))
-        path = unquote(address.path)
-        key = path.removeprefix("/v2/keys") if path.startswith("/v2/keys") else ""
-        return request, Exchange(0, method, path, key, form, body=body)
+        return request, parse_exchange(method, target, body)
 
     def _reply(self, exchange: Exchange, reader: _Reader) -> tuple[int, bytes]:
         """Read the server's reply. Return its status and its bytes."""
@@ -305,7 +309,7 @@ class FaultProxy:
         """
         return None
 
-    def _record(self, exchange: Exchange) -> tuple[Exchange, _Rule | None]:
+    def _record(self, exchange: Exchange) -> tuple[Exchange, Order | None]:
         with self._changed:
             exchange = replace(exchange, number=len(self._seen))
             rule = next((rule for rule in self._rules if rule.picks(exchange)), None)

@@ -18,7 +18,7 @@ from typing import Any
 from rallypoint.live.traces.protocol import WRITE, Event, RejectedError, Where
 from rallypoint.live.traces.protocols import of
 from rallypoint.live.traces.record import (
-    LEASE,
+    ASK,
     MEET,
     Attempt,
     History,
@@ -97,7 +97,8 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
         if isinstance(item, Record):
             events.append(Event(slot, item, worker, (item.index, protocol.order(item), slot, item.number)))
     if not protocol.tells_late:
-        _check_order(events)
+        _check_order(events, MEET)
+        _check_order(events, ASK)
     return events
 
 
@@ -224,9 +225,9 @@ def _replay_reply(rules: Any, where: Where, ready: Any, record: Record) -> Any:
     return after
 
 
-def _check_order(events: Sequence[Event]) -> None:
-    """Check that the indices of one thread's replies never go down. Renewals come from another thread."""
-    of_thread = [event for event in events if event.record.kind != LEASE and event.record.reply is not None]
+def _check_order(events: Sequence[Event], kind: str) -> None:
+    """Check that the indices of one thread's replies never go down. Each kind of record may have its own thread."""
+    of_thread = [event for event in events if event.record.kind == kind and event.record.reply is not None]
     for before, event in pairwise(of_thread):
         if event.place < before.place:
             least = before.record.index

@@ -1,4 +1,4 @@
-"""Runs the bare handlers of one job on a real store. Each has a process, and a gate that can hold its requests.
+"""Runs the bare handlers of one job on real or simulated hosts. Each has a gate that can hold its requests.
 
 Between two steps every node is blocked: at its gate, in a wait, or without a call. So the schedule alone decides the
 order of the requests.
@@ -6,20 +6,15 @@ order of the requests.
 
 from __future__ import annotations
 
+import math
 import signal
-import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
-from multiprocessing.connection import Pipe, wait
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.live.processes.fork_server import ForkServer
-from rallypoint.live.processes.tree import send_signal
+from rallypoint.impl.transport.latency import MAX_SLACK_S, MEMORY_S, REQUESTS_PER_OPERATION
 from rallypoint.live.proxies import proxy
 from rallypoint.live.proxies.gate import HeldRequest
 from rallypoint.live.traces.record import Met
@@ -36,10 +31,12 @@ from rallypoint.testing.cluster import (
     Worker,
 )
 from rallypoint.testing.handlers.backend_calls import BackendCall
+from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.monitor import CallError, Snapshot
-from rallypoint.testing.handlers.node import AppliedWrite, GateEvent, HandlerNode
-from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
+from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, Invocation
+from rallypoint.testing.handlers.process import HandlerConfig
 from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.handlers.traces import Recording, read_at_one_moment
 from rallypoint.testing.schedule import Method
 
@@ -53,34 +50,36 @@ NODE_FAULTS = (
 
 
 class HandlerCluster(Cluster):
-    """The server and the fork server outlive the job, which has a run id of its own."""
+    """The nodes of the job's kind create the ``subclass`` in the place of its base class."""
 
     poll_s = 0.2
+    slack_s = 0.0
+    """A node whose request was held takes its store for a slow one, and may add so much to its short deadlines."""
 
-    def __init__(self, job: JobSpec, server: Any, fork_server: ForkServer, run_id: str) -> None:
+    def __init__(self, job: JobSpec, hosts: Hosts, run_id: str, subclass: Subclass | None = None) -> None:
         super().__init__(job)
-        self.protocol = PROTOCOLS[job.backend](server, run_id, job)
+        self.is_simulated = hosts.is_simulated
+        self.protocol = PROTOCOLS[job.backend](hosts.server, run_id, job, lambda: hosts.now)
         self.monitor = self.protocol.monitor
         self.nodes: dict[str, HandlerNode] = {}
         self.counts: Counter[str] = Counter()
         self.recording = Recording(self.protocol, self.nodes)
         self.gathered_rounds: set[int] = set()
-        self._server = server
-        self._fork_server = fork_server
-        self._created_at = time.monotonic()
+        self._hosts = hosts
+        self._server = hosts.server
+        self._subclass = subclass
         self._backend_calls: list[BackendCall] = []
         self._gathering_s = 0.0
         self._log: list[LogLine] = []
         self._reported_numbers: dict[int, int] = {}  # what the members of each unique round call it
-        self._gate_events: deque[tuple[HandlerNode, GateEvent]] = deque()
         self._resources = ExitStack()
-        self._folder = Path(self._resources.enter_context(TemporaryDirectory(prefix="rallypoint-live-")))
-        self._notifications, self._notifier = (self._resources.enter_context(end) for end in Pipe(duplex=False))
+        self._resources.callback(hosts.close)
         self._resources.callback(self.recording.read_traces)
 
     @property
     def supported_faults(self) -> frozenset[FaultKind]:
-        return frozenset((*NODE_FAULTS, *self.protocol.expiries, *self._server.faults))
+        expiries = () if self.is_simulated else self.protocol.expiries
+        return frozenset((*NODE_FAULTS, *expiries, *self._server.faults))
 
     @property
     def store_node(self) -> None:
@@ -88,12 +87,18 @@ class HandlerCluster(Cluster):
 
     @property
     def now(self) -> float:
-        return time.monotonic() - self._created_at
+        return self._hosts.now
 
     @property
     def rendezvous_time(self) -> float:
         """A clock that stands still while workers gather, because no node acts then. On NPUs that takes seconds."""
         return self.now - self._gathering_s
+
+    @property
+    def loss_s(self) -> float:
+        """After this time, a silent node is lost."""
+        is_stretched = self.protocol.stretches_ttl
+        return self.protocol.ttl_s + (min(MEMORY_S, len(self.nodes) * self.slack_s) if is_stretched else 0)
 
     @property
     def living(self) -> list[HandlerNode]:
@@ -120,25 +125,22 @@ class HandlerCluster(Cluster):
     def close(self) -> None:
         with self._resources:
             for node in self.living:
-                self._reap(node)
+                node.exit_code = self._hosts.reap(node)
 
     def start_node(self, name: str, spec: NodeSpec = NodeSpec(kind=NodeKind.HANDLER)) -> None:  # noqa: B008
-        protocol, job = self.protocol, self.job
-        node = HandlerNode(name, spec.kind, self._folder / str(len(self.nodes)))
-        gate = protocol.gate_type(self._server.address, node, self._notify, partial(protocol.is_ordered, node))
-        node.gate = self._resources.enter_context(closing(gate))
-        address = {"backend": job.backend, "endpoint": gate.endpoint, "run_id": protocol.run_id}
-        parameters = {**protocol.conf, **address, "min_nodes": job.min_nodes, "max_nodes": job.max_nodes}
-        # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
-        environment = {
-            TRACE_VARIABLE: str(node.trace_folder),
-            "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is not NodeKind.PYTORCH_HANDLER)),
-        }
-        bug = "" if node.kind is NodeKind.PYTORCH_HANDLER else job.bug
-        config = HandlerConfig(node.kind, parameters, environment, self._fork_server.device, bug)
-        node.pid, node.pipe = self._fork_server.start(serve_calls, config)
+        node = HandlerNode(name, spec.kind)
+        self._hosts.start(node, self.protocol, partial(self._configure, spec.kind))
         self.nodes[name] = node
         self.counts["processes"] += 1
+
+    def _configure(self, kind: NodeKind, endpoint: str) -> HandlerConfig:
+        protocol, job = self.protocol, self.job
+        address = {"backend": job.backend, "endpoint": endpoint, "run_id": protocol.run_id}
+        parameters = {**protocol.conf, **address, "min_nodes": job.min_nodes, "max_nodes": job.max_nodes}
+        # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
+        environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is not NodeKind.PYTORCH_HANDLER))}
+        bug = "" if kind is NodeKind.PYTORCH_HANDLER else job.bug
+        return HandlerConfig(kind, parameters, environment, self._hosts.device, bug, job.workers, self._subclass)
 
     def inject(self, fault: Fault) -> None:
         """A pause and a cut last until ``recover``."""
@@ -162,8 +164,8 @@ class HandlerCluster(Cluster):
                 self.counts["kills"] += 1
                 self.kill(node)
             case FaultKind.PAUSE if not node.is_paused:
-                node.is_paused = True
-                send_signal([node.pid], signal.SIGSTOP)
+                node.is_paused, node.held_since = True, node.held_since if node.held else self.now
+                self._hosts.signal(node, signal.SIGSTOP)
                 self.counts["stops"] += 1
             case FaultKind.CUT_STORE:
                 node.is_cut_off = True
@@ -209,34 +211,52 @@ class HandlerCluster(Cluster):
         self.counts["restarts"] += 1
         self.protocol.note_restart()
         for node in self.living:
-            node.long_poll = None
+            node.long_poll, node.has_renewed = None, False
         self.hold_all()
 
     def recover(self, node: HandlerNode, kind: FaultKind) -> None:
         if kind is FaultKind.PAUSE and node.is_paused:
             node.is_paused = False
-            send_signal([node.pid], signal.SIGCONT)
+            self._hosts.signal(node, signal.SIGCONT)
         elif kind is FaultKind.CUT_STORE and node.is_cut_off:
             node.is_cut_off = False
             node.gate.admit()
         else:
             return
+        node.has_renewed = False
         self.wait_until_blocked(node)
 
     def kill(self, node: HandlerNode) -> None:
         if node.is_alive:
             node.was_killed = True
-            send_signal([node.pid], signal.SIGKILL)
+            self._hosts.signal(node, signal.SIGKILL)
             self.wait_until(lambda: not node.is_alive, CALL_TIMEOUT_S)
 
     def call(self, nodes: Sequence[HandlerNode], method: str) -> None:
         """Make a call that waits for no other nodes than these, and wait for its end."""
         for node in nodes:
             node.begin_call(method)
-        timeout_s = CALL_TIMEOUT_S + (start_allowance(self._fork_server.device) if method == "gather" else 0)
+        timeout_s = CALL_TIMEOUT_S + (start_allowance(self._hosts.device) if method == "gather" else self.slack_s)
         self.wait_until(lambda: not any(node.call for node in nodes), timeout_s)
         for node in nodes:
             self.monitor.expect("BoundedCalls", not node.call, f"after {timeout_s:g} s, {node}", node)
+
+    def begin_join(self, node: HandlerNode, timeout_s: float = 0) -> None:
+        arguments = (timeout_s,) if timeout_s and node.is_ours else ()
+        node.join_began_at = self.now
+        node.join_deadline = node.join_began_at + (timeout_s if arguments else math.inf)
+        self.counts["joins"] += 1
+        self.monitor.join_times.append(self.now)
+        node.begin_call(Method.JOIN, *arguments)
+
+    def ask(self, node: HandlerNode, method: str, *arguments: Any) -> Any:
+        """Call a method in the node's other thread, and return its result. Meanwhile, its gate holds nothing."""
+        node.answer, node.is_asked = CallError("no answer", f"after {CALL_TIMEOUT_S:g} s"), True
+        node.release_request()
+        node.send(Invocation(method, arguments, in_other_thread=True))
+        has_answered = self.wait_until(lambda: not (node.is_asked and node.is_alive), CALL_TIMEOUT_S)
+        self.monitor.expect("BoundedCalls", has_answered, f"node {node.name}: {method} does not end", node)
+        return node.answer
 
     def read_backend_calls(self) -> list[BackendCall]:
         """Return the calls that PyTorch's handlers have made to our backend, up to the last moment at which any ran."""
@@ -271,6 +291,7 @@ class HandlerCluster(Cluster):
             self._gathering_s += self.now - began_at
             if not killed and not any(node.call for node in members):
                 self.counts["groups"] += self.monitor.check_group(members, self._reported_numbers[number])
+                self.counts["mixed groups"] += len({node.kind for node in members}) > 1
                 for node in members:
                     if node.count_down_to_kill(KillPoint.GATHERED):
                         self.inject(Fault(FaultKind.KILL, node.name))
@@ -287,11 +308,15 @@ class HandlerCluster(Cluster):
         self._receive(0)
         self.check_store()
         for node in self.living:
+            if node.held or node.is_paused:
+                self.slack_s = max(
+                    self.slack_s, min(MAX_SLACK_S, REQUESTS_PER_OPERATION * (self.now - node.held_since))
+                )
             if (node.long_poll or node.request) and not self._is_blocked(node):
                 self.wait_until_blocked(node)
 
     def wait_until_blocked(self, node: HandlerNode) -> None:
-        node.released_at = time.monotonic()
+        node.released_at = self.now
         if self.wait_until(lambda: self._is_blocked(node), BLOCK_TIMEOUT_S) and node.call and node.held is None:
             self.wait_until(lambda: node.held is not None, NEEDLESS_WAIT_S)
             self.wait_until(lambda: self._is_blocked(node), BLOCK_TIMEOUT_S)
@@ -312,37 +337,25 @@ class HandlerCluster(Cluster):
             self._receive(min(deadline - self.now, self.poll_s))
         return True
 
-    def _notify(self, node: HandlerNode, event: GateEvent) -> None:
-        """The threads of the gates call this."""
-        self._gate_events.append((node, event))
-        self._notifier.send_bytes(b"")
-
     def _receive(self, timeout_s: float) -> None:
-        wait([self._notifications, *(node.pipe for node in self.living)], timeout_s)
+        for node, event, value in self._hosts.receive_reports(timeout_s):
+            self._receive_from_gates()  # A gate reports a request before its node reports the result.
+            if event == EXITED:
+                self._on_exit(node)
+            else:
+                self._on_report(node, event, value)
         self._receive_from_gates()
-        for node in self.living:
-            while node.is_alive and node.pipe.poll():
-                self._receive_from_gates()  # A gate reports a request before its node reports the result.
-                try:
-                    report = node.pipe.recv()
-                except (EOFError, OSError):
-                    self._on_exit(node)
-                else:
-                    self._on_report(node, *report)
 
     def _receive_from_gates(self) -> None:
-        while self._notifications.poll():
-            self._notifications.recv_bytes()
-        while self._gate_events:
-            node, event = self._gate_events.popleft()
+        for node, event in self._hosts.take_gate_events():
             match event:
                 case AppliedWrite():
                     self.counts["replies lost"] += event.lost_at is not None
                     self.protocol.note_write(node, event)
                 case proxy.Exchange():
                     node.held, node.long_poll = None, event
-                case HeldRequest() if node.call == Method.JOIN and not node.runs_freely:
-                    node.held, node.long_poll = event, None
+                case HeldRequest() if node.call == Method.JOIN and not (node.runs_freely or node.is_asked):
+                    node.held, node.long_poll, node.held_since = event, None, self.now
                 case _:
                     node.long_poll = None
                     event.release()
@@ -359,6 +372,8 @@ class HandlerCluster(Cluster):
             case "killed":
                 node.was_killed = True
                 self.counts["kills"] += 1
+            case "answer":
+                node.answer, node.is_asked = value, False
             case "result":
                 self._on_result(node, value)
                 node.forget_request()
@@ -373,7 +388,8 @@ class HandlerCluster(Cluster):
         has_raised = isinstance(result, CallError)
         if has_raised or node.call == Method.SHUTDOWN:
             self.check_store()  # The cause of a failure may have been written just now.
-        self.monitor.check_outcome(node, result)
+        self.monitor.check_outcome(node, result, self.now)
+        self.counts["timeouts"] += has_raised and result.name == "RendezvousTimeoutError"
         if node.call == Method.LEAVE:
             self.counts["departures"] += 1
         if node.call in (Method.LEAVE, Method.SHUTDOWN) or (has_raised and node.member is None):
@@ -388,20 +404,17 @@ class HandlerCluster(Cluster):
         join = Met(0, self.protocol.unique_round(node, number), rank, world_size, address)
         self._reported_numbers[join.version] = number
         self.monitor.check_join(node, join)
+        self.monitor.check_time_of_join(node, join, self.now)
         node.member, node.has_renewed = join, False
         if node.count_down_to_kill(KillPoint.JOINED):
             self._on_report(node, "killed", None)
             self._on_exit(node)
 
     def _on_exit(self, node: HandlerNode) -> None:
-        self._reap(node)
+        node.exit_code = self._hosts.reap(node)
         node.call, node.member = "", None
         node.departures.append(node.trace_lengths())
         self.log(node.name, f"exit code {node.exit_code}")
         if not node.was_killed:
-            problem = f"{node} with code {node.exit_code}; the nodes have printed: {self._fork_server.tail()}"
+            problem = f"{node} with code {node.exit_code}; the nodes have printed: {self._hosts.output()}"
             self.monitor.expect("OnlyDocumented", False, problem, node)
-
-    def _reap(self, node: HandlerNode) -> None:
-        with node.pipe:
-            node.exit_code = self._fork_server.end(node.pid)

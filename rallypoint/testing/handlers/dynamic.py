@@ -11,9 +11,8 @@ from functools import lru_cache
 from typing import Any, ClassVar
 from unittest import mock
 
-from torch.distributed.elastic.rendezvous import RendezvousParameters, dynamic_rendezvous
+from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous import c10d_rendezvous_backend as on_c10d
-from torch.distributed.elastic.rendezvous import etcd_rendezvous_backend as on_etcd
 
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.host import TcpStoreBackend
@@ -26,7 +25,7 @@ from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
 from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
-from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
 from rallypoint.testing.schedule import Method
 
@@ -65,13 +64,14 @@ def _parse_state(text: str) -> Document:
 
 
 def create_dynamic_handler(
-    backend: Any, store: Any, parameters: RendezvousParameters, on_round: Callable[[Any], Any]
+    backend: Any, store: Any, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
 ) -> Any:
     """Return PyTorch's dynamic handler on this backend. It polls faster, and reports the number of each round."""
-    dynamic_rendezvous._delay = lambda seconds: time.sleep(PYTORCH_POLL_S)  # type: ignore[attr-defined]
+    dynamic_rendezvous = module(f"{PYTORCH_RENDEZVOUS}.dynamic_rendezvous")
+    dynamic_rendezvous._delay = lambda seconds: module("time").sleep(PYTORCH_POLL_S)
     # It inspects the stack for each of its events, which at this rate would keep a processor busy.
     dynamic_rendezvous.get_method_name = lambda depth=2: "unknown"
-    parameters.config["last_call_timeout"] = max(1, int(parameters.get("last_call_timeout")))  # It refuses 0.
+    parameters.config["last_call_timeout"] = max(1, int(float(parameters.get("last_call_timeout"))))  # It refuses 0.
     handler: Any = dynamic_rendezvous.create_handler(store, backend, parameters)
     handler._state_holder._cache_duration = PYTORCH_POLL_S
     get_store = handler._get_store
@@ -81,15 +81,15 @@ def create_dynamic_handler(
 
 class Dynamic(Protocol):
     key_prefix: ClassVar[str]
-    pytorch_backend: ClassVar[Any]
+    pytorch_backend: ClassVar[str]
     default_conf: ClassVar[dict[str, Any]] = {"keep_alive_interval": 1, "keep_alive_max_attempt": 3}
     answer_lag_s = 2.0  # A handler answers from what it has read a second ago.
     pytorch_fails_on_rejoin = True
     needs_own_network = True
     monitor_type = DynamicMonitor
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec) -> None:
-        super().__init__(server, run_id, job)
+    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
+        super().__init__(server, run_id, job, clock)
         self._state_key = self.key_prefix + run_id
         self._round_offset = 0
         self._offset_at_last_write: dict[HandlerNode, int] = {}
@@ -101,10 +101,12 @@ class Dynamic(Protocol):
         return float(self.conf["keep_alive_interval"]) * int(self.conf["keep_alive_max_attempt"])
 
     @classmethod
-    def create_pytorch_handler(cls, parameters: RendezvousParameters, on_round: Callable[[Any], Any]) -> Any:
-        backend, store = cls.pytorch_backend.create_backend(parameters)
+    def create_pytorch_handler(
+        cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
+    ) -> Any:
+        backend, store = module(f"{PYTORCH_RENDEZVOUS}.{cls.pytorch_backend}").create_backend(parameters)
         store.set_timeout(timedelta(seconds=PYTORCH_ADDRESS_TIMEOUT_S))
-        return create_dynamic_handler(backend, store, parameters, on_round)
+        return create_dynamic_handler(backend, store, parameters, module, on_round)
 
     @abstractmethod
     def _read_state(self) -> Document: ...
@@ -133,16 +135,16 @@ class Dynamic(Protocol):
             self.monitor.last_writer, self._offset_at_last_write[node] = node, self._round_offset
             names = _parse_state(form["value"]).beating
             node.lease = max((name for name in names if wire.node_of(name).pid == node.pid), default=node.lease)
-            self._last_heartbeats[node.lease] = time.monotonic()
+            self._last_heartbeats[node.lease] = self._clock()
         elif key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             if node.lease and key == heartbeat_key(node.lease) and "value" in form:
-                self._last_heartbeats[node.lease] = time.monotonic()
+                self._last_heartbeats[node.lease] = self._clock()
         elif isinstance(node.request, Confirm | Publish):
             self._last_round_writes[node] = node.request
 
     def is_waiting(self, node: HandlerNode) -> bool:
         if not node.is_ours:  # It does not report its requests.
-            return time.monotonic() - node.released_at > 3 * PYTORCH_POLL_S
+            return self._clock() - node.released_at > 3 * PYTORCH_POLL_S
         request = node.request
         written = [write for writer, write in self._last_round_writes.items() if write != writer.request]
         match request:
@@ -156,7 +158,7 @@ class Dynamic(Protocol):
 
     def has_lease(self, lease: str) -> bool:
         """A silent node stays in the state until another node writes, so its last heartbeat counts, too."""
-        return lease in self._read_state().beating and time.monotonic() - self._last_heartbeats[lease] < self.ttl_s
+        return lease in self._read_state().beating and self._clock() - self._last_heartbeats[lease] < self.ttl_s
 
     def unique_round(self, node: HandlerNode, number: int) -> int:
         return self._offset_at_last_write.get(node, self._round_offset) + number
@@ -176,16 +178,16 @@ class TcpStoreGate(NodeGate, StoreProxy):
 
 class DynamicOnTcpStore(Dynamic):
     key_prefix = "torch.rendezvous."
-    pytorch_backend: ClassVar[Any] = on_c10d
+    pytorch_backend = "c10d_rendezvous_backend"
     default_conf: ClassVar[dict[str, Any]] = {**Dynamic.default_conf, "is_host": False}
     server_type = OwnTcpStore
     gate_type = TcpStoreGate
 
     @classmethod
-    def create_handler(cls, parameters: RendezvousParameters) -> Any:
+    def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:
         """This store outlives its jobs, so a node that finds its run closed need not wait for the next store."""
         with mock.patch.object(TcpStoreBackend, "wait_for_previous_job"):
-            return super().create_handler(parameters)
+            return super().create_handler(parameters, module)
 
     def _read_state(self) -> Document:
         return _parse_state((self.server.client.read(self._state_key) or b"").decode())
@@ -201,8 +203,9 @@ class DynamicOnTcpStore(Dynamic):
 
 class DynamicOnEtcd(Dynamic):
     key_prefix = STATE_PREFIX + "/"
-    pytorch_backend: ClassVar[Any] = on_etcd
+    pytorch_backend = "etcd_rendezvous_backend"
     expiries = (FaultKind.STORE_EXPIRE_STATE,)
+    stretches_ttl = True
     server_type = OwnEtcd
 
     def _read_state(self) -> Document:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import math
 import re
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
-from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
 from rallypoint.live.proxies.gate import is_renewal
 from rallypoint.live.proxies.proxy import Exchange
@@ -22,7 +22,7 @@ from rallypoint.model.etcd import document as docs
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
-from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd
 
 TTLS_S = {"setup_ttl": 5, "joinable_ttl": 5, "frozen_ttl": 5, "keep_alive_ttl": 1, "closed_ttl": 3}
@@ -158,8 +158,8 @@ class Etcd(Protocol):
     monitor_type = EtcdMonitor
     monitor: EtcdMonitor
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec) -> None:
-        super().__init__(server, run_id, job)
+    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
+        super().__init__(server, run_id, job, clock)
         self.conf["etcd_prefix"] = server.prefix
         self._root = f"{server.prefix}/run_{run_id}"
         self._state_key = f"{self._root}/rdzv/active_version"
@@ -167,11 +167,15 @@ class Etcd(Protocol):
         self._unanswered: list[tuple[AppliedWrite, int]] = []
 
     @classmethod
-    def create_pytorch_handler(cls, parameters: RendezvousParameters, on_round: Callable[[Any], Any]) -> Any:
+    def create_pytorch_handler(
+        cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
+    ) -> Any:
+        pytorch = module(f"{PYTORCH_RENDEZVOUS}.etcd_rendezvous")
         pytorch.CONST_ETCD_SETUP_TTL = int(parameters.get("setup_ttl"))
         pytorch.CONST_ETCD_JOINABLE_EPHEMERAL_TTL = int(parameters.get("joinable_ttl"))
         pytorch.CONST_ETCD_FROZEN_TTL = int(parameters.get("frozen_ttl"))
         pytorch.CONST_WORKER_KEEPALIVE_TTL = int(parameters.get("keep_alive_ttl"))
+        parameters.config["last_call_timeout"] = math.ceil(float(parameters.get("last_call_timeout")))
         handler: Any = pytorch.create_rdzv_handler(parameters)
         set_up_store = handler._rdzv_impl.setup_kv_store
         handler._rdzv_impl.setup_kv_store = lambda number: on_round(number) or set_up_store(number)
@@ -199,7 +203,7 @@ class Etcd(Protocol):
         return bool(key) and not is_renewal(exchange) and "/kv" not in key and not key.endswith("/extra_data")
 
     def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
-        exchange, index = write.exchange, int(re.findall(rb'"modifiedIndex":(\d+)', write.reply)[0])
+        exchange, index = write.exchange, int(re.findall(rb'"modifiedIndex": ?(\d+)', write.reply)[0])
         self._changes.append((exchange.key, index))
         if exchange.method == "PUT" and exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES):
             node.lease = exchange.key

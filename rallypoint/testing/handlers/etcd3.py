@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from typing import Any
 
 from rallypoint.impl.etcd3.client import prefix_range, view_of
@@ -12,7 +13,7 @@ from rallypoint.model.etcd3.store import Await, View
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
-from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.protocol import Clock, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
 from rallypoint.testing.schedule import Method
 
@@ -35,8 +36,8 @@ class Etcd3(Protocol):
     server_type = OwnEtcd3
     monitor_type = Etcd3Monitor
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec) -> None:
-        super().__init__(server, run_id, job)
+    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
+        super().__init__(server, run_id, job, clock)
         self.conf["etcd_prefix"] = server.prefix
         self._rules = model.Rules(1, 1, root=f"{server.prefix}/run_{run_id}/rdzv3")
 

@@ -1,160 +1,236 @@
-"""The stateful test of the rendezvous: hypothesis chooses what happens to real nodes on a real etcd.
+"""The stateful test of the rendezvous: hypothesis chooses what happens to the nodes of one run.
 
-Each node is a process with a rendezvous handler. It reaches etcd through a proxy that holds its requests, so the rules
-decide in which order they arrive. Whenever a round is complete, its members start a worker each, and the workers
-exchange their ranks and world sizes by gloo or hccl. The pure model is the oracle for every request and every result.
+Each node has a real handler, and reaches etcd through a gate that holds its requests, so the rules decide their
+order. The same rules and invariants run on two clusters. On the real one, nodes are processes on a real etcd, and
+the workers of each round exchange their ranks by gloo or hccl. On the simulated one, no time is spent waiting.
 
-``tests/stateful/test_rendezvous.py`` and ``rallypoint check`` run this machine. A failure prints the calls of its
-rules, which you can paste into a test.
+There are two oracles. The pure model must accept every request and result. ``monitor.py`` and ``interface.py`` compare
+the results with the store and the manual, without the model. A failure prints the calls of the rules, which you can
+paste into a test.
 """
 
 from __future__ import annotations
 
-import sys
-import weakref
-from collections import Counter
-from contextlib import ExitStack, closing
 from typing import Any, ClassVar
 
-from hypothesis import currently_in_test_context, event
 from hypothesis import strategies as st
-from hypothesis.stateful import (
-    Bundle,
-    RuleBasedStateMachine,
-    consumes,
-    initialize,
-    invariant,
-    multiple,
-    precondition,
-    rule,
+from hypothesis.stateful import Bundle, consumes, initialize, invariant, multiple, precondition, rule
+
+from rallypoint.testing.cluster import Fault, FaultKind, NodeKind
+from rallypoint.testing.handlers.machine_base import MachineBase, Then, by_cluster, has_effect
+from rallypoint.testing.handlers.run import LATE_EXPIRY_S
+from rallypoint.testing.schedule import (
+    Advance,
+    Ask,
+    AwaitTimeout,
+    Call,
+    End,
+    Ending,
+    Idle,
+    Leave,
+    Method,
+    Race,
+    Recover,
+    Reuse,
+    Until,
+    Wait,
 )
 
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind, NodeSpec
-from rallypoint.testing.handlers.etcd import TTLS_S
-from rallypoint.testing.handlers.run import LATE_EXPIRY_S, HandlerRun
-from rallypoint.testing.handlers.target import HandlerTarget, Session
-from rallypoint.testing.schedule import Call, Method, Recover, Start, Wait
-
-STEPS_BEFORE_CLOSING = 6
-MAX_SLOW_FAULTS = 2
-"""How often an example may pause a node, and how often it may restart etcd. Each time takes seconds."""
-NNODES = st.sampled_from([(1, 3), (2, 2), (2, 3), (2, 4), (3, 4), (1, 4), (1, 2), (1, 1)])
-"""The minimum and the maximum of a round, as in torchrun's ``--nnodes``."""
+# The first example takes the first value of each list. These are chosen so that every rule takes effect in it.
 MAX_NODES = 4
-LATE_NODES = st.sampled_from([2, 1, 0])
-"""hypothesis begins with the first value of each list. So every run has conflicting writes, and a round of three."""
-THEN = st.sampled_from(["complete a round", "take turns"])
-"""What the nodes do after a rule. They go on until a round is complete, or take only one turn each, so that the
-next rule strikes in the middle of a rendezvous."""
-FAULTS = {
-    "departures": "a node has left",
-    "kills": "a node was killed",
-    "stops": "a node was paused beyond its lease",
-    "replies lost": "a reply was lost",
-    "restarts": "etcd has restarted",
-}
-"""What the statistics call the faults that the cluster counts when they take effect."""
+SIZES = [(1, 4), (2, 2), (2, 3), (2, 4), (3, 4), (1, 3), (1, 2)]
+"""The minimum and the maximum of a round, as in torchrun's ``--nnodes``."""
+NNODES = by_cluster(st.sampled_from([*SIZES, (1, 1)]), real=st.sampled_from(SIZES))
+LATE_NODES = by_cluster(st.integers(0, 3), real=st.sampled_from([2, 3]))
+WORKERS = st.runner().flatmap(lambda self: st.sampled_from([2, 4, 1] if self.session.device == "npu" else [1]))
+CLUSTER = by_cluster(st.just("simulated"), real=st.just("real"))
+TIMING = by_cluster(st.integers(0, 255), real=st.just(0))
+ROUND = "complete a round"
+THEN = st.sampled_from([ROUND, 0, 1, 2, 3, 5])
+"""After a rule, the nodes complete a round, or take so many turns. Then the next rule strikes within a rendezvous."""
+HOW = st.sampled_from([ending.value for ending in Ending])
 
 
-class RendezvousMachine(RuleBasedStateMachine):
-    """One run of a rendezvous. A derived class says which handler the nodes have.
+class RendezvousMachine(MachineBase):
+    """One run of a rendezvous. A derived class says which handler the nodes have, and ``run_machine`` runs it.
 
-    The preconditions look only at the earlier rules, and never at the nodes, whose timing differs from run to run.
+    Set ``handler_class`` to test a subclass of your own, and ``known_defects`` to pass over defects of PyTorch. Set a
+    rule to None to leave it out. A ``node`` can be a member, a standby, or anywhere within ``next_rendezvous``.
     """
-
-    backend: ClassVar[str]
-    kind: ClassVar[NodeKind] = NodeKind.HANDLER
-    conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0.3", "keep_alive_ttl": "2", "closed_ttl": "3600"}
-    max_standbys: ClassVar[int] = 2
-    """How many nodes there may be beyond the maximum of a round."""
-    bug: ClassVar[str] = ""
-    """The name of a bug from ``live/mutants/faults.py`` to plant in the nodes."""
 
     nodes: Bundle[str] = Bundle("nodes")
 
-    def __init__(self, session: Session | None = None) -> None:
-        """Many examples share the etcd of a ``session``. A pasted example has none, and starts its own."""
-        super().__init__()
-        self._resources = ExitStack()
-        weakref.finalize(self, self._resources.close)  # A pasted example that fails never gets to its teardown.
-        self.session = session or self._resources.enter_context(HandlerTarget(self.backend).open_session())
-        self.living: list[str] = []
-        self.happened: Counter[str] = Counter()
-        self._counted: Counter[str] = Counter()
-        self._callers_error = sys.exc_info()[1]
-
-    # --- what happens -------------------------------------------------------------------------------------------
-
-    @initialize(target=nodes, nnodes=NNODES, late_nodes=LATE_NODES, then=THEN)
-    def run_begins(self, nnodes: tuple[int, int], late_nodes: int, then: str) -> Any:
+    @initialize(
+        target=nodes, cluster=CLUSTER, nnodes=NNODES, late_nodes=LATE_NODES, then=THEN, workers=WORKERS, timing=TIMING
+    )
+    def run_begins(
+        self,
+        nnodes: tuple[int, int],
+        late_nodes: int,
+        then: Then,
+        cluster: str = "real",
+        workers: int = 1,
+        timing: int = 0,
+    ) -> Any:
         """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict."""
-        min_nodes, max_nodes = (min(size, self.session.max_nodes) for size in nnodes)
-        job = JobSpec(self.backend, min_nodes, max_nodes, conf=self.conf, kind=self.kind, bug=self.bug)
-        self.cluster = self._resources.enter_context(closing(self.session.create_cluster(job)))
-        self.run = HandlerRun(self.cluster)
-        for count in (min_nodes, late_nodes):
+        self._open_cluster(cluster, nnodes, workers, timing)
+        for count in (self.cluster.job.min_nodes, late_nodes):
             for _ in range(min(count, self.free_places)):
                 self._add_node()
             self._go_on(then)
         return multiple(*self.living)
 
-    @precondition(lambda self: self.free_places > 0)
+    # --- what the nodes do --------------------------------------------------------------------------------------
+
     @rule(target=nodes, then=THEN)
-    def node_joins(self, then: str) -> str:
-        name = self._add_node()
+    @has_effect("processes")
+    def node_joins(self, then: Then) -> Any:
+        name = self._add_node() if self.free_places else multiple()
         self._go_on(then)
         return name
 
-    @precondition(lambda self: not self.happened["close"])
     @rule(target=nodes, node=consumes(nodes), then=THEN)
-    def node_leaves(self, node: str, then: str) -> Any:
+    @has_effect("departures")
+    def node_leaves(self, node: str, then: Then) -> Any:
         """The node gives up its place, and its process ends only when its lease is gone."""
         self.run.leave(node)
         return self._go_on_without(node, then)
 
-    @precondition(lambda self: not self.happened["close"])
+    @rule(node=nodes, requests=st.integers(1, 12), then=THEN)
+    @has_effect("joins")
+    def node_runs_ahead(self, node: str, requests: int, then: Then) -> None:
+        """The node joins again, and sends so many requests while the others stand still."""
+        self.run.perform(Call(node, Method.JOIN))
+        for _ in range(requests):
+            self.run.perform(Advance(node, Until.REQUEST))
+        self._go_on(then)
+
+    @rule(node=nodes, timeout=st.sampled_from([0.2, 1, 2]), turns=st.integers(0, 6), then=THEN)
+    @has_effect("timeouts")
+    def join_times_out(self, node: str, timeout: float, turns: int, then: Then) -> None:
+        """The node joins anew with a short timeout, and after some turns the others keep it waiting."""
+        self.run.perform(Leave(node))
+        self.run.perform(Call(node, Method.JOIN, timeout))
+        self._go_on(turns)
+        self.run.perform(AwaitTimeout(node))
+        self._go_on(then)
+
+    @rule(count=st.sampled_from([2, 1]), how=st.sampled_from(["leave", "die"]))
+    @has_effect("idle rounds")
+    def newcomers_wait_in_vain(self, count: int, how: str) -> None:
+        """Nodes wait behind members that do not react. They are counted until they go, and the round stays open."""
+        self._go_on(ROUND)
+        newcomers = [self._start("W") for _ in range(count)]
+        for node in newcomers:
+            self.run.perform(Call(node, Method.JOIN))
+        self.run.perform(Idle(0.3))
+        for node in newcomers:
+            self.run.perform(Ask(node))
+            self.run.perform(End(node, Ending.SHUTDOWN) if how == "leave" else Fault(FaultKind.KILL, node))
+        self.run.perform(Idle(0))
+        for node in newcomers:
+            self.run.leave(node)
+
+    @rule(then=THEN)
+    @has_effect("mixed groups")
+    def pytorch_node_joins(self, then: Then) -> None:
+        """A node with PyTorch's own handler takes part. It is killed when the others next have to recover."""
+        self._go_on(ROUND)
+        self.run.compare_with_model()  # From now on, the traces lack that node's writes.
+        self._start("P", NodeKind.PYTORCH_HANDLER)
+        if then == ROUND:
+            self.run.perform(Race())
+        else:
+            self._go_on(then)
+
+    @rule()
+    @has_effect("questions")
+    def all_nodes_are_asked(self) -> None:
+        """Each node, and one that has never joined, calls the methods that only read."""
+        outsider = self._start("X")
+        for node in (*self.living, outsider):
+            self.run.perform(Ask(node))
+        self.run.leave(outsider)
+
+    @rule(seconds=st.sampled_from([3, 7]), outage=by_cluster(st.sampled_from([0, 0.4]), real=st.just(0)))
+    @has_effect("idle rounds")
+    def nothing_happens(self, seconds: float, outage: float) -> None:
+        """A complete round outlasts its TTLs and a short outage. A busy machine could make a real outage too long."""
+        self._go_on(ROUND)
+        self.run.perform(Idle(seconds, outage))
+
+    @rule(node=nodes | st.none(), how=HOW)
+    @has_effect("closings", is_last=True)
+    def run_is_closed(self, node: str | None, how: str = "set_closed") -> None:
+        """The node, or one that has never joined, tries to end the run. Not every node may do so in every way."""
+        self.has_ended = True
+        self.run.perform(End(node or self._start("X"), Ending(how)))
+        for name in (*self.living, self._start("X")):
+            self.run.perform(Ask(name))
+
+    @precondition(lambda self: self.has_ended or not self.unused_rules)
+    @rule()
+    def example_is_over(self) -> None:
+        """hypothesis needs a rule for each step that is left."""
+
+    # --- what goes wrong ----------------------------------------------------------------------------------------
+
     @rule(target=nodes, node=consumes(nodes), then=THEN)
-    def node_is_killed(self, node: str, then: str) -> Any:
+    @has_effect("kills")
+    def node_is_killed(self, node: str, then: Then) -> Any:
         self.run.perform(Fault(FaultKind.KILL, node))
         return self._go_on_without(node, then)
 
-    @precondition(lambda self: not self.happened["close"] and self.happened["pause"] < MAX_SLOW_FAULTS)
     @rule(node=nodes, then=THEN)
-    def node_is_paused_beyond_its_lease(self, node: str, then: str) -> None:
+    @has_effect("stops")
+    def node_is_paused_beyond_its_lease(self, node: str, then: Then) -> None:
         """The others go on without the node, which then wakes up and may still believe in its old round."""
-        self.happened["pause"] += 1
-        self.run.perform(Fault(FaultKind.PAUSE, node))
-        self.run.perform(Wait(self.cluster.protocol.ttl_s + LATE_EXPIRY_S))
-        self._go_on(then)
-        self.run.perform(Recover(node, FaultKind.PAUSE))
+        self._lose_for_a_while([node], FaultKind.PAUSE, then, then)
+
+    @rule(node=nodes, meanwhile=THEN, then=THEN)
+    @has_effect("cuts")
+    def node_is_cut_off(self, node: str, meanwhile: Then, then: Then) -> None:
+        self._lose_for_a_while([node], FaultKind.CUT_STORE, meanwhile, then)
+
+    @rule(then=THEN)
+    @has_effect("cuts")
+    def etcd_has_an_outage(self, then: Then) -> None:
+        """No node reaches etcd until all leases have ended."""
+        self._lose_for_a_while(self.living, FaultKind.CUT_STORE, 0, then)
+
+    @rule(then=THEN)
+    @has_effect("restarts")
+    def etcd_restarts(self, then: Then) -> None:
+        """etcd is killed, and starts again with its data."""
+        self.run.perform(Fault(FaultKind.STORE_RESTART))
         self._go_on(then)
 
-    @rule(node=nodes, write=st.integers(1, 3), then=THEN)
-    def reply_is_lost(self, node: str, write: int, then: str) -> None:
-        """The reply to the node's first, second or third write from now is lost. A member joins again, to write."""
+    @rule(node=nodes, then=THEN)
+    @has_effect("cuts")
+    def connections_break(self, node: str, then: Then) -> None:
+        """The node loses its watches, and the request that is held at its gate."""
+        self.run.perform(Fault(FaultKind.RESET, node))
+        self._go_on(then)
+
+    @rule(node=nodes, write=st.integers(1, 8), then=THEN)
+    @has_effect("replies lost")
+    def reply_is_lost(self, node: str, write: int, then: Then) -> None:
+        """The reply to one of the node's next writes is lost. A member joins again, so that it writes."""
         self.run.perform(Fault(FaultKind.LOSE_REPLY, node, at_request=write))
         self.run.perform(Call(node, Method.JOIN))
         self._go_on(then)
 
-    @precondition(lambda self: self.session.owns_store and self.happened["restart"] < MAX_SLOW_FAULTS)
-    @rule(then=THEN)
-    def etcd_restarts(self, then: str) -> None:
-        """etcd is killed, and starts again with its data."""
-        self.happened["restart"] += 1
-        self.run.perform(Fault(FaultKind.STORE_RESTART))
+    def _lose_for_a_while(self, nodes: list[str], fault: FaultKind, meanwhile: Then, then: Then) -> None:
+        for node in nodes:
+            self.run.perform(Fault(fault, node))
+        back_at = self.cluster.now + self.cluster.protocol.ttl_s + LATE_EXPIRY_S
+        if self.cluster.slack_s < self.cluster.protocol.ttl_s:  # Otherwise the answer takes long.
+            self.run.perform(Call(nodes[0], Method.COUNT_WAITING))
+        self.run.perform(Wait(round(max(0.0, back_at - self.cluster.now), 1)))
+        self._go_on(meanwhile)
+        for node in nodes:
+            self.run.perform(Recover(node, fault))
         self._go_on(then)
-
-    @precondition(lambda self: not self.happened["close"] and self.happened["progress"] >= STEPS_BEFORE_CLOSING)
-    @rule(node=nodes)
-    def run_is_closed(self, node: str) -> None:
-        """Little can happen afterwards, so this comes late. If the node is in a call, a new process closes the run."""
-        self.happened["close"] += 1
-        if not self.cluster.nodes[node].is_ready:
-            node = "closer"
-            self.run.perform(Start(node, NodeSpec(kind=self.kind)))
-        self.run.perform(Call(node, Method.CLOSE))
-        self._count("the run was closed")
-        self._go_on("complete a round")
 
     # --- what must hold -----------------------------------------------------------------------------------------
 
@@ -169,17 +245,20 @@ class RendezvousMachine(RuleBasedStateMachine):
         """A round has one world size: the number of its nodes in etcd, within ``nnodes`` and above every rank."""
         job, monitor = self.cluster.job, self.cluster.monitor
         for view in monitor.views_of_rounds():
-            size = monitor.stored_sizes.get(view.round, view.world_sizes[0])
+            nodes = monitor.stored_sizes.get(view.round, view.world_sizes[0] // view.ranks_per_node)
+            size = nodes * view.ranks_per_node
             assert set(view.world_sizes) == {size}, f"not every world size is {size}: {view}"
-            assert job.min_nodes <= size <= job.max_nodes, f"the world size is out of bounds: {view}"
+            assert job.min_nodes <= nodes <= job.max_nodes, f"the world size is out of bounds: {view}"
             assert set(view.ranks) <= set(range(size)), f"a rank lies outside of the world: {view}"
 
+    @precondition(lambda self: not self.cluster.is_simulated)  # A simulated run is compared once, at its end.
     @invariant()
     def live_code_follows_model(self) -> None:
         """Given the same replies, the model sends the same requests and returns the same ranks and world sizes."""
         deviation = self.run.compare_with_model()
         assert not deviation, deviation
 
+    @precondition(lambda self: not self.passed_over)
     @invariant()
     def zero_promises_are_broken(self) -> None:
         """Rounds form in time, calls raise only what is documented, and so on. The manual has the list.
@@ -188,58 +267,15 @@ class RendezvousMachine(RuleBasedStateMachine):
         """
         self.run.check_all()
 
-    def teardown(self) -> None:
-        """Whatever has happened, the nodes must be able to complete a round, unless the run is closed."""
-        with self._resources:
-            has_failed = sys.exc_info()[1] is not self._callers_error
-            if self.living and not has_failed:
-                self._go_on("complete a round")
-                self.run.play_to_end()
-                was_compared = self.cluster.counts["requests replayed"] or self.kind is NodeKind.PYTORCH_HANDLER
-                assert was_compared, "the nodes have recorded nothing to compare with the model"
-                self.session.results.append(self.run.result())
-
-    # --- helpers ------------------------------------------------------------------------------------------------
-
-    @property
-    def free_places(self) -> int:
-        return self.cluster.job.max_nodes + self.max_standbys - len(self.living)
-
-    def _add_node(self) -> str:
-        """The node that a printed example calls ``nodes_0`` is N0 in messages."""
-        name = f"N{self.happened['start']}"
-        self.happened["start"] += 1
-        self.living.append(name)
-        self.run.perform(Start(name, NodeSpec(kind=self.kind)))
-        return name
-
-    def _go_on_without(self, node: str, then: str) -> Any:
-        """If too few nodes are left for a round, start a replacement as a job manager would, and return it."""
-        self.living.remove(node)
-        replacements = [self._add_node()] if len(self.living) < self.cluster.job.min_nodes else []
-        self._go_on(then)
-        return multiple(*replacements)
-
-    def _go_on(self, then: str) -> None:
-        self.happened["progress"] += 1
-        if then == "take turns":
-            self.run.take_turns()
-        elif size := self.run.complete_round():
-            self._count_new_round(size)
-
-    def _count_new_round(self, size: int) -> None:
-        """If the round is a new one, count it with each fault that has taken effect since the last."""
-        news = self.cluster.counts - self._counted
-        if news["groups"]:
-            self._counted += news
-            self._count(f"a round of size {size}")
-            for fault in news.keys() & FAULTS:
-                self._count(f"a round of size {size} after {FAULTS[fault]}")
-
-    def _count(self, outcome: str) -> None:
-        """Add to what ``--hypothesis-show-statistics`` prints. A pasted example runs without hypothesis."""
-        if currently_in_test_context():
-            event(outcome)
+    def check_at_end(self) -> None:
+        """Whatever has happened, the nodes complete a round. In a closed run, all calls end, and its id gets free."""
+        self._go_on(ROUND)
+        if self.cluster.is_simulated:
+            self.run.perform(Reuse())
+        if not self.passed_over:
+            self.run.play_to_end()
+            was_compared = self.cluster.counts["requests replayed"] or self.kind is NodeKind.PYTORCH_HANDLER
+            assert was_compared, "the nodes have recorded nothing to compare with the model"
 
 
 class EtcdMachine(RendezvousMachine):
@@ -252,6 +288,7 @@ class Etcd3Machine(RendezvousMachine):
     """Our ``EtcdRendezvousHandler``, on etcd's v3 API."""
 
     backend = "rallypoint-etcd3"
+    pytorch_node_joins = None  # type: ignore[assignment]
 
 
 class EtcdV2Machine(RendezvousMachine):
@@ -272,19 +309,16 @@ class CreateBackendMachine(RendezvousMachine):
     kind = NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND
     conf: ClassVar[dict[str, str]] = {"last_call_timeout": "1", "keep_alive_max_attempt": "3600"}
     max_standbys = 0
-    node_leaves = node_is_killed = node_is_paused_beyond_its_lease = None  # type: ignore[assignment]
+    node_leaves = node_is_killed = node_is_paused_beyond_its_lease = node_is_cut_off = None  # type: ignore[assignment]
+    etcd_has_an_outage = join_times_out = newcomers_wait_in_vain = pytorch_node_joins = None  # type: ignore[assignment]
 
 
 class PyTorchEtcdMachine(RendezvousMachine):
-    """PyTorch's own ``EtcdRendezvousHandler``, which fails this test. It records nothing to compare with the model.
+    """PyTorch's own ``EtcdRendezvousHandler``, which fails this test. It records nothing to compare with the model."""
 
-    A pause and a restart of etcd show defects, too, but not each time, so hypothesis could not shrink the example.
-    """
-
-    backend = "rallypoint-etcd"
     kind = NodeKind.PYTORCH_HANDLER
-    conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0", **dict.fromkeys(TTLS_S, "3600")}
-    node_is_paused_beyond_its_lease = etcd_restarts = None  # type: ignore[assignment]
+    conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0", "keep_alive_ttl": "2", "closed_ttl": "3600"}
+    join_times_out = pytorch_node_joins = None  # type: ignore[assignment]
 
 
 MACHINES: dict[str, type[RendezvousMachine]] = {

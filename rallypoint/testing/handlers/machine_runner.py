@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from unittest import mock
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, settings
+from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
+from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
-from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.handlers.target import HandlerTarget, SimulatedSession
 from rallypoint.testing.results import Result
 
-STEPS = 8
+SIMULATED_STEPS = 20
+SHRINKING_S = {"simulated": 45, "real": 300}
+MAX_DEVICES = 8
 
 
 def run_machine(
@@ -26,27 +33,41 @@ def run_machine(
     environment: Mapping[str, str] = os.environ,
     endpoint: str = "",
     *,
+    cluster: str = "real",
     shrinks: bool = True,
     on_example: Callable[[int], object] = int,
 ) -> list[Result]:
-    """Return what has happened in each example, or raise the error of the smallest one that fails.
+    """Let hypothesis run so many examples of a machine, and return what has happened in each.
 
-    For NPU workers, ``environment`` is that of ``find_cann``. Without an ``endpoint``, the examples get an etcd of
-    their own. ``on_example`` gets the number of each as it begins.
-    Raises UnusableError if etcd or the devices cannot be used.
+    ``cluster`` is "real" or "simulated". Only the real one uses the next three arguments: for NPU workers, ``device``
+    is "npu" and ``environment`` that of ``find_cann``, and without an ``endpoint`` it starts an etcd of its own.
+    ``on_example`` gets the number of each example as it begins.
+
+    Raises the error of the smallest example that fails, and UnusableError if the machine's attributes, etcd or the
+    devices cannot be used.
     """
-    chosen = settings(
-        max_examples=examples,
-        stateful_step_count=STEPS,
-        deadline=None,
-        database=None,
-        phases=[Phase.generate, Phase.shrink] if shrinks else [Phase.generate],
-        print_blob=False,
-        report_multiple_bugs=False,  # An example takes seconds, so there is only time to shrink one failure.
-        suppress_health_check=list(HealthCheck),
-    )
-    max_nodes = min(MAX_NODES, pool_size(environment)) if device == "npu" else MAX_NODES
-    with HandlerTarget(machine.backend, endpoint, device, environment, max_nodes=max_nodes).open_session() as session:
+    machine.check_attributes(cluster)
+    with ExitStack() as resources:
+        if cluster == "real":
+            devices = min(MAX_DEVICES, pool_size(environment)) if device == "npu" else MAX_NODES
+            target = HandlerTarget(machine.backend, endpoint, device, environment, max_nodes=devices)
+            session = resources.enter_context(target.open_session())
+        else:
+            session = SimulatedSession()
+            resources.enter_context(silence_logs())
+            resources.callback(gc.set_threshold, *gc.get_threshold())
+            gc.set_threshold(100_000)  # An example creates so many objects that frequent collections would slow it.
+        resources.enter_context(mock.patch.object(engine, "MAX_SHRINKING_SECONDS", SHRINKING_S[cluster]))
+        chosen = settings(
+            max_examples=examples,
+            stateful_step_count=1 + (len(machine.rules_with_effect(session)) if cluster == "real" else SIMULATED_STEPS),
+            deadline=None,
+            database=None,
+            phases=[Phase.generate, Phase.shrink] if shrinks else [Phase.generate],
+            print_blob=False,
+            report_multiple_bugs=False,  # There is only time to shrink one failure.
+            suppress_health_check=list(HealthCheck),
+        )
         numbers = itertools.count(1)
 
         @hypothesis.seed(f"{machine.__name__} {seed}")

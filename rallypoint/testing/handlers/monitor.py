@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple
 
@@ -36,6 +38,7 @@ class RoundView(NamedTuple):
     round: int
     ranks: list[int]
     world_sizes: list[int]
+    ranks_per_node: int = 1
 
     def __str__(self) -> str:
         return f"in round {self.round}, {self.source} the ranks {self.ranks} and the world sizes {self.world_sizes}"
@@ -81,8 +84,13 @@ class Monitor:
         self.corrupted_rounds: set[int] = set()
         self.closed_rounds: set[int] = set()
         self.closing_since: float | None = None
+        self.closed_at = math.inf
+        """When the store was first seen to be closed."""
+        self.outcomes: set[str] = set()
+        """Those that nodes have passed to ``end_job``."""
+        self.join_times: list[float] = []
+        self.tolerated_defects: Collection[str] = ()
         self.store_restarted = False
-        self.has_only_kills = True
         self._state_was_lost = False
         self._closed_ttl_s = closed_ttl_s
 
@@ -99,6 +107,8 @@ class Monitor:
             defect = next(
                 (name for broken, name, fits in self.known_defects if broken == invariant and fits(known)), ""
             )
+        if defect in self.tolerated_defects and invariant == "Told":  # A member that is not told has broken nothing.
+            return
         blames_pytorch = node is not None and not node.is_ours
         observation = Observation(invariant, "" if holds else problem, blames_pytorch, is_corrupted, defect)
         self.observations.by_invariant[invariant].append(observation)
@@ -124,6 +134,7 @@ class Monitor:
 
     def check_snapshot(self, snapshot: Snapshot, now: float) -> None:
         was_closed, self.snapshot = self.snapshot.status == CLOSED, snapshot
+        self.closed_at = min(self.closed_at, now) if snapshot.status == CLOSED else math.inf
         if snapshot.status == CLOSED:
             self.closed_rounds.add(snapshot.round or 0)
         elif snapshot.status == FINAL and snapshot.size:
@@ -155,7 +166,20 @@ class Monitor:
             self.expect(name, name not in problems, problems.get(name, ""), responsible, round=join.version)
         self.joins.append((node, join))
 
-    def check_outcome(self, node: HandlerNode, outcome: object) -> None:
+    def check_time_of_join(self, node: HandlerNode, join: Met, now: float) -> None:
+        """A closed run admits nobody, a node's rounds count up, and the first round waits for its last call."""
+        joined = f"node {node.name} has joined round {join.version}"
+        if self.closing_since is not None and now - self.closing_since < self._closed_ttl_s - EARLY_EXPIRY_S:
+            self.expect("ClosedIsFinal", (node.join_began_at or 0) <= self.closed_at, f"{joined} of a closed run", node)
+        *earlier, _ = (result.version for other, result in self.joins if other is node)
+        if earlier and node.is_ours and not self._state_was_lost and not self.closed_rounds:
+            self.expect("VersionNeverReused", join.version > earlier[-1], f"{joined} after round {earlier[-1]}", node)
+        if len(self.joins) == 1 and self.job.min_nodes <= join.world < self.job.max_nodes:
+            waited_s = now - self.join_times[: self.job.min_nodes][-1]
+            has_waited = waited_s >= float(self.job.conf.get("last_call_timeout", 0))
+            self.expect("WorldBounds", has_waited, f"{joined}, whose last call took only {waited_s:.2f} s", node)
+
+    def check_outcome(self, node: HandlerNode, outcome: object, now: float = 0.0) -> None:
         """Check the end of the node's call: a ``CallError``, or what it has returned."""
         error = outcome if isinstance(outcome, CallError) else CallError("", "")
         ending = f"raised {error.name}: {error.text}" if error.name else f"returned {outcome}"
@@ -165,11 +189,17 @@ class Monitor:
             self.expect("ClosingCloses", outcome in (None, True), problem, node, state_is_absent=is_absent)
             return
         fatal_errors = ["RendezvousStateError", "RendezvousError"]
-        if node.runs_freely and node.is_ours and self.has_only_kills:
+        may_time_out = node.call == Method.JOIN and now >= node.join_deadline
+        if node.is_ours and not may_time_out:
             fatal_errors.append("RendezvousConnectionError")
         self.expect("OnlyDocumented", error.is_documented, problem, node)
         self.expect("NoFatalRace", error.name not in fatal_errors, problem, node)
-        self.expect("BoundedCalls", error.name != "RendezvousTimeoutError", problem, node)
+        self.expect("BoundedCalls", error.name != "RendezvousTimeoutError" or may_time_out, problem, node)
+        if may_time_out and (stated := re.search(r"timed out after ([\d.]+) s", error.text)):
+            is_true = math.isclose(float(stated[1]), node.join_deadline - (node.join_began_at or 0), abs_tol=0.01)
+            self.expect("BoundedCalls", is_true, f"{problem}, but that was not its timeout", node)
+        if error.name == "JobSucceededError":
+            self.expect("ClosedIsFinal", "succeeded" in self.outcomes, f"{problem}, but no node has said so", node)
         if error.name == "RendezvousClosedError":
             self.expect("ClosedIsFinal", self.closing_since is not None, f"{problem}, but nobody has closed it", node)
 
@@ -179,9 +209,9 @@ class Monitor:
             if isinstance(node.result, dict):
                 _, ranks, world_sizes = map(list, zip(*node.result["rows"], strict=True))
                 source = f"the worker of node {node.name} has gathered"
-                self._gathered.append(RoundView(source, round_number, ranks, world_sizes))
-        size = len(members)
-        expected = {"rows": [[round_number, rank, size] for rank in range(size)], "sum": size * (size + 1) // 2}
+                self._gathered.append(RoundView(source, round_number, ranks, world_sizes, self.job.workers))
+        size, world = len(members), len(members) * self.job.workers
+        expected = {"rows": [[round_number, rank, world] for rank in range(world)], "sum": size * (size + 1) // 2}
         wrong = "; ".join(f"node {node.name} has {node.result}" for node in members if node.result != expected)
         responsible = next((node for node in members if node.is_ours), members[0])
         self.expect("Group", not wrong, f"round {round_number} should gather {expected}, but {wrong}", responsible)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import math
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
-from rallypoint.live.proxies.proxy import Exchange, Fault, is_write
+from rallypoint.live.proxies.proxy import Exchange, Fault, Predicate, is_write
 from rallypoint.live.traces.record import Met
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
@@ -33,51 +32,71 @@ GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange
 """A request that is held, a write that has taken effect, or a long poll that has begun."""
 
 
-class NodeGate(Gate):
-    """Holds those requests of ``next_rendezvous`` whose order matters, and reports what passes."""
+class Keeper:
+    """Holds those requests of ``next_rendezvous`` whose order matters, and reports what passes a node's gate."""
+
+    def __init__(
+        self, node: HandlerNode, report: Callable[[HandlerNode, GateEvent], None], is_ordered: Predicate
+    ) -> None:
+        self._node = node
+        self._report = report
+        self.is_ordered = is_ordered
+
+    def decide(self, held: HeldRequest, endpoint: str) -> None:
+        if held.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
+            held.answer("200 OK", f"http://{endpoint}")
+        elif is_watch(held.exchange):
+            self._report(self._node, held.exchange)
+        elif self._node.call == Method.JOIN and not self._node.is_asked and self.is_ordered(held.exchange):
+            self._report(self._node, held)
+            if not self._node.runs_freely:
+                return
+        held.release()
+
+    def report_reply(self, exchange: Exchange, status: int, reply: bytes) -> None:
+        if is_write(exchange) and status < 300 and not is_renewal(exchange):
+            lost_at = self._node.trace_lengths() if exchange.fault is Fault.DROP_REPLY else None
+            self._report(self._node, AppliedWrite(exchange, reply, lost_at))
+
+
+class NodeGate(Keeper, Gate):
+    """The proxy between a real node and the ``store``."""
 
     def __init__(
         self,
         store: tuple[str, int],
         node: HandlerNode,
         report: Callable[[HandlerNode, GateEvent], None],
-        is_ordered: Callable[[Exchange], bool],
+        is_ordered: Predicate,
     ) -> None:
-        self._node = node
-        self._report = report
-        self.is_ordered = is_ordered
-        super().__init__(store, self._on_request)
+        Keeper.__init__(self, node, report, is_ordered)
+        Gate.__init__(self, store, lambda held: self.decide(held, self.endpoint))
 
     def redirect(self, store: tuple[str, int]) -> None:
         self._upstream = store
         self.cut()
 
-    def _on_request(self, held: HeldRequest) -> None:
-        if held.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
-            held.answer("200 OK", f"http://{self.endpoint}")
-        elif is_watch(held.exchange):
-            self._report(self._node, held.exchange)
-        elif self._node.call == Method.JOIN and self.is_ordered(held.exchange):
-            self._report(self._node, held)
-            if not self._node.runs_freely:
-                return
-        held.release()
-
     def _update(self, exchange: Exchange, status: int, reply: bytes) -> None:
         super()._update(exchange, status, reply)
-        if is_write(exchange) and status < 300 and not is_renewal(exchange):
-            lost_at = self._node.trace_lengths() if exchange.fault is Fault.DROP_REPLY else None
-            self._report(self._node, AppliedWrite(exchange, reply, lost_at))
+        self.report_reply(exchange, status, reply)
+
+
+class Invocation(NamedTuple):
+    """The message that makes a node call a method of its ``HandlerProcess``."""
+
+    method: str
+    arguments: tuple[Any, ...] = ()
+    in_other_thread: bool = False
 
 
 @dataclass(eq=False, slots=True)
 class HandlerNode:
     name: str
     kind: NodeKind
-    trace_folder: Path = Path()
-    gate: NodeGate = field(init=False)
+    gate: Any = field(init=False)  # a ``NodeGate`` or a ``SimulatedGate``
     pid: int = field(init=False)
-    pipe: Connection = field(init=False)
+    send: Callable[[object], object] = field(init=False)
+    read_traces: Callable[[], Mapping[Path, list[str]]] = dict  # the lines of each trace
     exit_code: int | None = None
     was_killed: bool = False
     kill_point: str = ""  # ``Fault.within`` of a kill that waits for a join or a gather
@@ -90,9 +109,14 @@ class HandlerNode:
     calls: int = 0
     result: Any = None  # what the last call has returned
     lost_replies: list[str] = field(default_factory=list)  # the purposes of those writes in this call
+    join_began_at: float | None = None  # for its latest call of ``next_rendezvous``
+    join_deadline: float = math.inf  # if that call has a timeout of its own
+    is_asked: bool = False  # whether a method is running in its other thread
+    answer: Any = None  # what that method has returned
 
     runs_freely: bool = False  # whether the gate holds nothing
     held: HeldRequest | None = None
+    held_since: float = 0.0  # at its gate, or by a pause
     loses_held_reply: bool = False
     long_poll: Exchange | None = None
     request: Any = None  # the model's request that has no reply yet
@@ -122,7 +146,7 @@ class HandlerNode:
         return self.can_reach_store and not self.call
 
     def trace_lengths(self) -> TraceLengths:
-        return {path: path.read_bytes().count(b"\n") for path in self.trace_folder.glob("*.jsonl")}
+        return {path: len(lines) for path, lines in self.read_traces().items()}
 
     def forget_request(self) -> None:
         self.held = self.long_poll = None
@@ -134,7 +158,7 @@ class HandlerNode:
             self.forget_request()
             held.release(drop_reply=loses_reply)
 
-    def begin_call(self, method: str) -> None:
+    def begin_call(self, method: str, *arguments: Any) -> None:
         assert not self.call
         self.call = method.value if isinstance(method, Method) else method
         self.calls += 1
@@ -143,7 +167,7 @@ class HandlerNode:
         if method in (Method.JOIN, Method.LEAVE, Method.SHUTDOWN):
             self.member = None
             self.abandoned_lease = "" if method == Method.JOIN else self.lease
-        self.send(self.call)
+        self.send(Invocation(self.call, arguments))
 
     def count_down_to_kill(self, point: str) -> bool:
         """Note that the node has passed this point, and return whether it is to be killed now."""
@@ -151,10 +175,6 @@ class HandlerNode:
             return False
         self.kill_countdown -= 1
         return self.kill_countdown == 0
-
-    def send(self, message: object) -> None:
-        with suppress(OSError):  # The cluster notices the end of the process when it reads.
-            self.pipe.send(message)
 
     def __str__(self) -> str:
         if not self.is_alive:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import os
 import signal
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import partial
+from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
@@ -21,8 +23,6 @@ from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousParameters
 
 from rallypoint.impl.core import trace
-from rallypoint.impl.core.driver import ProtocolDriver
-from rallypoint.impl.etcd_rendezvous_backend import create_backend
 from rallypoint.live.mutants.faults import inject_fault
 from rallypoint.npu.pool import start_allowance
 from rallypoint.npu.worker import prove
@@ -30,7 +30,10 @@ from rallypoint.testing.cluster import Fault, KillPoint, NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.dynamic import create_dynamic_handler
 from rallypoint.testing.handlers.monitor import CallError
+from rallypoint.testing.handlers.node import Invocation
+from rallypoint.testing.handlers.protocol import Importer
 from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.subclasses import Subclass
 
 GATHER_TIMEOUT_S = {"cpu": 8.0, "npu": 12.0}
 BROKEN_GATHER_TIMEOUT_S = 1.0
@@ -42,12 +45,42 @@ class HandlerConfig(NamedTuple):
     environment: Mapping[str, str]
     device: str = "cpu"
     bug: str = ""
+    workers: int = 1
+    subclass: Subclass | None = None
 
 
 def serve_calls(config: HandlerConfig, pipe: Connection) -> None:
+    """Be a real node, until the cluster kills this process or closes the pipe."""
+    lock = threading.Lock()
+
+    def report(event: str, value: Any) -> None:
+        with lock:
+            pipe.send((event, value))
+
+    def receive_messages() -> None:
+        try:
+            while True:
+                process.receive(pipe.recv())
+        finally:
+            os._exit(1)
+
     os.environ.update(config.environment)
+    if config.subclass:
+        sys.path[:] = config.subclass.search_path
+        config.subclass.install(import_module)
+    process = HandlerProcess(config, report, import_module)
     with inject_fault(config.bug or None):
-        _HandlerProcess(config, pipe).serve()
+        observe_handlers(trace.Trace, import_module, lambda: process)
+        threading.Thread(target=receive_messages, name="receiver", daemon=True).start()
+        process.serve()
+
+
+def observe_handlers(trace_type: type, module: Importer, current: Callable[[], HandlerProcess]) -> None:
+    """Tell the ``current`` process of each request, round and renewal of our handlers."""
+    _observe(trace_type, "record_request", lambda _, traced, request: current().on_request(traced, request))
+    _observe(trace_type, "record_reply", lambda _, traced, *reply: current().on_request(traced, None))
+    _observe(trace_type, "record_joined", lambda _, traced, number, *rest: current().on_round(number))
+    _observe(module("rallypoint.impl.core.driver").ProtocolDriver, "renew", lambda *call: current().on_renewal(*call))
 
 
 def _observe(owner: type, method: str, observer: Callable[..., object]) -> None:
@@ -62,63 +95,86 @@ def _observe(owner: type, method: str, observer: Callable[..., object]) -> None:
     setattr(owner, method, call)
 
 
-class _HandlerProcess:
-    def __init__(self, config: HandlerConfig, pipe: Connection) -> None:
+class HandlerProcess:
+    """It takes all modules that reach the machine from ``module``, so that it runs on the simulator, too."""
+
+    def __init__(self, config: HandlerConfig, report: Callable[[str, Any], None], module: Importer) -> None:
         self._config = config
-        self._pipe = pipe
+        self._report = report
+        self._module = module
+        self._created: Any = None
         self._info: Any = None
         self._round = 0
+        self._last_store: tuple[int, Any] | None = None
+        self._is_joining = False
         self._kill_countdowns: Counter[str] = Counter()
         self._backend_calls = itertools.count()
-        self._lock = threading.Lock()
-        _observe(trace.Trace, "record_request", lambda _, traced, request: self._on_request(traced, request))
-        _observe(trace.Trace, "record_reply", lambda _, traced, *reply: self._on_request(traced, None))
-        _observe(trace.Trace, "record_joined", lambda _, traced, number, *rest: self._on_round(number))
-        _observe(ProtocolDriver, "renew", self._on_renewal)
+        self._next_call = Invocation("")
+        self._has_next_call = module("threading").Event()
+        self._creating = module("threading").Lock()
 
     def serve(self) -> None:
-        while message := self._pipe.recv():
-            if isinstance(message, Fault):
-                self._kill_countdowns[message.within or KillPoint.BEFORE] = message.at_request
-                continue
-            try:
-                result = getattr(self, message)()
-            except Exception as error:
-                result = CallError(type(error).__name__, str(error)[:500], isinstance(error, RendezvousError))
-            self._report("result", result)
+        """Make the calls of the main thread."""
+        self._module("signal").signal(signal.SIGINT, self._on_interrupt)
+        while self._has_next_call.wait():
+            self._has_next_call.clear()
+            self._report("result", self._call(self._next_call))
 
-    def _report(self, event: str, value: Any = None) -> None:
-        with self._lock:
-            self._pipe.send((event, value))
+    def receive(self, message: Fault | Invocation) -> None:
+        """Take a message of the cluster, in another thread than the main one."""
+        if isinstance(message, Fault):
+            self._kill_countdowns[message.within or KillPoint.BEFORE] = message.at_request
+        elif message.in_other_thread:
+            self._report("answer", self._call(message))
+        else:
+            self._next_call = message
+            self._has_next_call.set()
 
-    def _on_request(self, traced: trace.Trace, request: Any) -> None:
+    def _call(self, call: Invocation) -> Any:
+        try:
+            return getattr(self, call.method)(*call.arguments)
+        except (Exception, KeyboardInterrupt) as error:
+            is_documented = isinstance(error, RendezvousError | KeyboardInterrupt)
+            return CallError(type(error).__name__, str(error)[:500], is_documented)
+
+    def _on_interrupt(self, number: int, frame: object) -> None:
+        if self._is_joining:
+            self._is_joining = False
+            raise KeyboardInterrupt
+
+    def on_request(self, traced: trace.Trace, request: Any) -> None:
         """The process kills itself, so that the moment is exact even while all nodes run freely."""
         if traced.kind() == trace.MEET:
             point = KillPoint.AFTER if request is None else KillPoint.BEFORE
             self._kill_countdowns[point] -= 1
             if self._kill_countdowns[point] == 0:
-                self._report("killed")
-                os.kill(os.getpid(), signal.SIGKILL)
+                self._report("killed", None)
+                self._module("signal").raise_signal(signal.SIGKILL)
             self._report("request", request)
 
-    def _on_renewal(self, is_alive: bool, driver: object, lease: Any, deadline: float) -> None:
+    def on_renewal(self, is_alive: bool, driver: object, lease: Any, deadline: float) -> None:
         if is_alive and getattr(lease, "guard", None) is None:  # A lease with a guard is that of the shared state.
-            self._report("renewed")
+            self._report("renewed", None)
 
-    def _on_round(self, number: str | int) -> None:
+    def on_round(self, number: str | int) -> None:
         self._round = int(number)
 
-    @cached_property
+    @property
     def _handler(self) -> Any:
+        with self._creating:
+            self._created = self._created or self._create_handler()
+            return self._created
+
+    def _create_handler(self) -> Any:
         parameters = RendezvousParameters(local_addr="127.0.0.1", **self._config.parameters)
         if self._config.kind is NodeKind.HANDLER:
-            return PROTOCOLS[parameters.backend].create_handler(parameters)
+            return PROTOCOLS[parameters.backend].create_handler(parameters, self._module)
         if self._config.kind is NodeKind.PYTORCH_HANDLER:
-            return PROTOCOLS[parameters.backend].create_pytorch_handler(parameters, self._on_round)
-        backend, store = create_backend(parameters)
+            return PROTOCOLS[parameters.backend].create_pytorch_handler(parameters, self._module, self.on_round)
+        backend, store = self._module("rallypoint.impl.etcd_rendezvous_backend").create_backend(parameters)
         for method in ("get_state", "set_state"):
             setattr(backend, method, partial(self._call_backend, getattr(backend, method)))
-        return create_dynamic_handler(backend, store, parameters, self._on_round)
+        return create_dynamic_handler(backend, store, parameters, self._module, self.on_round)
 
     def _call_backend(self, method: Callable[..., Any], *arguments: Any) -> Any:
         """Report the call before it is made, too, because other nodes can see its effect before it returns."""
@@ -128,29 +184,61 @@ class _HandlerProcess:
         self._report("backend call", (number, call._replace(has_returned=True, result=result)))
         return result
 
-    def next_rendezvous(self) -> tuple[int, int, int, str]:
-        info = self._info = self._handler.next_rendezvous()
-        store = info.bootstrap_store_info
+    def next_rendezvous(self, *timeout: float) -> tuple[int, int, int, str]:
+        handler = self._handler
+        try:
+            self._is_joining = True
+            info = self._info = handler.next_rendezvous(*timeout)
+        finally:
+            self._is_joining = False
+        store, self._last_store = info.bootstrap_store_info, (self._round, info.store)
         return self._round, info.rank, info.world_size, f"{store.master_addr}:{store.master_port}"
 
+    def interrupt(self) -> bool:
+        """Send Ctrl-C to the main thread, if that is in ``next_rendezvous``."""
+        if is_joining := self._is_joining:
+            self._module("signal").pthread_kill(self._module("threading").main_thread().ident, signal.SIGINT)
+        return is_joining
+
     def gather(self) -> dict[str, Any]:
-        """Use the round's store for an all-gather of (round, rank, world size), and an all-reduce of rank + 1."""
-        info, device = self._info, self._config.device
+        return self._run_workers(GATHER_TIMEOUT_S[self._config.device] + start_allowance(self._config.device))
+
+    def gather_with_dead_peer(self) -> None:
+        """The attempt must end, and leave the process fit for its next group."""
+        with suppress(RuntimeError, LookupError, ValueError):
+            self._run_workers(BROKEN_GATHER_TIMEOUT_S)
+
+    def _run_workers(self, seconds: float) -> dict[str, Any]:
+        """All-gather each worker's (round, rank, world size), and all-reduce each node's rank + 1."""
+        info, workers = self._info, self._config.workers
         with suppress(dist.DistNetworkError):
             info.store.check(["any"])  # The client of a TCPStore notices a reset only at its next request.
-        seconds = GATHER_TIMEOUT_S[device] + start_allowance(device)
-        rows = prove(device, info.store, info.rank, info.world_size, self._round, seconds)
+
+        def run_worker(local_rank: int) -> list[list[int]]:
+            rank, world_size = info.rank * workers + local_rank, info.world_size * workers
+            return list(map(list, prove(self._config.device, info.store, rank, world_size, self._round, seconds)))
+
+        with ThreadPoolExecutor(workers) as pool:
+            rows, *others = pool.map(run_worker, range(workers))
+        assert all(other == rows for other in others), f"its workers have gathered {[rows, *others]}"
         timeout = timedelta(seconds=seconds)
         group: Any = dist.ProcessGroupGloo(PrefixStore("sum", info.store), info.rank, info.world_size, timeout)
         total = torch.tensor([info.rank + 1])
         group.allreduce([total]).wait()
-        return {"rows": [list(row) for row in rows], "sum": int(total.item())}
+        return {"rows": rows, "sum": int(total.item())}
 
-    def gather_with_dead_peer(self) -> None:
-        """The attempt must end, and leave the process fit for its next group."""
-        info = self._info
-        with suppress(RuntimeError, LookupError, ValueError):
-            prove(self._config.device, info.store, info.rank, info.world_size, self._round, BROKEN_GATHER_TIMEOUT_S)
+    def count_in_store(self) -> tuple[int, int] | None:
+        """Add 1 to a key in the last store that this node has got, if any. Return that store's round, and the sum."""
+        if self._last_store is None:
+            return None
+        number, store = self._last_store
+        return number, store.add("counter", 1)
+
+    def describe(self) -> tuple[str, str, bool]:
+        return self._handler.get_backend(), self._handler.get_run_id(), self._handler.use_agent_store
+
+    def end_job(self, outcome: str) -> bool:
+        return bool(self._handler.end_job(outcome))
 
     def num_nodes_waiting(self) -> int:
         return int(self._handler.num_nodes_waiting())
@@ -163,8 +251,8 @@ class _HandlerProcess:
         if self._config.kind is NodeKind.HANDLER:
             self._handler._rdzv_impl.leave()
         else:  # PyTorch's handlers have no such method. Their threads end when they are collected.
-            vars(self).pop("_handler", None)
-            gc.collect()
+            self._created = self._last_store = None
+            self._module("gc").collect()
 
     def set_closed(self) -> None:
         self._handler.set_closed()

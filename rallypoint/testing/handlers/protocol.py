@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeAlias
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from rallypoint.impl import torchrun
 from rallypoint.live.proxies.proxy import Exchange
 from rallypoint.live.traces.files import Source
 from rallypoint.live.traces.record import History
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.monitor import Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
+
+Clock: TypeAlias = Callable[[], float]
+Importer: TypeAlias = Callable[[str], Any]
+"""Returns a module by its name. A simulated node gets the simulation's copy."""
+PYTORCH_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
 
 
 class Protocol(ABC):
@@ -26,6 +31,8 @@ class Protocol(ABC):
     """How far the answer of a handler may be behind the store."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()
     """The faults that ``expire`` accepts."""
+    stretches_ttl: ClassVar[bool] = False
+    """Whether the nodes themselves decide who is lost, and wait longer for that on a slow store."""
     has_pytorch_handler: ClassVar[bool] = True
     pytorch_fails_on_rejoin: ClassVar[bool] = False
     """Whether PyTorch's defects show only in a later round, and not in the order of requests."""
@@ -35,7 +42,8 @@ class Protocol(ABC):
     gate_type: ClassVar[type[NodeGate]] = NodeGate
     monitor_type: ClassVar[type[Monitor]] = Monitor
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec) -> None:
+    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
+        self._clock = clock
         self.server = server
         self.run_id = run_id
         self.conf = {"last_call_timeout": 0, **self.default_conf, **job.conf}
@@ -48,11 +56,13 @@ class Protocol(ABC):
         return float(self.conf["keep_alive_ttl"])
 
     @classmethod
-    def create_handler(cls, parameters: RendezvousParameters) -> Any:
-        return getattr(torchrun, parameters.backend.replace("-", "_"))()(parameters)
+    def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:
+        return getattr(module("rallypoint.impl.torchrun"), parameters.backend.replace("-", "_"))()(parameters)
 
     @classmethod
-    def create_pytorch_handler(cls, parameters: RendezvousParameters, on_round: Callable[[Any], Any]) -> Any:
+    def create_pytorch_handler(
+        cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
+    ) -> Any:
         """The handler calls ``on_round`` with the number of each round that it joins."""
         raise NotImplementedError
 

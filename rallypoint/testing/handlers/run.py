@@ -8,10 +8,12 @@ from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 
 from rallypoint.live.proxies.proxy import is_write
-from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.live.traces.recorded import RecordedRun
+from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.handlers.backend_calls import find_deviation
 from rallypoint.testing.handlers.cluster import HandlerCluster
+from rallypoint.testing.handlers.interface import Interface
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.invariants.history import History, Incident, Node
@@ -21,13 +23,17 @@ from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import (
     Advance,
+    Ask,
+    AwaitTimeout,
     Call,
+    End,
+    Idle,
+    Leave,
     Method,
     Race,
     Recover,
     Reuse,
     Settle,
-    Start,
     Step,
     Until,
     Wait,
@@ -57,6 +63,7 @@ class HandlerRun(JobRun):
     def __init__(self, cluster: HandlerCluster, *, only: Collection[str] = ()) -> None:
         self.monitor = cluster.monitor
         super().__init__(cluster, policies=False, only=only)
+        self._interface = Interface(cluster)
         self.monitor.invariants = only or HANDLER_INVARIANTS
         self.history.ledger = self.monitor.observations.ledger
 
@@ -81,16 +88,19 @@ class HandlerRun(JobRun):
         return result
 
     def perform(self, step: Step) -> None:
-        """A step that changes nothing is left out of the schedule, which saves most of the shrinking."""
+        """A real step that changes nothing is left out of the schedule, which saves most of the shrinking.
+
+        A simulated one stays, because the time that it takes is part of the run.
+        """
         if self.monitor.violation:
             return
-        before, position = self._fingerprint(), self.cluster.recording.trace_lengths()
-        self.monitor.has_only_kills &= not self._is_disturbance(step)
+        before = None if self.cluster.is_simulated or isinstance(step, Wait) else self._fingerprint()
+        position = self.cluster.recording.trace_lengths() if (label := _event_label(step)) else {}
         self.cluster.log("", describe_step(step))
         super().perform(step)
-        if self._fingerprint() == before and not isinstance(step, Wait):
+        if before is not None and self._fingerprint() == before:
             self._steps.pop()
-        elif label := _event_label(step):
+        elif label:
             self.cluster.recording.add_event(label, getattr(step, "node", ""), position)
         self.cluster.counts["steps"] += 1
 
@@ -104,7 +114,8 @@ class HandlerRun(JobRun):
     def compare_with_model(self) -> str:
         """Return how the run so far deviates from the model, if it does.
 
-        Nothing is compared after another violation, or if a node has PyTorch's handler and backend.
+        Nothing is compared after another violation. PyTorch's handler on its own backend records nothing, so beside it
+        each of our nodes is compared alone, without the model of the store.
         """
         cluster, deviation = self.cluster, ""
         kinds = set() if self.monitor.violation else {node.kind for node in cluster.nodes.values()}
@@ -112,10 +123,9 @@ class HandlerRun(JobRun):
             calls = cluster.read_backend_calls()
             cluster.counts["requests replayed"] = len(calls)
             deviation = find_deviation(calls)
-        elif kinds == {NodeKind.HANDLER} and (recorded := cluster.recording.read_traces()):
+        elif NodeKind.HANDLER in kinds and (recorded := cluster.recording.read_traces()):
             try:
-                size = replay(recorded.rules, recorded.histories)
-                cluster.counts["requests replayed"], cluster.counts["expiries replayed"] = size.requests, size.expiries
+                self._replay(recorded, is_mixed=len(kinds) > 1)
             except RejectedError as error:
                 deviation = str(error)
         else:
@@ -123,15 +133,25 @@ class HandlerRun(JobRun):
         self.monitor.expect("Model", not deviation, deviation, None)
         return deviation
 
+    def _replay(self, recorded: RecordedRun, *, is_mixed: bool) -> None:
+        if is_mixed:
+            for slot, history in enumerate(recorded.histories):
+                replay_worker(recorded.rules, slot, history)
+        else:
+            size, counts = replay(recorded.rules, recorded.histories), self.cluster.counts
+            counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries
+
     def leave(self, name: str) -> None:
-        """Let a node leave, and then end it. One that is in ``next_rendezvous`` cannot leave, and counts as killed."""
+        """Let a node leave, and then end it. One that cannot leave counts as killed."""
+        if self.monitor.violation:
+            return
         cluster, node = self.cluster, self.cluster.nodes[name]
-        can_leave = node.is_ready
-        self.perform(Call(name, Method.LEAVE))
+        self.perform(Leave(name))
+        has_left = node.is_ready
         if node.is_ours and node.abandoned_lease and cluster.protocol.has_lease(node.abandoned_lease):
             self.perform(Wait(cluster.protocol.ttl_s + LATE_EXPIRY_S))  # This checks that it no longer renews.
         self.perform(Fault(FaultKind.KILL, name))
-        cluster.counts["kills"] -= can_leave and not node.is_alive
+        cluster.counts["kills"] -= has_left and not node.is_alive
 
     def take_turns(self) -> bool:
         """Let each node join if its agent would, and go on until its next write. Return whether any has a request left.
@@ -183,19 +203,15 @@ class HandlerRun(JobRun):
         ]
         return nodes, +self.cluster.counts, self.monitor.violation, self.monitor.snapshot
 
-    def _is_disturbance(self, step: Step) -> bool:
-        match step:
-            case Call(name, Method.JOIN):
-                return name in self.cluster.nodes and self.cluster.nodes[name].calls > 0
-            case Start() | Advance() | Race() | Fault(FaultKind.KILL):
-                return False
-        return True
-
     def _control(self, step: Step) -> None:
         nodes = {node.name: node for node in self.cluster.living}
         match step:
-            case Call(name, method) if name in nodes:
-                self._call(nodes[name], method)
+            case Call(name, method, timeout_s) if name in nodes:
+                self._call(nodes[name], method, timeout_s)
+            case Ask(name) | Leave(name) | AwaitTimeout(name) | End(name) if name in nodes:
+                self._interface.perform(step, nodes[name])
+            case Idle():
+                self._interface.idle(step)
             case Advance(name, until) if name in nodes and nodes[name].can_reach_store:
                 self._advance(nodes[name], until)
             case Recover(name, kind) if name in nodes:
@@ -250,7 +266,7 @@ class HandlerRun(JobRun):
             if self.cluster.now - began_at > SLOW_REQUEST_S or self.monitor.violation:
                 return
 
-    def _call(self, node: HandlerNode, method: Method) -> None:
+    def _call(self, node: HandlerNode, method: Method, timeout_s: float = 0) -> None:
         if method is Method.COUNT_WAITING:  # Our handlers have to answer this even without their store.
             if node.member and not node.call and not node.is_paused and (node.is_ours or not node.is_cut_off):
                 self._query(node, method)
@@ -260,7 +276,7 @@ class HandlerRun(JobRun):
             self._query(node, method)
         elif method is Method.JOIN:
             if self._may_join(node):
-                node.begin_call(method)
+                self.cluster.begin_join(node, timeout_s)
                 self.cluster.wait_until_blocked(node)
         else:
             if method is not Method.LEAVE and self.cluster.check_store().status != CLOSED:
@@ -344,7 +360,7 @@ class HandlerRun(JobRun):
                 self._start(self.unused_name("R"), NodeSpec(kind=cluster.job.kind))
 
     def _check_members_learn_of_deaths(self, since: dict[tuple[HandlerNode, int], float], asked_at: float) -> None:
-        limit_s = self.cluster.protocol.ttl_s + NOTIFICATION_TIMEOUT_S
+        limit_s = self.cluster.loss_s + NOTIFICATION_TIMEOUT_S
         for node in self.cluster.living:
             if node.member is None or node.result != 0:
                 continue
@@ -369,7 +385,7 @@ class HandlerRun(JobRun):
         if problem not in ("", NOT_RENEWED):
             for node in idle:
                 if node.is_ready and (node.member is None or node.result) and self._may_join(node):
-                    node.begin_call(Method.JOIN)
+                    cluster.begin_join(node)
         return problem
 
     def _why_not_recovered(self, snapshot: Snapshot, nodes: list[HandlerNode]) -> str:
@@ -396,6 +412,6 @@ def _event_label(step: Step) -> str:
             return kind.value
         case Call(_, Method.LEAVE | Method.CLOSE | Method.SHUTDOWN):
             return step.method.value
-        case Wait() | Recover() | Reuse():
+        case Wait() | Recover() | Reuse() | Leave() | Idle() | End():
             return type(step).__name__.lower()
     return ""

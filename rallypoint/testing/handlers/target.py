@@ -18,8 +18,11 @@ from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
 from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.generator import MAX_HANDLERS, HandlerGenerator
+from rallypoint.testing.handlers.hosts import RealHosts
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.servers import RunningEtcd
+from rallypoint.testing.handlers.simulated_hosts import SimulatedHosts
+from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.target import Target
@@ -57,7 +60,10 @@ FLOORS = {
 class Session:
     """What several jobs share: a store, a process that has imported torch, and the devices for ``max_nodes``."""
 
-    def __init__(self, server: Any, fork_server: ForkServer, max_nodes: int = MAX_HANDLERS) -> None:
+    kind = "real"
+
+    def __init__(self, server: Any, fork_server: Any, max_nodes: int = MAX_HANDLERS, device: str = "cpu") -> None:
+        self.device = device
         self.max_nodes = max_nodes
         self.owns_store = not isinstance(server, RunningEtcd)
         self.results: list[Result] = []
@@ -66,8 +72,21 @@ class Session:
         self._fork_server = fork_server
         self._numbers = itertools.count(1)
 
-    def create_cluster(self, job: JobSpec) -> HandlerCluster:
-        return HandlerCluster(job, self._server, self._fork_server, f"{self._server.run_name}-{next(self._numbers)}")
+    def create_cluster(self, job: JobSpec, subclass: Subclass | None = None) -> HandlerCluster:
+        hosts = RealHosts(self._server, self._fork_server, self.device)
+        return HandlerCluster(job, hosts, f"{self._server.run_name}-{next(self._numbers)}", subclass)
+
+
+class SimulatedSession(Session):
+    """Simulated jobs share nothing. Each node is its own only worker."""
+
+    kind = "simulated"
+
+    def __init__(self) -> None:
+        super().__init__(None, None)
+
+    def create_cluster(self, job: JobSpec, subclass: Subclass | None = None) -> HandlerCluster:
+        return HandlerCluster(replace(job, workers=1), SimulatedHosts(job, subclass), "machine")
 
 
 @dataclass(frozen=True)
@@ -136,7 +155,7 @@ class HandlerTarget(Target):
             else:
                 server = server_type(self.store_members, fork_server)
             with closing(server):
-                yield Session(server, fork_server, self.max_nodes)
+                yield Session(server, fork_server, self.max_nodes, fork_server.device)
 
     def generator_on(self, session: Session) -> type[HandlerGenerator]:
         class Generator(HandlerGenerator):
@@ -156,7 +175,10 @@ def replay_handlers(schedule: Schedule) -> Result:
     """Play one schedule on a new store, and validate its requests. Raises UnusableError."""
     started_at = time.monotonic()
     target = HandlerTarget(schedule.job.backend, store_members=schedule.job.store_members)
-    result = target.in_session(lambda generator: target.play(generator, schedule))
+    if schedule.is_simulated:
+        result = target.play(target.generator_on(SimulatedSession()), schedule)
+    else:
+        result = target.in_session(lambda generator: target.play(generator, schedule))
     validate_requests([result])
     count_kinds_of_steps(result)
     return replace(result, seconds=time.monotonic() - started_at)

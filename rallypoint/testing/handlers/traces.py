@@ -36,6 +36,7 @@ class Recording:
         self._protocol = protocol
         self._nodes = nodes
         self._events: list[tuple[str, str, TraceLengths]] = []
+        self._size: object = None
         self.run: RecordedRun | None = None
 
     def trace_lengths(self) -> TraceLengths:
@@ -47,7 +48,11 @@ class Recording:
     def read_traces(self) -> RecordedRun | None:
         """Set ``run`` to what has happened up to now, and return it. PyTorch's nodes leave no trace."""
         files = read_at_one_moment(self._read_files)
-        traces = [(node, parse(path, data)) for node, path, data in files if b"\n" in data]
+        size = [(len(lines), len(node.departures)) for node, _, lines in files], len(self._events)
+        if size == self._size:
+            return self.run
+        self._size = size
+        traces = [(node, parse(path, "\n".join(lines).encode())) for node, path, lines in files if lines]
         if not traces:
             return self.run
         histories = tuple(self._history(node, source) for node, source in traces)
@@ -59,9 +64,8 @@ class Recording:
         self.run = RecordedRun("", traces[-1][1].rules, lanes, histories, tuple(events), None)
         return self.run
 
-    def _read_files(self) -> list[tuple[HandlerNode, Path, bytes]]:
-        files = [(node, path) for node in self._nodes.values() for path in sorted(node.trace_folder.glob("*.jsonl"))]
-        return [(node, path, path.read_bytes()) for node, path in files]
+    def _read_files(self) -> list[tuple[HandlerNode, Path, list[str]]]:
+        return [(node, path, lines) for node in self._nodes.values() for path, lines in node.read_traces().items()]
 
     def _history(self, node: HandlerNode, source: Source) -> History:
         """For the model, a node dies when it leaves, and is a new one when it joins again."""

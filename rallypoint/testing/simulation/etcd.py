@@ -10,7 +10,7 @@ from rallypoint.testing.simulation.etcd3 import V3Api
 from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Listener, NetworkProcess, Socket
 
-_HEAD = re.compile(rb"(\w+) (\S+) .*?Content-Length: (\d+)", re.DOTALL)
+_HEAD = re.compile(rb"(\w+) (\S+) (?:.*?Content-Length: (\d+))?", re.DOTALL)
 _END_OF_HEAD = b"\r\n\r\n"
 
 
@@ -22,7 +22,7 @@ def _parse_request(buffer: bytes) -> tuple[str, str, str, int] | None:
         return None
     match = _HEAD.match(head)
     assert match is not None, head
-    if len(rest) < (length := int(match[3])):
+    if len(rest) < (length := int(match[3] or 0)):
         return None
     return match[1].decode(), match[2].decode(), rest[:length].decode(), len(head) + len(end_of_head) + length
 
@@ -56,8 +56,11 @@ class EtcdServer(EtcdProcess):
             return False
         method, target, body, size = request
         del connection.buffer[:size]
+        self.perform(connection, method, target, body)
+        return True
+
+    def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
         if target.startswith("/v3/"):
             self.v3.serve(connection, target.removeprefix("/v3/"), body)
         else:
             self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
-        return True

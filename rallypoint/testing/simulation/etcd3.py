@@ -51,12 +51,16 @@ class V3Api:
     def serve(self, connection: Socket, path: str, body: str) -> None:
         if path == "watch":
             self._watch(connection, json.loads(body)["create_request"])
-        elif path == "kv/range":
-            if body not in self._reads:
-                self._reads[body] = self._respond(path, body)
-            self._server.reply(connection, self._reads[body])
         else:
-            self._server.reply(connection, self._respond(path, body))
+            self._server.reply(connection, self.respond(path, body))
+
+    def respond(self, path: str, body: str) -> bytes:
+        """Perform any request but a watch, and return its response."""
+        if path != "kv/range":
+            return self._respond(path, body)
+        if body not in self._reads:
+            self._reads[body] = self._respond(path, body)
+        return self._reads[body]
 
     def disarm_alarm(self) -> None:
         self.alarms -= 1

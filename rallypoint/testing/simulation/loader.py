@@ -61,6 +61,9 @@ class Program:
     ``sources`` replaces the text of single files, such as "impl/job/driver.py", to plant a bug.
     """
 
+    copied_modules: Sequence[str] = pytorch.COPIED_MODULES
+    """The modules of other packages that are copied as the product's are."""
+
     def __init__(self, folder: Path = PACKAGE, sources: Mapping[str, str] | None = None) -> None:
         self._folder = folder
         self._sources = sources or {}
@@ -81,10 +84,10 @@ class Program:
         """Return a module as simulated code sees it, such as "rallypoint.impl.etcd_store" or "time"."""
         if name not in self._modules:
             top = name.partition(".")[0]
-            if top == "rallypoint" or name in pytorch.COPIED_MODULES:
+            if top == "rallypoint" or name in self.copied_modules:
                 self._load_copy(name)
             elif top == "torch":
-                self._modules[name] = pytorch.TorchModule(name, self.module)
+                self._modules[name] = pytorch.TorchModule(name, self.module, self.copied_modules)
             elif top in stdlib.PURE_MODULES:
                 self._modules[name] = importlib.import_module(name)
             else:
@@ -124,7 +127,7 @@ class Program:
         return module
 
     def _file_of(self, name: str) -> Path:
-        if name in pytorch.COPIED_MODULES:
+        if name in self.copied_modules:
             return Path(str(importlib.import_module(name).__file__))
         path = self._folder.joinpath(*name.split(".")[1:])
         return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
@@ -134,7 +137,7 @@ class Program:
         module = self._modules[name] = sys.modules[self._prefix + name] = ModuleType(self._prefix + name)
         if name == "rallypoint":  # The real package only adds the names of earlier releases.
             return
-        is_ours, file = name not in pytorch.COPIED_MODULES, self._file_of(name)
+        is_ours, file = name not in self.copied_modules, self._file_of(name)
         if is_ours:
             package = self.module(parent)
         planted = self._sources.get(file.relative_to(self._folder).as_posix()) if is_ours else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from types import ModuleType
@@ -96,13 +96,14 @@ REPLACEMENTS: dict[str, Any] = {
 class TorchModule:
     """One of PyTorch's modules, with the replacements, and with copies in place of what the copied modules define."""
 
-    def __init__(self, name: str, import_module: Callable[[str], Any]) -> None:
+    def __init__(self, name: str, import_module: Callable[[str], Any], copied: Sequence[str]) -> None:
         self.__name__ = name
+        self._copied = copied
         self._real = importlib.import_module(name)
         self._import_module = import_module
 
     def __getattr__(self, name: str) -> Any:
-        if not hasattr(self._real, name) and f"{self.__name__}.{name}" in COPIED_MODULES:
+        if not hasattr(self._real, name) and f"{self.__name__}.{name}" in self._copied:
             importlib.import_module(f"{self.__name__}.{name}")
         value = getattr(self._real, name)
         if name in REPLACEMENTS:
@@ -111,7 +112,7 @@ class TorchModule:
             value = self._create_handler
         elif isinstance(value, ModuleType):
             value = self._import_module(value.__name__)
-        elif getattr(value, "__module__", None) in COPIED_MODULES:
+        elif getattr(value, "__module__", None) in self._copied:
             value = getattr(self._import_module(value.__module__), name)
         vars(self)[name] = value
         return value

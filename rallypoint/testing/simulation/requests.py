@@ -6,28 +6,28 @@ import json
 from typing import Any
 
 from rallypoint.impl.core.trace import Trace, TraceFormat
-from rallypoint.testing.simulation.kernel import current_process
+from rallypoint.testing.simulation.kernel import Process, current_process
 from rallypoint.testing.simulation.threads import Local
 from rallypoint.testing.simulation.training import Agent
 
 
-class _MemoryTrace(Trace):
+class MemoryTrace(Trace):
     """It uses no simulated lock or clock, so a job plays the same with it as without."""
 
     _meets: Any
 
-    def __init__(self, agent: Agent, lines: list[str], rules: Any, form: TraceFormat, root: str) -> None:
-        self._agent = agent
+    def __init__(self, process: Process, lines: list[str], rules: Any, form: TraceFormat, root: str) -> None:
+        self._process = process
         self._lines = lines
         super().__init__("", rules, form, root)
         self._meets = Local()
 
     def _open(self) -> None:
-        self.line("open", format=self._form.number, host=self._agent.name, pid=self._agent.pid, rules=self._rules)
+        self.line("open", format=self._form.number, host=self._process.name, pid=self._process.pid, rules=self._rules)
 
     def line(self, event: str, **fields: Any) -> int:
-        number, now = len(self._lines), float(self._agent.world.now)
-        if not self._agent.is_dead:  # The threads of a killed process still unwind.
+        number, now = len(self._lines), float(self._process.world.now)
+        if not self._process.is_dead:  # The threads of a killed process still unwind.
             self._lines.append(json.dumps({"event": event, "number": number, "monotonic": now, "wall": now, **fields}))
         return number
 
@@ -39,4 +39,4 @@ def open_trace(rules: Any, form: TraceFormat, root: str = "") -> Trace | None:
         return None
     lines: list[str] = []
     agent.training.request_traces.append((agent.name, lines))
-    return _MemoryTrace(agent, lines, rules, form, root)
+    return MemoryTrace(agent, lines, rules, form, root)

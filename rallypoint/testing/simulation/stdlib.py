@@ -202,7 +202,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     "datetime": {**_real("datetime", "timedelta timezone"), "datetime": Datetime},
     "gc": {"collect": _do_nothing},
     "logging": {
-        **_real("logging", "Logger Formatter Filter Handler"),
+        **_real("logging", "Logger Formatter Filter Handler StreamHandler"),
         "getLogger": cache(Logger),
     },
     "os": {

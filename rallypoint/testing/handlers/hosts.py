@@ -1,0 +1,135 @@
+"""Where bare handlers run. Here they are real processes, and ``simulated_hosts.py`` has the same on the simulator."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from multiprocessing.connection import Connection, Pipe, wait
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from rallypoint.impl.core.trace import TRACE_VARIABLE
+from rallypoint.live.processes.fork_server import ForkServer
+from rallypoint.live.processes.tree import send_signal
+from rallypoint.testing.handlers.node import GateEvent, HandlerNode
+from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
+from rallypoint.testing.handlers.protocol import Protocol
+
+EXITED = "exited"
+"""The last report of a node."""
+
+
+class Hosts(ABC):
+    """The clock, the processes and the gates of one job, in front of its ``server``."""
+
+    is_simulated = False
+    device = "cpu"
+
+    def __init__(self, server: Any) -> None:
+        self.server = server
+        self._gate_events: deque[tuple[HandlerNode, GateEvent]] = deque()
+
+    @property
+    @abstractmethod
+    def now(self) -> float: ...
+
+    @abstractmethod
+    def start(self, node: HandlerNode, protocol: Protocol, configure: Callable[[str], HandlerConfig]) -> None:
+        """Give the node its gate and its process. ``configure`` gets the endpoint of that gate."""
+
+    @abstractmethod
+    def signal(self, node: HandlerNode, number: int) -> None: ...
+
+    @abstractmethod
+    def reap(self, node: HandlerNode) -> int:
+        """End the node's process if it still runs, and return its exit code."""
+
+    @abstractmethod
+    def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
+        """Wait until a node or a gate has news, and yield the event and the value of each report of a node."""
+
+    @abstractmethod
+    def output(self) -> str:
+        """Return the end of what the nodes have printed."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def take_gate_events(self) -> Iterator[tuple[HandlerNode, GateEvent]]:
+        while self._gate_events:
+            yield self._gate_events.popleft()
+
+
+class RealHosts(Hosts):
+    """The server and the fork server outlive the job."""
+
+    def __init__(self, server: Any, fork_server: ForkServer, device: str) -> None:
+        super().__init__(server)
+        self.device = device
+        self._fork_server = fork_server
+        self._created_at = time.monotonic()
+        self._pipes: dict[HandlerNode, Connection] = {}
+        self._resources = ExitStack()
+        self._notifications, self._notifier = (self._resources.enter_context(end) for end in Pipe(duplex=False))
+
+    @property
+    def now(self) -> float:
+        return time.monotonic() - self._created_at
+
+    def start(self, node: HandlerNode, protocol: Protocol, configure: Callable[[str], HandlerConfig]) -> None:
+        folder = self._resources.enter_context(TemporaryDirectory(prefix="rallypoint-live-"))
+        node.read_traces = partial(_read_traces, Path(folder))
+        gate = protocol.gate_type(self.server.address, node, self._notify, partial(protocol.is_ordered, node))
+        node.gate = self._resources.enter_context(closing(gate))
+        config = configure(gate.endpoint)
+        config = config._replace(environment={**config.environment, TRACE_VARIABLE: folder})
+        node.pid, self._pipes[node] = self._fork_server.start(serve_calls, config)
+        node.send = partial(_send, self._pipes[node])
+
+    def signal(self, node: HandlerNode, number: int) -> None:
+        send_signal([node.pid], number)
+
+    def reap(self, node: HandlerNode) -> int:
+        with self._pipes.pop(node):
+            return self._fork_server.end(node.pid)
+
+    def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
+        wait([self._notifications, *self._pipes.values()], timeout_s)
+        for node, pipe in list(self._pipes.items()):
+            while node.is_alive and pipe.poll():
+                try:
+                    event, value = pipe.recv()
+                except (EOFError, OSError):
+                    event, value = EXITED, None
+                yield node, event, value
+
+    def take_gate_events(self) -> Iterator[tuple[HandlerNode, GateEvent]]:
+        while self._notifications.poll():
+            self._notifications.recv_bytes()
+        return super().take_gate_events()
+
+    def output(self) -> str:
+        return self._fork_server.tail()
+
+    def close(self) -> None:
+        self._resources.close()
+
+    def _notify(self, node: HandlerNode, event: GateEvent) -> None:
+        """The threads of the gates call this."""
+        self._gate_events.append((node, event))
+        self._notifier.send_bytes(b"")
+
+
+def _send(pipe: Connection, message: object) -> None:
+    with suppress(OSError):  # The cluster notices the end of the process when it reads.
+        pipe.send(message)
+
+
+def _read_traces(folder: Path) -> dict[Path, list[str]]:
+    """A line that a node is still writing is left out."""
+    return {path: path.read_text().split("\n")[:-1] for path in sorted(folder.glob("*.jsonl"))}

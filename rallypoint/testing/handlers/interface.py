@@ -1,0 +1,227 @@
+"""Calls the public methods of a handler on nodes in any role, and says what each must return.
+
+The expectations come from the manual, from what the store holds, and from what the test has done. They never call the
+model, so they also find a bug that the model and the live code share.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Container
+from functools import partial
+
+from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.handlers.cluster import CALL_TIMEOUT_S, HandlerCluster
+from rallypoint.testing.handlers.monitor import CLOSED, FINAL, CallError
+from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.schedule import Ask, AwaitTimeout, End, Ending, Idle, Leave, Method
+
+POLL_S = 0.25
+NEWS_S = 4.0
+"""After the TTL of a lease, a change has reached every node within this time."""
+WITHDRAWAL_S = 4.0
+"""A join ends within this time after its timeout."""
+QUICK_LEAVE_S = 0.5
+"""A node that needs longer to leave may have given up on the store."""
+
+
+class Interface:
+    def __init__(self, cluster: HandlerCluster) -> None:
+        self._cluster = cluster
+        self._monitor = cluster.monitor
+        self._store_counters: Counter[int] = Counter()
+
+    def perform(self, step: Ask | Leave | AwaitTimeout | End, node: HandlerNode) -> None:
+        if not node.can_reach_store:
+            return
+        match step:
+            case Ask():
+                self._ask(node)
+            case Leave():
+                self._leave(node)
+            case AwaitTimeout():
+                self._await_timeout(node)
+            case End(_, how):
+                self._end(node, how)
+        self._cluster.hold_all()
+
+    def idle(self, step: Idle) -> None:
+        """A whole round stays as it is, and its members count exactly the nodes that wait for a free place."""
+        cluster, before = self._cluster, self._cluster.check_store()
+        if not (members := self._members_of_whole_round()) or not all(node.can_reach_store for node in cluster.living):
+            return
+        waiting = [node for node in cluster.living if node.call]
+        for node in cluster.living:
+            node.runs_freely = True
+            node.release_request()
+        if step.outage_s:
+            self._cut_off_all(step.outage_s)
+        cluster.advance(step.seconds)
+        for node in cluster.living:
+            if self._members_of_whole_round() == members and (node in members or (node.is_ours and not node.member)):
+                allowed = partial(self._exact_counts, node, len(waiting), cluster.job.max_nodes - len(members))
+                self._expect_answer("CountMatchesWaiters", node, Method.COUNT_WAITING, allowed, is_slow=True)
+        after = cluster.check_store()
+        is_same = self._members_of_whole_round() == members and all(node.call for node in waiting)
+        problem = f"no member has failed or left, but the run has changed from {before} to {after}"
+        self._monitor.expect("ToldForNothing", is_same, problem, members[0])
+        cluster.counts["idle rounds"] += 1
+        cluster.hold_all()
+
+    def _exact_counts(self, node: HandlerNode, waiting: int, places: int) -> range:
+        """Nodes beyond the free places may be left out. PyTorch's dead nodes stay in the count (defect L-B)."""
+        if node.is_ours and node.member and not places:
+            return range(1)
+        is_mixed = any(other.kind is not node.kind for other in self._cluster.nodes.values())
+        return range(min(waiting, places), 1 + (max(waiting, self._monitor.snapshot.waiting) if is_mixed else waiting))
+
+    def _cut_off_all(self, seconds: float) -> None:
+        cluster = self._cluster
+        for node in cluster.living:
+            cluster.inject(Fault(FaultKind.CUT_STORE, node.name))
+        cluster.advance(seconds)
+        for node in cluster.living:
+            cluster.recover(node, FaultKind.CUT_STORE)
+
+    def _ask(self, node: HandlerNode) -> None:
+        cluster, monitor = self._cluster, self._monitor
+        cluster.counts[f"questions to {self._role_of(node)}"] += 1
+        cluster.counts["questions"] += 1
+        backend = cluster.job.backend if node.is_ours else cluster.job.backend.removeprefix("rallypoint-")
+        self._expect_answer("OnlyDocumented", node, "describe", lambda: [(backend, cluster.protocol.run_id, False)])
+        if node.call and not node.is_ours:  # PyTorch's handlers are for one thread.
+            return
+        self._expect_answer("ClosedIsTold", node, Method.IS_CLOSED, lambda: [monitor.snapshot.status == CLOSED])
+        if node.is_ours:
+            self._expect_answer("Told", node, Method.COUNT_WAITING, partial(self._possible_counts, node))
+            self._use_store(node)
+
+    def _possible_counts(self, node: HandlerNode) -> range:
+        snapshot, any_count = self._monitor.snapshot, range(len(self._monitor.join_times) + 1)
+        must_rejoin = node.member and self._monitor.expected_answer(node, Method.COUNT_WAITING, snapshot)
+        return any_count if must_rejoin is None else any_count[1:] if must_rejoin else range(1)
+
+    def _use_store(self, node: HandlerNode) -> None:
+        """The nodes of a round share its store, also when the round is over, and no other round sees its keys."""
+        answer = self._cluster.ask(node, "count_in_store")
+        if isinstance(answer, CallError):
+            self._monitor.expect("Group", False, f"{node}, and its store has raised {answer}", node)
+        elif answer is not None:
+            number, total = answer
+            self._store_counters[number] += 1
+            problem = f"the store of round {number} counts {total} after {self._store_counters[number]} calls of add"
+            self._monitor.expect("Group", total == self._store_counters[number], problem, node)
+
+    def _leave(self, node: HandlerNode) -> None:
+        """The others need not wait for the lease of a node that has left."""
+        cluster, began_at = self._cluster, self._cluster.now
+        if node.call and node.is_ours:
+            node.runs_freely = True
+            while node.call and not cluster.ask(node, "interrupt") and cluster.now < began_at + CALL_TIMEOUT_S:
+                cluster.wait_until(lambda: node.request or not node.call, POLL_S)  # It is still creating its handler.
+            has_ended = cluster.wait_until(lambda: not node.call, CALL_TIMEOUT_S + cluster.slack_s)
+            self._monitor.expect("BoundedCalls", has_ended, f"{node}, although it was interrupted", node)
+            cluster.counts["departures"] += node.member is None
+        if node.is_ready and node.member:
+            cluster.call([node], Method.LEAVE)
+            if node.is_ours and cluster.now - began_at < QUICK_LEAVE_S:
+                problem = f"node {node.name} has left, but the store still has {node.lease}"
+                self._monitor.expect("LeavingLeaves", not cluster.protocol.has_lease(node.lease), problem, node)
+
+    def _await_timeout(self, node: HandlerNode) -> None:
+        cluster = self._cluster
+        if node.call and node.join_began_at is not None and node.join_deadline < math.inf:
+            node.runs_freely = True
+            node.release_request()
+            limit_s = node.join_deadline - node.join_began_at + WITHDRAWAL_S + cluster.slack_s
+            has_ended = cluster.wait_until(lambda: not node.call, limit_s)
+            self._monitor.expect("BoundedCalls", has_ended, f"{node}, although its timeout is over", node)
+
+    def _end(self, node: HandlerNode, how: Ending) -> None:
+        cluster, monitor = self._cluster, self._monitor
+        cluster.counts[f"{how.value} by {self._role_of(node)}"] += 1
+        if node.call:  # These methods are not for a second thread.
+            self._leave(node)
+        has_outcome = how in (Ending.SUCCEEDED, Ending.FAILED)
+        if node.call or (has_outcome and not node.is_ours) or cluster.check_store().status == CLOSED:
+            return
+        before, members, caller = monitor.snapshot, self._members_of_whole_round(), str(node)
+        must_close = self._must_close(node, how, members)
+        monitor.closing_since = cluster.now
+        if has_outcome:
+            monitor.outcomes.add(how.value)
+            result = cluster.ask(node, "end_job", how.value)
+        else:
+            cluster.call([node], how.value)
+            result = None
+        is_closed = cluster.check_store().status == CLOSED
+        holds = must_close in (None, is_closed) and result == (is_closed if has_outcome else None)
+        problem = (
+            f"{caller}; {how.value} has returned {result}, and changed the run from {before} to {monitor.snapshot}"
+        )
+        monitor.expect("ClosingCloses", holds, problem, node)
+        cluster.counts["closings"] += is_closed
+        if not is_closed:
+            monitor.closing_since, monitor.outcomes = None, set()
+        elif monitor.snapshot.round == before.round:
+            self._expect_members_to_learn(members, has_failed=how is Ending.FAILED)
+
+    def _must_close(self, node: HandlerNode, how: Ending, members: list[HandlerNode]) -> bool | None:
+        """Return whether the call must close the run or must leave it open, or None if both are right."""
+        if how is Ending.SET_CLOSED or not node.is_ours or node in members:
+            return True
+        if node.member is not None:  # The job may have gone on without it.
+            return False if members else None
+        return node.join_began_at is None if how is Ending.SHUTDOWN else None
+
+    def _expect_members_to_learn(self, members: list[HandlerNode], *, has_failed: bool) -> None:
+        """The members of a closed run may finish their work, unless the job has failed."""
+        for node in members:
+            if node.is_ours and node.member:
+                self._expect_answer("ClosedIsTold", node, Method.IS_CLOSED, lambda: [True])
+                self._expect_answer("ClosedIsTold", node, Method.COUNT_WAITING, lambda: [int(has_failed)])
+
+    def _expect_answer(
+        self,
+        invariant: str,
+        node: HandlerNode,
+        method: str,
+        allowed: Callable[[], Container[object]],
+        *,
+        is_slow: bool = False,
+    ) -> None:
+        """Ask until the answer is an allowed one. It may lag behind the store, and if ``is_slow`` behind a lease."""
+        cluster, name = self._cluster, method.value if isinstance(method, Method) else method
+        lag_s = cluster.loss_s + NEWS_S if is_slow else cluster.protocol.answer_lag_s
+        snapshot, deadline = cluster.check_store(), cluster.now + lag_s
+        while not self._monitor.violation and node.is_alive:
+            is_last_try, expected = cluster.now >= deadline, allowed()
+            answer = cluster.ask(node, name)
+            has_raised = isinstance(answer, CallError)
+            if not (has_raised or is_slow) and cluster.check_store() != snapshot:
+                return
+            if answer in expected or is_last_try or has_raised:
+                problem = f"{node}, and {name} returns {answer}, which is not in {expected}; the run is {snapshot}"
+                self._monitor.expect(
+                    "OnlyDocumented" if has_raised else invariant,
+                    answer in expected,
+                    problem,
+                    node,
+                    concerns_dead_node=is_slow,
+                )
+                return
+            cluster.advance(POLL_S)
+
+    def _members_of_whole_round(self) -> list[HandlerNode]:
+        """Return the members of the final round, or no nodes unless all of them are there and have their leases."""
+        snapshot = self._cluster.check_store()
+        members = self._cluster.members_of(snapshot.round)
+        sizes = {len(members), snapshot.live_members, *(node.member.world for node in members if node.member)}
+        is_whole = snapshot.status == FINAL and len(sizes) == 1 and all(node.is_ready for node in members)
+        return members if is_whole else []
+
+    def _role_of(self, node: HandlerNode) -> str:
+        if node.member:
+            return "a member"
+        return "a standby" if node.call and self._monitor.snapshot.status == FINAL else "another node"

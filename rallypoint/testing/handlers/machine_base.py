@@ -1,0 +1,174 @@
+"""The bookkeeping of ``RendezvousMachine``: its cluster, its nodes, which rules may come next, and the statistics."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections import Counter
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing
+from functools import wraps
+from typing import Any, ClassVar, TypeAlias
+
+from hypothesis import currently_in_test_context, event
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, multiple, precondition
+from hypothesis.strategies._internal.featureflags import FeatureFlags
+
+from rallypoint.model.errors import UnusableError
+from rallypoint.testing.cluster import JobSpec, NodeKind, NodeSpec
+from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.handlers.run import HandlerRun
+from rallypoint.testing.handlers.subclasses import Subclass, locate_subclass
+from rallypoint.testing.handlers.target import HandlerTarget, Session, SimulatedSession
+from rallypoint.testing.results import Result
+from rallypoint.testing.schedule import Start
+
+Then: TypeAlias = str | int
+"""What the nodes do after a rule: "complete a round", or take so many turns. "take turns" means one."""
+CLUSTERS = ("simulated", "real")
+
+
+def has_effect(count: str, *, is_last: bool = False) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Make a rule one of an open run. It has taken effect if this count of the cluster grows, with two nodes or more.
+
+    A real example is expensive, so it applies each such rule once, and the one that ``is_last`` at its end.
+    """
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        name = function.__name__
+
+        def may_come_next(machine: MachineBase) -> bool:
+            is_due = name in machine.unused_rules and (not is_last or len(machine.unused_rules) == 1)
+            return not machine.has_ended and (is_due or machine.cluster.is_simulated)
+
+        @wraps(function)
+        def counted(machine: MachineBase, *arguments: Any, **keywords: Any) -> Any:
+            counts, has_peers = machine.cluster.counts, len(machine.living) > 1
+            before = counts[count]
+            machine.unused_rules.discard(name)
+            result = function(machine, *arguments, **keywords)
+            if has_peers and counts[count] > before:
+                machine.count(f"{name} has taken effect")
+            return result
+
+        vars(counted)["effect"] = count
+        return precondition(may_come_next)(counted)
+
+    return decorate
+
+
+def by_cluster(simulated: st.SearchStrategy[Any], real: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    return st.runner().flatmap(lambda machine: real if machine.session.kind == "real" else simulated)
+
+
+class MachineBase(RuleBasedStateMachine):
+    backend: ClassVar[str] = "rallypoint-etcd"
+    kind: ClassVar[NodeKind] = NodeKind.HANDLER
+    conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0.3", "keep_alive_ttl": "2", "closed_ttl": "3600"}
+    handler_class: ClassVar[type | None] = None
+    """A subclass of the handler, of ``EtcdRendezvous`` or of the backend, which the nodes create instead."""
+    known_defects: ClassVar[Collection[str]] = ()
+    """The ids of the defects of PyTorch that do not fail the test, such as "L-M"."""
+    max_standbys: ClassVar[int] = 2
+    """How many nodes there may be beyond the maximum of a round."""
+    bug: ClassVar[str] = ""
+    """The name of a bug from ``live/mutants/faults.py`` to plant in the nodes."""
+
+    def __init__(self, session: Session | None = None) -> None:
+        """Real examples share the etcd of a ``session``. A pasted example has none, and starts its own."""
+        super().__init__()
+        # hypothesis would switch off some rules in each example, and give the example up when no other rule is left.
+        self._rules_strategy.enabled_rules_strategy = st.just(FeatureFlags())
+        self.session = session or SimulatedSession()
+        self.living: list[str] = []
+        self.unused_rules = self.rules_with_effect(self.session)
+        self.has_ended = False
+        self._outcomes: Counter[str] = Counter()
+        self._started: Counter[str] = Counter()
+        self._counted_groups = 0
+        self._callers_error = sys.exc_info()[1]
+        self._resources = ExitStack()
+        weakref.finalize(self, self._resources.close)  # A pasted example that fails never gets to its teardown.
+
+    @classmethod
+    def rules_with_effect(cls, session: Session) -> set[str]:
+        names = {name for name in dir(cls) if name != "TestCase" and hasattr(getattr(cls, name), "effect")}
+        return names if session.owns_store else names - {"etcd_restarts"}
+
+    @classmethod
+    def check_attributes(cls, cluster: str) -> Subclass | None:
+        """Return where the nodes find ``handler_class``. Raises UnusableError if an attribute is wrong."""
+        if cluster not in CLUSTERS:
+            raise UnusableError("no such cluster", f"cluster={cluster!r}", "write 'simulated' or 'real'")
+        if cls.backend not in (backends := [name for name in PROTOCOLS if "etcd" in name]):
+            raise UnusableError("no such backend", f"backend = {cls.backend!r}", f"name one of {', '.join(backends)}")
+        known = sorted({defect for _, defect, _ in PROTOCOLS[cls.backend].monitor_type.known_defects})
+        if not set(cls.known_defects) <= set(known):
+            where, todo = f"known_defects = {cls.known_defects!r}", f"give a set of these ids: {known}"
+            raise UnusableError("this machine does not recognize such a defect", where, todo)
+        return None if cls.handler_class is None else locate_subclass(cls.handler_class, cls.backend, cls.kind)
+
+    @property
+    def free_places(self) -> int:
+        return self.cluster.job.max_nodes + self.max_standbys - len(self.living)
+
+    @property
+    def passed_over(self) -> str:
+        """The known defect that has stopped this example, if any. What follows one could be its consequence."""
+        violation = self.cluster.monitor.violation
+        return violation.defect if violation and violation.defect in self.known_defects else ""
+
+    def count(self, outcome: str) -> None:
+        """Add to the result, and to what ``--hypothesis-show-statistics`` prints."""
+        self._outcomes[outcome] += 1
+        if currently_in_test_context():
+            event(outcome)
+
+    def teardown(self) -> None:
+        with self._resources:
+            if self.living and sys.exc_info()[1] is self._callers_error:
+                self.check_at_end()
+                self.count(f"stopped at {self.passed_over}" if self.passed_over else "complete examples")
+                self.session.results.append(Result(self.run.counts + self._outcomes))
+
+    def check_at_end(self) -> None:
+        raise NotImplementedError
+
+    def _open_cluster(self, cluster: str, nnodes: tuple[int, int], workers: int, timing: int) -> None:
+        subclass = self.check_attributes(cluster)
+        if cluster != self.session.kind:
+            self.session = self._resources.enter_context(HandlerTarget(self.backend).open_session())
+        devices = self.session.max_nodes
+        low, high = (min(size, devices) for size in nnodes)
+        workers = min(workers, devices // high) if self.session.device == "npu" else workers
+        job = JobSpec(self.backend, low, high, 0, self.conf, seed=timing, kind=self.kind, bug=self.bug, workers=workers)
+        self.cluster = self._resources.enter_context(closing(self.session.create_cluster(job, subclass)))
+        self.cluster.monitor.tolerated_defects = self.known_defects
+        self.run = HandlerRun(self.cluster)
+
+    def _start(self, prefix: str, kind: NodeKind | None = None) -> str:
+        name = f"{prefix}{self._started[prefix]}"
+        self._started[prefix] += 1
+        self.run.perform(Start(name, NodeSpec(kind=kind or self.kind)))
+        return name
+
+    def _add_node(self) -> str:
+        """The node that a printed example calls ``nodes_0`` is N0 in messages."""
+        self.living.append(self._start("N"))
+        return self.living[-1]
+
+    def _go_on_without(self, node: str, then: Then) -> Any:
+        """If too few nodes are left for a round, start a replacement as a job manager would, and return it."""
+        self.living.remove(node)
+        replacements = [self._add_node()] if len(self.living) < self.cluster.job.min_nodes else []
+        self._go_on(then)
+        return multiple(*replacements)
+
+    def _go_on(self, then: Then) -> None:
+        if then != "complete a round":
+            for _ in range(1 if then == "take turns" else int(then)):
+                self.run.take_turns()
+        elif (size := self.run.complete_round()) and self.cluster.counts["groups"] > self._counted_groups:
+            self._counted_groups, workers = self.cluster.counts["groups"], self.cluster.job.workers
+            self.count(f"a round of size {size}" + f", with {workers} workers on each node" * (workers > 1))

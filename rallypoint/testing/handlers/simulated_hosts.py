@@ -1,0 +1,141 @@
+"""Bare handlers on the simulator: the real code of ours and of PyTorch's, on a virtual clock and network."""
+
+from __future__ import annotations
+
+import signal
+from collections import deque
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+from rallypoint.impl.core.trace import TraceFormat
+from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.handlers.hosts import EXITED, Hosts
+from rallypoint.testing.handlers.node import GateEvent, HandlerNode
+from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, observe_handlers
+from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.simulated_gate import GatedEtcd, SimulatedGate
+from rallypoint.testing.handlers.subclasses import Subclass
+from rallypoint.testing.simulation.cluster import STORE_ADDRESS
+from rallypoint.testing.simulation.handler_program import HandlerProgram
+from rallypoint.testing.simulation.kernel import Task, World, current_process
+from rallypoint.testing.simulation.network import Network, NetworkProcess
+from rallypoint.testing.simulation.requests import MemoryTrace
+
+
+class _SimulatedHandler(HandlerProcess):
+    def _run_workers(self, seconds: float) -> dict[str, Any]:
+        """gloo cannot run on the virtual clock, so the members exchange the same numbers through the round's store."""
+        store, rank, size = self._info.store, self._info.rank, self._info.world_size
+        store.add("sum", rank + 1)
+        store.set(f"row/{rank}", f"{self._round} {rank} {size}")
+        keys = [f"row/{rank}" for rank in range(size)]
+        store.wait(keys, timedelta(seconds=seconds))
+        return {"rows": [list(map(int, store.get(key).split())) for key in keys], "sum": int(store.get("sum"))}
+
+
+class _NodeProcess(NetworkProcess):
+    handler: _SimulatedHandler
+    traces: dict[Path, list[str]]
+
+
+def _current_node() -> _NodeProcess:
+    process = current_process()
+    assert isinstance(process, _NodeProcess)
+    return process
+
+
+@cache
+def _load_program(bug: str, subclass: Subclass | None) -> HandlerProgram:
+    class ObservedTrace(MemoryTrace):
+        def __init__(self, rules: Any, form: TraceFormat, root: str = "") -> None:
+            node = _current_node()
+            super().__init__(
+                node, node.traces.setdefault(Path(f"{node.pid}-{len(node.traces)}"), []), rules, form, root
+            )
+
+    program = HandlerProgram(subclass.modules if subclass else ())
+    program.module("rallypoint.impl.core.trace").open_trace = ObservedTrace
+    observe_handlers(ObservedTrace, program.module, lambda: _current_node().handler)
+    for patch in program.module("rallypoint.live.mutants.faults").FAULTS[bug] if bug else ():
+        setattr(*patch)
+    if subclass:
+        subclass.install(program.module)
+    return program
+
+
+class SimulatedHosts(Hosts):
+    """The same steps with the same ``job.seed`` give the same run."""
+
+    is_simulated = True
+
+    def __init__(self, job: JobSpec, subclass: Subclass | None = None) -> None:
+        self._program = _load_program(job.bug, subclass)
+        self._world = World(job.seed)
+        self._network = Network(self._world)
+        self._network.names["etcd"] = STORE_ADDRESS
+        self._processes: dict[HandlerNode, _NodeProcess] = {}
+        self._reports: deque[tuple[HandlerNode, str, Any]] = deque()
+        super().__init__(GatedEtcd(self._network, self._advance))
+
+    @property
+    def now(self) -> float:
+        return self._world.now
+
+    def start(self, node: HandlerNode, protocol: Protocol, configure: Callable[[str], HandlerConfig]) -> None:
+        number = len(self._network.names)
+        address = self._network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
+        process = self._processes[node] = _NodeProcess(self._network, node.name, address)
+        gate = SimulatedGate(process, node, self._notify, partial(protocol.is_ordered, node))
+        config = configure(gate.endpoint)
+        process.environment, process.traces = dict(config.environment), {}
+        process.handler = _SimulatedHandler(config, partial(self._report, node), self._program.module)
+        process.on_death.append(partial(self._report, node, EXITED, None))
+        self._program.prepare(process)
+        Task(process, process.handler.serve)
+        node.gate = self.server.gates[process] = gate
+        node.pid, node.read_traces = process.pid, lambda: process.traces
+        node.send = lambda message: Task(process, partial(process.handler.receive, message), "receiver")
+
+    def signal(self, node: HandlerNode, number: int) -> None:
+        process = self._processes[node]
+        if number == signal.SIGSTOP:
+            process.pause()
+        elif number == signal.SIGCONT:
+            process.resume()
+        else:
+            process.send_signal(number)
+
+    def reap(self, node: HandlerNode) -> int:
+        process = self._processes[node]
+        process.exit(-signal.SIGKILL)
+        return process.exit_code or 0
+
+    def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
+        if timeout_s and not (self._reports or self._gate_events):
+            self._world.run(timeout_s)
+        while self._reports:
+            report = self._reports.popleft()
+            if report[0].is_alive:
+                yield report
+
+    def output(self) -> str:
+        return "\n".join(self._world.crashes)
+
+    def close(self) -> None:
+        self._world.close()
+
+    def _advance(self, seconds: float) -> None:
+        end = self.now + seconds
+        while self.now < end:
+            self._world.run(end - self.now)
+
+    def _notify(self, node: HandlerNode, event: GateEvent) -> None:
+        self._gate_events.append((node, event))
+        self._world.is_interrupted = True
+
+    def _report(self, node: HandlerNode, event: str, value: Any) -> None:
+        self._reports.append((node, event, value))
+        self._world.is_interrupted = True
