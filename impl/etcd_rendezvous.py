@@ -1,6 +1,10 @@
-"""Drop-in for ``torch.distributed.elastic.rendezvous.etcd_rendezvous``: same names, same wire format.
+"""Drop-in for ``torch.distributed.elastic.rendezvous.etcd_rendezvous``, with the same wire format.
 
 This module creates the handlers of the etcd backends. The handler itself is in ``core/handler.py``.
+
+It has PyTorch's public names, except for the phases of ``EtcdRendezvous``, such as ``join_phase``: the model takes
+those steps. ``docs/verification/from_pytorch.md`` leads from each of PyTorch's methods to the model and to TLA+, and
+``examples/two_nodes.py`` prints the steps of one rendezvous.
 
 Source of the contract: PyTorch documentation, "Rendezvous" (``torch.distributed.elastic.rendezvous``).
 """
@@ -11,7 +15,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -20,7 +24,7 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.core.handler import Handler, record_creation_failure
-from rallypoint.impl.core.options import Options
+from rallypoint.impl.core.options import DEFAULTS, Options, normalize_config, parse_ttl
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
 from rallypoint.impl.core.retry import wait_for_store
 from rallypoint.impl.etcd.pytorch_errors import pytorch_errors
@@ -49,6 +53,27 @@ V2_UNPROTECTED_WARNING = (
     "run %r: etcd at %s asks for a user in its v3 API only. This run uses v2, where everybody can read and change it, "
     "and no password is checked: start etcd without --enable-v2, or give all nodes --rdzv-backend=rallypoint-etcd3"
 )
+
+# PyTorch has no options for its TTLs, so programs assign to these. Each is the default of an option for every handler
+# and ``EtcdRendezvous`` that is created afterwards.
+CONST_ETCD_SETUP_TTL = DEFAULTS.setup_ttl
+CONST_ETCD_JOINABLE_EPHEMERAL_TTL = DEFAULTS.joinable_ttl
+CONST_ETCD_FROZEN_TTL = DEFAULTS.frozen_ttl
+CONST_WORKER_KEEPALIVE_TTL = DEFAULTS.keep_alive_ttl
+CONST_RUNID_SUBROOT_TTL = DEFAULTS.closed_ttl  # Only a closed run expires, and never one that is in use (L-A).
+
+
+def _read_constants() -> dict[str, int]:
+    return {
+        "setup_ttl": parse_ttl("CONST_ETCD_SETUP_TTL", CONST_ETCD_SETUP_TTL),
+        "joinable_ttl": parse_ttl("CONST_ETCD_JOINABLE_EPHEMERAL_TTL", CONST_ETCD_JOINABLE_EPHEMERAL_TTL),
+        "frozen_ttl": parse_ttl("CONST_ETCD_FROZEN_TTL", CONST_ETCD_FROZEN_TTL),
+        "keep_alive_ttl": parse_ttl("CONST_WORKER_KEEPALIVE_TTL", CONST_WORKER_KEEPALIVE_TTL),
+        "closed_ttl": parse_ttl("CONST_RUNID_SUBROOT_TTL", CONST_RUNID_SUBROOT_TTL),
+    }
+
+
+EtcdRendezvous._default_ttls = staticmethod(_read_constants)
 
 
 class EtcdRendezvousRetryableFailure(Exception):  # noqa: N818
@@ -86,13 +111,13 @@ def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool
     """
     params = rendezvous_parameters(params) if isinstance(params, str) else params
     with record_creation_failure(params, "create_rdzv_handler"):
-        return _v2_handler(params, parse_etcd_options(params.config), agent_store)
+        return _v2_handler(params, _parse_options(params), agent_store)
 
 
 def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = False) -> Etcd3RendezvousHandler:
     """Create a handler on etcd's v3 API. PyTorch's nodes cannot join its runs."""
     with record_creation_failure(params, "create_etcd3_handler"):
-        return _v3_handler(params, parse_etcd_options(params.config, "etcd3"), agent_store)
+        return _v3_handler(params, _parse_options(params, "etcd3"), agent_store)
 
 
 def create_handler(
@@ -104,7 +129,7 @@ def create_handler(
     And where there is v2, workers of PyTorch's own class may be in the run, which know nothing else.
     """
     with record_creation_failure(params, "create_handler"):
-        options = parse_etcd_options(params.config)
+        options = _parse_options(params)
         http, prefix = _connect(params, options, EtcdHttp), options.etcd_prefix
         with rendezvous_errors("cannot use etcd"), contextlib.closing(http):
             offered = wait_for_store(partial(http.offers_v2, prefix), options.timeout, NO_ETCD_ADVICE)
@@ -112,6 +137,12 @@ def create_handler(
             if offered and is_v2_unprotected(http, prefix, deadline):
                 logger.warning(V2_UNPROTECTED_WARNING, params.run_id, http.endpoint)
         return (_v2_handler if offered else _v3_handler)(params, options, agent_store)
+
+
+def _parse_options(params: RendezvousParameters, backend: str = "etcd") -> Options:
+    given = normalize_config(params.config)
+    defaults: dict[str, Any] = {name: ttl for name, ttl in _read_constants().items() if name not in given}
+    return replace(parse_etcd_options(params.config, backend), **defaults)
 
 
 def _v2_handler(params: RendezvousParameters, options: Options, agent_store: bool) -> EtcdRendezvousHandler:

@@ -1,4 +1,4 @@
-"""``EtcdRendezvous``: the rendezvous of one run id on etcd, under upstream's name and with its methods."""
+"""``EtcdRendezvous``: the rendezvous of one run id on etcd, under the name of PyTorch's class."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 import random
 import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -27,12 +27,13 @@ from rallypoint.impl.core.errors import SupersededError
 from rallypoint.impl.core.identity import encode_members, host_of, new_identity
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
-from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, Rendezvous, rendezvous_errors
+from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, rendezvous_errors
 from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.kv import AgentKeyValue, KeyValue
 from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors, pytorch_errors
+from rallypoint.impl.etcd.pytorch_methods import PyTorchMethods
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
@@ -112,7 +113,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         sleep_within(random.uniform(0, 0.002 * 2**self._refusals), until)
 
 
-class EtcdRendezvous(Rendezvous[Worker]):
+class EtcdRendezvous(PyTorchMethods):
     """The rendezvous of one run id, on the keys of PyTorch's ``etcd``.
 
     ``client``: an ``etcd.Client`` (its address, certificates and user are taken) or an ``EtcdHttp``. ``prefix``: with
@@ -122,6 +123,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
     """
 
     _driver: Driver
+    _default_ttls: Callable[[], dict[str, Any]] = dict
+    """Reads the constants of ``etcd_rendezvous``. That module imports this one, and so it sets this function."""
 
     @pytorch_errors()
     def __init__(
@@ -138,7 +141,8 @@ class EtcdRendezvous(Rendezvous[Worker]):
     ) -> None:
         name: Any = str(run_id) if type(run_id) is int else run_id  # as PyTorch's class takes it
         super().__init__(name, timeout, last_call_timeout)
-        ttls = {name: parse_ttl(name, seconds) for name, seconds in (ttls or {}).items()}
+        self._warn_of_overridden_phases()
+        ttls = self._default_ttls() | {name: parse_ttl(name, seconds) for name, seconds in (ttls or {}).items()}
         self.client = client
         self._directory = directory_of(prefix, name)
         self.rules = Rules(num_min_workers, num_max_workers, root=self._directory + "/rdzv", **ttls)
@@ -161,6 +165,7 @@ class EtcdRendezvous(Rendezvous[Worker]):
             unfinished.pop_all()
 
     def _attempt_join(self) -> Worker:
+        self._warn_of_overridden_phases()
         ended = self._run_machine(new_identity(self.node_name))
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
         return ended
