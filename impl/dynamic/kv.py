@@ -110,7 +110,7 @@ class RoundStore(PrefixStore):
                 if isinstance(error, DistNetworkError):
                     sleep_within(RETRY_PAUSE_S, deadline)
             if self.should_abort() and not self._store.check(names):
-                raise DistStoreError(f"the round ended while this node waited for {', '.join(names[:3])}")
+                raise DistStoreError(f"the round ended while this node waited for {', '.join(map(str, names[:3]))}")
 
     def delete_written_keys(self) -> None:
         """Delete what this node has written, once a later round has started. Nothing depends on the success."""
@@ -121,5 +121,7 @@ class RoundStore(PrefixStore):
             while self._written:
                 self._store.delete_key(self._full_key(self._written.popitem()[0]))
 
-    def _full_key(self, key: str) -> str:
+    def _full_key(self, key: str | bytes) -> Any:
+        if isinstance(key, bytes | bytearray):
+            return f"{self.prefix}/".encode() + key
         return f"{self.prefix}/{key}"

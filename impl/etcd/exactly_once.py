@@ -120,6 +120,8 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
     If the key ``existed`` at that index and is gone now, there is a first event, however slow etcd is to tell it.
     """
     now = retry_until_answered(http, "GET", key, {}, deadline).reply
+    if since > now.index:  # It is no index of this etcd, such as a token from before etcd lost its data.
+        return
     last = now.node.modified if isinstance(now, Answer) else None
     index = since + 1
     while last is None or index <= last:

@@ -18,7 +18,7 @@ import binascii
 import os
 import time
 from base64 import b64decode, b64encode, urlsafe_b64encode
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, sleep_within
 from rallypoint.impl.etcd.exactly_once import (
@@ -70,9 +70,27 @@ class KeyValue(KeySpace[EtcdHttp]):
 
     def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
         """Write whatever is there. After a lost reply it does not overwrite what others wrote on top of it."""
+        self._put(names, value, 0, deadline)
+
+    def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
+        """The v2 API has no transactions. But each write tells etcd's index, which saves the next one a read."""
+        since = 0
+        for key, value in values.items():
+            if value is None:
+                self.remove(self.names(key), deadline())
+            else:
+                since = self._put(self.names(key), value, since, deadline())
+        return True
+
+    def _put(self, names: tuple[str, ...], value: bytes, since: int, deadline: float) -> int:
+        """Write a value, and return the index of that write.
+
+        After a lost message, a write of this value after the index ``since`` counts as ours. So that index must not be
+        older than the store's call, or an earlier write of another client would count. If it is 0, a read tells it.
+        """
         text = b64encode(value).decode()
         name = names[0] if len(names) == 1 else self.read(names, deadline).name
-        since = self.http.index or retry_until_answered(self.http, "GET", name, {}, deadline).reply.index
+        since = since or retry_until_answered(self.http, "GET", name, {}, deadline).reply.index
 
         def settled() -> Answer | None:
             try:
@@ -85,7 +103,8 @@ class KeyValue(KeySpace[EtcdHttp]):
             _check_refusal(reply, name, len(text))
             if name == names[0]:  # There is no other name to try, so the prefix itself must be taken by a key.
                 raise _refused(reply, name)
-            self.put(names, value, deadline)
+            return self._put(names, value, since, deadline)
+        return reply.node.modified
 
     def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
         """Raises HistoryLostError if a reply was lost and, more than 1000 events later, nobody can tell its effect."""

@@ -213,6 +213,13 @@ def test_a_write_with_the_token_of_a_deleted_state_returns_none(
     assert backend.set_state(b"three", token) == (b"two", later, False)
 
 
+def test_a_token_of_an_etcd_that_lost_its_data_returns_none_after_a_lost_reply(
+    lossy: EtcdRendezvousBackend, proxy: FaultProxy
+) -> None:
+    proxy.order(Fault.DROP_REPLY, is_write)
+    assert lossy.set_state(b"x", 10**12) is None
+
+
 # What others may have left there
 
 

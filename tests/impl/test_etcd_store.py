@@ -134,7 +134,7 @@ def test_the_requests_per_member_do_not_grow_with_the_job(proxy: FaultProxy, pre
         store.set(f"rank{number}", "address")
         store.add("arrived", 1)
     store.wait([f"rank{number}" for number in range(members)])
-    assert len(proxy.seen()) <= 4 * members + 1
+    assert len(proxy.seen()) <= 5 * members
 
 
 @pytest.mark.covers("R27")

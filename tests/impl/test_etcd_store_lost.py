@@ -42,6 +42,18 @@ def behind(proxy: FaultProxy, connect: Connect, prefix: str) -> EtcdStore:
     return EtcdStore(connect(proxy.host, proxy.port), prefix, timedelta(seconds=15))
 
 
+def test_a_lost_set_is_repeated_although_a_peer_has_set_that_value_earlier(
+    proxy: FaultProxy, connect: Connect, prefix: str, etcd_store: EtcdStore
+) -> None:
+    store = behind(proxy, connect, prefix)
+    store.set("k", "first")
+    etcd_store.set("k", "free")
+    etcd_store.set("k", "taken")
+    proxy.order(Fault.DROP_REQUEST, is_write)
+    store.set("k", "free")
+    assert etcd_store.get("k") == b"free"
+
+
 FAULTS = [(fault, nth) for fault in (Fault.DROP_REPLY, Fault.DROP_REQUEST) for nth in (1, 2, 3)]
 
 
