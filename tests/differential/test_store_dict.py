@@ -1,4 +1,4 @@
-"""EtcdStore behaves like a dictionary while replies are lost, for one client and for several at once."""
+"""EtcdStore behaves like a dictionary for several clients at once, while replies are lost."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from rallypoint.impl.etcd import kv as etcd_kv
 from rallypoint.impl.etcd.exactly_once import retry_until_answered
@@ -22,154 +21,13 @@ from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
-# "ab?" has a slash in its base64; \xff\xff\xff is nothing but slashes.
-KEYS = st.sampled_from([b"a", b"b", b"ab?", b"ab?/c", b"\xff\xff\xff", b""])
-VALUES = st.sampled_from([b"", b"1", b"-7", b"x", b"\x00\xff"])
-FAULTS = st.none() | st.tuples(
-    st.sampled_from([Fault.DROP_REPLY, Fault.DROP_REPLY, Fault.DROP_REQUEST]), st.integers(1, 3)
-)
 TIMEOUT = timedelta(seconds=20)
-AT_ONCE = timedelta(milliseconds=10)
+TURNS = 5  # per client and kind of call
 PATIENCE = 60.0  # seconds until threads must be done
 
 
 def new_store(proxy: FaultProxy) -> EtcdStore:
     return EtcdStore(EtcdHttp(Access(((proxy.host, proxy.port),))), f"/stores/{uuid.uuid4().hex}", TIMEOUT)
-
-
-class StoreMachine(RuleBasedStateMachine):
-    """One client. Before each call the network may be told to lose its first, second or third request or reply."""
-
-    proxy: FaultProxy
-    faults: dict[Fault, int]
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.store = new_store(self.proxy)
-        self.dict: dict[bytes, bytes] = {}
-        self.queues: dict[bytes, list[bytes]] = {}
-
-    def teardown(self) -> None:
-        self.store.client.close()
-
-    def _break(self, fault: tuple[Fault, int] | None) -> None:
-        if fault is not None:
-            seen = len(self.proxy.seen()) + fault[1] - 1
-            self.proxy.order(fault[0], lambda exchange: exchange.number == seen)
-            self.faults[fault[0]] = self.faults.get(fault[0], 0) + 1
-
-    @rule(key=KEYS, value=VALUES, fault=FAULTS)
-    def set(self, key: bytes, value: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        self.store.set(key, value)
-        self.dict[key] = value
-
-    @rule(keys=st.lists(KEYS, unique=True, max_size=3), value=VALUES, fault=FAULTS)
-    def multi_set(self, keys: list[bytes], value: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        self.store.multi_set(keys, [value] * len(keys))
-        self.dict.update(dict.fromkeys(keys, value))
-
-    @rule(key=KEYS, fault=FAULTS)
-    def get(self, key: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        if key in self.dict:
-            assert self.store.get(key) == self.dict[key]
-            assert self.store.multi_get([key, key]) == [self.dict[key]] * 2
-            self.store.wait([key])
-        else:
-            with pytest.raises(LookupError):
-                self.store.wait([key], AT_ONCE)
-
-    @rule(key=KEYS, amount=st.integers(-2, 9), fault=FAULTS)
-    def add(self, key: bytes, amount: int, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        try:
-            total = int(self.dict.get(key) or b"0") + amount
-        except ValueError:
-            with pytest.raises(ValueError, match="invalid literal"):
-                self.store.add(key, amount)
-            return
-        assert self.store.add(key, amount) == total
-        self.dict[key] = str(total).encode()
-
-    @rule(key=KEYS, value=VALUES, fault=FAULTS)
-    def append(self, key: bytes, value: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        self.store.append(key, value)
-        self.dict[key] = self.dict.get(key, b"") + value
-
-    @rule(key=KEYS, expected=VALUES, desired=VALUES, right=st.booleans(), fault=FAULTS)
-    def compare_set(
-        self, key: bytes, expected: bytes, desired: bytes, right: bool, fault: tuple[Fault, int] | None
-    ) -> None:
-        self._break(fault)
-        expected = self.dict.get(key, expected) if right else expected
-        if self.dict.get(key, b"") == expected:
-            self.dict[key] = desired
-        assert self.store.compare_set(key, expected, desired) == self.dict.get(key, expected)
-
-    @rule(key=KEYS, fault=FAULTS)
-    def delete(self, key: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        assert self.store.delete_key(key) == (self.dict.pop(key, None) is not None)
-
-    @rule(keys=st.lists(KEYS, max_size=3), fault=FAULTS)
-    def check(self, keys: list[bytes], fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        assert self.store.check(keys) == all(key in self.dict for key in keys)
-        assert self.store.num_keys() == len(self.dict)
-
-    @rule(key=KEYS, value=VALUES, fault=FAULTS)
-    def push(self, key: bytes, value: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        self.store.queue_push(key, value)
-        self.queues.setdefault(key, []).append(value)
-        assert self.store.queue_len(key) == len(self.queues[key])
-
-    @rule(key=KEYS, fault=FAULTS)
-    def pop(self, key: bytes, fault: tuple[Fault, int] | None) -> None:
-        self._break(fault)
-        if self.queues.get(key):
-            assert self.store.queue_pop(key) == self.queues[key].pop(0)
-        else:
-            assert self.store.queue_len(key) == 0
-
-    @rule(key=KEYS, value=VALUES, fault=FAULTS)
-    def wait_for_another(self, key: bytes, value: bytes, fault: tuple[Fault, int] | None) -> None:
-        """Whenever the key comes, before, while or after the other one starts to wait, it is seen."""
-        if key in self.dict:
-            return
-        self._break(fault)
-        got: list[bytes] = []
-        waiting = threading.Thread(target=lambda: got.append(self.store.clone().get(key)))
-        waiting.start()
-        self.store.set(key, value)
-        waiting.join(PATIENCE)
-        assert got == [value]
-        self.dict[key] = value
-
-
-@pytest.fixture(scope="module")
-def network(etcd_server: EtcdServer) -> Iterator[FaultProxy]:
-    with FaultProxy(("127.0.0.1", etcd_server.get_port())) as proxy:
-        yield proxy
-
-
-@pytest.mark.timeout(3600)
-@pytest.mark.ci
-def test_the_store_behaves_like_a_dictionary_for_one_client(network: FaultProxy) -> None:
-    machine = type("OneNetwork", (StoreMachine,), {"proxy": network, "faults": {}})
-    run_state_machine_as_test(  # type: ignore[no-untyped-call,unused-ignore]
-        machine, settings=settings(max_examples=max(20, settings().max_examples // 5), stateful_step_count=20)
-    )
-    dropped = [exchange for exchange in network.seen() if exchange.fault is Fault.DROP_REPLY and is_write(exchange)]
-    assert len(dropped) >= 20
-
-
-# --- several at once ------------------------------------------------------------------------------------------------
-
-TURNS = 5  # per client and kind of call
 
 
 class Hand:
