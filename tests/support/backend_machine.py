@@ -163,4 +163,5 @@ class BackendMachine(LossyMachine):
         self.store.multi_set([left_over, foreign], [b"", b""])
         other, _ = self.connect(self.server.get_endpoint(), run_id)
         assert other.set_state(b"other")[2]
-        assert (self.store.delete_key(left_over), self.store.delete_key(foreign)) == (False, True)
+        assert not self.store.check([left_over]), "the key of an earlier run has stayed"
+        assert self.store.delete_key(foreign), "the key of another run is gone"

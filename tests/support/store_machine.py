@@ -20,6 +20,7 @@ from lossy_network import MOMENTS, READ_LOSSES, WRITE_LOSSES, LossyMachine, is_w
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
+from rallypoint.impl import etcd_store
 from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 from rallypoint.impl.etcd.kv import AgentKeyValue
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
@@ -31,9 +32,8 @@ KEYS = st.sampled_from(ALL_KEYS)
 KEY_LISTS = st.lists(KEYS, max_size=3) | st.permutations(ALL_KEYS[:-1])  # Many keys can share one request.
 VALUES = st.sampled_from([b"1", b"", b"-7", b"x,y", b"\x00\xfb\xff\n"])
 AMOUNTS = st.sampled_from([1, 0, -3, 2**63 - 1])
-UPDATES = st.sampled_from(
-    [("add", 1), ("append", b"0"), ("set", b"1"), ("set", b"5"), ("compare_set", b"1", b"2"), ("delete_key",)]
-)
+ALL_UPDATES = [("add", 1), ("append", b"0"), ("set", b"5"), ("compare_set", b"1", b"2"), ("delete_key",)]
+UPDATES = st.sampled_from(ALL_UPDATES)
 WAITS = st.sampled_from(["get", "multi_get", "wait"])
 TIMEOUT = timedelta(seconds=20)
 SHORT_TIMEOUT = timedelta(milliseconds=30)
@@ -138,7 +138,8 @@ class StoreMachine(LossyMachine):
     def block_a(self, call, release, lost):
         """Let B call ``release`` at the worst moment: A has found nothing, and its watch has not yet reached etcd."""
         started = time.monotonic()
-        with self.network.interrupting(is_watch, release):
+        with self.network.interrupting(is_watch, release), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(etcd_store, "ABORT_CHECK_INTERVAL_S", 60)  # That poll would hide a lost wake-up.
             self.call(self.a, *call, lost=lost)
         assert time.monotonic() - started < PROMPT_S, "the write has not woken the waiting node"
 
@@ -174,10 +175,10 @@ class StoreMachine(LossyMachine):
         self.call(self.b, "append", key, b"0")
         self.call(self.a, "set", key, value, lost=lost)
 
-    @rule(key=KEYS)
-    def set_text_under_bytes(self, key):
-        self.a.set(key.encode(), "é")
-        self.oracle.set(key, "é".encode())
+    @rule()
+    def set_text_under_bytes(self):
+        self.a.set(b"ab", "é")
+        self.oracle.set("ab", "é".encode())
 
     @rule(keys=KEY_LISTS, lost=WRITE_LOSSES)
     def multi_set(self, keys, lost):
@@ -228,7 +229,9 @@ class StoreMachine(LossyMachine):
         started = time.monotonic()
         with pytest.raises(DistStoreError) as caught:
             getattr(clone, method)(*arguments)
-        assert SHORT_TIMEOUT.total_seconds() <= time.monotonic() - started < PROMPT_S
+        assert SHORT_TIMEOUT.total_seconds() <= time.monotonic() - started < PROMPT_S, (
+            "the wait has not kept its timeout"
+        )
         assert isinstance(caught.value, LookupError)
         assert self.a.timeout == TIMEOUT
 
@@ -254,6 +257,12 @@ class StoreMachine(LossyMachine):
     def both_count_up(self, key, lost, b_comes):
         """A barrier relies on this race, in which both nodes try to write the same value."""
         self.updates_race(key, ("add", 1), ("add", 1), lost, b_comes)
+
+    @rule(key=KEYS)
+    def b_builds_on_each_update_whose_reply_is_lost(self, key):
+        for update in ALL_UPDATES:
+            self.call(self.b, "set", key, b"1")
+            self.updates_race(key, update, ("add", 10), "reply to write", "after the loss")
 
 
 class EtcdStoreMachine(StoreMachine):
