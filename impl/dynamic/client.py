@@ -28,7 +28,7 @@ from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.model.dynamic import store as requests
 from rallypoint.model.dynamic.document import Document, is_pytorch_node, members_by_rank, participant_names
-from rallypoint.model.dynamic.heartbeats import was_out_of_contact
+from rallypoint.model.dynamic.heartbeats import must_renew_now, was_out_of_contact
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.job import FAILED
@@ -207,6 +207,10 @@ class StateClient:
     def renew(self, _: Any, deadline: float) -> bool:
         """Send a heartbeat if one is due, and return whether the state still names this node."""
         self.recent_view()
+        if self.heartbeat_scale() > (crowding := max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)):
+            mine = self._beats.get(self.node)
+            if mine and not self.has_withdrawn and must_renew_now(time.monotonic() - mine.new, self._ttl * crowding):
+                self._updated_view(lambda: self._send_heartbeat(time.monotonic()))
         return self.node in self._state.names
 
     def expire(self, node: str) -> None:
@@ -349,10 +353,13 @@ class StateClient:
         mine, began = self._beats.get(self.node), time.monotonic()
         if mine is None or self.has_withdrawn or began - mine.new < self._ttl / 3 * min(2, self.heartbeat_scale()):
             return False
+        self._send_heartbeat(began)
+        return True
+
+    def _send_heartbeat(self, began: float) -> None:
         while self.node in self._state.names and not self._write(wire.with_heartbeat(self._state.parsed, self.node)):
             if time.monotonic() - began > self._period + self.slack():
                 break
-        return True
 
     def _write(self, state: _RendezvousState) -> bool:
         """Compare and set. Afterwards what is there is known.

@@ -149,6 +149,14 @@ def was_out_of_contact(gap: float, ttl: float) -> bool:
     return gap >= ttl / 2
 
 
+def must_renew_now(age: float, ttl: float) -> bool:
+    """Return whether a heartbeat in the shared state cannot wait for the next renewal, a third of a TTL from now.
+
+    A node sends fewer heartbeats to a store that it finds slow. But the others may not find it slow, and wait one TTL.
+    """
+    return age >= ttl / 2
+
+
 def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
     """Return the ``earliest`` time for a heartbeat that a new leader reads for the first time.
 

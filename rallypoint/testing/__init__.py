@@ -1,4 +1,4 @@
-"""Property tests for any rendezvous: derive a class from ``BackendTests`` or ``JobMachine``, and run pytest.
+"""Property tests for any rendezvous: derive a class from ``BackendTests``, ``JobMachine`` or ``RendezvousMachine``.
 
 Some names are imported when they are first used, because ``BackendTests`` needs pytest and the commands do not.
 """
@@ -15,6 +15,15 @@ from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
     from rallypoint.testing.generator import Opening
+    from rallypoint.testing.handlers.machine import (
+        CreateBackendMachine,
+        Etcd3Machine,
+        EtcdMachine,
+        EtcdV2Machine,
+        PyTorchEtcdMachine,
+        RendezvousMachine,
+    )
+    from rallypoint.testing.handlers.machine_runner import run_machine
     from rallypoint.testing.machine import JobMachine
     from rallypoint.testing.real import RealCluster
     from rallypoint.testing.results import Violation
@@ -23,6 +32,10 @@ __all__ = [
     "BackendTests",
     "Cluster",
     "ClusterError",
+    "CreateBackendMachine",
+    "Etcd3Machine",
+    "EtcdMachine",
+    "EtcdV2Machine",
     "Fault",
     "FaultKind",
     "Finish",
@@ -31,12 +44,15 @@ __all__ = [
     "NodeSpec",
     "Opening",
     "Outcome",
+    "PyTorchEtcdMachine",
     "RealCluster",
+    "RendezvousMachine",
     "Settle",
     "Start",
     "Violation",
     "Wait",
     "Worker",
+    "run_machine",
 ]
 
 _MODULES = {
@@ -45,6 +61,13 @@ _MODULES = {
     "Opening": "generator",
     "RealCluster": "real",
     "Violation": "results",
+    "CreateBackendMachine": "handlers.machine",
+    "Etcd3Machine": "handlers.machine",
+    "EtcdMachine": "handlers.machine",
+    "EtcdV2Machine": "handlers.machine",
+    "PyTorchEtcdMachine": "handlers.machine",
+    "RendezvousMachine": "handlers.machine",
+    "run_machine": "handlers.machine_runner",
 }
 
 

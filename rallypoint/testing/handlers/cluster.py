@@ -326,7 +326,9 @@ class HandlerCluster(Cluster):
         return never_blocks or not node.call or node.held is not None or self.protocol.is_waiting(node)
 
     def advance(self, seconds: float) -> None:
-        self.wait_until(lambda: False, seconds)
+        end = self.now + seconds
+        while (left_s := end - self.now) > 0:
+            self._receive(left_s)
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
         deadline = self.now + timeout_s

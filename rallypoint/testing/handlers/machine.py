@@ -160,7 +160,7 @@ class RendezvousMachine(MachineBase):
         self.run.perform(Idle(seconds, outage))
 
     @rule(node=nodes | st.none(), how=HOW)
-    @has_effect("closings", is_last=True)
+    @has_effect("closings")
     def run_is_closed(self, node: str | None, how: str = "set_closed") -> None:
         """The node, or one that has never joined, tries to end the run. Not every node may do so in every way."""
         self.has_ended = True

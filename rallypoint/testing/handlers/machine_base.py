@@ -27,20 +27,22 @@ from rallypoint.testing.schedule import Start
 Then: TypeAlias = str | int
 """What the nodes do after a rule: "complete a round", or take so many turns. "take turns" means one."""
 CLUSTERS = ("simulated", "real")
+EFFECT = " has taken effect"
+LAST_REAL_RULES = ("pytorch_node_joins", "run_is_closed")
+"""After these, the model can check less, or little can happen."""
 
 
-def has_effect(count: str, *, is_last: bool = False) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def has_effect(count: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Make a rule one of an open run. It has taken effect if this count of the cluster grows, with two nodes or more.
 
-    A real example is expensive, so it applies each such rule once, and the one that ``is_last`` at its end.
+    A real example is expensive, so it applies each such rule once.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         name = function.__name__
 
         def may_come_next(machine: MachineBase) -> bool:
-            is_due = name in machine.unused_rules and (not is_last or len(machine.unused_rules) == 1)
-            return not machine.has_ended and (is_due or machine.cluster.is_simulated)
+            return not machine.has_ended and (machine.cluster.is_simulated or name in machine.due_rules)
 
         @wraps(function)
         def counted(machine: MachineBase, *arguments: Any, **keywords: Any) -> Any:
@@ -49,7 +51,7 @@ def has_effect(count: str, *, is_last: bool = False) -> Callable[[Callable[..., 
             machine.unused_rules.discard(name)
             result = function(machine, *arguments, **keywords)
             if has_peers and counts[count] > before:
-                machine.count(f"{name} has taken effect")
+                machine.count(name + EFFECT)
             return result
 
         vars(counted)["effect"] = count
@@ -84,7 +86,7 @@ class MachineBase(RuleBasedStateMachine):
         self.living: list[str] = []
         self.unused_rules = self.rules_with_effect(self.session)
         self.has_ended = False
-        self._outcomes: Counter[str] = Counter()
+        self._outcomes = Counter({name + EFFECT: 0 for name in self.unused_rules})
         self._started: Counter[str] = Counter()
         self._counted_groups = 0
         self._callers_error = sys.exc_info()[1]
@@ -110,6 +112,11 @@ class MachineBase(RuleBasedStateMachine):
         return None if cls.handler_class is None else locate_subclass(cls.handler_class, cls.backend, cls.kind)
 
     @property
+    def due_rules(self) -> Collection[str]:
+        last = [name for name in LAST_REAL_RULES if name in self.unused_rules]
+        return self.unused_rules.difference(last) or last[:1]
+
+    @property
     def free_places(self) -> int:
         return self.cluster.job.max_nodes + self.max_standbys - len(self.living)
 
@@ -130,7 +137,7 @@ class MachineBase(RuleBasedStateMachine):
             if self.living and sys.exc_info()[1] is self._callers_error:
                 self.check_at_end()
                 self.count(f"stopped at {self.passed_over}" if self.passed_over else "complete examples")
-                self.session.results.append(Result(self.run.counts + self._outcomes))
+                self.session.results.append(Result(self.run.counts) + Result(self._outcomes))
 
     def check_at_end(self) -> None:
         raise NotImplementedError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from unittest import mock
 
@@ -17,6 +17,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
+from rallypoint.testing.handlers.machine_base import EFFECT
 from rallypoint.testing.handlers.target import HandlerTarget, SimulatedSession
 from rallypoint.testing.results import Result
 
@@ -76,7 +77,15 @@ def run_machine(
             return machine(session)
 
         run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
-        return session.results
+    if machine.known_defects and not any(result.counts["complete examples"] for result in session.results):
+        raise AssertionError("every example has stopped at a known defect: run more examples, or leave out a rule")
+    return session.results
+
+
+def find_rules_without_effect(results: Sequence[Result]) -> list[str]:
+    """Return the rules that have never taken effect in an open run of at least two nodes."""
+    counts = sum(results, Result()).counts
+    return sorted(name.removesuffix(EFFECT) for name in counts if name.endswith(EFFECT) and not counts[name])
 
 
 def find_violation(error: BaseException) -> AssertionError | None:

@@ -11,7 +11,7 @@ from typing import Any
 from rallypoint.impl.transport.etcd3_http import Answer, read_answer
 from rallypoint.impl.transport.etcd_http import Node
 from rallypoint.live.proxies.gate import HeldRequest, is_renewal
-from rallypoint.live.proxies.proxy import Exchange, Fault, Order, Predicate, parse_exchange
+from rallypoint.live.proxies.proxy import Exchange, Fault, Order, Predicate, is_write, parse_exchange
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode, Keeper
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
@@ -70,6 +70,18 @@ def _read_v3_response(response: bytes) -> Answer:
     return read_answer(json.loads(response.partition(b"\r\n\r\n")[2]))
 
 
+class _HeldRequest(HeldRequest):
+    """No thread waits for the decision, so it takes effect at once."""
+
+    def __init__(self, exchange: Exchange, follow: Callable[[Fault | bytes | None], None]) -> None:
+        self.exchange = exchange
+        self._undecided = [follow]
+
+    def _decide(self, decision: Fault | bytes | None) -> None:
+        if self._undecided:
+            self._undecided.pop()(decision)
+
+
 class SimulatedGate(Keeper):
     endpoint = f"{STORE_ADDRESS}:{PORT}"
 
@@ -104,14 +116,18 @@ class SimulatedGate(Keeper):
             perform()
             return
         order = next((order for order in self._orders if order.picks(exchange)), None)
-        held = HeldRequest(exchange)
-        held.decision.add_done_callback(lambda _: self._follow_decision(connection, held, order, perform))
-        self.decide(held, self.endpoint)
+        follow = partial(self._follow_decision, connection, exchange, order, perform)
+        self.decide(_HeldRequest(exchange, follow), self.endpoint)
 
     def _follow_decision(
-        self, connection: Socket, held: HeldRequest, order: Order | None, perform: Callable[[], bytes]
+        self,
+        connection: Socket,
+        exchange: Exchange,
+        order: Order | None,
+        perform: Callable[[], bytes],
+        decision: Fault | bytes | None,
     ) -> None:
-        decision = held.decision.result() or (order and order.fault)
+        decision = decision or (order.fault if order else None)
         if isinstance(decision, bytes):
             connection.transmit(decision)
         elif decision is Fault.DROP_REQUEST or connection.is_closed or connection.error or connection.peer.is_closed:
@@ -120,8 +136,8 @@ class SimulatedGate(Keeper):
             connection.loses_next_message = decision is Fault.DROP_REPLY
             connection.next_delay += order.seconds if order else 0
             reply = perform()
-            exchange = replace(held.exchange, fault=decision) if decision else held.exchange
-            self.report_reply(exchange, int(reply.split(b" ", 2)[1]), reply)
+            if is_write(exchange):
+                self.report_reply(replace(exchange, fault=decision), int(reply.split(b" ", 2)[1]), reply)
 
     def _rejects(self, client: str, server: str, port: int) -> bool:
         return client == self._process.address

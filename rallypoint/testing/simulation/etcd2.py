@@ -52,7 +52,8 @@ class V2Api:
     def serve(self, connection: Socket, method: str, target: str, body: str) -> None:
         key, fields = _parse(target, body)
         if "wait" in fields:
-            self._watch(connection, _Watch(key, fields.get("recursive") == "true", int(fields["waitIndex"])))
+            since = int(fields.get("waitIndex", self.store.index + 1))
+            self._watch(connection, _Watch(key, fields.get("recursive") == "true", since))
         elif method == "GET":
             self._server.reply(connection, self._read(key, is_recursive=fields.get("recursive") == "true"))
         else:
@@ -150,7 +151,7 @@ class V2Api:
 def _parse(target: str, body: str) -> tuple[str, Mapping[str, str]]:
     """Return the key and the fields of a request."""
     path, _, query = target.partition("?")
-    return unquote(path) or "/", dict(parse_qsl(body or query, keep_blank_values=True))
+    return unquote(path).rstrip("/") or "/", dict(parse_qsl(body or query, keep_blank_values=True))
 
 
 def _translate(method: str, key: str, fields: Mapping[str, str], old: model.Node | None) -> tuple[str, model.Request]:
