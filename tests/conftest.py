@@ -93,9 +93,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("rendezvous", "the state machine in tests/stateful/test_rendezvous.py")
     group.addoption("--device", choices=("cpu", "npu"), default="cpu", help="the workers use gloo, or hccl")
     group.addoption("--endpoint", default="", metavar="HOST:PORT", help="use this running etcd, and never restart it")
-    group.addoption(
-        "--examples", type=positive, metavar="N", help="the number of examples for each backend (default: 4)"
-    )
+    group.addoption("--examples", type=positive, metavar="N", help="real examples for each backend (default: 2)")
+    group.addoption("--simulated", type=positive, metavar="N", help="simulated examples for each backend (default: 50)")
     group.addoption("--pytorch", action="store_true", help="test PyTorch's own EtcdRendezvousHandler, which fails")
 
 
@@ -189,8 +188,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Report what was not checked or not run, whatever the verbosity."""
     print_seed(terminalreporter.config)
     ended = [report for outcome in ("passed", "failed") for report in terminalreporter.stats.get(outcome, [])]
-    for devices in {dict(getattr(report, "user_properties", ())).get("devices") for report in ended} - {None}:
+    properties = [dict(getattr(report, "user_properties", ())) for report in ended]
+    for devices in {each.get("devices") for each in properties} - {None}:
         terminalreporter.write_line(devices)
+    simulated, real = (sum(each.get(f"{kind} examples", 0) for each in properties) for kind in ("simulated", "real"))
+    if simulated or real:
+        terminalreporter.write_line(
+            f"examples of the rendezvous that hold: {simulated:,} simulated, {real} on real etcd"
+        )
     reports = terminalreporter.stats.get("skipped", [])
     reasons = {str(report.longrepr[2]) for report in reports if isinstance(report.longrepr, tuple)}
     for reason in sorted(reason for reason in reasons if "not checked" in reason):

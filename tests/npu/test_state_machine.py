@@ -8,19 +8,31 @@ from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed,
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.cli.check.stateful import check_machine
 from rallypoint.testing.handlers.machine import MACHINES, EtcdMachine
+from rallypoint.testing.handlers.target import HandlerTarget
 
 pytestmark = pytest.mark.ci
 
 
 @pytest.mark.parametrize("name", MACHINES)
 def test_the_machine_holds_with_npu_workers(cann, name):
-    [row] = check_machine(name, 2, 0, find_devices("npu", cann.devices)).rows
+    [row] = check_machine(name, 1, 0, find_devices("npu", cann.devices)).rows
     assert row.verdict == "holds", row.detail
     assert int(re.search(r"(\d+) hccl groups", row.size)[1]) >= 2
+
+
+def test_nodes_have_several_workers_up_to_the_devices_of_the_machine(cann):
+    target = HandlerTarget(EtcdMachine.backend, "", "npu", cann.environment, max_nodes=cann.devices)
+    with target.open_session() as session:
+        state = EtcdMachine(session)
+        state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round", workers=4)
+        state.world_size_agrees()
+        *_, gathered = state.cluster.monitor.views_of_rounds()
+        state.teardown()
+    assert gathered.ranks == list(range(cann.devices))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bug", "invariant"), PLANTED_RANKS)
 def test_a_wrong_rank_or_world_size_is_found_with_npu_workers(cann, bug, invariant):
-    found = find_failure(with_bug(EtcdMachine, bug), device="npu", environment=cann.environment)
+    found = find_failure(with_bug(EtcdMachine, bug), "real", device="npu", environment=cann.environment)
     assert invariant_that_failed(found) == invariant

@@ -1,52 +1,75 @@
-"""Ranks are unique, world sizes agree and the live code follows the model, on a real etcd and with real workers.
+"""Ranks are unique, world sizes agree and the live code follows the model, on a real etcd and on the simulator.
 
-    python -m pytest tests/stateful/test_rendezvous.py -n 4 --hypothesis-show-statistics
+    python -m pytest tests/stateful/test_rendezvous.py -n 8 --hypothesis-show-statistics
 
 Read the rules and the invariants in rallypoint/testing/handlers/machine.py. They are in the package because
-``rallypoint check`` runs them, too.
-
-``--device npu`` gives the nodes NPU workers, ``--endpoint HOST:PORT`` uses your etcd, and ``--examples N`` makes the
-run longer. ``--pytorch`` tests PyTorch's own handler instead, and so shows what a failure looks like.
+``rallypoint check`` and other people's tests run them, too. docs/verification/state_machine.md lists the options.
 """
 
 import os
 import sys
 
 import pytest
-from samples import slow_except
+from backend_machine import BackendMachine
+from samples import sized, slow_except
+from store_machine import DynamicStoreMachine, Etcd2StoreMachine, Etcd3StoreMachine
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
 from rallypoint.npu.pool import VISIBLE
-from rallypoint.testing.handlers.machine import MACHINES, MAX_NODES, PyTorchEtcdMachine
-from rallypoint.testing.handlers.machine_runner import run_machine
+from rallypoint.testing import PyTorchEtcdMachine, run_machine
+from rallypoint.testing.handlers.machine import MACHINES
+from rallypoint.testing.handlers.machine_runner import MAX_DEVICES, find_rules_without_effect
 
 # The user chooses how long it runs, and each wait within an example has a deadline of its own.
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
+IN_CI = bool(os.environ.get("CI"))
 
 
 def pytest_generate_tests(metafunc):
-    machines = {"pytorch": PyTorchEtcdMachine} if metafunc.config.option.pytorch else MACHINES
-    first, *_ = machines.values()  # CI runs the others with NPU workers, in tests/npu.
-    metafunc.parametrize("machine", slow_except(machines.values(), first), ids=list(machines))
+    if "machine" in metafunc.fixturenames:
+        named = {"pytorch": PyTorchEtcdMachine} if metafunc.config.option.pytorch else MACHINES
+        machines = list(named.values())
+        in_ci = machines if metafunc.function is test_simulated else machines[:1]  # tests/npu runs the others.
+        metafunc.parametrize("machine", slow_except(machines, *in_ci), ids=list(named))
 
 
-def test_rendezvous(machine, pytestconfig, record_property, capfd):
+@pytest.fixture
+def run(machine, pytestconfig, record_property, capfd):
+    def run_examples(cluster, examples, *where):
+        def show_progress(number):
+            if cluster == "real" or number % 25 == 0:
+                with capfd.disabled():
+                    print(f"{machine.__name__}: {cluster} example {number}", file=sys.stderr)
+
+        seed = pytestconfig.option.hypothesis_seed or 0
+        results = run_machine(machine, examples, seed, *where, cluster=cluster, on_example=show_progress)
+        record_property(f"{cluster} examples", len(results))
+        return results
+
+    return run_examples
+
+
+def test_simulated(run, pytestconfig):
+    examples = pytestconfig.option.simulated or sized(ci=25 if IN_CI else 50, slow=250)
+    assert len(run("simulated", examples)) >= examples
+
+
+def test_rendezvous(run, pytestconfig, record_property):
     option = pytestconfig.option
-    examples = option.examples or (100 if option.pytorch else 4)
-
-    def show_progress(number):
-        with capfd.disabled():
-            print(f"{machine.__name__}: example {number}", file=sys.stderr)
-
     try:
         is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
-        devices = find_devices(option.device, MAX_NODES * len(MACHINES) if is_emulated else None)  # No backend waits.
+        devices = find_devices(option.device, MAX_DEVICES * len(MACHINES) if is_emulated else None)  # No backend waits.
         record_property("devices", devices.text)
-        seed = option.hypothesis_seed or 0
-        run_machine(
-            machine, examples, seed, devices.kind, devices.environment, option.endpoint, on_example=show_progress
+        results = run(
+            "real", option.examples or (1 if IN_CI else 2), devices.kind, devices.environment, option.endpoint
         )
     except UnusableError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
+    assert find_rules_without_effect(results, devices.members) == []
+
+
+@pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine, BackendMachine])
+def test_store_and_backend(kind, own_etcd):
+    kind.run(own_etcd)

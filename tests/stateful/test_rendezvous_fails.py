@@ -1,63 +1,152 @@
-"""The state machine of test_rendezvous.py can fail: on PyTorch's own handler, and on ours with a planted bug."""
+"""The state machine of test_rendezvous.py can fail, its failures repeat, and others can point it at their classes."""
+
+import importlib
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, story_of, with_bug
+from samples import sized, slow_except
 
-from rallypoint.testing import Violation
-from rallypoint.testing.handlers.machine import (
-    MACHINES,
+from rallypoint.cli import replay
+from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.etcd import membership
+from rallypoint.testing import (
     CreateBackendMachine,
     Etcd3Machine,
     EtcdMachine,
+    EtcdV2Machine,
     PyTorchEtcdMachine,
+    RendezvousMachine,
+    Violation,
+    run_machine,
 )
-from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS, defect_of
+from rallypoint.testing.handlers.machine import MACHINES, ROUND
+from rallypoint.testing.handlers.machine_runner import find_rules_without_effect
+from rallypoint.testing.handlers.pytorch_defects import defect_of
 
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.parametrize("shrinks", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_pytorchs_handler_shows_a_known_defect_in_an_example_that_can_be_pasted(shrinks):
-    found = find_failure(PyTorchEtcdMachine, examples=100, shrinks=shrinks)
-    assert defect_of(found) in BREAKING_DEFECTS
-    pasted = {"PyTorchEtcdMachine": PyTorchEtcdMachine}
-    with pytest.raises(Violation) as again:
-        exec(story_of(found), pasted)
-    with pytest.raises(Violation):
-        pasted["state"].teardown()
-    assert defect_of(again.value) == defect_of(found)
-    if shrinks:
-        assert story_of(found).count("then=") <= 3
+class ForgetfulHandler(EtcdRendezvousHandler):
+    def get_run_id(self):
+        return "another run"
+
+
+def derive(machine, **attributes):
+    return type(machine.__name__, (machine,), attributes)
+
+
+def paste(text, machine):
+    """Run a printed example, and return its violation."""
+    names = {machine.__name__: machine}
+    with pytest.raises(Violation) as raised:
+        exec(text, names)
+    names["state"].close()
+    return raised.value
+
+
+def test_a_simulated_failure_shrinks_and_repeats_on_real_etcd_with_one_word_changed():
+    machine = derive(RendezvousMachine, handler_class=ForgetfulHandler)
+    found = find_failure(machine, shrinks=True)
+    assert "another run" in found.evidence
+    assert story_of(found).count("then=") == 1
+    assert paste(story_of(found), machine).evidence == found.evidence
+    real = paste(story_of(found).replace("simulated", "real"), machine)
+    assert "another run" in real.evidence
+    assert not real.schedule.is_simulated
+
+
+def test_pytorchs_handler_shows_a_known_defect_whose_schedule_can_be_replayed(tmp_path):
+    found = find_failure(PyTorchEtcdMachine)
+    (tmp_path / "failure").write_text(str(found))
+    assert defect_of(found)
+    assert found.summary in CliRunner().invoke(replay.command, [str(tmp_path / "failure")]).output
+
+
+def test_an_example_that_an_earlier_release_has_printed_still_shows_its_defect():
+    text = """state = PyTorchEtcdMachine()
+(nodes_0,) = state.run_begins(nnodes=(1, 3), late_nodes=0, then='complete a round')
+state.reply_is_lost(node=nodes_0, then='complete a round', write=2)
+state.zero_promises_are_broken()"""
+    assert defect_of(paste(text, PyTorchEtcdMachine)) == "L-M"
+
+
+def test_a_fix_of_pytorchs_handler_gets_the_machine_further(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
+    example = importlib.import_module("fixed_handler")
+    fixed = example.FixedMachine
+    assert defect_of(find_failure(derive(fixed, handler_class=None))) in ("L-L", "L-O")
+    example.test_only_known_defects_remain()
+    assert defect_of(find_failure(derive(fixed, known_defects=fixed.known_defects - {"L-C"}))) == "L-C"
 
 
 @pytest.mark.parametrize(
-    "backend",
+    ("machine", "attributes", "advice"),
     [
-        "rallypoint-etcd3",
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ("rallypoint-etcd", "rallypoint-etcd-v2")),
+        (PyTorchEtcdMachine, {"handler_class": ForgetfulHandler}, "derive it from torch"),
+        (EtcdMachine, {"handler_class": type("f.<locals>.Handler", (EtcdRendezvousHandler,), {})}, "top level"),
+        (PyTorchEtcdMachine, {"known_defects": "L-M"}, "give a set"),
+        (RendezvousMachine, {"backend": "rallypoint-c10d"}, "name one of"),
     ],
 )
+def test_a_machine_that_would_not_test_what_it_names_is_refused(machine, attributes, advice):
+    with pytest.raises(UnusableError, match=advice):
+        run_machine(derive(machine, **attributes), 1)
+
+
+@pytest.mark.parametrize("backend", slow_except(list(MACHINES)[:3], "rallypoint-etcd3"))
 @pytest.mark.parametrize(("bug", "invariant"), PLANTED_RANKS)
 def test_a_wrong_rank_or_world_size_is_found(backend, bug, invariant):
-    assert invariant_that_failed(find_failure(with_bug(MACHINES[backend], bug))) == invariant
+    machine = with_bug(MACHINES[backend], bug)
+    for cluster in sized(ci=["simulated"], slow=["simulated", "real"]):
+        assert invariant_that_failed(find_failure(machine, cluster=cluster)) == invariant
+
+
+@pytest.mark.parametrize(
+    ("machine", "bug", "invariant"),
+    [
+        (EtcdMachine, "ranks_rotated", "Model"),
+        pytest.param(EtcdMachine, "last_call_skipped", "WorldBounds", marks=pytest.mark.slow),
+        pytest.param(EtcdMachine, "deadline_ignored", "BoundedCalls", marks=pytest.mark.slow),
+        pytest.param(Etcd3Machine, "never_left", "LeavingLeaves", marks=pytest.mark.slow),
+    ],
+)
+def test_other_planted_bugs_are_found(machine, bug, invariant):
+    assert find_failure(with_bug(machine, bug)).invariant == invariant
 
 
 @pytest.mark.slow
-def test_ranks_that_are_unique_but_not_those_of_the_model_are_found():
-    assert invariant_that_failed(find_failure(with_bug(EtcdMachine, "ranks_rotated"))) == "live_code_follows_model"
+@pytest.mark.parametrize("cluster", ["simulated", "real"])
+@pytest.mark.parametrize("machine", [EtcdMachine, CreateBackendMachine])
+def test_a_compare_and_set_without_its_comparison_is_found(machine, cluster):
+    """Which invariant objects first depends on who overwrites whom."""
+    assert find_failure(with_bug(machine, "compare_dropped"), cluster=cluster)
 
 
-@pytest.mark.slow
-def test_a_node_that_only_pretends_to_leave_is_found():
-    state = with_bug(Etcd3Machine, "never_left")()
-    first, _ = state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round")
-    state.node_leaves(first, then="take turns")
-    with pytest.raises(Violation, match="LeavingLeaves"):
-        state.teardown()
+def test_a_bug_that_the_model_and_the_live_code_share_is_found(monkeypatch):
+    monkeypatch.setattr(membership, "count_waiting", lambda rules, document, keys: document.num_workers_waiting)
+    assert find_failure(EtcdMachine).invariant == "CountMatchesWaiters"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("machine", [EtcdMachine, pytest.param(CreateBackendMachine, marks=pytest.mark.slow)])
-def test_a_compare_and_set_without_its_comparison_is_found(machine):
-    """The examples of the default run suffice. Which invariant objects first depends on who overwrites whom."""
-    assert find_failure(with_bug(machine, "compare_dropped"))
+def test_a_fault_that_strikes_a_lone_node_has_no_effect():
+    state = EtcdMachine()
+    (node,) = state.run_begins((1, 2), 0, ROUND, "simulated")
+    state.etcd_restarts(ROUND)
+    state.node_joins(ROUND)
+    state.reply_is_lost(node, 1, ROUND)
+    state.teardown()
+    without_effect = find_rules_without_effect(state.session.results)
+    assert "etcd_restarts" in without_effect
+    assert "reply_is_lost" not in without_effect
+
+
+@pytest.mark.parametrize("timing", range(3))
+def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_that_has_not(timing):
+    state = EtcdV2Machine()
+    state.run_begins((2, 3), 2, 1, "simulated", timing=timing)
+    state.nothing_happens(7, 0)
+    state.newcomers_wait_in_vain(1, "leave")
+    state.nothing_happens(7, 0)
+    state.teardown()

@@ -114,7 +114,7 @@ class LossyMachine(RuleBasedStateMachine):
         self.cleanup.close()
 
     @classmethod
-    def run(cls, server, examples=None):
+    def run(cls, server):
         """Run the machine on an etcd that has both APIs, and that no other test uses."""
-        size = settings(max_examples=examples or sized(ci=cls.examples, slow=100), stateful_step_count=30)
+        size = settings(max_examples=sized(ci=cls.examples, slow=100), stateful_step_count=30)
         run_state_machine_as_test(lambda: cls(server), settings=size)

@@ -12,10 +12,10 @@ def with_bug(machine, bug):
     return type(machine.__name__, (machine,), {"bug": bug})
 
 
-def find_failure(machine, examples=4, shrinks=False, **devices):
+def find_failure(machine, cluster="simulated", shrinks=False, **devices):
     """Return the violation, with hypothesis's notes."""
     with pytest.raises(Exception) as raised:  # noqa: PT011
-        run_machine(machine, examples, shrinks=shrinks, **devices)
+        run_machine(machine, 2 if cluster == "real" else 60, cluster=cluster, shrinks=shrinks, **devices)
     if (violation := find_violation(raised.value)) is None:
         raise raised.value
     violation.__notes__ = raised.value.__notes__

@@ -105,7 +105,7 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
 
 def _plan_stateful(options: Options) -> Iterator[Task]:
     for name in MACHINES:
-        run = partial(check_machine, name, max(2, options.examples // 5), options.seed, options.devices)
+        run = partial(check_machine, name, max(1, options.examples // 10), options.seed, options.devices)
         yield Task(f"state machine on real etcd, {name}", run, "live", priority=Priority.STATE_MACHINE)
 
 

@@ -6,9 +6,9 @@ from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.live import subject_of_backend
 from rallypoint.cli.check.rows import Checked, checking
 from rallypoint.spec.protocols import REGISTER
-from rallypoint.testing.cluster import NodeKind
+from rallypoint.testing.cluster import ClusterError, NodeKind
 from rallypoint.testing.handlers.machine import MACHINES
-from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
+from rallypoint.testing.handlers.machine_runner import find_rules_without_effect, find_violation, run_machine
 from rallypoint.testing.results import Result, describe_count
 
 COUNTS = ("examples", "processes", "departures", "kills", "stops", "replies lost", "restarts")
@@ -29,6 +29,8 @@ def check_machine(name: str, examples: int, seed: int, devices: Devices) -> Chec
                 raise
             row.detail = "\n".join([str(violation), *example])
         else:
+            if idle := find_rules_without_effect(results, devices.members):
+                raise ClusterError(f"these rules have had no effect: {', '.join(idle)}")
             counts = sum(results, Result()).counts
             sizes = [describe_count(counts[count], count) for count in COUNTS]
             row.size = ", ".join([*sizes, describe_count(counts["groups"], f"{devices.collectives} groups")])

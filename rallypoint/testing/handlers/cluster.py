@@ -223,7 +223,7 @@ class HandlerCluster(Cluster):
             node.gate.admit()
         else:
             return
-        node.has_renewed = False
+        node.has_renewed, node.was_away = False, True
         self.wait_until_blocked(node)
 
     def kill(self, node: HandlerNode) -> None:
@@ -243,7 +243,7 @@ class HandlerCluster(Cluster):
 
     def begin_join(self, node: HandlerNode, timeout_s: float = 0) -> None:
         arguments = (timeout_s,) if timeout_s and node.is_ours else ()
-        node.join_began_at = self.now
+        node.join_began_at, node.was_away = self.now, False
         node.join_deadline = node.join_began_at + (timeout_s if arguments else math.inf)
         self.counts["joins"] += 1
         self.monitor.join_times.append(self.now)

@@ -145,7 +145,7 @@ class EtcdMonitor(Monitor):
             problem = f"node {dead[0].name} is dead, and still counts as waiting: {snapshot.text}"
             self.expect("CountMatchesWaiters", holds, problem, dead[0], concerns_dead_node=True)
         for node in self.joiners_of(snapshot.round):
-            if not node.is_ours and node.member and node.can_reach_store:
+            if not node.is_ours and node.member and node.can_reach_store and not node.was_away:
                 problem = f"node {node.name} reaches etcd, but {node.lease} is gone"
                 self.expect("LeaseKept", has_lease(node.lease), problem, node)
         super().check_leases(nodes, has_lease)

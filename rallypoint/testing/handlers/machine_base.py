@@ -139,6 +139,10 @@ class MachineBase(RuleBasedStateMachine):
                 self.count(f"stopped at {self.passed_over}" if self.passed_over else "complete examples")
                 self.session.results.append(Result(self.run.counts) + Result(self._outcomes))
 
+    def close(self) -> None:
+        """End the nodes and etcd without a further check."""
+        self._resources.close()
+
     def check_at_end(self) -> None:
         raise NotImplementedError
 
