@@ -67,7 +67,8 @@ def command(
     elif launcher or endpoint or device:
         raise click.UsageError("--launcher, --endpoint and --device are only for a whole job of real agents")
     elif isinstance(schedule, Schedule):
-        size, result = _replay_job(schedule, SimulatedCluster) if schedule.is_simulated else _replay_handlers(schedule)
+        has_agents = schedule.job.kind is NodeKind.AGENT
+        size, result = _replay_job(schedule, SimulatedCluster) if has_agents else _replay_handlers(schedule)
     else:
         size, result = _replay_walk(schedule)
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")

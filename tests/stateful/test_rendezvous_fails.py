@@ -127,7 +127,11 @@ def test_a_compare_and_set_without_its_comparison_is_found(machine, cluster):
 
 def test_a_bug_that_the_model_and_the_live_code_share_is_found(monkeypatch):
     monkeypatch.setattr(membership, "count_waiting", lambda rules, document, keys: document.num_workers_waiting)
-    assert find_failure(EtcdMachine).invariant == "CountMatchesWaiters"
+    state = EtcdMachine()
+    state.run_begins((1, 2), 0, ROUND, "simulated")
+    state.newcomers_wait_in_vain(1, "die")
+    with pytest.raises(Violation, match="CountMatchesWaiters"):
+        state.teardown()
 
 
 def test_a_fault_that_strikes_a_lone_node_has_no_effect():

@@ -309,9 +309,9 @@ class HandlerCluster(Cluster):
         self.check_store()
         for node in self.living:
             if node.held or node.is_paused:
-                self.slack_s = max(
-                    self.slack_s, min(MAX_SLACK_S, REQUESTS_PER_OPERATION * (self.now - node.held_since))
-                )
+                held_s = self.now - node.held_since
+                self.slack_s = max(self.slack_s, min(MAX_SLACK_S, REQUESTS_PER_OPERATION * held_s))
+                node.was_away |= held_s > self.protocol.ttl_s / 2
             if (node.long_poll or node.request) and not self._is_blocked(node):
                 self.wait_until_blocked(node)
 

@@ -163,12 +163,12 @@ class RendezvousMachine(MachineBase):
     @has_effect("closings")
     def run_is_closed(self, node: str | None, how: str = "set_closed") -> None:
         """The node, or one that has never joined, tries to end the run. Not every node may do so in every way."""
-        self.has_ended = True
+        self.uses_left.clear()
         self.run.perform(End(node or self._start("X"), Ending(how)))
         for name in (*self.living, self._start("X")):
             self.run.perform(Ask(name))
 
-    @precondition(lambda self: self.has_ended or not self.unused_rules)
+    @precondition(lambda self: not self.uses_left)
     @rule()
     def example_is_over(self) -> None:
         """hypothesis needs a rule for each step that is left."""

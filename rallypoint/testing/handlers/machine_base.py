@@ -26,36 +26,31 @@ from rallypoint.testing.schedule import Start
 
 Then: TypeAlias = str | int
 """What the nodes do after a rule: "complete a round", or take so many turns. "take turns" means one."""
-CLUSTERS = ("simulated", "real")
+USES = {"simulated": 3, "real": 1}
+"""How often an example may use each rule. A real one is expensive, so it has as many steps as there are rules."""
 EFFECT = " has taken effect"
 LAST_REAL_RULES = ("pytorch_node_joins", "run_is_closed")
 """After these, the model can check less, or little can happen."""
 
 
 def has_effect(count: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Make a rule one of an open run. It has taken effect if this count of the cluster grows, with two nodes or more.
-
-    A real example is expensive, so it applies each such rule once.
-    """
+    """Count the uses of a rule. It has taken effect if this count of the cluster grows, with two nodes or more."""
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         name = function.__name__
-
-        def may_come_next(machine: MachineBase) -> bool:
-            return not machine.has_ended and (machine.cluster.is_simulated or name in machine.due_rules)
 
         @wraps(function)
         def counted(machine: MachineBase, *arguments: Any, **keywords: Any) -> Any:
             counts, has_peers = machine.cluster.counts, len(machine.living) > 1
             before = counts[count]
-            machine.unused_rules.discard(name)
+            machine.uses_left -= Counter([name])
             result = function(machine, *arguments, **keywords)
             if has_peers and counts[count] > before:
                 machine.count(name + EFFECT)
             return result
 
         vars(counted)["effect"] = count
-        return precondition(may_come_next)(counted)
+        return precondition(lambda machine: machine.may_use(name))(counted)
 
     return decorate
 
@@ -84,9 +79,8 @@ class MachineBase(RuleBasedStateMachine):
         self._rules_strategy.enabled_rules_strategy = st.just(FeatureFlags())
         self.session = session or SimulatedSession()
         self.living: list[str] = []
-        self.unused_rules = self.rules_with_effect(self.session)
-        self.has_ended = False
-        self._outcomes = Counter({name + EFFECT: 0 for name in self.unused_rules})
+        self.uses_left = Counter(dict.fromkeys(self.rules_with_effect(self.session), USES[self.session.kind]))
+        self._outcomes = Counter({name + EFFECT: 0 for name in self.uses_left})
         self._started: Counter[str] = Counter()
         self._counted_groups = 0
         self._callers_error = sys.exc_info()[1]
@@ -101,7 +95,7 @@ class MachineBase(RuleBasedStateMachine):
     @classmethod
     def check_attributes(cls, cluster: str) -> Subclass | None:
         """Return where the nodes find ``handler_class``. Raises UnusableError if an attribute is wrong."""
-        if cluster not in CLUSTERS:
+        if cluster not in USES:
             raise UnusableError("no such cluster", f"cluster={cluster!r}", "write 'simulated' or 'real'")
         if cls.backend not in (backends := [name for name in PROTOCOLS if "etcd" in name]):
             raise UnusableError("no such backend", f"backend = {cls.backend!r}", f"name one of {', '.join(backends)}")
@@ -111,10 +105,12 @@ class MachineBase(RuleBasedStateMachine):
             raise UnusableError("this machine does not recognize such a defect", where, todo)
         return None if cls.handler_class is None else locate_subclass(cls.handler_class, cls.backend, cls.kind)
 
-    @property
-    def due_rules(self) -> Collection[str]:
-        last = [name for name in LAST_REAL_RULES if name in self.unused_rules]
-        return self.unused_rules.difference(last) or last[:1]
+    def may_use(self, name: str) -> bool:
+        if name in LAST_REAL_RULES and not self.cluster.is_simulated:
+            return name in self.uses_left and self.uses_left.keys() <= set(
+                LAST_REAL_RULES[LAST_REAL_RULES.index(name) :]
+            )
+        return name in self.uses_left
 
     @property
     def free_places(self) -> int:

@@ -16,6 +16,8 @@ from rallypoint.testing.schedule import Method
 
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
 EARLY_EXPIRY_S = 0.5
+HARMLESS = ("Told", "CountMatchesWaiters")
+"""If a tolerated defect breaks one of these, the run is still intact, and the test goes on."""
 
 
 class Snapshot(NamedTuple):
@@ -107,7 +109,9 @@ class Monitor:
             defect = next(
                 (name for broken, name, fits in self.known_defects if broken == invariant and fits(known)), ""
             )
-        if defect in self.tolerated_defects and invariant == "Told":  # A member that is not told has broken nothing.
+        if defect in self.tolerated_defects and invariant in HARMLESS:
+            if invariant == "CountMatchesWaiters":  # The wrong count stays, and would look like another defect later.
+                self.invariants = set(self.invariants) - {invariant}
             return
         blames_pytorch = node is not None and not node.is_ours
         observation = Observation(invariant, "" if holds else problem, blames_pytorch, is_corrupted, defect)

@@ -103,7 +103,7 @@ class HandlerNode:
     kill_countdown: int = 0
     is_paused: bool = False
     is_cut_off: bool = False
-    was_away: bool = False  # paused or cut off, since it last began to join
+    was_away: bool = False  # paused, cut off or held for long, since it last began to join
     cuts: int = 0
 
     call: str = ""  # the method that is running

@@ -175,7 +175,7 @@ class HandlerRun(JobRun):
         """
         cluster = self.cluster
         awake = [node for node in cluster.living if node.can_reach_store]
-        must_recover = len(awake) >= cluster.job.min_nodes and cluster.job.kind is not NodeKind.PYTORCH_HANDLER
+        must_recover = len(awake) >= cluster.job.min_nodes
         earlier_groups = len(cluster.gathered_rounds)
         for _ in range(MAX_TURNS):
             if must_recover and len(cluster.gathered_rounds) > earlier_groups:
@@ -185,7 +185,7 @@ class HandlerRun(JobRun):
             if not must_recover or self._size_of_group() or self.monitor.violation or self.monitor.closed_rounds:
                 break
             self.perform(Wait(IDLE_TURN_S))
-        if must_recover:
+        if must_recover and cluster.job.kind is not NodeKind.PYTORCH_HANDLER:
             self.perform(Settle() if awake == cluster.living else Race())
         return self._size_of_group()
 
