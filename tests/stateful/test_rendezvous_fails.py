@@ -73,9 +73,29 @@ state.zero_promises_are_broken()"""
     assert defect_of(paste(text, PyTorchEtcdMachine)) == "L-M"
 
 
-def test_a_fix_of_pytorchs_handler_gets_the_machine_further(monkeypatch):
+@pytest.fixture
+def example(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
-    example = importlib.import_module("fixed_handler")
+    return importlib.import_module("fixed_handler")
+
+
+@pytest.mark.parametrize("cluster", slow_except(["simulated", "real"], "simulated"))
+def test_a_defect_of_pytorch_can_be_fixed_in_a_subclass_or_passed_over(example, cluster):
+    def lose_reply_of_counter(**attributes):
+        state = derive(example.FixedMachine, **attributes)()
+        (node,) = state.run_begins((1, 1), 0, 0, cluster)
+        state.reply_is_lost(node, 2, ROUND)
+        state.teardown()
+        return state.session.results[0].counts
+
+    with pytest.raises(Violation, match=r"\[L-L\]"):
+        lose_reply_of_counter(handler_class=None)
+    assert lose_reply_of_counter(handler_class=None, known_defects={"L-L"})["stopped at L-L"]
+    assert lose_reply_of_counter()["groups"]
+
+
+@pytest.mark.slow
+def test_a_fix_of_pytorchs_handler_gets_the_machine_further(example):
     fixed = example.FixedMachine
     assert defect_of(find_failure(derive(fixed, handler_class=None))) in ("L-L", "L-O")
     example.test_only_known_defects_remain()
@@ -107,7 +127,7 @@ def test_a_wrong_rank_or_world_size_is_found(backend, bug, invariant):
 @pytest.mark.parametrize(
     ("machine", "bug", "invariant"),
     [
-        (EtcdMachine, "ranks_rotated", "Model"),
+        (Etcd3Machine, "ranks_rotated", "Model"),
         pytest.param(EtcdMachine, "last_call_skipped", "WorldBounds", marks=pytest.mark.slow),
         pytest.param(EtcdMachine, "deadline_ignored", "BoundedCalls", marks=pytest.mark.slow),
         pytest.param(Etcd3Machine, "never_left", "LeavingLeaves", marks=pytest.mark.slow),
@@ -153,4 +173,14 @@ def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_
     state.nothing_happens(7, 0)
     state.newcomers_wait_in_vain(1, "leave")
     state.nothing_happens(7, 0)
+    state.teardown()
+
+
+@pytest.mark.parametrize("timing", range(4))
+def test_a_join_that_times_out_beside_a_node_of_pytorch_follows_the_model(timing):
+    state = EtcdV2Machine()
+    (first,) = state.run_begins((1, 4), 0, ROUND, "simulated", timing=timing)
+    state.pytorch_node_joins(5)
+    (second,) = state.node_leaves(first, 1)
+    state.join_times_out(second, timeout=2, turns=3, then=2)
     state.teardown()

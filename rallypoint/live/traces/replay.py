@@ -69,7 +69,7 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
     closing = None
     cut = False
     events: list[Event] = []
-    for item in history:
+    for position, item in enumerate(history):
         where = slot, item.number
         if item.number != len(events):
             raise RejectedError(where, f": expected record {len(events)}; records are missing or out of order", "order")
@@ -87,10 +87,11 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
             if events:
                 events[-1] = replace(events[-1], worker=worker)
         elif not isinstance(item, Record) or item.kind == MEET:
+            ending = _next_ending(protocol.machine, history[position:]) if isinstance(item, Moved) else ""
             if closing is not None and item.by in ("", closing.id):
-                closing = _replay_step(rules, where, closing, item, cut)
+                closing = _replay_step(rules, where, closing, item, cut, ending)
             else:
-                worker = _replay_step(rules, where, worker, item, cut)
+                worker = _replay_step(rules, where, worker, item, cut, ending)
             cut = isinstance(item, Record) and item.reply is None
         else:
             worker = _replay_query(rules, where, worker, item)
@@ -168,24 +169,32 @@ def ways(rules: Any, worker: Any, *, cut: bool = False) -> list[tuple[str | None
     return [(None, worker), *(option for option in options if option[1].pc not in protocol.machine.ENDED)]
 
 
-def _replay_step(rules: Any, where: Where, worker: Any, item: Record | Waited | Moved, cut: bool) -> Any:
+def _replay_step(rules: Any, where: Where, worker: Any, item: Record | Waited | Moved, cut: bool, ending: str) -> Any:
     """Return the node after one item of its state machine."""
     if item.by not in ("", worker.id):
         raise RejectedError(where, f": expected something by {worker.id}, found {item}", "order")
     if isinstance(item, Moved):
-        return _replay_timer(rules, where, worker, item, cut)
+        return _replay_timer(rules, where, worker, item, cut, ending)
     ready = _check_request(rules, where, worker, item.request, cut)
     return _replay_reply(rules, where, ready, item) if isinstance(item, Record) and item.reply is not None else ready
+
+
+def _next_ending(machine: Any, history: History) -> str:
+    states = (item.after.pc for item in history if isinstance(item, Record | Moved) and item.after is not None)
+    return next((state for state in states if state in machine.ENDED), "")
 
 
 def _position(worker: Any) -> MachinePosition:
     return MachinePosition(worker.pc, worker.version, worker.rank)
 
 
-def _replay_timer(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool) -> Any:
-    """Return the node after the event that explains a move without a reply. Getting an address needs no event."""
+def _replay_timer(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool, ending: str) -> Any:
+    """Return the node after the event that explains a move without a reply. Getting an address needs no event.
+
+    Two timers can both make a node withdraw. Then the ``ending`` of its attempt tells which one has fired.
+    """
     options = [worker, *(after for _, after in of(rules).events(rules, worker, cut))]
-    for after in options:
+    for after in sorted(options, key=lambda option: bool(ending) and getattr(option, "then", "") != ending):
         if _position(after) == moved.after:
             return after
     text = f": expected to go on from line {worker.pc} as time passes, found {tuple(moved.after)}"

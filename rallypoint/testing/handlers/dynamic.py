@@ -20,6 +20,7 @@ from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, RUN_KEYS, heartbeat_k
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.live.proxies.proxy import Exchange, is_write
 from rallypoint.live.proxies.tcpstore import StoreProxy
+from rallypoint.live.traces.record import Met
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
 from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
@@ -48,6 +49,16 @@ class DynamicMonitor(Monitor):
         earlier = {join.address for _, join in self.joins if join not in current}
         is_stale = any(join.rank == 0 and join.address in earlier and len(current) < join.world for join in current)
         return super().circumstances(node)._replace(address_is_stale=is_stale)
+
+    def check_join(self, node: HandlerNode, join: Met) -> None:
+        """PyTorch's node counts the participants anew, so it gets a smaller world if one has left meanwhile."""
+        if (
+            not node.is_ours
+            and self.job.kind is NodeKind.HANDLER
+            and join.world < self.stored_sizes.get(join.version, 0)
+        ):
+            self.corrupted_rounds.add(join.version)
+        super().check_join(node, join)
 
     def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
         """A node that has seen its run closed answers accordingly while it is cut off."""
@@ -133,7 +144,10 @@ class Dynamic(Protocol):
         key, form = write.exchange.key, write.exchange.form
         if key == self._state_key:
             self.monitor.last_writer, self._offset_at_last_write[node] = node, self._round_offset
-            names = _parse_state(form["value"]).beating
+            state = _parse_state(form["value"])
+            if state.complete:
+                self.monitor.stored_sizes.setdefault(self._round_offset + state.round, len(state.participants))
+            names = state.beating
             node.lease = max((name for name in names if wire.node_of(name).pid == node.pid), default=node.lease)
             self._last_heartbeats[node.lease] = self._clock()
         elif key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):

@@ -126,12 +126,17 @@ class Monitor:
         return [node for node, join in self.joins if join.version == round_number]
 
     def views_of_rounds(self) -> Iterator[RoundView]:
-        """Yield what ``next_rendezvous`` has returned in each round so far, and then what each worker has gathered."""
-        for number in dict.fromkeys(join.version for _, join in self.joins):
+        """Yield what ``next_rendezvous`` has returned in each round so far, and then what each worker has gathered.
+
+        A round that a node of PyTorch has corrupted is left out.
+        """
+        for number in dict.fromkeys(
+            join.version for _, join in self.joins if join.version not in self.corrupted_rounds
+        ):
             joins = [join for _, join in self.joins if join.version == number]
             ranks, world_sizes = [join.rank for join in joins], [join.world for join in joins]
             yield RoundView("next_rendezvous has returned", number, ranks, world_sizes)
-        yield from self._gathered
+        yield from (view for view in self._gathered if view.round not in self.corrupted_rounds)
 
     def note_lost_state(self) -> None:
         self._state_was_lost, self.snapshot = True, Snapshot(ABSENT)
