@@ -18,7 +18,7 @@ from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.model.errors import Unavailable
-from rallypoint.model.job.admission import LastCall
+from rallypoint.model.job.admission import LastCall, WaitForOthers, wait_for_others
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +129,7 @@ class ProtocolDriver(Generic[R, W]):
         machine = self.machine
         self._entered_state_at = time.monotonic()
         self._last_call, self._last_call_s = None, last_call
-        others_known: tuple[int | None, float] | None = None
+        others: WaitForOthers | None = None
         while worker.pc not in machine.ENDED:
             self._log_wait(worker)
             now = time.monotonic()
@@ -149,12 +149,13 @@ class ProtocolDriver(Generic[R, W]):
             elif self._last_call is not None and worker.pc in (self._last_call.pc, "leave"):
                 self._last_call = None  # Too few nodes remain, or the round broke. The next last call is a whole one.
             if machine.awaits_others(worker):
-                if others_known is None or others_known[0] != worker.version:
-                    others_known = (worker.version, now + self._max_lease_ttl() + EXPIRY_LAG_S)
-                if now >= others_known[1]:
+                if others is None or others.version != worker.version or self.cut_off:
+                    others = WaitForOthers(worker.version, began_at=now)
+                others, ends_at = wait_for_others(others, self._max_lease_ttl(), EXPIRY_LAG_S, now)
+                if now >= ends_at:
                     worker = self._enter_state(machine.others_stay(self.rules, worker), on_step)
                     continue
-                until = min(until, others_known[1])
+                until = min(until, ends_at)
             reply = self._perform_watched(worker, until)
             if reply is not None:
                 worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)

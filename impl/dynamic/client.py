@@ -117,7 +117,7 @@ class StateClient:
         self._refusals = 0
         self._unanswered: tuple[dict[str, str], int] | None = None
         self._expired: dict[str, datetime] = {}
-        self.looked = self._read_at = 0.0
+        self.looked = self._read_at = self.in_contact_since = 0.0
         self.has_withdrawn = False
         self.renewal_interval = ttl / 3
         self._shown = threading.local()
@@ -320,6 +320,10 @@ class StateClient:
         nodes = len(self._beats)
         return max(1.0, nodes / HEARTBEAT_SCALING_NODES, nodes * self.slack() / self._ttl)
 
+    def pytorch_ttl(self) -> float:
+        """Return after how many seconds of silence a node with PyTorch's handler is lost."""
+        return self._plain_ttl * self.heartbeat_scale()
+
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_pytorch_node(name) else self._ttl
         return name != self.node and time.monotonic() - self._beats[name].new > limit * self.heartbeat_scale()
@@ -392,6 +396,7 @@ class StateClient:
         was_away = was_out_of_contact(now - self._read_at, self._ttl)
         if was_away:  # While nobody looked, nobody was lost. But the others have looked at this node's heartbeat.
             self._beats = {name: beat for name, beat in self._beats.items() if name == self.node}
+            self.in_contact_since = now
         has_changed = text != self._state.text
         if has_changed:
             self._take_over(SharedState(text, state, self._state))

@@ -96,6 +96,12 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _heartbeat_scale(self) -> float:
         return self.client.heartbeat_scale()
 
+    def _max_lease_ttl(self) -> float:
+        """A rank 0 of PyTorch that has died is lost before this node gives up on its address."""
+        if self.worker.pc != "find":
+            return super()._max_lease_ttl()
+        return self.client.pytorch_ttl() + max(0.0, self.client.in_contact_since - self._entered_state_at)
+
     def evict_expired_nodes(self) -> View:
         """Remove lost nodes from the state, and return a view that is at most a second old."""
         view = self.client.recent_view()

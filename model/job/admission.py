@@ -158,3 +158,22 @@ def has_job_ended(record: Record, known_job_id: str, predecessor: str) -> bool:
     The end of its ``predecessor``, which had died out when the node started, is not the end of its own job.
     """
     return record.phase in ENDED and record.job_id == known_job_id != predecessor
+
+
+class WaitForOthers(NamedTuple):
+    """A node's wait in one round for other nodes that may be dead. An outage of the store makes it begin anew."""
+
+    version: int | None
+    began_at: float
+    last_look_at: float | None = None
+
+
+def wait_for_others(wait: WaitForOthers, ttl: float, last_look_s: float, now: float) -> tuple[WaitForOthers, float]:
+    """Return the wait, and until when it lasts.
+
+    After the others' ``ttl``, the node looks at the store once more. It may have been paused, and have seen nothing.
+    """
+    if now < wait.began_at + ttl:
+        return wait._replace(last_look_at=None), wait.began_at + ttl
+    last_look_at = now if wait.last_look_at is None else wait.last_look_at
+    return wait._replace(last_look_at=last_look_at), last_look_at + last_look_s

@@ -126,6 +126,9 @@ class Idle:
 class Ending(str, Enum):
     SET_CLOSED = "set_closed"
     SHUTDOWN = "shutdown"
+    SHUTDOWN_ON_ERROR = "shutdown on error"
+    """``shutdown`` while an exception of the agent itself is handled."""
+    SHUTDOWN_ON_FAILURE = "shutdown on failed workers"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
 

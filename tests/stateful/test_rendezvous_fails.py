@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, story_of, with_bug
 from samples import sized, slow_except
+from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
 from rallypoint.cli import replay
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
@@ -32,6 +33,11 @@ pytestmark = pytest.mark.ci
 class ForgetfulHandler(EtcdRendezvousHandler):
     def get_run_id(self):
         return "another run"
+
+
+class DeafHandler(pytorch.EtcdRendezvousHandler):
+    def num_nodes_waiting(self):
+        return 0
 
 
 def derive(machine, **attributes):
@@ -94,6 +100,10 @@ def test_a_defect_of_pytorch_can_be_fixed_in_a_subclass_or_passed_over(example, 
     assert lose_reply_of_counter()["groups"]
 
 
+def test_known_defects_do_not_excuse_a_handler_that_counts_nobody(example):
+    assert find_failure(derive(example.FixedMachine, handler_class=DeafHandler)).invariant == "EventuallyTold"
+
+
 @pytest.mark.slow
 def test_a_fix_of_pytorchs_handler_gets_the_machine_further(example):
     fixed = example.FixedMachine
@@ -108,6 +118,8 @@ def test_a_fix_of_pytorchs_handler_gets_the_machine_further(example):
         (PyTorchEtcdMachine, {"handler_class": ForgetfulHandler}, "derive it from torch"),
         (EtcdMachine, {"handler_class": type("f.<locals>.Handler", (EtcdRendezvousHandler,), {})}, "top level"),
         (PyTorchEtcdMachine, {"known_defects": "L-M"}, "give a set"),
+        (EtcdMachine, {"handler_cls": ForgetfulHandler}, "write handler_class"),
+        (EtcdMachine, {"handler_class": EtcdRendezvousHandler}, "into a subclass"),
         (RendezvousMachine, {"backend": "rallypoint-c10d"}, "name one of"),
     ],
 )

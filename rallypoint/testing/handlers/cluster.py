@@ -232,10 +232,10 @@ class HandlerCluster(Cluster):
             self._hosts.signal(node, signal.SIGKILL)
             self.wait_until(lambda: not node.is_alive, CALL_TIMEOUT_S)
 
-    def call(self, nodes: Sequence[HandlerNode], method: str) -> None:
+    def call(self, nodes: Sequence[HandlerNode], method: str, *arguments: Any) -> None:
         """Make a call that waits for no other nodes than these, and wait for its end."""
         for node in nodes:
-            node.begin_call(method)
+            node.begin_call(method, *arguments)
         timeout_s = CALL_TIMEOUT_S + (start_allowance(self._hosts.device) if method == "gather" else self.slack_s)
         self.wait_until(lambda: not any(node.call for node in nodes), timeout_s)
         for node in nodes:
@@ -251,10 +251,10 @@ class HandlerCluster(Cluster):
 
     def ask(self, node: HandlerNode, method: str, *arguments: Any) -> Any:
         """Call a method in the node's other thread, and return its result. Meanwhile, its gate holds nothing."""
-        node.answer, node.is_asked = CallError("no answer", f"after {CALL_TIMEOUT_S:g} s"), True
+        node.answer, node.is_asked = CallError("no answer", ""), True
         node.release_request()
         node.send(Invocation(method, arguments, in_other_thread=True))
-        has_answered = self.wait_until(lambda: not (node.is_asked and node.is_alive), CALL_TIMEOUT_S)
+        has_answered = self.wait_until(lambda: not (node.is_asked and node.is_alive), CALL_TIMEOUT_S + self.slack_s)
         self.monitor.expect("BoundedCalls", has_answered, f"node {node.name}: {method} does not end", node)
         return node.answer
 
@@ -406,7 +406,7 @@ class HandlerCluster(Cluster):
         join = Met(0, self.protocol.unique_round(node, number), rank, world_size, address)
         self._reported_numbers[join.version] = number
         self.monitor.check_join(node, join)
-        self.monitor.check_time_of_join(node, join, self.now)
+        self.monitor.check_circumstances_of_join(node, join, self.now)
         node.member, node.has_renewed = join, False
         if node.count_down_to_kill(KillPoint.JOINED):
             self._on_report(node, "killed", None)

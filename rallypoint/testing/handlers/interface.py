@@ -7,6 +7,7 @@ model, so they also find a bug that the model and the live code share.
 from __future__ import annotations
 
 import math
+import sys
 from collections import Counter
 from collections.abc import Callable, Container
 from functools import partial
@@ -18,6 +19,7 @@ from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.schedule import Ask, AwaitTimeout, End, Ending, Idle, Leave, Method
 
 POLL_S = 0.25
+SHORT_WAIT_S, LONG_WAIT_S = 3.0, 12.0
 NEWS_S = 4.0
 """After the TTL of a lease, a change has reached every node within this time."""
 WITHDRAWAL_S = 4.0
@@ -57,10 +59,16 @@ class Interface:
             node.release_request()
         if step.outage_s:
             self._cut_off_all(step.outage_s)
-        cluster.advance(step.seconds)
+        ends_at = cluster.now + step.seconds
+        if step.seconds >= SHORT_WAIT_S and members[-1].is_ours:
+            self._await_missing_key(members[-1], SHORT_WAIT_S, is_round_over=False)
+        cluster.advance(ends_at - cluster.now)
         for node in cluster.living:
             if self._members_of_whole_round() == members and (node in members or (node.is_ours and not node.member)):
                 allowed = partial(self._exact_counts, node, len(waiting), cluster.job.max_nodes - len(members))
+                if least := allowed().start:  # No known defect of PyTorch makes a count too low.
+                    enough = partial(range, least, sys.maxsize)
+                    self._expect_answer("EventuallyTold", node, Method.COUNT_WAITING, enough, is_slow=True)
                 self._expect_answer("CountMatchesWaiters", node, Method.COUNT_WAITING, allowed, is_slow=True)
         after = cluster.check_store()
         is_same = self._members_of_whole_round() == members and all(node.call for node in waiting)
@@ -96,6 +104,17 @@ class Interface:
         if node.is_ours:
             self._expect_answer("Told", node, Method.COUNT_WAITING, partial(self._possible_counts, node))
             self._use_store(node)
+            if node.member and (members := self._members_of_whole_round()) and node not in members:
+                self._await_missing_key(node, LONG_WAIT_S, is_round_over=True)
+
+    def _await_missing_key(self, node: HandlerNode, seconds: float, *, is_round_over: bool) -> None:
+        """The wait ends with an error, which comes before the timeout exactly if the node's round is over."""
+        began_at = self._cluster.now
+        answer = self._cluster.ask(node, "await_missing_key", seconds)
+        waited_s = self._cluster.now - began_at
+        holds = isinstance(answer, CallError) and (waited_s < seconds - POLL_S) == is_round_over
+        problem = f"{node}, and its wait of {seconds:g} s for a key has ended after {waited_s:.1f} s with {answer}"
+        self._monitor.expect("Told" if is_round_over else "ToldForNothing", holds, problem, node)
 
     def _possible_counts(self, node: HandlerNode) -> range:
         snapshot, any_count = self._monitor.snapshot, range(len(self._monitor.join_times) + 1)
@@ -125,9 +144,12 @@ class Interface:
             cluster.counts["departures"] += node.member is None
         if node.is_ready and node.member:
             cluster.call([node], Method.LEAVE)
-            if node.is_ours and cluster.now - began_at < QUICK_LEAVE_S:
-                problem = f"node {node.name} has left, but the store still has {node.lease}"
-                self._monitor.expect("LeavingLeaves", not cluster.protocol.has_lease(node.lease), problem, node)
+            self._expect_no_lease(node, began_at)
+
+    def _expect_no_lease(self, node: HandlerNode, leaving_since: float) -> None:
+        if node.is_ours and node.lease and self._cluster.now - leaving_since < QUICK_LEAVE_S:
+            problem = f"node {node.name} has left, but the store still has {node.lease}"
+            self._monitor.expect("LeavingLeaves", not self._cluster.protocol.has_lease(node.lease), problem, node)
 
     def _await_timeout(self, node: HandlerNode) -> None:
         cluster = self._cluster
@@ -137,6 +159,8 @@ class Interface:
             limit_s = node.join_deadline - node.join_began_at + WITHDRAWAL_S + cluster.slack_s
             has_ended = cluster.wait_until(lambda: not node.call, limit_s)
             self._monitor.expect("BoundedCalls", has_ended, f"{node}, although its timeout is over", node)
+            if node.member is None and not node.lost_replies:
+                self._expect_no_lease(node, node.join_deadline)
 
     def _end(self, node: HandlerNode, how: Ending) -> None:
         cluster, monitor = self._cluster, self._monitor
@@ -149,12 +173,7 @@ class Interface:
         before, members, caller = monitor.snapshot, self._members_of_whole_round(), str(node)
         must_close = self._must_close(node, how, members)
         monitor.closing_since = cluster.now
-        if has_outcome:
-            monitor.outcomes.add(how.value)
-            result = cluster.ask(node, "end_job", how.value)
-        else:
-            cluster.call([node], how.value)
-            result = None
+        result = self._call_ending(node, how)
         is_closed = cluster.check_store().status == CLOSED
         holds = must_close in (None, is_closed) and result == (is_closed if has_outcome else None)
         problem = (
@@ -165,15 +184,32 @@ class Interface:
         if not is_closed:
             monitor.closing_since, monitor.outcomes = None, set()
         elif monitor.snapshot.round == before.round:
-            self._expect_members_to_learn(members, has_failed=how is Ending.FAILED)
+            has_failed = how is Ending.FAILED or (how is Ending.SHUTDOWN_ON_FAILURE and node in members)
+            self._expect_members_to_learn(members, has_failed=has_failed)
+
+    def _call_ending(self, node: HandlerNode, how: Ending) -> object:
+        """Return the result of ``end_job``. The monitor checks those of the other methods."""
+        if how in (Ending.SUCCEEDED, Ending.FAILED):
+            self._monitor.outcomes.add(how.value)
+            return self._cluster.ask(node, "end_job", how.value)
+        if how is Ending.SET_CLOSED:
+            self._cluster.call([node], Method.CLOSE)
+        else:
+            began_at, was_member = self._cluster.now, node.member is not None
+            self._cluster.call([node], Method.SHUTDOWN, how)
+            if was_member and self._cluster.check_store().status != CLOSED:
+                self._expect_no_lease(node, began_at)
+        return None
 
     def _must_close(self, node: HandlerNode, how: Ending, members: list[HandlerNode]) -> bool | None:
         """Return whether the call must close the run or must leave it open, or None if both are right."""
+        if how is Ending.SHUTDOWN_ON_ERROR and node.is_ours:
+            return False
         if how is Ending.SET_CLOSED or not node.is_ours or node in members:
             return True
         if node.member is not None:  # The job may have gone on without it.
             return False if members else None
-        return node.join_began_at is None if how is Ending.SHUTDOWN else None
+        return None if how in (Ending.SUCCEEDED, Ending.FAILED) else node.join_began_at is None
 
     def _expect_members_to_learn(self, members: list[HandlerNode], *, has_failed: bool) -> None:
         """The members of a closed run may finish their work, unless the job has failed."""
@@ -208,7 +244,7 @@ class Interface:
                     answer in expected,
                     problem,
                     node,
-                    concerns_dead_node=is_slow,
+                    concerns_dead_node=len(cluster.living) < len(cluster.nodes),
                 )
                 return
             cluster.advance(POLL_S)

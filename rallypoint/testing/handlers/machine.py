@@ -45,6 +45,7 @@ LATE_NODES = by_cluster(st.integers(0, 3), real=st.sampled_from([2, 3]))
 WORKERS = st.runner().flatmap(lambda self: st.sampled_from([2, 4, 1] if self.session.device == "npu" else [1]))
 CLUSTER = by_cluster(st.just("simulated"), real=st.just("real"))
 TIMING = by_cluster(st.integers(0, 255), real=st.just(0))
+"""The seed of the simulator's scheduler and network."""
 ROUND = "complete a round"
 THEN = st.sampled_from([ROUND, 0, 1, 2, 3, 5])
 """After a rule, the nodes complete a round, or take so many turns. Then the next rule strikes within a rendezvous."""
@@ -56,6 +57,7 @@ class RendezvousMachine(MachineBase):
 
     Set ``handler_class`` to test a subclass of your own, and ``known_defects`` to pass over defects of PyTorch. Set a
     rule to None to leave it out. A ``node`` can be a member, a standby, or anywhere within ``next_rendezvous``.
+    ``has_effect`` names the count that shows that a rule was not in vain. ``testing/schedule.py`` explains the steps.
     """
 
     nodes: Bundle[str] = Bundle("nodes")
@@ -159,11 +161,14 @@ class RendezvousMachine(MachineBase):
         self._go_on(ROUND)
         self.run.perform(Idle(seconds, outage))
 
-    @rule(node=nodes | st.none(), how=HOW)
+    @rule(node=nodes | st.none(), how=HOW, after_pause=st.booleans())
     @has_effect("closings")
-    def run_is_closed(self, node: str | None, how: str = "set_closed") -> None:
+    def run_is_closed(self, node: str | None, how: str = "set_closed", after_pause: bool = False) -> None:
         """The node, or one that has never joined, tries to end the run. Not every node may do so in every way."""
-        self.uses_left.clear()
+        self.uses_left.clear()  # No other rule follows.
+        if node and after_pause and self.node_is_paused_beyond_its_lease is not None:
+            self._go_on(ROUND)
+            self._lose_for_a_while([node], FaultKind.PAUSE, meanwhile=ROUND, then=0)
         self.run.perform(End(node or self._start("X"), Ending(how)))
         for name in (*self.living, self._start("X")):
             self.run.perform(Ask(name))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
+from difflib import get_close_matches
 from functools import wraps
 from typing import Any, ClassVar, TypeAlias
 
@@ -103,6 +105,15 @@ class MachineBase(RuleBasedStateMachine):
         if not set(cls.known_defects) <= set(known):
             where, todo = f"known_defects = {cls.known_defects!r}", f"give a set of these ids: {known}"
             raise UnusableError("this machine does not recognize such a defect", where, todo)
+        inherited = dir(next(each for each in cls.__mro__ if MachineBase in each.__bases__))
+        for name in sorted(set(dir(cls)).difference(inherited)):
+            is_setting = not (name.startswith("_") or inspect.isfunction(getattr(cls, name)))
+            if is_setting and (meant := get_close_matches(name, inherited, n=1, cutoff=0.75)):
+                raise UnusableError("this machine has no such attribute", name, f"write {meant[0]}")
+        join = getattr(cls.handler_class, "next_rendezvous", None)
+        if join and getattr(cls, "join_times_out", None) and len(inspect.signature(join).parameters) == 1:
+            todo = "give it the argument timeout=None and pass that on, or set join_times_out = None in your machine"
+            raise UnusableError("the machine calls next_rendezvous with a timeout", join.__qualname__, todo)
         return None if cls.handler_class is None else locate_subclass(cls.handler_class, cls.backend, cls.kind)
 
     def may_use(self, name: str) -> bool:

@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
 from rallypoint.live.mutants.faults import silence_logs
+from rallypoint.model.errors import UnusableError
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
 from rallypoint.testing.handlers.machine_base import EFFECT
@@ -47,6 +48,8 @@ def run_machine(
     Raises the error of the smallest example that fails, and UnusableError if the machine's attributes, etcd or the
     devices cannot be used.
     """
+    if not (isinstance(machine, type) and issubclass(machine, RendezvousMachine)):
+        raise UnusableError("this is no machine", repr(machine), "pass a class that derives from RendezvousMachine")
     machine.check_attributes(cluster)
     with ExitStack() as resources:
         if cluster == "real":
@@ -77,6 +80,8 @@ def run_machine(
             return machine(session)
 
         run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
+    if not any(result.counts["groups"] for result in session.results):
+        raise AssertionError("the nodes have not completed a round in any example")
     if machine.known_defects and not any(result.counts["complete examples"] for result in session.results):
         raise AssertionError("every example has stopped at a known defect: run more examples, or leave out a rule")
     return session.results

@@ -15,6 +15,7 @@ from rallypoint.testing.invariants.promises.handlers import DEFINITIONS, EXCUSES
 from rallypoint.testing.schedule import Method
 
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
+LOCAL_ADDR = "127.0.0.1"
 EARLY_EXPIRY_S = 0.5
 HARMLESS = ("Told", "CountMatchesWaiters")
 """If a tolerated defect breaks one of these, the run is still intact, and the test goes on."""
@@ -175,11 +176,12 @@ class Monitor:
             self.expect(name, name not in problems, problems.get(name, ""), responsible, round=join.version)
         self.joins.append((node, join))
 
-    def check_time_of_join(self, node: HandlerNode, join: Met, now: float) -> None:
-        """A closed run admits nobody, a node's rounds count up, and the first round waits for its last call."""
+    def check_circumstances_of_join(self, node: HandlerNode, join: Met, now: float) -> None:
+        """A closed run admits nobody, ``local_addr`` counts, rounds count up, and the first one has its last call."""
         joined = f"node {node.name} has joined round {join.version}"
         if self.closing_since is not None and now - self.closing_since < self._closed_ttl_s - EARLY_EXPIRY_S:
             self.expect("ClosedIsFinal", (node.join_began_at or 0) <= self.closed_at, f"{joined} of a closed run", node)
+        self.expect("OneAddress", join.address.startswith(f"{LOCAL_ADDR}:"), f"{joined} at {join.address}", node)
         *earlier, _ = (result.version for other, result in self.joins if other is node)
         if earlier and node.is_ours and not self._state_was_lost and not self.closed_rounds:
             self.expect("VersionNeverReused", join.version > earlier[-1], f"{joined} after round {earlier[-1]}", node)
@@ -210,6 +212,8 @@ class Monitor:
         if error.name == "JobSucceededError":
             self.expect("ClosedIsFinal", "succeeded" in self.outcomes, f"{problem}, but no node has said so", node)
         if error.name == "RendezvousClosedError":
+            has_lost_success = node.is_ours and "succeeded" in self.outcomes and self.snapshot.status == CLOSED
+            self.expect("ClosedIsTold", not has_lost_success, f"{problem}, but the job has succeeded", node)
             self.expect("ClosedIsFinal", self.closing_since is not None, f"{problem}, but nobody has closed it", node)
 
     def check_group(self, members: Sequence[HandlerNode], round_number: int) -> bool:

@@ -95,7 +95,7 @@ class HandlerNode:
     kind: NodeKind
     gate: Any = field(init=False)  # a ``NodeGate`` or a ``SimulatedGate``
     pid: int = field(init=False)
-    send: Callable[[object], object] = field(init=False)
+    send: Callable[[Any], object] = field(init=False)
     read_traces: Callable[[], Mapping[Path, list[str]]] = dict  # the lines of each trace
     exit_code: int | None = None
     was_killed: bool = False

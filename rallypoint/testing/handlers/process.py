@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import threading
+import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousParameters
 
 from rallypoint.impl.core import trace
@@ -29,11 +31,12 @@ from rallypoint.npu.worker import prove
 from rallypoint.testing.cluster import Fault, KillPoint, NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.dynamic import create_dynamic_handler
-from rallypoint.testing.handlers.monitor import CallError
+from rallypoint.testing.handlers.monitor import LOCAL_ADDR, CallError
 from rallypoint.testing.handlers.node import Invocation
 from rallypoint.testing.handlers.protocol import Importer
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.subclasses import Subclass
+from rallypoint.testing.schedule import Ending
 
 GATHER_TIMEOUT_S = {"cpu": 8.0, "npu": 12.0}
 BROKEN_GATHER_TIMEOUT_S = 1.0
@@ -135,7 +138,12 @@ class HandlerProcess:
             return getattr(self, call.method)(*call.arguments)
         except (Exception, KeyboardInterrupt) as error:
             is_documented = isinstance(error, RendezvousError | KeyboardInterrupt)
-            return CallError(type(error).__name__, str(error)[:500], is_documented)
+            place = (
+                ""
+                if is_documented
+                else " ({0.filename}:{0.lineno})".format(traceback.extract_tb(error.__traceback__)[-1])
+            )
+            return CallError(type(error).__name__, str(error)[:500] + place, is_documented)
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._is_joining:
@@ -166,7 +174,7 @@ class HandlerProcess:
             return self._created
 
     def _create_handler(self) -> Any:
-        parameters = RendezvousParameters(local_addr="127.0.0.1", **self._config.parameters)
+        parameters = RendezvousParameters(local_addr=LOCAL_ADDR, **self._config.parameters)
         if self._config.kind is NodeKind.HANDLER:
             return PROTOCOLS[parameters.backend].create_handler(parameters, self._module)
         if self._config.kind is NodeKind.PYTORCH_HANDLER:
@@ -234,6 +242,9 @@ class HandlerProcess:
         number, store = self._last_store
         return number, store.add("counter", 1)
 
+    def await_missing_key(self, seconds: float) -> None:
+        self._info.store.wait(["missing"], timedelta(seconds=seconds))
+
     def describe(self) -> tuple[str, str, bool]:
         return self._handler.get_backend(), self._handler.get_run_id(), self._handler.use_agent_store
 
@@ -257,5 +268,11 @@ class HandlerProcess:
     def set_closed(self) -> None:
         self._handler.set_closed()
 
-    def shutdown(self) -> bool:
-        return bool(self._handler.shutdown())
+    def shutdown(self, how: Ending = Ending.SHUTDOWN) -> bool:
+        handler = self._handler
+        if how is Ending.SHUTDOWN:
+            return bool(handler.shutdown())
+        try:
+            raise OSError if how is Ending.SHUTDOWN_ON_ERROR else ChildFailedError.__new__(ChildFailedError)
+        except (OSError, ChildFailedError):
+            return bool(handler.shutdown())

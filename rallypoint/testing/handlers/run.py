@@ -300,7 +300,7 @@ class HandlerRun(JobRun):
         """An answer is wrong only if the store has not changed for as long as answers may lag."""
         cluster = self.cluster
         snapshot = cluster.check_store()
-        deadline = cluster.now + cluster.protocol.answer_lag_s
+        deadline = cluster.now + (cluster.protocol.answer_lag_s if node.kind is cluster.job.kind else 0)
         while True:
             is_last_try = cluster.now >= deadline
             cluster.call([node], method)
@@ -382,7 +382,10 @@ class HandlerRun(JobRun):
         for node in idle:
             self._call(node, Method.COUNT_WAITING)
         problem = self._why_not_recovered(cluster.check_store(), [node for node in nodes if node.is_alive])
-        if problem not in ("", NOT_RENEWED):
+        if problem == NOT_RENEWED:
+            members = [node for node in nodes if node.is_ours and node.member]
+            cluster.wait_until(lambda: all(node.has_renewed for node in members), cluster.protocol.ttl_s / 3)
+        elif problem:
             for node in idle:
                 if node.is_ready and (node.member is None or node.result) and self._may_join(node):
                     cluster.begin_join(node)

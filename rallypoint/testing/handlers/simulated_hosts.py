@@ -31,9 +31,13 @@ class _SimulatedHandler(HandlerProcess):
         store, rank, size = self._info.store, self._info.rank, self._info.world_size
         store.add("sum", rank + 1)
         store.set(f"row/{rank}", f"{self._round} {rank} {size}")
-        keys = [f"row/{rank}" for rank in range(size)]
-        store.wait(keys, timedelta(seconds=seconds))
-        return {"rows": [list(map(int, store.get(key).split())) for key in keys], "sum": int(store.get("sum"))}
+        usual_timeout = store.timeout
+        store.set_timeout(timedelta(seconds=seconds))
+        try:
+            rows = [list(map(int, store.get(f"row/{other}").split())) for other in range(size)]
+            return {"rows": rows, "sum": int(store.get("sum"))}
+        finally:
+            store.set_timeout(usual_timeout)
 
 
 class _NodeProcess(NetworkProcess):

@@ -57,8 +57,11 @@ def locate_subclass(subclass: type, backend: str, kind: NodeKind) -> Subclass:
     else:
         todo = f"derive it from {' or '.join(bases)}, or derive your machine from the one for its base class"
         raise UnusableError("the nodes of this machine have no such class", where, todo)
+    if subclass is base:
+        todo = "put your changes into a subclass, because the nodes do not see what you have patched in this process"
+        raise UnusableError("this is the class that the nodes create anyway", where, todo)
     if subclass.__module__ == "__main__" or "<locals>" in subclass.__qualname__:
         todo = "define it at the top level of a module that is not the main program"
         raise UnusableError("the nodes cannot import this class", where, todo)
-    modules = (each.__module__ for each in subclass.__mro__ if each is subclass or each not in base.__mro__)
+    modules = (each.__module__ for each in subclass.__mro__ if each not in base.__mro__)
     return Subclass(path, subclass.__qualname__, tuple(dict.fromkeys(modules)), tuple(sys.path))

@@ -22,7 +22,7 @@ DEFINITIONS = {
     "Group": "A complete round gathers each of its ranks once, and has a store of its own.",
     "Told": "``num_nodes_waiting`` is positive once the member's round is broken or replaced.",
     "ToldForNothing": "``num_nodes_waiting`` is 0 while nothing has changed, or without a store. A whole round lasts.",
-    "EventuallyTold": "Members learn of a dead member soon after its lease ends.",
+    "EventuallyTold": "Members learn of a waiting node, and of a dead member soon after its lease ends.",
     "ClosingCloses": "``set_closed``, ``shutdown`` and ``end_job`` close the run exactly if their node may do so.",
     "ClosedIsTold": "``is_closed`` agrees with the store, and members must stop only if the job has failed.",
     "ClosedIsFinal": "A run is closed only on request, and then for ``closed_ttl``.",
