@@ -27,8 +27,8 @@ class Observer:
     def note(self) -> None:
         os.write(self._file, f"{self._node} {os.getpid()} {time.monotonic()} {self._step}\n".encode())
 
-    def resume(self, checkpoint: dict[str, Any] | None) -> None:
-        self._step = self._resumed_at = checkpoint["step"] if checkpoint else 0
+    def resume(self, step: int) -> None:
+        self._step = self._resumed_at = step
         if "FT_HEARTBEATS" in os.environ:
             self._client = importlib.import_module("nvidia_resiliency_ext.fault_tolerance").RankMonitorClient()
             self._client.init_workload_monitoring()
@@ -53,14 +53,15 @@ def observe(script: str) -> None:
     if Path(script).name != "train.py":
         register_optimizer_step_post_hook(lambda *_: time.sleep(RECIPE_STEP_S))
         return
-    distributed = vars(importlib.import_module("torch.distributed"))
-    broadcast = distributed["broadcast_object_list"]
+    checkpoints = vars(importlib.import_module("rallypoint.checkpoints"))
+    find = checkpoints["find_checkpoint"]
 
-    def broadcast_checkpoint(state: list[Any]) -> None:
-        broadcast(state)
-        observer.resume(state[0])
+    def find_and_note(folder: Path) -> Any:
+        checkpoint = find(folder)
+        observer.resume(checkpoints["step_of"](checkpoint) if checkpoint else 0)
+        return checkpoint
 
-    distributed["broadcast_object_list"] = broadcast_checkpoint
+    checkpoints["find_checkpoint"] = find_and_note
 
 
 def observe_when_script_starts(path: str) -> NoReturn:

@@ -6,6 +6,7 @@ same global batch among however many workers there are.
 
 import argparse
 import os
+import re
 import time
 from pathlib import Path
 
@@ -13,48 +14,22 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint
+
 GLOBAL_BATCH = 240
 CHECKPOINT_STEPS = 50
 
 
-def recency(path: Path) -> tuple[int, int]:
-    """Order files by how often the training had resumed, and only then by step, so that a stale worker's never win."""
-    words = path.stem.split("-")
-    numbers = dict(zip(words[::2], map(int, words[1::2]), strict=True))
-    return numbers.get("resumed", 0), numbers.get("step", 0)
+def find_older_file(folder: Path) -> Path | None:
+    """Return the last file that an earlier version of this example has saved. Your script does not need this."""
 
+    def recency(path: Path) -> list[int]:
+        numbers = dict(re.findall("([a-z]+)-([0-9]+)", path.name))
+        return [int(numbers.get(word, 0)) for word in ("resumed", "step", "round")]
 
-def register_start(folder: Path) -> int:
-    """Take a number above that of every earlier start, also of one that has not written a checkpoint yet.
-
-    RALLYPOINT_ROUND would not do, because a new launch counts its rounds from 1 again.
-    """
-    folder.mkdir(parents=True, exist_ok=True)
-    earlier = [*folder.glob("resumed-*"), *folder.glob("step-*.pt")]
-    resumed = max((recency(path)[0] + 1 for path in earlier), default=0)
-    (folder / f"resumed-{resumed}").touch(exist_ok=False)
-    return resumed
-
-
-def save_checkpoint(folder: Path, state: dict) -> None:
-    """Write atomically, and under the number of this start, so that a stale worker overwrites nothing."""
-    path = folder / f"step-{state['step']:09d}-resumed-{state['resumed']}.pt"
-    with path.with_suffix(".tmp").open("wb") as file:
-        torch.save(state, file)
-        file.flush()
-        os.fsync(file.fileno())
-    path.with_suffix(".tmp").replace(path)
-    for old in sorted(folder.glob("step-*.pt"), key=recency)[:-2]:
-        old.unlink(missing_ok=True)
-
-
-def load_checkpoint(folder: Path) -> dict | None:
-    """Let rank 0 choose the latest checkpoint, so that all workers resume from the same one."""
-    state = [None]
-    if dist.get_rank() == 0 and (latest := max(folder.glob("step-*.pt"), key=recency, default=None)):
-        state = [torch.load(latest, map_location="cpu")]
-    dist.broadcast_object_list(state)
-    return state[0]
+    names = [path.name for path in sorted(folder.glob("step-*.pt"), key=recency)][-1:] or [None]
+    dist.broadcast_object_list(names)
+    return folder / names[0] if names[0] else None
 
 
 def main() -> None:
@@ -73,9 +48,10 @@ def main() -> None:
     truth = torch.randn(16, 1)
     model = nn.Linear(16, 1).to(args.device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0.5)
-    resumed = register_start(args.checkpoints) if rank == 0 else None
     done = 0
-    if state := load_checkpoint(args.checkpoints):
+    checkpoint = find_checkpoint(args.checkpoints)
+    if file := checkpoint / "state.pt" if checkpoint else find_older_file(args.checkpoints):
+        state = torch.load(file, map_location="cpu")
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
         done = state["step"]
@@ -88,10 +64,13 @@ def main() -> None:
         optimizer.zero_grad()
         (loss * (len(inputs) * world_size / GLOBAL_BATCH)).backward()  # DDP averages, and the shares may be unequal.
         optimizer.step()
-        if rank == 0 and (step % CHECKPOINT_STEPS == 0 or step == args.steps):
-            state = {"step": step, "resumed": resumed, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-            save_checkpoint(args.checkpoints, state)
-            print(f"step {step}: loss {loss.item():.3f} on {world_size} workers", flush=True)
+        if step % CHECKPOINT_STEPS == 0 or step == args.steps:
+            with new_checkpoint(args.checkpoints, step) as checkpoint:  # Every rank enters this block.
+                if rank == 0:
+                    state = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
+                    torch.save(state, checkpoint / "state.pt")
+            if rank == 0:
+                print(f"step {step}: loss {loss.item():.3f} on {world_size} workers", flush=True)
     dist.barrier()
     dist.destroy_process_group()
 

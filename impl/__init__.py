@@ -3,6 +3,7 @@
 The modules at this level are what users import. Four of them replace PyTorch's modules of the same name.
 
     agent/                      runs a node's workers; the only part that touches PyTorch's agent and launcher
+    checkpoints/                saves and resumes for ``rallypoint.checkpoints``
     core/                       the handler, the driver, options and addresses; knows no protocol
     dynamic/, etcd/, etcd3/     one protocol each, with ``rendezvous.py``, ``client.py``, ``kv.py`` and ``trace.py``
     rounds/                     runs inside a worker that keeps its process from round to round

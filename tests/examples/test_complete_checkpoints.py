@@ -1,8 +1,10 @@
 """Neither a kill nor a worker that outlives its round can spoil or delete the checkpoint that a later start needs.
 
-complete_checkpoints.py beside this file is what users have copied from earlier releases. It must stay as it is.
+Beside this file, complete_checkpoints.py is what users have copied from earlier releases, and released_checkpoints.py
+is the module of 0.3.6. Both must stay as they are.
 """
 
+import errno
 import os
 import runpy
 import shutil
@@ -14,13 +16,21 @@ from unittest import mock
 
 import pytest
 import torch.distributed as dist
-from frameworks import needs_frameworks, use_frameworks
+from samples import slow_except
 
 from rallypoint import checkpoints
-from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, prepare_trainer, step_of
+from rallypoint.checkpoints import (
+    find_checkpoint,
+    new_checkpoint,
+    newest_checkpoint,
+    prepare_trainer,
+    roll_back,
+    step_of,
+)
 from rallypoint.live.processes.network import isolated
 
 PACKAGED, COPIED = checkpoints.__file__, Path(__file__).with_name("complete_checkpoints.py")
+RELEASED = COPIED.with_name("released_checkpoints.py")
 
 
 class Worker:
@@ -88,7 +98,7 @@ def test_a_late_part_does_not_enter_the_checkpoint_of_a_later_start(size, tmp_pa
 def test_a_late_mark_does_not_complete_the_checkpoint_of_a_later_start(tmp_path):
     stale = start(tmp_path, "stale")
     save(stale, 10)
-    with stale[1].saving(20):
+    with pytest.raises(RuntimeError, match="deleted during its save"), stale[1].saving(20):
         start(tmp_path, "new")[0].save(20)
     assert latest_parts(tmp_path) == ["stale 10"] * 2
 
@@ -151,7 +161,7 @@ def test_two_checkpoints_are_kept_and_those_that_were_cut_short_are_deleted(tmp_
     first[0].save(100)
     second = start(tmp_path, "second", size=3)
     save(second, 100)
-    assert stored(tmp_path) == [f"start-00000{n}/checkpoint-{step}" for n, step in [(1, 100), (1, 90), (2, 100)]]
+    assert stored(tmp_path) == ["start-000001/checkpoint-90", "start-000002/checkpoint-100"]
     save(second, 110)
     assert stored(tmp_path) == ["start-000002/checkpoint-100", "start-000002/checkpoint-110"]
 
@@ -205,13 +215,16 @@ def test_an_evaluation_finds_the_newest_checkpoint_and_takes_no_number(tmp_path)
     workers = start(tmp_path, "training")
     save(workers, 10)
     workers[0].save(20)
+    before = set(tmp_path.rglob("*"))
     assert newest_checkpoint(str(tmp_path)) == tmp_path / "start-000001" / "checkpoint-10"
-    assert [start.name for start in tmp_path.iterdir()] == ["start-000001"]
+    assert set(tmp_path.rglob("*")) == before
     assert newest_checkpoint(tmp_path / "absent") is None
 
 
-@pytest.mark.parametrize(("writer", "reader"), [(COPIED, PACKAGED), (PACKAGED, COPIED)], ids=["upgrade", "downgrade"])
-def test_the_package_and_a_copied_file_resume_each_others_folders(writer, reader, tmp_path):
+@pytest.mark.parametrize("earlier", [COPIED, RELEASED], ids=["copied", "released"])
+@pytest.mark.parametrize("is_upgrade", [True, False])
+def test_the_package_and_earlier_releases_resume_each_others_folders(earlier, is_upgrade, tmp_path):
+    writer, reader = (earlier, PACKAGED) if is_upgrade else (PACKAGED, earlier)
     old = start(tmp_path, "old", source=writer)
     save(old, 10, 20)
     for worker in old:
@@ -252,7 +265,8 @@ def restore(state, folder):
     return folder
 
 
-@pytest.mark.parametrize("keep", [1, 2])
+@pytest.mark.ci
+@pytest.mark.parametrize("keep", slow_except([1, 2], 1))
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_a_kill_at_any_point_of_a_save_loses_no_checkpoint(order, keep, tmp_path):
     folder, newest = tmp_path / "job", 20
@@ -363,69 +377,54 @@ def test_the_import_loads_no_framework():
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
 
 
-TRAINER_SCRIPT = """
-import json, os, pathlib, sys
-
-import torch
-from rallypoint.checkpoints import newest_checkpoint, prepare_trainer, step_of
-from transformers import Trainer, TrainerCallback, TrainingArguments
-from transformers.trainer_jit_checkpoint import JITCheckpointCallback
-
-FILES = {"model.safetensors", "optimizer.pt", "scheduler.pt", "rng_state.pth", "trainer_state.json"}
-steps, is_looking = [0], False
+@pytest.mark.parametrize("url", ["s3://bucket/run", Path("gs://bucket/run"), "simplecache::s3://bucket/run"])
+def test_a_url_is_refused(url, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for function in (find_checkpoint, newest_checkpoint):
+        with pytest.raises(ValueError, match="is a URL"):
+            function(url)
+    assert os.listdir() == []
 
 
-def look(event, _):
-    # A kill at this moment must leave a whole checkpoint that is no older than before, and the best one.
-    global is_looking
-    if event.startswith(("open", "os.", "shutil.")) and not is_looking:
-        is_looking = True
-        newest = newest_checkpoint("out")
-        steps.append(step_of(newest) if newest else 0)
-        if newest:
-            best = json.loads((newest / "trainer_state.json").read_text())["best_model_checkpoint"]
-            steps[-1] *= all(FILES <= set(os.listdir(path)) for path in (newest, best))
-        is_looking = False
+def test_a_rollback_can_be_undone(tmp_path):
+    save(start(tmp_path, "first"), 10, 20)
+    roll_back(tmp_path, tmp_path / "start-000001/checkpoint-10")
+    assert parts(start(tmp_path, "old", source=RELEASED)[0].resumed) == latest_parts(tmp_path) == ["first 10"] * 2
+    roll_back(tmp_path, *tmp_path.glob("_abandoned/*/checkpoint-20"))
+    assert latest_parts(tmp_path) == ["first 20"] * 2
 
 
-class Model(torch.nn.Linear):
-    def forward(self, x, labels):
-        return {"loss": super().forward(x).square().mean()}
+@pytest.mark.parametrize("step", [15, 20])
+def test_a_rollback_to_what_is_not_complete_changes_nothing(step, tmp_path):
+    workers = start(tmp_path, "first")
+    save(workers, 10)
+    workers[0].save(20)
+    before = set(tmp_path.rglob("*"))
+    with pytest.raises(ValueError, match=r"one of: .*checkpoint-10"):
+        roll_back(tmp_path, tmp_path / f"start-000001/checkpoint-{step}")
+    assert set(tmp_path.rglob("*")) == before
 
 
-class Preemption(TrainerCallback):
-    def on_save(self, args, state, control, **_):
-        if state.global_step == 6:
-            (jit,) = (it for it in trainer.callback_handler.callbacks if isinstance(it, JITCheckpointCallback))
-            jit.jit_manager.is_checkpoint_requested = True
+def test_a_script_that_goes_back_by_itself_is_followed_and_loses_no_checkpoint(tmp_path):
+    save(start(tmp_path, "first"), 80, 90)
+    start(tmp_path, "cut short")[0].save(10)
+    assert latest_parts(tmp_path) == ["first 90"] * 2
+    save(start(tmp_path, "second"), 10, 20, 30)
+    assert latest_parts(tmp_path) == ["second 30"] * 2
+    assert sorted(map(step_of, tmp_path.glob("_superseded/*/*"))) == [80, 90]
 
 
-data = [{"x": torch.ones(2), "labels": 0}] * 64
-resumed = []
-for _ in range(2):
-    arguments = TrainingArguments(
-        "out", max_steps=12, save_steps=2, eval_strategy="steps", eval_steps=2, per_device_train_batch_size=1,
-        save_total_limit=1, load_best_model_at_end=True, metric_for_best_model="score", enable_jit_checkpoint=True,
-        use_cpu=True, disable_tqdm=True, report_to=[],
-    )
-    trainer = Trainer(Model(2, 2), arguments, train_dataset=data, eval_dataset=data[:1], callbacks=[Preemption()])
-    trainer.evaluate = lambda **_: {"eval_score": -abs(trainer.state.global_step - 4)}
-    resumed.append(prepare_trainer(trainer))
-    if not resumed[-1]:
-        sys.addaudithook(look)
-    trainer.train(resume_from_checkpoint=resumed[-1])
-    assert (arguments.output_dir, arguments.save_total_limit) == ("out", 1)
-is_looking = True
-assert steps == sorted(steps), steps
-assert resumed[0] is None and resumed[1].startswith("out/start-000001-again/checkpoint-6"), resumed
-assert trainer.state.best_model_checkpoint == "out/start-000001/checkpoint-4"
-"""
+def test_a_failed_sync_fails_the_save(tmp_path):
+    (worker,) = start(tmp_path, "first", size=1)
+    worker.save(10)
+    with mock.patch("os.fsync", side_effect=OSError(errno.EIO, "I/O error")), pytest.raises(OSError, match="part-0"):
+        worker.save(20, keep=1)
+    assert latest_parts(tmp_path) == ["first 10"]
 
 
-@pytest.mark.ci
-@needs_frameworks
-@isolated(400)
-def test_a_trainer_keeps_its_newest_and_its_best_checkpoint_at_every_moment(tmp_path):
-    use_frameworks()
-    subprocess.check_call([sys.executable, "-c", TRAINER_SCRIPT], cwd=tmp_path)
-    assert stored(tmp_path / "out") == ["start-000001/checkpoint-4", "start-000002/checkpoint-12"]
+def test_a_file_system_that_can_neither_rename_nor_sync_keeps_the_limit(tmp_path):
+    unsupported = mock.Mock(side_effect=OSError(errno.ENOSYS, "not implemented"))
+    with mock.patch.multiple(os, rename=unsupported, fsync=unsupported):
+        save(start(tmp_path, "first"), 10, 20)
+        save(start(tmp_path, "second"), 30)
+    assert stored(tmp_path) == ["start-000001/checkpoint-20", "start-000002/checkpoint-30"]

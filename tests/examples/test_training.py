@@ -10,12 +10,12 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
 from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
 
+from rallypoint.checkpoints import newest_checkpoint
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
@@ -26,7 +26,7 @@ BIN = Path(sys.executable).parent
 
 
 def last_weights(folder):
-    return torch.load(max(folder.glob("step-000001000-*.pt")))["model"]
+    return torch.load(max(folder.glob("start-*/checkpoint-1000/state.pt")))["model"]
 
 
 @pytest.fixture(scope="module")
@@ -176,32 +176,31 @@ def test_slurm_records_the_result_of_the_training_and_lets_it_save_when_cancelle
     check_the_states_of_jobs()
 
 
-def test_the_checkpoint_of_a_stale_worker_is_not_the_latest(tmp_path):
-    train = runpy.run_path(str(EXAMPLES / "train.py"))
-    for name in ("step-000000900-round-4.pt", "step-000000800-round-5-resumed-1.pt"):
-        (tmp_path / name).touch()
-    train["save_checkpoint"](tmp_path, {"step": 700, "resumed": train["register_start"](tmp_path)})
-    kept = sorted(tmp_path.glob("step-*"), key=train["recency"])
-    assert [path.name.split("-")[1] for path in kept] == ["000000800", "000000700"]
+OLDER_FILES = [
+    ("step-000000007-round-1.pt", "step-000000003-round-2.pt"),
+    ("step-000000007-round-1-resumed-2.pt", "step-000000009-round-5-resumed-1.pt"),
+    ("step-000000007-resumed-10.pt", "step-000000009-resumed-9.pt"),
+]
+"""For each release of the example, the file that it resumed from, and one that it passed over."""
 
 
-@pytest.mark.parametrize("has_checkpoint", [False, True])
 @isolated(200)
-def test_a_new_launch_loses_nothing_to_a_stale_worker_of_a_later_round(has_checkpoint, tmp_path):
-    sys.path.insert(0, str(EXAMPLES))
-    import train
+def test_the_example_resumes_from_the_files_of_its_earlier_versions_and_then_from_its_own(tmp_path):
+    os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
 
-    def run(round_number, steps):
-        os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
-        os.environ["RALLYPOINT_ROUND"] = str(round_number)
-        sys.argv[1:] = f"--checkpoints={tmp_path}", f"--steps={steps}"
-        train.main()
+    def train(folder, steps):
+        sys.argv[1:] = f"--checkpoints={folder}", f"--steps={steps}"
+        runpy.run_path(str(EXAMPLES / "train.py"), run_name="__main__")
+        return torch.load(newest_checkpoint(folder) / "state.pt")
 
-    if has_checkpoint:
-        run(4, steps=1)
-    with mock.patch.object(train, "save_checkpoint") as held_up:
-        run(5, steps=2)
-    run(1, steps=3)
-    os.environ["RALLYPOINT_ROUND"] = "5"
-    train.save_checkpoint(*held_up.call_args.args)
-    assert torch.load(max(tmp_path.glob("*.pt"), key=train.recency))["step"] == 3
+    stored, expected = train(tmp_path / "stored", 7), train(tmp_path / "undisturbed", 10)
+    stored["optimizer"]["param_groups"][0]["was_stored"] = True
+    for latest, other in OLDER_FILES:
+        (folder := tmp_path / latest).mkdir()
+        torch.save(stored, folder / latest)
+        (folder / other).touch()
+        train(folder, 8)
+        os.truncate(folder / latest, 0)
+        state = train(folder, 10)
+        assert state["optimizer"]["param_groups"][0]["was_stored"]
+        torch.testing.assert_close(state["model"], expected["model"], rtol=0, atol=0)

@@ -29,6 +29,7 @@ MAY_IMPORT = {
     # Workers have a TCPStore on every backend, and one that starts in advance waits for its round.
     "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore", "impl.rounds.advance"),
     "impl/rounds": (*BASE, "model.workers", "impl.workers"),
+    "impl/checkpoints": ("model.checkpoints",),
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
     "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),
