@@ -414,6 +414,28 @@ def test_a_script_that_goes_back_by_itself_is_followed_and_loses_no_checkpoint(t
     assert sorted(map(step_of, tmp_path.glob("_superseded/*/*"))) == [80, 90]
 
 
+def test_a_start_makes_room_if_a_failed_save_has_filled_the_volume(tmp_path):
+    workers, mkdir = start(tmp_path, "first"), Path.mkdir
+    save(workers, 10)
+    workers[0].save(20)
+
+    def mkdir_if_there_is_room(path, **options):
+        if (tmp_path / "start-000001/checkpoint-20").exists():
+            raise OSError(errno.ENOSPC, "No space left on device")
+        mkdir(path, **options)
+
+    with mock.patch.object(Path, "mkdir", mkdir_if_there_is_room):
+        assert latest_parts(tmp_path) == ["first 10"] * 2
+
+
+def test_a_start_that_only_reads_does_not_disturb_a_save(tmp_path):
+    workers = start(tmp_path, "job")
+    workers[0].save(10)
+    assert [find_checkpoint(tmp_path), find_checkpoint(tmp_path)] == [None, None]
+    workers[1].save(10)
+    assert latest_parts(tmp_path) == ["job 10"] * 2
+
+
 def test_a_failed_sync_fails_the_save(tmp_path):
     (worker,) = start(tmp_path, "first", size=1)
     worker.save(10)

@@ -1,0 +1,358 @@
+"""A state machine saves into a real folder, through kills, stale workers, power cuts, full volumes and rollbacks.
+
+It uses only the public functions, so it also runs on the module of 0.3.6, where it must find the known faults.
+Each file of a checkpoint names the save that wrote it, and the machine remembers every save.
+"""
+
+import errno
+import json
+import os
+import shutil
+import tempfile
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import cache, partial
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch.distributed as dist
+from faulty_volume import Process, Volume
+from hypothesis import Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+from samples import sized
+
+from rallypoint import checkpoints
+
+pytestmark = pytest.mark.ci
+RELEASED = Path(__file__).with_name("released_checkpoints.py")
+STATE = "trainer_state.json"
+OPERATIONS = st.sampled_from(range(48))  # A save makes fewer file operations.
+LOST_ENTRIES = {"none": lambda _: False, "all": lambda _: True, "data": lambda name: name.startswith("part-")}
+
+
+@cache
+def compile_module(source):
+    return compile(Path(source).read_text(), source, "exec")
+
+
+def load_module(source):
+    """Return a copy of the module, as each process has its own."""
+    exec(compile_module(source), names := {"__name__": __name__})
+    return SimpleNamespace(**names)
+
+
+class TrainerState(SimpleNamespace):
+    def save_to_json(self, file):
+        Path(file).write_text(json.dumps(vars(self)))
+
+
+class SmallTrainer:
+    """Finds its folders and its best checkpoint as Trainer does. test_trainer_checkpoints.py has the real one."""
+
+    def __init__(self, folder, keep):
+        self.args = SimpleNamespace(output_dir=str(folder), save_total_limit=keep, should_save=True)
+        vars(self.args).update(save_only_model=False, per_device_train_batch_size=1, gradient_accumulation_steps=1)
+        self.state = TrainerState(global_step=0, best_global_step=None, best_model_checkpoint=None)
+        self.control, self._train_batch_size = SimpleNamespace(should_save=True), 1
+
+    def _inner_training_loop(self, resume_from_checkpoint):
+        if resume_from_checkpoint:
+            self.state = TrainerState(**json.loads(Path(resume_from_checkpoint, STATE).read_text()))
+            if not os.path.isdir(self.state.best_model_checkpoint or ""):
+                self.state.best_model_checkpoint = None
+            self._load_callback_state()
+
+    def _load_callback_state(self):
+        pass
+
+    def _get_output_dir(self, trial):
+        return self.args.output_dir
+
+    def _save_checkpoint(self, write):
+        write(checkpoint := Path(self._get_output_dir(None), f"checkpoint-{self.state.global_step}"))
+        if (best := checkpoint.with_name(f"checkpoint-{self.state.best_global_step}")).exists():
+            self.state.best_model_checkpoint = str(best)
+        self.state.save_to_json(checkpoint / STATE)
+
+
+@dataclass(eq=False)
+class Launch:
+    modules: list  # There is one for each rank.
+    trainer: SmallTrainer | None
+    step: int = 0
+    best_step: int | None = None
+    abandoned_from: float = float("inf")  # The user has gone back to before this step.
+    processes: list = field(default_factory=list)  # These perform its unfinished save.
+    save: "Save | None" = None
+
+
+@dataclass(eq=False)
+class Save:
+    launch: Launch
+    step: int
+    best_step: int | None
+
+
+class CheckpointMachine(RuleBasedStateMachine):
+    def __init__(self, source=checkpoints.__file__, faults=("kill", "stale", "power", "full", "move", "rollback")):
+        super().__init__()
+        self.source, self.faults, self.user = source, faults, load_module(source)
+        self.cleanup = ExitStack()
+        self.root = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory()))
+        self.volume, self.folder = Volume(self.root / "volume"), self.root / "volume/run"
+        self.volume.root.mkdir()
+        self.cleanup.callback(self.volume.close)
+        self.cleanup.enter_context(mock.patch("os.fsync", self.volume.fsync))
+        self.saves, self.launches, self.stale, self.copies = [], [], [], []
+        self.job = None
+        self.safe_step = 0  # The job has been told that this step is saved.
+        self.extra_room = 0  # Stale workers delete nothing, so their saves need extra space.
+
+    def teardown(self):
+        self.cleanup.close()
+
+    @initialize(size=st.sampled_from([None, 1, 2, 3]), keep=st.integers(1, 3), uses_trainer=st.booleans())
+    def begin(self, size, keep, uses_trainer):
+        self.keep, self.uses_trainer, self.size = keep, uses_trainer, 1 if uses_trainer else size
+        self.launch()
+
+    def spawn(self, function):
+        process = Process(function)
+        self.cleanup.callback(process.discard)
+        return process
+
+    def launch(self, checkpoint=None):
+        """Start new workers, which resume from what they are given, unless the user names a checkpoint."""
+        size = self.size or 1 + len(self.launches) % 3
+        self.job = job = Launch([load_module(self.source) for _ in range(size)], None)
+        self.launches.append(job)
+        if self.uses_trainer:
+            job.trainer = SmallTrainer(self.folder, self.keep)
+            chosen = job.modules[0].prepare_trainer(job.trainer)
+            job.trainer._inner_training_loop(resume_from_checkpoint=checkpoint or chosen)
+        else:
+            sent = []
+            (chosen,) = {self.find_checkpoint(rank, sent) for rank in range(size)}
+        self.check_choice(chosen)
+        if checkpoint or chosen:
+            resumed = self.load(checkpoint or chosen)
+            job.step, job.best_step = resumed.step, resumed.best_step
+
+    def find_checkpoint(self, rank, sent):
+        def broadcast(values):
+            values[:] = sent[:] = sent or values
+
+        group = {"is_initialized": lambda: True, "get_rank": lambda: rank, "get_world_size": self.job.modules.__len__}
+        with mock.patch.multiple(dist, broadcast_object_list=broadcast, **group):
+            return self.job.modules[rank].find_checkpoint(self.folder)
+
+    def load(self, checkpoint):
+        """Return the save that has written this checkpoint, which must be whole."""
+        parts = [part.read_text() for part in Path(checkpoint).glob("part-*")]
+        save = self.saves[int(parts[0])] if parts and parts[0] else None
+        assert save and parts == parts[:1] * 2 * len(save.launch.modules), f"{checkpoint} is not complete"  # noqa: PT018
+        assert save.step == self.user.step_of(checkpoint)
+        return save
+
+    def begin_save(self, launch, steps=1, is_best=False):
+        if launch.processes:
+            return
+        launch.step = max(launch.step + steps, 1)
+        if is_best and launch.trainer:
+            launch.best_step = launch.step
+        launch.save, text = Save(launch, launch.step, launch.best_step), str(len(self.saves))
+        self.saves.append(launch.save)
+
+        def write(rank, checkpoint):
+            for name in ("model", "optimizer"):
+                self.volume.write(checkpoint / f"part-{name}-{rank}", text)
+
+        def save(rank):
+            if launch.trainer:
+                vars(launch.trainer.state).update(global_step=launch.step, best_global_step=launch.best_step)
+                launch.trainer._save_checkpoint(partial(write, rank))
+            else:
+                with launch.modules[rank].new_checkpoint(self.folder, launch.step, keep=self.keep) as checkpoint:
+                    write(rank, checkpoint)
+
+        launch.processes = [self.spawn(partial(save, rank)) for rank in range(len(launch.modules))]
+
+    def end_save(self, launch, order=1):
+        """Let the ranks finish one after another, and return their errors."""
+        processes, launch.processes = launch.processes, []
+        for process in processes[::order]:
+            process.advance()
+        errors = [process.error for process in processes if process.error]
+        if launch is self.job and not errors:
+            self.safe_step = max(self.safe_step, launch.step)
+        return errors
+
+    @rule(steps=st.sampled_from([1, 2, 0]), is_best=st.booleans(), order=st.sampled_from([1, -1]))
+    def save(self, steps=1, is_best=False, order=1):
+        self.begin_save(self.job, steps, is_best)
+        assert self.end_save(self.job, order) == []
+        if self.uses_trainer and self.source != RELEASED:
+            assert self.load(self.folder / f"checkpoint-{self.job.step}") is self.job.save
+
+    @rule(operations=st.lists(OPERATIONS, min_size=3, max_size=3), steps=st.integers(0, 1), is_best=st.booleans())
+    def save_in_part(self, operations, steps, is_best):
+        self.begin_save(self.job, steps, is_best)
+        for process, count in zip(self.job.processes, operations, strict=False):
+            process.advance(count)
+
+    @precondition(lambda self: "kill" in self.faults)
+    @rule(operations=OPERATIONS, times=st.sampled_from([1, 1, 7]), is_best=st.booleans())
+    def die_in_saves(self, operations, times, is_best):
+        for _ in range(times):
+            self.save_in_part([operations] * 3, 1, is_best)
+            self.launch()
+
+    @precondition(lambda self: "kill" in self.faults)
+    @rule(operations=OPERATIONS)
+    def die_in_a_start(self, operations):
+        prepare = partial(self.user.prepare_trainer, SmallTrainer(self.folder, self.keep))
+        self.spawn(prepare if self.uses_trainer else partial(self.user.find_checkpoint, self.folder)).advance(
+            operations
+        )
+        self.launch()
+
+    @precondition(lambda self: "stale" in self.faults)
+    @rule()
+    def become_stale(self):
+        self.stale.append(self.job)
+        self.launch()
+
+    @precondition(lambda self: self.stale)
+    @rule(index=st.integers(0, 3), steps=st.integers(0, 3))
+    def save_as_stale_workers(self, index, steps):
+        launch = self.stale[index % len(self.stale)]
+        self.extra_room += 1
+        self.begin_save(launch, steps)
+        if errors := self.end_save(launch):
+            assert all(isinstance(error, OSError | RuntimeError) for error in errors), errors
+            self.stale.remove(launch)
+
+    @precondition(lambda self: "power" in self.faults)
+    @rule(entries=st.sampled_from(list(LOST_ENTRIES)))
+    def lose_power(self, entries):
+        self.stale.clear()
+        self.volume.lose_power(LOST_ENTRIES[entries])
+        self.the_choice_is_safe()
+        self.launch()
+
+    @precondition(lambda self: "full" in self.faults)
+    @rule(room=st.integers(0, 3), times=st.sampled_from([1, 7]))
+    def save_on_a_nearly_full_volume(self, room, times):
+        """A plain script catches the error and trains on, while a Trainer fails and restarts."""
+        for _ in range(times):
+            self.volume.capacity = len(self.volume.list_parts()) + room
+            self.begin_save(self.job)
+            errors = self.end_save(self.job)
+            assert all(error.errno == errno.ENOSPC for error in errors), errors
+            if errors and self.uses_trainer:
+                self.launch()
+        self.volume.capacity = None
+
+    @precondition(lambda self: "move" in self.faults)
+    @rule(links=st.sampled_from(["kept", "dropped"]))
+    def move_the_folder(self, links):
+        self.stale.clear()
+        self.folder = self.folder.rename(self.folder.with_name(f"moved-{len(self.launches)}"))
+        for link in [path for path in self.folder.rglob("*") if path.is_symlink() and links == "dropped"]:
+            link.unlink()
+        self.volume.sync_all()
+        self.launch()
+
+    @precondition(lambda self: "rollback" in self.faults and self.safe_step)
+    @rule()
+    def copy_the_newest_and_the_best_checkpoint(self):
+        newest, archive = self.user.newest_checkpoint(self.folder), self.root / f"archive-{len(self.copies)}"
+        for checkpoint in [newest, *self.find_saved(self.load(newest).best_step)]:
+            if not (archive / checkpoint.name).exists():
+                shutil.copytree(checkpoint, archive / checkpoint.name)
+        self.copies.append((newest, archive / newest.name))
+
+    @precondition(lambda self: self.copies and hasattr(self.user, "roll_back"))
+    @rule(index=st.integers(0, 3), uses_original=st.booleans(), killed_after=st.none() | OPERATIONS)
+    def roll_back(self, index, uses_original, killed_after):
+        original, checkpoint = self.copies[index % len(self.copies)]
+        wanted = self.load(checkpoint)
+        if killed_after is not None:  # The user sees that, and repeats the command.
+            self.spawn(partial(self.user.roll_back, self.folder, checkpoint)).advance(killed_after)
+        elif uses_original and original in self.find_saved(wanted.step) and self.load(original) is wanted:
+            checkpoint = original if self.has_best(wanted) else checkpoint
+        self.user.roll_back(self.folder, checkpoint)
+        self.extra_room += 4  # Each command may copy two checkpoints.
+        assert self.load(self.user.newest_checkpoint(self.folder)) is wanted
+        self.abandon(self.launches, wanted.step + 1)
+        self.safe_step, wanted.launch = wanted.step, Launch(wanted.launch.modules, None)
+        self.launches.append(wanted.launch)
+        self.become_stale()
+
+    @precondition(lambda self: self.copies)
+    @rule(index=st.integers(0, 3))
+    def resume_from_a_copy(self, index):
+        self.launch(self.copies[index % len(self.copies)][1])
+        self.save(is_best=True)
+        self.abandon(self.launches[:-1], self.job.step)
+        self.safe_step = self.job.step
+
+    def abandon(self, launches, first_step):
+        for launch in launches:
+            launch.abandoned_from = min(launch.abandoned_from, first_step)
+
+    def find_saved(self, step):
+        places = (f"{parent}checkpoint-{step}/saved-by-0-*" for parent in ("", "start-*/", "_starts/start-*/"))
+        return [mark.parent for place in places for mark in sorted(self.folder.glob(place))]
+
+    def has_best(self, save):
+        return save.best_step is None or any(map(self.load, self.find_saved(save.best_step)))
+
+    def check_choice(self, chosen):
+        save = chosen and self.load(chosen)
+        assert (save.step if save else 0) >= self.safe_step, "the last complete checkpoint is lost"
+        if save:
+            assert save.step < save.launch.abandoned_from, f"{chosen} is of an abandoned history"
+            assert self.has_best(save), "the best checkpoint is lost"
+
+    @invariant()
+    def the_choice_is_safe(self):
+        self.check_choice(self.user.newest_checkpoint(self.folder))
+
+    @invariant()
+    def the_space_is_bounded(self):
+        """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one."""
+        stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
+        if self.source != RELEASED or "kill" in self.faults:
+            assert len(stored) <= self.keep + 3 + self.extra_room, "the space is not bounded"
+
+
+def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
+    size = settings(max_examples=sized(ci=15, slow=300), stateful_step_count=25)
+    run_state_machine_as_test(CheckpointMachine, settings=size)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "finding"),
+    [
+        ("move", "the best checkpoint is lost"),
+        ("rollback", "is of an abandoned history"),
+        ("power", "is not complete|the last complete checkpoint is lost"),
+        ("kill", "the space is not bounded"),
+    ],
+)
+def test_the_machine_finds_the_faults_of_the_earlier_release(fault, finding):
+    search = settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
+    with pytest.raises(AssertionError, match=finding):
+        run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, [fault]), settings=search)
