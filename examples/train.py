@@ -6,7 +6,6 @@ same global batch among however many workers there are.
 
 import argparse
 import os
-import re
 import time
 from pathlib import Path
 
@@ -24,7 +23,8 @@ def find_older_file(folder: Path) -> Path | None:
     """Return the last file that an earlier version of this example has saved. Your script does not need this."""
 
     def recency(path: Path) -> list[int]:
-        numbers = dict(re.findall("([a-z]+)-([0-9]+)", path.name))
+        words = path.stem.split("-")
+        numbers = dict(zip(words[::2], words[1::2], strict=True))
         return [int(numbers.get(word, 0)) for word in ("resumed", "step", "round")]
 
     names = [path.name for path in sorted(folder.glob("step-*.pt"), key=recency)][-1:] or [None]

@@ -10,6 +10,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import traceback
 from contextlib import suppress
 from pathlib import Path
 from unittest import mock
@@ -27,6 +28,7 @@ from rallypoint.checkpoints import (
     roll_back,
     step_of,
 )
+from rallypoint.impl.workers.startup.rallypoint_hook import SAVING_FUNCTIONS
 from rallypoint.live.processes.network import isolated
 
 PACKAGED, COPIED = checkpoints.__file__, Path(__file__).with_name("complete_checkpoints.py")
@@ -444,9 +446,18 @@ def test_a_failed_sync_fails_the_save(tmp_path):
     assert latest_parts(tmp_path) == ["first 10"]
 
 
-def test_a_file_system_that_can_neither_rename_nor_sync_keeps_the_limit(tmp_path):
+def test_a_file_system_that_can_neither_rename_nor_sync_keeps_the_limit_and_goes_back(tmp_path):
     unsupported = mock.Mock(side_effect=OSError(errno.ENOSYS, "not implemented"))
     with mock.patch.multiple(os, rename=unsupported, fsync=unsupported):
         save(start(tmp_path, "first"), 10, 20)
         save(start(tmp_path, "second"), 30)
-    assert stored(tmp_path) == ["start-000001/checkpoint-20", "start-000002/checkpoint-30"]
+        assert stored(tmp_path) == ["start-000001/checkpoint-20", "start-000002/checkpoint-30"]
+        roll_back(tmp_path, tmp_path / "start-000001/checkpoint-20")
+        assert latest_parts(tmp_path) == ["first 20"] * 2
+
+
+def test_the_agent_takes_a_sync_for_a_part_of_the_save(tmp_path):
+    (worker,), stacks = start(tmp_path, "first", size=1), []
+    with mock.patch("os.fsync", lambda _: stacks.append(traceback.extract_stack())), worker.saving(10) as checkpoint:
+        (checkpoint / "part-0").touch()
+    assert {any(frame.name in SAVING_FUNCTIONS for frame in stack) for stack in stacks} == {True}

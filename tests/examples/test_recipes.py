@@ -4,15 +4,18 @@ import os
 import re
 import shlex
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import torch
 import whole_jobs
 from frameworks import FRAMEWORKS, needs_frameworks, use_frameworks
 from samples import slow_except
 from scripts import ScriptJob
 
+from rallypoint.checkpoints import newest_checkpoint
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 
@@ -125,3 +128,22 @@ def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recip
     if recipe == "lightning":
         assert [worker["own_rank"] for worker in workers] == [0, 1]
     assert re.findall(r".*preloading ends at `.*", job.log("A") + job.log("C")) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", ["accelerate", "lightning"])
+@isolated(800)
+def test_a_job_that_grows_trains_on_the_same_data(recipe, tmp_path):
+    """The optimizer's averages depend on every batch."""
+    use_frameworks()
+
+    def train(folder, size, steps):
+        options = [f"--nproc-per-node={size}", "--master-addr=127.0.0.1", "--master-port=29500"]
+        script = [ROOT / f"examples/train_{recipe}.py", f"--checkpoints={folder}", f"--steps={steps}"]
+        subprocess.check_call([sys.executable, "-m", "torch.distributed.run", *options, *script])
+        if recipe == "lightning":
+            return torch.load(newest_checkpoint(folder) / "state.ckpt")["optimizer_states"][0]["state"]
+        return torch.load(newest_checkpoint(folder) / "optimizer.bin")["state"]
+
+    train(tmp_path / "grown", 1, 20)
+    torch.testing.assert_close(train(tmp_path / "grown", 2, 30), train(tmp_path / "fixed", 1, 30))

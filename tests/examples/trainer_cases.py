@@ -232,6 +232,20 @@ def case_a_moved_folder_of_the_earlier_release_keeps_its_best_model_and_its_path
     assert train(prepare=RELEASED, max_steps=10)["first_step"] == 8
 
 
+def case_a_copy_that_follows_the_links_resumes_and_shrinks_again():
+    train("old", killed_after=7, save_total_limit=1, **BEST)
+    shutil.copytree("old", "out")
+    assert train(save_total_limit=1, **BEST)["saves"][-1][-1] == "out/checkpoint-4"
+    assert sum(not file.is_symlink() for file in Path("out").rglob("optimizer.pt")) == 2
+
+
+def case_a_checkpoint_that_the_earlier_release_has_ignored_is_neither_resumed_nor_deleted():
+    train(prepare=plain, save_total_limit=1)
+    train(prepare=RELEASED, killed_after=3)
+    assert train(save_total_limit=1)["first_step"] == 2
+    assert list(map(step_of, Path("out").glob("_superseded/*/*"))) == [8]
+
+
 def case_a_file_system_without_links_works():
     with mock.patch("os.symlink", side_effect=PermissionError):
         train(killed_after=7, save_total_limit=1, **BEST)

@@ -54,7 +54,10 @@ RECORDERS = {
 RECORDER_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, AttributeError)
 DEVICES = {"cuda": "torch.cuda", "npu": "torch_npu.npu"}
 GRAPHS = (("torch.cuda", "CUDAGraph"), ("torch_npu.npu", "NPUGraph"), ("torch.accelerator", "Graph"))
-SAVING_FUNCTIONS = ("save", "save_file", "save_state", "save_pretrained", "save_checkpoint", "_save_checkpoint")
+SAVING_FUNCTIONS = (
+    *("save", "save_file", "save_state", "save_pretrained", "save_checkpoint", "_save_checkpoint"),
+    "new_checkpoint",  # It syncs the files after they were closed.
+)
 
 _signal: "Any" = __import__("_signal")
 _FrameType = type(sys._getframe())
