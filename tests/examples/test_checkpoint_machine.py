@@ -333,7 +333,7 @@ class CheckpointMachine(RuleBasedStateMachine):
     def the_space_is_bounded(self):
         """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one."""
         stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
-        if self.source != RELEASED or "kill" in self.faults:
+        if "kill" in self.faults:  # Otherwise the search is for another fault of the earlier release.
             assert len(stored) <= self.keep + 3 + self.extra_room, "the space is not bounded"
 
 
@@ -356,3 +356,8 @@ def test_the_machine_finds_the_faults_of_the_earlier_release(fault, finding):
     search = settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
     with pytest.raises(AssertionError, match=finding):
         run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, [fault]), settings=search)
+
+
+@pytest.mark.slow
+def test_the_earlier_release_passes_without_those_faults():
+    run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, []), settings=settings(max_examples=20))

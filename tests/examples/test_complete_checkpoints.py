@@ -458,6 +458,7 @@ def test_a_file_system_that_can_neither_rename_nor_sync_keeps_the_limit_and_goes
 
 def test_the_agent_takes_a_sync_for_a_part_of_the_save(tmp_path):
     (worker,), stacks = start(tmp_path, "first", size=1), []
-    with mock.patch("os.fsync", lambda _: stacks.append(traceback.extract_stack())), worker.saving(10) as checkpoint:
+    fsync = mock.Mock(side_effect=lambda _: stacks.append(traceback.extract_stack()))
+    with mock.patch("os.fsync", fsync), worker.saving(10) as checkpoint:
         (checkpoint / "part-0").touch()
     assert {any(frame.name in SAVING_FUNCTIONS for frame in stack) for stack in stacks} == {True}
