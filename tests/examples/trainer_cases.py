@@ -328,6 +328,24 @@ def case_ranks_of_the_earlier_release_share_a_training():
     assert step_of(newest_checkpoint("out")) == 8
 
 
+def case_the_best_checkpoint_stays_if_rank_0_passes_to_the_earlier_release():
+    options = BEST | {"save_total_limit": 1}
+    launch(2, lambda rank: train("mixed", [prepare_trainer, RELEASED][rank], killed_after=5, **options))
+    train("upgraded", RELEASED, killed_after=5, **options)
+    prepare_trainer(build("upgraded"))
+    assert [train(folder, RELEASED, **options)["weights"][0] for folder in ("mixed", "upgraded")] == [4, 4]
+
+
+def case_a_subclass_may_build_its_paths_from_output_dir():
+    def save(trainer, model, trial, inherited=Trainer._save_checkpoint):
+        with mock.patch.object(trainer, "_get_output_dir", return_value=trainer.args.output_dir):
+            inherited(trainer, model, trial)
+
+    with mock.patch.object(Trainer, "_save_checkpoint", save):
+        assert train(save_total_limit=1, **BEST)["weights"][0] == 4
+    assert list_steps("out") == [4, 8]
+
+
 def case_a_folder_that_is_not_shared_is_refused_but_a_slow_one_is_not():
     def find(folder):
         try:
