@@ -342,6 +342,7 @@ def case_a_subclass_may_build_its_paths_from_output_dir():
             inherited(trainer, model, trial)
 
     with mock.patch.object(Trainer, "_save_checkpoint", save):
+        assert train("first", killed_after=5, **BEST)["saves"][-1][-1] == "first/checkpoint-4"
         assert train(save_total_limit=1, **BEST)["weights"][0] == 4
     assert list_steps("out") == [4, 8]
 
