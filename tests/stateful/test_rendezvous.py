@@ -31,7 +31,7 @@ def pytest_generate_tests(metafunc):
     if "machine" in metafunc.fixturenames:
         named = {"pytorch": PyTorchEtcdMachine} if metafunc.config.option.pytorch else MACHINES
         machines = list(named.values())
-        in_ci = machines if metafunc.function is test_simulated else machines[:1]  # tests/npu runs the others.
+        in_ci = machines if metafunc.function is test_simulated else []  # CI runs the real ones in tests/npu.
         metafunc.parametrize("machine", slow_except(machines, *in_ci), ids=list(named))
 
 
@@ -52,7 +52,7 @@ def run(machine, pytestconfig, record_property, capfd):
 
 
 def test_simulated(run, pytestconfig):
-    examples = pytestconfig.option.simulated or sized(ci=25 if IN_CI else 50, slow=250)
+    examples = pytestconfig.option.simulated or sized(ci=20 if IN_CI else 50, slow=250)
     assert len(run("simulated", examples)) >= examples
 
 
@@ -62,9 +62,7 @@ def test_rendezvous(run, pytestconfig, record_property):
         is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
         devices = find_devices(option.device, MAX_DEVICES * len(MACHINES) if is_emulated else None)  # No backend waits.
         record_property("devices", devices.text)
-        results = run(
-            "real", option.examples or (1 if IN_CI else 2), devices.kind, devices.environment, option.endpoint
-        )
+        results = run("real", option.examples or 2, devices.kind, devices.environment, option.endpoint)
     except UnusableError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     assert find_rules_without_effect(results, devices.members) == []

@@ -11,6 +11,7 @@ from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
 from rallypoint.cli import replay
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
+from rallypoint.model.dynamic.store import Find
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import membership
 from rallypoint.testing import (
@@ -18,14 +19,18 @@ from rallypoint.testing import (
     Etcd3Machine,
     EtcdMachine,
     EtcdV2Machine,
+    Fault,
+    FaultKind,
     PyTorchEtcdMachine,
     RendezvousMachine,
     Violation,
+    Wait,
     run_machine,
 )
 from rallypoint.testing.handlers.machine import MACHINES, ROUND
 from rallypoint.testing.handlers.machine_runner import find_rules_without_effect
 from rallypoint.testing.handlers.pytorch_defects import defect_of
+from rallypoint.testing.schedule import Recover
 
 pytestmark = pytest.mark.ci
 
@@ -195,4 +200,21 @@ def test_a_join_that_times_out_beside_a_node_of_pytorch_follows_the_model(timing
     state.pytorch_node_joins(5)
     (second,) = state.node_leaves(first, 1)
     state.join_times_out(second, timeout=2, turns=3, then=2)
+    state.teardown()
+
+
+@pytest.mark.parametrize(
+    "fault", [Fault(FaultKind.CUT_STORE, "N1"), Fault(FaultKind.PAUSE, "N1")], ids=["cut", "pause"]
+)
+def test_a_node_that_is_away_while_it_awaits_the_address_of_pytorchs_node_goes_on(fault):
+    state = EtcdV2Machine()
+    (first,) = state.run_begins((1, 2), 0, ROUND, "simulated")
+    state.pytorch_node_joins(0)
+    state.node_leaves(first, 0)
+    for _ in range(10):
+        if not isinstance(state.cluster.nodes["N1"].request, Find):
+            state.run.take_turns()
+    assert isinstance(state.cluster.nodes["N1"].request, Find)
+    for step in (fault, Wait(6), Recover("N1", fault.kind)):
+        state.run.perform(step)
     state.teardown()
