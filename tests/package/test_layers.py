@@ -114,3 +114,11 @@ def test_no_two_test_files_have_one_name():
     """pytest could not import both, and the quick run would not notice if it leaves one of them out."""
     names = Counter(file.name for file in (ROOT / "tests").rglob("test_*.py"))
     assert [name for name, count in names.items() if count > 1] == []
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a clone")
+def test_git_ignores_no_module_of_the_package():
+    folders = [path.resolve() for path in PACKAGE.iterdir()]
+    command = ["git", "ls-files", "--cached", "--others", "--ignored", "--exclude-standard", *folders]
+    ignored = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    assert [name for name in ignored if name.endswith(".py")] == []

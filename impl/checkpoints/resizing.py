@@ -1,0 +1,152 @@
+"""Lets a Trainer whose number of workers has changed go on where it was in its data.
+
+Trainer derives that position from the step and today's global batch, so it would skip or repeat samples.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Sized
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from rallypoint.impl.checkpoints import files
+from rallypoint.impl.checkpoints.folder import logger
+from rallypoint.impl.checkpoints.group import Group
+from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
+from rallypoint.model.checkpoints import position
+from rallypoint.model.checkpoints.position import Batching, Position
+
+NOTE = "batching.json"
+_FIXED_ORDERS = ("random", "sequential")  # These depend neither on the world size nor on the accumulation.
+
+
+class Resizing:
+    """Adapts one call of ``Trainer.train`` to the checkpoint that it resumes from."""
+
+    def __init__(self, trainer: Any, group: Group, checkpoint: Path | None) -> None:
+        self._trainer, self._group, args = trainer, group, trainer.args
+        self._state = read_json(checkpoint / STATE) if checkpoint else {}
+        self._note = read_json(checkpoint / NOTE) if checkpoint else {}
+        generators = sum(name.startswith("rng_state") for name in files.list_names(checkpoint)) if checkpoint else 0
+        self._saved_size: int = self._note.get("world_size") or generators or group.size
+        self._requested = [args.per_device_train_batch_size, args.gradient_accumulation_steps]
+        # A user who changes these arguments asks for a new global batch.
+        is_same_request = self._note.get("requested") == self._requested
+        self._first_size: int = self._note["first_world_size"] if is_same_request else group.size
+        self._batches_per_epoch: int | None = None
+        self._position: Position | None = None
+        self.accumulation = self._choose_accumulation()
+        self._global_batch = args.per_device_train_batch_size * self.accumulation * group.size
+        has_new_batch = self._saved_size != group.size and self._note.get("global_batch") != self._global_batch
+        # Once the global batch has changed, the step no longer tells the position.
+        self._is_converted = bool(self._note.get("is_converted")) or (has_new_batch and not self._splits_batches)
+        if self._is_converted and (obstacle := self._find_obstacle()):
+            self._give_up(obstacle)
+
+    @property
+    def _splits_batches(self) -> bool:
+        """Tell whether the workers share a batch of a fixed size."""
+        return bool(self._trainer.args.accelerator_config.split_batches)
+
+    def _choose_accumulation(self) -> int:
+        """Return ``gradient_accumulation_steps``. DeepSpeed and the loaders of subclasses rely on the given one."""
+        trainer, size, requested = self._trainer, self._group.size, int(self._requested[1])
+        wanted = position.choose_accumulation(requested, self._first_size, size)
+        if wanted == requested or self._splits_batches or self._order not in _FIXED_ORDERS:
+            return requested
+        loaders = trainer.get_train_dataloader, trainer._get_train_sampler
+        if trainer.is_deepspeed_enabled or any(each.__module__ != "transformers.trainer" for each in loaders):
+            return requested
+        if not self._group.have_all_started():
+            return requested
+        self._tell(
+            f"using gradient_accumulation_steps={wanted}, as the world size is {size} and not {self._first_size}"
+        )
+        return wanted
+
+    def _tell(self, text: str) -> None:
+        if self._group.rank == 0:
+            print(text, flush=True)
+
+    def _find_obstacle(self) -> str | None:
+        if not hasattr(self._trainer, "_init_training_state"):
+            return "this version of transformers is not one that rallypoint's manual names"
+        if self._order not in (*_FIXED_ORDERS, "group_by_length"):
+            return f"the order of train_sampling_strategy={self._order!r} depends on the number of workers"
+        if not self._group.have_all_started():
+            return "some ranks run an earlier release of rallypoint"
+        return None
+
+    @property
+    def _order(self) -> str:
+        older_form = "group_by_length" if getattr(self._trainer.args, "group_by_length", False) else "random"
+        return str(getattr(self._trainer.args, "train_sampling_strategy", older_form))
+
+    def _give_up(self, obstacle: str) -> None:
+        problem = (
+            f"the training has changed its size (saved by {self._saved_size} workers, now {self._group.size}), "
+            f"and its position in the data cannot be converted, because {obstacle}"
+        )
+        if self._trainer.args.max_steps <= 0:
+            raise RuntimeError(f"{problem}. Keep the job at its earlier size, or give max_steps in place of epochs")
+        logger.warning("%s. Trainer makes all of its max_steps, but may skip or repeat samples", problem)
+        self._is_converted = False
+
+    def plan_training(self, plain: Callable[..., Any], args: Any, loader: Any) -> Any:
+        """Replace ``set_initial_training_values``, which counts the steps and the epochs."""
+        values = plain(args, loader)
+        _, _, examples, samples, global_batch, batches, max_steps = values
+        self._batches_per_epoch = batches
+        if not self._is_converted:
+            return values
+        now = Batching(global_batch // args.gradient_accumulation_steps, batches, args.gradient_accumulation_steps)
+        is_stream = not isinstance(getattr(loader, "dataset", loader), Sized)
+        if not is_stream and abs(batches * now.batch_size - examples) >= now.batch_size:
+            self._give_up("its DataLoader does not divide the data set into batches of one size")
+            return values
+        before = self._recall_batching(now, None if is_stream else examples)
+        self._position = position.convert_position(self._state["epoch"] or 0, before, now)
+        step = self._state["global_step"]
+        if args.max_steps <= 0:
+            max_steps = step + position.count_remaining_steps(self._position, now, args.num_train_epochs)
+        epochs = position.count_epochs(self._position, now, max_steps - step)
+        if is_stream and step < max_steps:  # Only the stream itself may end its epoch.
+            now = replace(now, batches_per_epoch=(self._position.steps_in_epoch + max_steps + 1) * now.accumulation)
+            epochs = values[0]
+        self._batches_per_epoch = now.batches_per_epoch
+        self._tell(f"the global batch is now {global_batch}, and the training ends at step {max_steps}")
+        return epochs, now.steps_per_epoch, examples, samples, global_batch, now.batches_per_epoch, max_steps
+
+    def _recall_batching(self, now: Batching, examples: int | None) -> Batching:
+        """Return the batching of the checkpoint. Those of plain Trainer and of earlier releases have no note."""
+        loaded_before = (self._note or self._state)["train_batch_size"] * self._saved_size
+        size = now.batch_size * loaded_before // (self._trainer._train_batch_size * self._group.size)
+        if examples is None:
+            batches = self._state["max_steps"] * now.accumulation
+        else:
+            batches = examples // size if self._trainer.args.dataloader_drop_last else math.ceil(examples / size)
+        return replace(now, batch_size=size, batches_per_epoch=self._note.get("batches_per_epoch") or batches)
+
+    def find_position(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Replace ``_init_training_state``, which returns the epochs and the batches to skip."""
+        unconverted, settings = plain(*args, **kwargs), self._trainer.args
+        if self._position is None:
+            return unconverted
+        batches = self._position.steps_in_epoch * settings.gradient_accumulation_steps
+        self._trainer.state.epoch = self._position.epoch + batches / self._batches_per_epoch
+        return self._position.epoch, 0 if settings.ignore_data_skip else batches
+
+    def write_note(self, checkpoint: Path) -> None:
+        note = {
+            "world_size": self._group.size,
+            "first_world_size": self._first_size,
+            "global_batch": self._global_batch,
+            "requested": self._requested,
+            "train_batch_size": self._trainer._train_batch_size,  # Trainer's state keeps that of the first launch.
+            "batches_per_epoch": self._batches_per_epoch,
+            "is_converted": self._is_converted,
+        }
+        (checkpoint / NOTE).write_text(json.dumps(note))

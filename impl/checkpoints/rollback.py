@@ -1,0 +1,56 @@
+"""Takes a training back to a checkpoint that the user names."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rallypoint.impl.checkpoints import files, publishing
+from rallypoint.impl.checkpoints.folder import Owner, is_alias, read_checkpoints, start_name
+from rallypoint.impl.checkpoints.trainer_files import find_defect, read_best_step
+from rallypoint.model.checkpoints import choice
+from rallypoint.model.checkpoints.choice import Phase, Rollback, Status
+
+
+def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
+    """Abandon all that follows ``checkpoint``. If it is not part of the history, copy it and its best one in first."""
+    if not folder.is_dir():
+        raise ValueError(f"{folder} is not a folder: name the one into which the training saves")
+    if is_alias(checkpoint) and folder.resolve() in checkpoint.resolve().parents:
+        checkpoint = folder / checkpoint.name
+    _require_complete(folder, checkpoint)
+    owner = Owner.take_over(folder)
+    _require_complete(folder, checkpoint)  # A stale worker could delete it until now.
+    for path in files.list_checkpoints(folder):  # Those of a plain Trainer are part of the history, too.
+        if not find_defect(path, needs_optimizer=False):
+            files.sync_data(path)
+            files.create(path / files.SOLE_MARK)
+    history = {(folder / each.path).resolve() for each in choice.list_history(read_checkpoints(folder))}
+    first_step = step + 1
+    if checkpoint.resolve() not in history:
+        sources, best_step = {step: checkpoint}, read_best_step(checkpoint)
+        best = checkpoint.with_name(f"checkpoint-{best_step}")
+        if best_step is not None and _is_complete(folder, best) and best.resolve() not in history:
+            sources[best_step] = best
+        first_step = min(sources)
+        for _, source in sorted(sources.items()):
+            files.copy_missing_data(source, copy := folder / start_name(owner.number) / source.name)
+            files.sync(copy.parent)
+            files.create(copy / files.SOLE_MARK)
+    else:
+        files.sync_data(checkpoint)
+    owner.record(Rollback(owner.number, first_step, Phase.DECIDED))
+    owner.finish_rollbacks()
+    publishing.remove_broken_aliases(owner)
+
+
+def _is_complete(folder: Path, checkpoint: Path) -> bool:
+    for each in read_checkpoints(folder):
+        if (folder / each.path).resolve() == checkpoint.resolve():
+            return each.status in (Status.COMPLETE, Status.ABANDONED)
+    return files.is_marked(checkpoint) or not find_defect(checkpoint, needs_optimizer=False)
+
+
+def _require_complete(folder: Path, checkpoint: Path) -> None:
+    if not _is_complete(folder, checkpoint):
+        complete = ", ".join(str(folder / each.path) for each in choice.list_history(read_checkpoints(folder)))
+        raise ValueError(f"{checkpoint} is not a complete checkpoint. Name a copy of one, or one of: {complete or '-'}")

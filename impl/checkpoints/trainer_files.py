@@ -1,0 +1,116 @@
+"""Reads the files that Trainer writes, and adopts the checkpoints that it has written on its own."""
+
+from __future__ import annotations
+
+import json
+import re
+import zipfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rallypoint.impl.checkpoints import files
+from rallypoint.impl.checkpoints.folder import SUPERSEDED, Owner, logger, read_checkpoints
+from rallypoint.model.checkpoints import choice
+from rallypoint.model.checkpoints.choice import PUBLISHED
+
+STATE = "trainer_state.json"
+INCOMPLETE = "checkpoint-is-incomplete.txt"  # Trainer has this file during a save of enable_jit_checkpoint.
+_WEIGHTS = re.compile(r".*\.safetensors|(pytorch|adapter)_model.*|global_step[0-9]+")
+_OPTIMIZER = re.compile(r".*optimizer.*|global_step[0-9]+")
+_ARCHIVE = re.compile(r"(optimizer|scheduler|scaler|rng_state|pytorch_model|adapter_model).*\.(pt|pth|bin)")
+
+
+def read_json(file: Path) -> dict[str, Any]:
+    """Return the content of this file, which is empty if the file is missing."""
+    try:
+        return dict(json.loads(file.read_bytes()))
+    except FileNotFoundError:
+        return {}
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"{file} is damaged ({error}). Resume from another checkpoint") from None
+
+
+def read_best_step(checkpoint: Path) -> int | None:
+    """Return the step that ``load_best_model_at_end`` needs. Unlike its path, the step survives a move."""
+    state = read_json(checkpoint / STATE)
+    best = state.get("best_model_checkpoint")
+    return files.parse_step(best) if best else state.get("best_global_step")
+
+
+def correct_best_path(owner: Owner) -> None:
+    """Let the newest checkpoint name the best one where it is now. Earlier releases keep only what has that path."""
+    history = choice.list_history(read_checkpoints(owner.folder))
+    if not history or (newest := owner.fenced(history[0].path)).is_symlink():
+        return
+    with suppress(OSError, ValueError):  # This release finds it by its step.
+        state, step = read_json(newest / STATE), read_best_step(newest)
+        best = next((str(owner.folder / each.path) for each in history if each.step == step), None)
+        if best and best != state.get("best_model_checkpoint"):
+            draft = owner.home / STATE
+            draft.write_text(json.dumps(state | {"best_model_checkpoint": best}, indent=2))
+            files.sync(draft, draft.parent)
+            draft.replace(newest / STATE)
+            files.sync(newest)
+
+
+def find_defect(checkpoint: Path, *, needs_optimizer: bool) -> str | None:
+    """Say why a checkpoint without marks is not whole. Trainer writes its state last, but syncs nothing."""
+    names = files.list_names(checkpoint)
+    if INCOMPLETE in names or STATE not in names or any(map(files.MARK.fullmatch, names)):
+        return "its save has not ended"
+    if not any(map(_WEIGHTS.fullmatch, names)):
+        return "it has no weights"
+    if needs_optimizer and not any(map(_OPTIMIZER.fullmatch, names)):
+        return "it has no state of the optimizer"
+    return next((f"{name} is cut short" for name in names if not _is_whole(checkpoint / name)), None)
+
+
+def _is_whole(file: Path) -> bool:
+    try:
+        if file.name == STATE:
+            return "global_step" in read_json(file)
+        if file.name.endswith(".index.json"):
+            return all(file.with_name(shard).exists() for shard in set(read_json(file).get("weight_map", {}).values()))
+        if file.suffix == ".safetensors":
+            size = file.stat().st_size
+            with file.open("rb") as stream:
+                header_size = int.from_bytes(stream.read(8), "little")
+                header = json.loads(stream.read(header_size if header_size < size else 0))
+            ends = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
+            return bool(size >= 8 + header_size + max(ends, default=0))
+    except ValueError:
+        return False
+    return not _ARCHIVE.fullmatch(file.name) or zipfile.is_zipfile(file)
+
+
+def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> None:
+    """Mark the whole checkpoints of a plain Trainer. Raise an error if it has left only broken ones."""
+    folder = owner.folder
+    newest = choice.choose_checkpoint(read_checkpoints(folder))
+    problems = []
+    for path in sorted(files.list_checkpoints(folder), key=lambda path: files.parse_step(path) or 0):
+        names = files.list_names(path)
+        is_trainers = any(name == STATE or _WEIGHTS.fullmatch(name) or _ARCHIVE.fullmatch(name) for name in names)
+        if files.is_marked(path) or not is_trainers:
+            continue
+        is_ahead = newest is None or (files.parse_step(path) or 0) >= newest.step
+        defect = find_defect(path, needs_optimizer=needs_optimizer)
+        if newest and newest.start != PUBLISHED and is_ahead and _is_older(path, folder / newest.path):
+            owner.set_aside(Path(path.name), SUPERSEDED)  # An earlier release has ignored it, and trained anew.
+        elif not defect:
+            files.sync_data(path)
+            files.create(path / files.SOLE_MARK)
+        elif is_ahead:
+            problems.append(f"cannot resume from {path}, because {defect}")
+    if problems and choice.choose_checkpoint(read_checkpoints(folder)) is None:
+        raise RuntimeError(
+            f"{problems[-1]}. Remove it to train from step 0, or create the file {files.SOLE_MARK} in it if it is whole"
+        )
+    for problem in problems:
+        logger.warning("%s", problem)
+
+
+def _is_older(checkpoint: Path, other: Path) -> bool:
+    first, second = checkpoint / STATE, other / STATE
+    return first.exists() and second.exists() and first.stat().st_mtime < second.stat().st_mtime
