@@ -59,11 +59,13 @@ def read_checkpoints(folder: Path) -> list[Checkpoint]:
 
 def _scan(folder: Path) -> list[Checkpoint]:
     """List the checkpoints. Published ones come after the others, so that none is missed while it is moved."""
-    found = []
+    found: list[Checkpoint] = []
 
     def add(path: Path, start: int, status: Status) -> None:
         relative, step = str(path.relative_to(folder)), int(path.name.removeprefix("checkpoint-"))
-        found.append(Checkpoint(relative, step, start, status, relative.count("-again")))
+        found.append(
+            Checkpoint(relative, step, start, status, relative.count("-again"), _is_users_copy(Path(relative)))
+        )
 
     for parent in _list_starts(folder):
         number = re.match("start-([0-9]+)", parent.name)
@@ -71,7 +73,9 @@ def _scan(folder: Path) -> list[Checkpoint]:
             if status := _read_status(folder, path):
                 add(path, max(int(number[1]), 1) if number else 1, status)
     for path in filter(files.is_marked, files.list_checkpoints(folder)):  # Other programs may own the unmarked ones.
-        add(path, PUBLISHED, Status.COMPLETE)
+        is_second_name = path.is_symlink() and any(path.resolve() == (folder / each.path).resolve() for each in found)
+        if not is_second_name:  # It would otherwise be kept in place of its target.
+            add(path, PUBLISHED, Status.COMPLETE)
     for name in files.list_names(folder / ABANDONED):
         for path in files.list_checkpoints(folder / ABANDONED / name):
             add(path, PUBLISHED, Status.ABANDONED)

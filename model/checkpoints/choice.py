@@ -28,6 +28,7 @@ class Checkpoint:
     start: int
     status: Status
     repetition: int = 0  # How often its start had saved this step before.
+    is_users_copy: bool = False  # The user may remove it at any time, so it cannot replace its original.
 
 
 class Phase(Enum):
@@ -69,10 +70,12 @@ def list_history(checkpoints: Sequence[Checkpoint], own_start: int | None = None
     """Return one complete checkpoint for each step, newest first.
 
     Of several with one step, a start prefers its own, then the published one, and then that of the latest start.
+    A user's copy comes last.
     """
 
-    def precedence(each: Checkpoint) -> tuple[int, bool, bool, int, int]:
-        return each.step, each.start == own_start, each.start == PUBLISHED, each.start, each.repetition
+    def precedence(each: Checkpoint) -> tuple[int, ...]:
+        is_own, is_published = each.start == own_start, each.start == PUBLISHED
+        return each.step, not each.is_users_copy, is_own, is_published, each.start, each.repetition
 
     by_step = {each.step: each for each in sorted(checkpoints, key=precedence) if each.status is Status.COMPLETE}
     return list(reversed(by_step.values()))

@@ -462,3 +462,14 @@ def test_the_agent_takes_a_sync_for_a_part_of_the_save(tmp_path):
     with mock.patch("os.fsync", fsync), worker.saving(10) as checkpoint:
         (checkpoint / "part-0").touch()
     assert {any(frame.name in SAVING_FUNCTIONS for frame in stack) for stack in stacks} == {True}
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["ln -s start-000001/checkpoint-10 .", "ln -s start-000001 start-latest", "cp -r start-000001 start-000001.backup"],
+)
+def test_a_second_name_does_not_replace_a_checkpoint(command, tmp_path):
+    save(start(tmp_path, "first"), 10)
+    subprocess.run(command.split(), cwd=tmp_path, check=True)
+    save(start(tmp_path, "second"), 20)
+    assert parts(tmp_path / "start-000001/checkpoint-10") == ["first 10"] * 2
