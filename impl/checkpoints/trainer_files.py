@@ -86,6 +86,7 @@ def _is_whole(file: Path) -> bool:
 
 def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> None:
     """Mark the whole checkpoints of a plain Trainer. Raise an error if it has left only broken ones."""
+    _set_aside_ignored(owner, needs_optimizer=needs_optimizer)
     folder = owner.folder
     newest = choice.choose_checkpoint(read_checkpoints(folder))
     problems = []
@@ -96,9 +97,7 @@ def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> None:
             continue
         is_ahead = newest is None or (files.parse_step(path) or 0) >= newest.step
         defect = find_defect(path, needs_optimizer=needs_optimizer)
-        if newest and newest.start != PUBLISHED and is_ahead and _is_older(path, folder / newest.path):
-            owner.set_aside(Path(path.name), SUPERSEDED)  # An earlier release has ignored it, and trained anew.
-        elif not defect:
+        if not defect:
             files.sync_data(path)
             files.create(path / files.SOLE_MARK)
         elif is_ahead:
@@ -109,6 +108,18 @@ def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> None:
         )
     for problem in problems:
         logger.warning("%s", problem)
+
+
+def _set_aside_ignored(owner: Owner, *, needs_optimizer: bool) -> None:
+    """Keep plain Trainer's checkpoints from replacing those of an earlier release, which has trained anew."""
+    history = choice.list_history(read_checkpoints(owner.folder))
+    if not history or (newest := history[0]).start == PUBLISHED:
+        return
+    paths = {files.parse_step(it) or 0: it for it in files.list_checkpoints(owner.folder) if not files.is_marked(it)}
+    older = {step for step, path in paths.items() if _is_older(path, owner.folder / newest.path)}
+    whole = {step for step, path in paths.items() if not find_defect(path, needs_optimizer=needs_optimizer)}
+    for step in sorted(choice.choose_superseded_steps(history, whole=whole, older=older)):
+        owner.set_aside(Path(paths[step].name), SUPERSEDED)
 
 
 def _is_older(checkpoint: Path, other: Path) -> bool:

@@ -86,6 +86,17 @@ def choose_checkpoint(checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
     return next(iter(list_history(checkpoints)), None)
 
 
+def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], older: set[int]) -> set[int]:
+    """Return the steps at which a plain Trainer's checkpoints must give way to ``history``.
+
+    Its checkpoints of the steps ``whole`` can be loaded. Those of ``older`` were written before the history's newest.
+    """
+    ahead = {step for step in whole | older if step >= history[0].step}
+    if ahead - older:  # The plain Trainer has overtaken the history, so the training goes on with its checkpoints.
+        return ahead & older
+    return ahead | (whole & {each.step for each in history})
+
+
 def choose_leftovers(checkpoints: Sequence[Checkpoint], own_start: int) -> list[Checkpoint]:
     """Return the saves for which nobody waits: those that have failed, and the unfinished ones of earlier starts."""
     return [

@@ -246,6 +246,14 @@ def case_a_checkpoint_that_the_earlier_release_has_ignored_is_neither_resumed_no
     assert list(map(step_of, Path("out").glob("_superseded/*/*"))) == [8]
 
 
+def case_the_best_checkpoint_is_that_of_the_resumed_training():
+    expected = train("alone", **BEST)["weights"]
+    for folder, other, resumed in [("released", plain, RELEASED), ("plain", RELEASED, plain)]:
+        train(folder, other, killed_after=5, learning_rate=0.5)
+        train(folder, resumed, killed_after=7, **BEST)
+        assert train(folder, **BEST)["weights"] == expected
+
+
 def case_a_file_system_without_links_works():
     with mock.patch("os.symlink", side_effect=PermissionError):
         train(killed_after=7, save_total_limit=1, **BEST)
