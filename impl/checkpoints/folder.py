@@ -220,6 +220,9 @@ class Owner:
     def record(self, rollback: Rollback) -> None:
         files.create(self.fenced(_rollback_record(rollback)))
 
+    def has_open_rollback(self) -> bool:
+        return any(rollback.phase is not Phase.DONE for rollback in _read_rollbacks(self.folder))
+
     def finish_rollbacks(self) -> bool:
         """Move abandoned checkpoints to where no other program finds them. Tell whether any rollback was open."""
         unfinished = [rollback for rollback in _read_rollbacks(self.folder) if rollback.phase is not Phase.DONE]

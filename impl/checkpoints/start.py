@@ -102,7 +102,7 @@ class Start:
             for checkpoint in leftovers:
                 self.owner.delete(checkpoint)
             self._warn_if_none_completes(checkpoints)
-            if keep is not None:
+            if keep is not None and not self.owner.has_open_rollback():  # Until then, the history is the old one.
                 self._delete_surplus([each for each in checkpoints if each not in leftovers], step, keep, find_best)
         except (OSError, ValueError) as error:  # This need not end the training.
             logger.warning("deleting no checkpoints in %s: %s", self.folder, error)

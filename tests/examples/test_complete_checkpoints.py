@@ -473,3 +473,11 @@ def test_a_second_name_does_not_replace_a_checkpoint(command, tmp_path):
     subprocess.run(command.split(), cwd=tmp_path, check=True)
     save(start(tmp_path, "second"), 20)
     assert parts(tmp_path / "start-000001/checkpoint-10") == ["first 10"] * 2
+
+
+def test_a_script_that_goes_back_loses_no_checkpoint_before_its_first_save(tmp_path):
+    (worker,) = start(tmp_path, "first", size=1)
+    for step in (10, 20, 30):
+        worker.save(step, keep=None)
+    start(tmp_path, "cut short")[0].save(20, keep=1)
+    assert parts(tmp_path / "start-000001/checkpoint-10") == ["first 10"]
