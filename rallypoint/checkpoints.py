@@ -99,7 +99,7 @@ def roll_back(folder: str | os.PathLike[str], checkpoint: str | os.PathLike[str]
     Call this once, while the job is stopped. The later checkpoints move to ``_abandoned`` in ``folder``.
 
     Raises:
-        ValueError: ``folder`` does not exist, or ``checkpoint`` is not a complete checkpoint.
+        ValueError: ``folder`` is missing or not a training's, or ``checkpoint`` is not a complete checkpoint.
     """
     rollback.roll_back(_as_path(folder), _as_path(checkpoint), step_of(checkpoint))
 

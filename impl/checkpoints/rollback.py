@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rallypoint.impl.checkpoints import files, publishing
-from rallypoint.impl.checkpoints.folder import Owner, is_alias, read_checkpoints, start_name
+from rallypoint.impl.checkpoints.folder import START, Owner, is_alias, read_checkpoints, start_name
 from rallypoint.impl.checkpoints.trainer_files import find_defect, read_best_step
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import Phase, Rollback, Status
@@ -15,6 +15,8 @@ def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
     """Abandon all that follows ``checkpoint``. If it is not part of the history, copy it and its best one in first."""
     if not folder.is_dir():
         raise ValueError(f"{folder} is not a folder: name the one into which the training saves")
+    if checkpoint.resolve().is_relative_to(folder.resolve()) and not _has_training(folder):
+        raise ValueError(f"{folder} is not the folder of a training: name the one into which the training saves")
     if is_alias(checkpoint) and folder.resolve() in checkpoint.resolve().parents:
         checkpoint = folder / checkpoint.name
     _require_complete(folder, checkpoint)
@@ -43,10 +45,15 @@ def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
     publishing.remove_broken_aliases(owner)
 
 
+def _has_training(folder: Path) -> bool:
+    has_saves = any(map(START.fullmatch, files.list_names(folder))) or files.list_checkpoints(folder)
+    return bool(has_saves or read_checkpoints(folder)) and not START.fullmatch(folder.resolve().name)
+
+
 def _is_complete(folder: Path, checkpoint: Path) -> bool:
     for each in read_checkpoints(folder):
         if (folder / each.path).resolve() == checkpoint.resolve():
-            return each.status in (Status.COMPLETE, Status.ABANDONED)
+            return each.status in (Status.COMPLETE, Status.ABANDONED) and files.is_marked(checkpoint)
     return files.is_marked(checkpoint) or not find_defect(checkpoint, needs_optimizer=False)
 
 

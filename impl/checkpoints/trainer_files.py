@@ -79,7 +79,7 @@ def _is_whole(file: Path) -> bool:
                 header = json.loads(stream.read(header_size if header_size < size else 0))
             ends = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
             return bool(size >= 8 + header_size + max(ends, default=0))
-    except ValueError:
+    except (ValueError, FileNotFoundError):  # The file may be a link without a target.
         return False
     return not _ARCHIVE.fullmatch(file.name) or zipfile.is_zipfile(file)
 

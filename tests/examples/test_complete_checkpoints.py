@@ -481,3 +481,23 @@ def test_a_script_that_goes_back_loses_no_checkpoint_before_its_first_save(tmp_p
         worker.save(step, keep=None)
     start(tmp_path, "cut short")[0].save(20, keep=1)
     assert parts(tmp_path / "start-000001/checkpoint-10") == ["first 10"]
+
+
+@pytest.mark.parametrize("wrong", [".", "out/start-000001", "out/start-000001/checkpoint-10"])
+def test_a_rollback_in_the_wrong_folder_changes_nothing(wrong, tmp_path):
+    save(start(tmp_path / "out", "first"), 10, 20)
+    before = set(tmp_path.rglob("*"))
+    with pytest.raises(ValueError, match="into which the training saves"):
+        roll_back(tmp_path / wrong, tmp_path / "out/start-000001/checkpoint-10")
+    assert set(tmp_path.rglob("*")) == before
+
+
+def test_a_rollback_to_broken_links_is_refused(tmp_path):
+    save(start(tmp_path / "out", "first"), 10, 20)
+    copy, abandoned = tmp_path / "checkpoint-5", tmp_path / "out/_abandoned/000001/checkpoint-5"
+    for link in (copy / "model.safetensors", copy / "trainer_state.json", abandoned):
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to("gone")
+    for checkpoint in (copy, abandoned):
+        with pytest.raises(ValueError, match="not a complete checkpoint"):
+            roll_back(tmp_path / "out", checkpoint)
