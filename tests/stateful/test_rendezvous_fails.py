@@ -30,7 +30,7 @@ from rallypoint.testing import (
 from rallypoint.testing.handlers.machine import MACHINES, ROUND
 from rallypoint.testing.handlers.machine_runner import find_rules_without_effect
 from rallypoint.testing.handlers.pytorch_defects import defect_of
-from rallypoint.testing.schedule import Recover
+from rallypoint.testing.schedule import Call, Idle, Method, Recover
 
 pytestmark = pytest.mark.ci
 
@@ -183,13 +183,13 @@ def test_a_fault_that_strikes_a_lone_node_has_no_effect():
     assert "reply_is_lost" not in without_effect
 
 
-@pytest.mark.parametrize("timing", range(3))
-def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_that_has_not(timing):
+def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_that_has_not():
     state = EtcdV2Machine()
-    state.run_begins((2, 3), 2, 1, "simulated", timing=timing)
-    state.nothing_happens(7, 0)
-    state.newcomers_wait_in_vain(1, "leave")
-    state.nothing_happens(7, 0)
+    state.run_begins((2, 2), 0, 1, "simulated", timing=4)
+    state.run.perform(Wait(0.5))
+    state.nothing_happens(0, 0)
+    state.run.perform(Call(state.node_joins(0), Method.JOIN))
+    state.run.perform(Idle(25))
     state.teardown()
 
 
