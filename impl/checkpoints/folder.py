@@ -7,6 +7,7 @@
         token-N-RANDOM              This shows the ranks of start N that they share the folder.
         owner-N/                    Start N may move and delete checkpoints for as long as this exists.
         start-N/                    With Trainer, the start-N above is a link to this.
+            published-STEP          The checkpoint-STEP beside this has only links to the files of the moved one.
         discarded-start-N-STEP      This save was deleted unfinished, so no later mark makes it complete.
         rollback-N-from-STEP.PHASE  This is a ``Rollback`` of the model.
     _abandoned/, _superseded/       Rollbacks move checkpoints here. Those of inferred ones are never deleted.
@@ -18,7 +19,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 import re
 import secrets
 import shutil
@@ -46,11 +46,14 @@ def discard_record(checkpoint: Path) -> Path:
     return Path(RECORDS, f"discarded-{checkpoint.parent.name}-{files.parse_step(checkpoint)}")
 
 
+def alias_record(checkpoint: Path) -> Path:
+    return checkpoint.with_name(f"published-{files.parse_step(checkpoint)}")
+
+
 def is_alias(checkpoint: Path) -> bool:
     """Tell whether this has only the links that publishing leaves behind."""
-    with suppress(FileNotFoundError, NotADirectoryError), os.scandir(checkpoint) as entries:
-        return {entry.is_symlink() for entry in entries} == {True}
-    return False
+    has_record = alias_record(checkpoint).exists() and checkpoint.resolve().parent.parent.name == RECORDS
+    return has_record and not files.read_outcomes(checkpoint)
 
 
 def read_checkpoints(folder: Path) -> list[Checkpoint]:

@@ -1,18 +1,28 @@
 """Moves complete checkpoints to ``output_dir/checkpoint-STEP``, and keeps all else out of Trainer's uploads.
 
 An upload follows no link to a folder, so ``start-N`` becomes a link into ``_starts``. A published checkpoint leaves
-an alias there, with a link to each of its files, so that ``start-N/checkpoint-STEP`` can still be loaded.
+an alias there, with a hard link to each file, so that ``start-N/checkpoint-STEP`` can still be loaded and copied.
 The alias has no marks, so no release counts it as a second checkpoint. Saving and resuming need none of these links.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
 from rallypoint.impl.checkpoints import files
-from rallypoint.impl.checkpoints.folder import ABANDONED, RECORDS, START, Owner, logger, read_checkpoints
+from rallypoint.impl.checkpoints.folder import (
+    ABANDONED,
+    RECORDS,
+    START,
+    Owner,
+    alias_record,
+    is_alias,
+    logger,
+    read_checkpoints,
+)
 from rallypoint.impl.checkpoints.trainer_files import INCOMPLETE
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import Checkpoint, Status
@@ -32,6 +42,7 @@ def publish_earlier_starts(owner: Owner) -> None:
     """Publish what a kill or an earlier release has left unpublished, and hide the folders of all starts."""
     if not owner.is_latest():
         return
+    remove_broken_aliases(owner)
     checkpoints = read_checkpoints(owner.folder)
     history, leftovers = choice.list_history(checkpoints), choice.choose_leftovers(checkpoints, owner.number)
     published = [each for each in history if START.fullmatch(Path(each.path).parent.name) and _publish(owner, each)]
@@ -86,17 +97,27 @@ def _leave_alias(owner: Owner, checkpoint: Checkpoint) -> None:
     start, name = Path(checkpoint.path).parts[-2:]
     if (owner.folder / start).is_symlink():
         with suppress(OSError):
-            (alias := owner.fenced(Path(RECORDS, start, name))).mkdir()
-            for entry in files.list_data(owner.folder / name):
-                (alias / entry).symlink_to(Path("../../..", name, entry))
+            alias = owner.fenced(Path(RECORDS, start, name))
+            files.create(alias_record(alias))
+            shutil.copytree(
+                owner.folder / name, alias, ignore=shutil.ignore_patterns("saved-by-*"), copy_function=_link
+            )
+
+
+def _link(source: str, alias: str) -> None:
+    try:
+        os.link(source, alias)
+    except OSError:  # The file system may have only symbolic links.
+        os.symlink(os.path.relpath(source, os.path.dirname(alias)), alias)
 
 
 def remove_broken_aliases(owner: Owner) -> None:
-    """Remove the links to files that are gone, and each alias that is then empty."""
+    """Free the space of the published checkpoints and files that are gone."""
     with suppress(OSError):
         for start in filter(START.fullmatch, files.list_names(owner.folder / RECORDS)):
-            for alias in files.list_checkpoints(owner.fenced(Path(RECORDS, start))):
-                for name in set(files.list_data(alias)) - set(files.list_names(owner.folder / alias.name)):
-                    if (alias / name).is_symlink() and (alias / name).readlink() == Path("../../..", alias.name, name):
-                        (alias / name).unlink()
-                        files.remove_if_empty(alias)
+            for alias in filter(is_alias, files.list_checkpoints(owner.fenced(Path(RECORDS, start)))):
+                if not (remaining := files.list_data(owner.folder / alias.name)):
+                    files.erase(alias)
+                    alias_record(alias).unlink()
+                for name in set(files.list_data(alias)).difference(remaining):
+                    (shutil.rmtree if (alias / name).is_dir() else os.unlink)(alias / name)

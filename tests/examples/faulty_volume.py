@@ -8,7 +8,7 @@ import sys
 import threading
 from pathlib import Path
 
-CHANGES = {os.mkdir, os.rename, os.replace, os.unlink, os.rmdir, os.symlink, os.open, os.write, open}
+CHANGES = {os.mkdir, os.rename, os.replace, os.unlink, os.rmdir, os.symlink, os.link, os.open, os.write, open}
 TIMEOUT_S = 60
 
 
@@ -100,7 +100,8 @@ class Volume:
         self.sync_all()
 
     def list_parts(self):
-        return [path for path in self._walk() if path.name.startswith("part-") and not path.is_symlink()]
+        parts = [path for path in self._walk() if path.name.startswith("part-") and not path.is_symlink()]
+        return list({path.stat().st_ino: path for path in parts}.values())
 
     def write(self, file, text):
         """Write as frameworks do, which create the folder again if it is missing."""

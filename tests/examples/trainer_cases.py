@@ -232,11 +232,21 @@ def case_a_moved_folder_of_the_earlier_release_keeps_its_best_model_and_its_path
     assert train(prepare=RELEASED, max_steps=10)["first_step"] == 8
 
 
+def case_an_archive_of_the_earlier_releases_path_has_the_data():
+    train(killed_after=7)
+    weights = Path("out/checkpoint-4/model.safetensors").read_bytes()
+    shutil.copytree("out/start-000001/checkpoint-4", "archive", symlinks=True)  # as cp -r does
+    shutil.rmtree("out/checkpoint-4")
+    train()
+    assert Path("archive/model.safetensors").read_bytes() == weights
+    assert not list(Path("out").rglob("checkpoint-4"))
+
+
 def case_a_copy_that_follows_the_links_resumes_and_shrinks_again():
     train("old", killed_after=7, save_total_limit=1, **BEST)
     shutil.copytree("old", "out")
     assert train(save_total_limit=1, **BEST)["saves"][-1][-1] == "out/checkpoint-4"
-    assert sum(not file.is_symlink() for file in Path("out").rglob("optimizer.pt")) == 2
+    assert len({file.stat().st_ino for file in Path("out").rglob("optimizer.pt")}) == 2
 
 
 def case_a_checkpoint_that_the_earlier_release_has_ignored_is_neither_resumed_nor_deleted():
