@@ -115,6 +115,8 @@ class Trace:
 
     def line(self, event: str, **fields: Any) -> int:
         """Append one line and return its number."""
+        if self._pid != os.getpid():  # Another thread may have held the lock when this process was forked.
+            self._lock = threading.Lock()
         with self._lock:
             try:
                 if self._pid != os.getpid():

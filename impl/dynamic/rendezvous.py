@@ -373,6 +373,8 @@ class DynamicRendezvous(Rendezvous[Worker]):
             return self._driver.client.recent_view().document.closed
 
     def should_abort_wait(self) -> bool:
+        if self._pid != os.getpid():  # A fork must not act for its parent, whose client may be locked forever here.
+            return False
         with self._translated_errors():
             return machine.should_abort_wait(self.rules, self._driver.worker, self._driver.evict_expired_nodes())
 

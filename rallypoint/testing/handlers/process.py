@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import signal
@@ -10,7 +11,7 @@ import threading
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -18,8 +19,10 @@ from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
+import etcd
 import torch
 import torch.distributed as dist
+import urllib3
 from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousParameters
@@ -71,11 +74,19 @@ def serve_calls(config: HandlerConfig, pipe: Connection) -> None:
     if config.subclass:
         sys.path[:] = config.subclass.search_path
         config.subclass.install(import_module)
+    if config.kind is NodeKind.PYTORCH_HANDLER:
+        os.register_at_fork(after_in_child=_replace_connections)
     process = HandlerProcess(config, report, import_module)
     with inject_fault(config.bug or None):
         observe_handlers(trace.Trace, import_module, lambda: process)
         threading.Thread(target=receive_messages, name="receiver", daemon=True).start()
         process.serve()
+
+
+def _replace_connections() -> None:
+    """NPU workers are forks of their node. With python-etcd's connections, they would read each other's replies."""
+    for client in [each for each in gc.get_objects() if type(each) is etcd.Client]:
+        client.http = urllib3.PoolManager()
 
 
 def observe_handlers(trace_type: type, module: Importer, current: Callable[[], HandlerProcess]) -> None:
@@ -227,7 +238,8 @@ class HandlerProcess:
             return list(map(list, prove(self._config.device, info.store, rank, world_size, self._round, seconds)))
 
         with ThreadPoolExecutor(workers) as pool:
-            rows, *others = pool.map(run_worker, range(workers))
+            results = [pool.submit(run_worker, local_rank) for local_rank in range(workers)]
+            rows, *others = (result.result() for result in as_completed(results))  # The first error is the cause.
         assert all(other == rows for other in others), f"its workers have gathered {[rows, *others]}"
         timeout = timedelta(seconds=seconds)
         group: Any = dist.ProcessGroupGloo(PrefixStore("sum", info.store), info.rank, info.world_size, timeout)
