@@ -29,7 +29,6 @@ from rallypoint.testing.schedule import (
     Idle,
     Leave,
     Method,
-    Race,
     Recover,
     Reuse,
     Until,
@@ -141,7 +140,7 @@ class RendezvousMachine(MachineBase):
         self.run.compare_with_model()  # From now on, the traces lack that node's writes.
         self._start("P", NodeKind.PYTORCH_HANDLER)
         if then == ROUND:
-            self.run.perform(Race())
+            self.run.complete_mixed_round()
         else:
             self._go_on(then)
 

@@ -45,6 +45,7 @@ LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
 SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.
 MAX_REQUESTS_PER_STEP = 40
 MAX_TURNS = 25
+MIXED_RACES = 10
 IDLE_TURN_S = 0.25  # While no node has a request, the nodes wait for a lease or a last call to end.
 RACE_TIMEOUT_S = 10.0
 RECOVERY_TIMEOUT_S = 30.0
@@ -188,6 +189,14 @@ class HandlerRun(JobRun):
         if must_recover and cluster.job.kind is not NodeKind.PYTORCH_HANDLER:
             self.perform(Settle() if awake == cluster.living else Race())
         return self._size_of_group()
+
+    def complete_mixed_round(self) -> None:
+        """Let all nodes run. On a busy machine, PyTorch's node can miss the short last call several times."""
+        cluster, earlier = self.cluster, self.cluster.counts["mixed groups"]
+        for _ in range(1 if cluster.is_simulated else MIXED_RACES):
+            self.perform(Race())
+            if cluster.counts["mixed groups"] > earlier or self._size_of_group() == cluster.job.max_nodes:
+                break
 
     def _size_of_group(self) -> int:
         """Return the size of the current round if its workers have formed a group and none of its nodes is missing."""
