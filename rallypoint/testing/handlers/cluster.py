@@ -307,6 +307,7 @@ class HandlerCluster(Cluster):
         """Check the store, and let the nodes whose waits have ended come to their next requests."""
         self._receive(0)
         self.check_store()
+        self.counts["replies dropped"] = sum(node.dropped_replies for node in self.nodes.values())
         for node in self.living:
             if node.held or node.is_paused:
                 held_s = self.now - node.held_since

@@ -217,7 +217,7 @@ class RendezvousMachine(MachineBase):
         self._go_on(then)
 
     @rule(node=nodes, write=st.integers(1, 8), then=THEN)
-    @has_effect("replies lost")
+    @has_effect("replies dropped")
     def reply_is_lost(self, node: str, write: int, then: Then) -> None:
         """The reply to one of the node's next writes is lost. A member joins again, so that it writes."""
         self.run.perform(Fault(FaultKind.LOSE_REPLY, node, at_request=write))

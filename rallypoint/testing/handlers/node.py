@@ -54,6 +54,8 @@ class Keeper:
         held.release()
 
     def report_reply(self, exchange: Exchange, status: int, reply: bytes) -> None:
+        if exchange.fault is Fault.DROP_REPLY:
+            self._node.dropped_replies += 1
         if is_write(exchange) and status < 300 and not is_renewal(exchange):
             lost_at = self._node.trace_lengths() if exchange.fault is Fault.DROP_REPLY else None
             self._report(self._node, AppliedWrite(exchange, reply, lost_at))
@@ -105,6 +107,7 @@ class HandlerNode:
     is_cut_off: bool = False
     was_away: bool = False  # paused, cut off or held for long, since it last began to join
     cuts: int = 0
+    dropped_replies: int = 0  # to writes, whether the store has performed or refused them
 
     call: str = ""  # the method that is running
     calls: int = 0
