@@ -118,13 +118,18 @@ class Start:
             step=step,
             keep=keep,
             best_steps=find_best(self.folder / history[0].path),
-            loading_step=None if self._has_completed(history) else self.resumed_step,
+            loading=() if self._has_completed(history) else self._find_resumed(checkpoints),
         )
         if surplus:  # Another rank may not have stored its mark yet, and earlier releases have stored nothing.
             for checkpoint in {history[0], next(each for each in history if each.step <= step)}:
                 files.sync_data(self.folder / checkpoint.path)
         for checkpoint in surplus:
             self.owner.delete(checkpoint)
+
+    def _find_resumed(self, checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+        """Return the checkpoint that this start has resumed, or all of its step if it is not where it was."""
+        of_step = [each for each in checkpoints if each.step == self.resumed_step]
+        return [each for each in of_step if self.folder / each.path == self.resumed] or of_step
 
     def _has_completed(self, checkpoints: Sequence[Checkpoint]) -> bool:
         own = (each for each in checkpoints if each.start in (self.number, PUBLISHED) and each.step in self.saves)

@@ -121,12 +121,12 @@ def choose_surplus(
     step: int,
     keep: int,
     best_steps: Collection[int],
-    loading_step: int | None,
+    loading: Collection[Checkpoint],
 ) -> list[Checkpoint]:
     """Return what exceeds the limit ``keep`` when the training has reached ``step``.
 
     The newest and the best checkpoints always stay, and count towards the limit. Abandoned ones count as the oldest.
-    What is ahead of ``step``, and what a slow rank may still be loading, stays in addition.
+    What is ahead of ``step``, and what a slow rank may still be ``loading``, stays in addition.
     """
     history = [each for each in list_history(checkpoints, own_start) if each.step <= step]
     if not history:
@@ -138,7 +138,7 @@ def choose_surplus(
 
     def is_surplus(each: Checkpoint) -> bool:
         if each.status is Status.COMPLETE:
-            return each.step <= step and each.step != loading_step
+            return each.step <= step and each not in loading
         return each.status is Status.ABANDONED or (len(history) >= keep and each.step < history[keep - 1].step)
 
     return [each for each in checkpoints if each not in kept and is_surplus(each)]

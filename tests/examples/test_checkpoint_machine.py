@@ -337,6 +337,20 @@ class CheckpointMachine(RuleBasedStateMachine):
             assert len(stored) <= self.keep + 3 + self.extra_room, "the space is not bounded"
 
 
+def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
+    state = CheckpointMachine()
+    try:
+        state.begin(size=2, uses_trainer=False, keep=1)
+        state.save(is_best=False)
+        for _ in range(6):
+            state.launch()
+            state.save(is_best=False, order=1, steps=0)
+            state.the_choice_is_safe()
+            state.the_space_is_bounded()
+    finally:
+        state.teardown()
+
+
 def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
     size = settings(max_examples=sized(ci=15, slow=300), stateful_step_count=25)
     run_state_machine_as_test(CheckpointMachine, settings=size)
