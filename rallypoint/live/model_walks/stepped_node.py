@@ -162,6 +162,8 @@ class SteppedNode:
             if not isinstance(self.at, HeldRequest) or self.at.exchange.method != "GET":
                 self._call.now = START_S
                 return
+            if action == "OthersStay":  # The node looks once more before it gives up.
+                self._call.now += TTLS["keep_alive_ttl"] + 2
         expect("the node", f"to notice that time has passed ({action})", self.at)
 
     def abandon(self) -> None:
