@@ -44,9 +44,11 @@ def batches(first_step, rank, world_size):
 
 
 def save(round):
-    with new_checkpoint(args.checkpoints, round.step) as checkpoint:
-        if round.rank == 0:
-            torch.save({name: each.state_dict() for name, each in state.items()}, checkpoint / "state.pt")
+    """It is called after each step, and again if a fault interrupts it."""
+    if round.step % CHECKPOINT_STEPS == 0 or round.step == args.steps:
+        with new_checkpoint(args.checkpoints, round.step) as checkpoint:
+            if round.rank == 0:
+                torch.save({name: each.state_dict() for name, each in state.items()}, checkpoint / "state.pt")
 
 
 for round in rounds(state, backend="nccl" if args.device == "cuda" else "gloo"):
@@ -59,7 +61,7 @@ for round in rounds(state, backend="nccl" if args.device == "cuda" else "gloo"):
                     each.load_state_dict(saved.pop(name))
         parallel = nn.parallel.DistributedDataParallel(model, init_sync=False)
         loader = DataLoader(dataset, batch_sampler=batches(round.step, round.rank, round.world_size), num_workers=1)
-        for step, (features, targets) in zip(round.steps(args.steps), loader, strict=False):
+        for step, (features, targets) in zip(round.steps(args.steps, after_step=save), loader, strict=False):
             loss = nn.functional.mse_loss(parallel(features.to(args.device)), targets.to(args.device))
             (loss * (len(features) * round.world_size / GLOBAL_BATCH)).backward()  # The shares may be unequal.
             with round.commit():
@@ -68,6 +70,3 @@ for round in rounds(state, backend="nccl" if args.device == "cuda" else "gloo"):
             optimizer.zero_grad()
             if round.rank == 0 and step % 50 == 0:
                 print(f"step {step}: loss {loss.item():.3f} on {round.world_size} workers", flush=True)
-            if round.step % CHECKPOINT_STEPS == 0 and round.step < args.steps:
-                save(round)
-        save(round)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
+    from typing import Any, NoReturn
 
     from rallypoint.impl.rounds.member import Member
-    from rallypoint.impl.rounds.transfer import Stateful
     from rallypoint.model.workers.handover import Version
 
 __all__ = ["Round", "long_phase", "rounds", "saving"]
@@ -20,17 +19,30 @@ _open_phases: list[str] = []  # The agent's hook reads this from its own thread.
 _members: list[Member] = []
 
 
-def rounds(state: Mapping[str, Stateful] | None = None, /, **options: Any) -> Iterator[Round]:
+def rounds(
+    state: Mapping[str, Any] | None = None, /, *, check: bool = True, may_differ: Collection[str] = (), **options: Any
+) -> Iterator[Round]:
     """Yield each round of the job, with its process group set up, until the ``with`` block of one runs to its end.
 
-    ``state`` names the objects that are equal on all ranks, each with ``state_dict`` and ``load_state_dict``. A round
-    begins with the newest state that any of its workers holds. ``options`` go to ``init_process_group``.
-    Without ``--rdzv-conf=keep_workers=true``, a process has one round, and a lost peer ends it as always.
-    """
-    _check_arguments(state, options)
-    from rallypoint.impl.rounds.member import Member
+    A round begins with the newest state that any of its workers holds. Without ``--rdzv-conf=keep_workers=true``, a
+    process has one round, and a lost peer ends it as always.
 
-    _members.append(member := Member(dict(state or {}), options, sys._getframe(1)))
+    Args:
+        state: What the training changes, and what is equal on all ranks. An entry is an object with ``state_dict`` and
+            ``load_state_dict``, or a plain value, which the script reads and assigns in this dictionary.
+        check: Whether to compare the ranks' states, and to look for changes that a hand-over would lose.
+        may_differ: The names of entries that are not compared, such as a timer.
+        options: The arguments of ``init_process_group``.
+
+    Raises:
+        TypeError: An argument is wrong, or the state is sharded.
+        RuntimeError: The ranks' states differ, or the script has broken a rule of the loop.
+    """
+    _check_arguments(state, may_differ, options)
+    from rallypoint.impl.rounds.member import Member
+    from rallypoint.impl.rounds.state import State
+
+    _members.append(member := Member(State(state or {}, may_differ), options, sys._getframe(1), is_checked=bool(check)))
     try:
         while True:
             with ExitStack() as start_up:
@@ -52,7 +64,7 @@ class Round:
     def __init__(self, member: Member, end_start_up: Callable[[], None]) -> None:
         self._member = member
         self._end_start_up = end_start_up
-        self._is_entered = self._is_over = False
+        self._is_entered = self._is_over = self._is_after_step = False
         self._version_before_step: Version | None = None
         self._rank, self._world_size = member.place
 
@@ -69,30 +81,63 @@ class Round:
         """How many steps the state has been through. It is 0 if no worker holds one."""
         return self._member.version.step
 
-    def steps(self, total: int) -> Iterator[int]:
-        """Yield ``step`` until it reaches ``total``. Each step must commit once. Planned changes fall between steps."""
-        while self.step < total:
-            self._check_is_open()
-            self._member.begin_step()
+    def steps(self, total: int, *, after_step: Callable[[Round], object] | None = None) -> Iterator[int]:
+        """Yield ``step`` until it reaches ``total``. Each step must commit once. Planned changes fall between steps.
+
+        All ranks call ``after_step`` with this round after each step, to validate, to save or to ``stop``. If a fault
+        interrupts that on any rank, its changes of the state are undone, and the next round calls it again.
+        """
+
+        def call_after_step() -> None:
+            assert after_step is not None
+            self._is_after_step = True
+            try:
+                after_step(self)
+            finally:
+                self._is_after_step = False
+
+        self._check_is_open()
+        for step in self._member.run_steps(total, None if after_step is None else call_after_step):
             before = self._version_before_step = self._member.version
             try:
-                yield self.step
+                yield step
             finally:
                 self._version_before_step = None
             if self._member.version == before:
                 raise RuntimeError(
                     f"step {self.step} has not committed: put optimizer.step() in `with round.commit():`"
                 )
+            self._check_is_open()
+
+    def stop(self) -> None:
+        """End ``steps`` on all ranks, in this round and in any later one. Any rank can call this in ``after_step``."""
+        if not self._is_after_step:
+            raise RuntimeError("call round.stop() in the function that is passed to round.steps as after_step")
+        self._member.wants_to_stop = True
+
+    def discard_state(self, reason: str) -> NoReturn:
+        """End this round, and let all workers start anew from the checkpoint. Any rank can call this.
+
+        It counts as a failure of the workers, so it uses up a restart. The log shows ``reason``.
+        """
+        from rallypoint.impl.rounds.tracker import StateDiscardedError
+
+        self._check_is_open()
+        raise StateDiscardedError(reason)
 
     @contextmanager
     def commit(self, *, step: int | None = None) -> Iterator[None]:
-        """Change the state in this block, and nowhere else. It runs once all ranks have come here without a failure.
+        """Change the weights in this block. It runs once all ranks have come here without a failure.
 
         It counts as one step, or else makes ``step`` the given one, as after loading a checkpoint.
         """
         self._check_is_open()
         if step is not None and (not isinstance(step, int) or step < 0):
             raise ValueError(f"step={step!r}: it must be a whole number from 0 on")
+        if self._is_after_step:
+            raise RuntimeError(
+                "after_step takes no commit: its changes of the state count once all ranks have returned"
+            )
         if self._version_before_step not in (None, self._member.version):
             raise RuntimeError(
                 "a step can commit only once, because a round can end between two commits. "
@@ -120,14 +165,13 @@ class Round:
             raise RuntimeError("steps and commits belong inside the block `with round:`")
 
 
-def _check_arguments(state: object, options: Mapping[str, object]) -> None:
+def _check_arguments(state: object, may_differ: object, options: Mapping[str, object]) -> None:
     if _members:
         raise RuntimeError("a process can call rounds only once, because a new worker would begin in the first call")
     if not isinstance(state, Mapping | None):
         raise TypeError('the state must be a dictionary, such as {"model": model, "optimizer": optimizer}')
-    for name, each in (state or {}).items():
-        if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
-            raise TypeError(f"the state's {name!r} needs the methods state_dict and load_state_dict")
+    if isinstance(may_differ, str) or not isinstance(may_differ, Collection):
+        raise TypeError('may_differ must be a list of names in the state, such as ["timer"]')
     for name, value in options.items():
         if name in ("init_method", "store", "rank", "world_size"):
             raise TypeError(f"rounds takes no {name}, because each round has its own")

@@ -62,18 +62,30 @@ class Groups:
         self._check()
         return gathered
 
-    def vote(self, *, wants_to_leave: bool) -> bool:
-        """Return whether any rank wants to leave. Raises unless this rank's earlier collectives have all succeeded.
+    def gather_objects(self, value: Any) -> list[Any]:
+        values = [None] * dist.get_world_size()
+        dist.all_gather_object(values, value)
+        self._check()
+        return values
+
+    def share(self, value: Any, source: int) -> Any:
+        """Return the value of the rank ``source``."""
+        dist.broadcast_object_list(values := [value], source, device=self.device)
+        self._check()
+        return values[0]
+
+    def vote(self, *, wants_to_leave: bool, flags: Sequence[int] = ()) -> list[int]:
+        """Count the ranks that want to leave, and those with each flag. Raises if an earlier collective has failed.
 
         A device only enqueues a collective, and goes on with garbage if that is aborted. So this one is enqueued behind
         the others, and the host waits for its result.
         """
-        votes = torch.tensor([1, wants_to_leave], dtype=torch.int32).to(self.device)
+        votes = torch.tensor([1, wants_to_leave, *flags], dtype=torch.int32).to(self.device)
         self._held_votes[id(votes)] = votes
         dist.all_reduce(votes)
-        present, leaving = votes.cpu().tolist()
+        present, *counts = votes.cpu().tolist()
         self._check(is_complete=present == dist.get_world_size())
-        return bool(leaving)
+        return counts
 
     def finish(self) -> None:
         """Destroy the groups after the last vote, once gloo's threads have freed the tensors of the votes.

@@ -134,6 +134,10 @@ class AgentLink:
         with outdated.exiting_on_error():
             return self._await_round()
 
+    def fail_job(self, error: str) -> None:
+        """Tell the agent that no restart may follow this worker's exit."""
+        self._say(Word(fatal_error=error))
+
     def close(self) -> None:
         self._is_closed = True
         with suppress(OSError):

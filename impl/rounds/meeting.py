@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from typing import NamedTuple
 
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
@@ -20,6 +21,15 @@ CONNECT_TIMEOUT_S = 1.0
 CONNECT_PAUSE_S = 0.05
 PREFIX = "rallypoint/rounds"
 HOLDER_KEY = f"{PREFIX}/holder"
+DISCARD_KEY = f"{PREFIX}/discard"
+CURRENT_KEY = f"{PREFIX}/compares"
+
+
+class Attendance(NamedTuple):
+    is_state_held: bool
+    is_state_discarded: bool
+    are_all_current: bool
+    """A worker of 0.3.6 or earlier knows no other collectives than the copy of the state and the plain vote."""
 
 
 class Meeting:
@@ -29,14 +39,20 @@ class Meeting:
         timeout = max(default_pg_timeout, script_timeout or default_pg_timeout)
         if must_leave is not None:
             _await_store(timeout, must_leave)
-        self._store, _, self._world_size = next(rendezvous("env://", timeout=timeout))
+        self._store, self._rank, self._world_size = next(rendezvous("env://", timeout=timeout))
 
-    def arrive(self, *, holds_state: bool) -> bool:
-        """Wait for all workers, and return whether any holds a state. A rank may arrive again once all have."""
+    def arrive(self, *, holds_state: bool, discards_state: bool) -> Attendance:
+        """Wait for all workers. A rank may arrive again once all have."""
+        store = self._store
         if holds_state:
-            self._store.set(HOLDER_KEY, "")
+            store.set(HOLDER_KEY, "")
+        if discards_state:
+            store.set(DISCARD_KEY, "")
+        if store.add(f"{CURRENT_KEY}/{self._rank}", 1) == 1:
+            store.add(CURRENT_KEY, 1)
         self.await_all("arrived")
-        return bool(self._store.check([HOLDER_KEY]))
+        are_all_current = store.add(CURRENT_KEY, 0) == self._world_size
+        return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), are_all_current)
 
     def await_all(self, name: str) -> None:
         key = f"{PREFIX}/{name}"

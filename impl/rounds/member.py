@@ -10,18 +10,20 @@ import gc
 import os
 import re
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import link, outdated, transfer
+from rallypoint.impl.rounds import handover, link, outdated, transfer
 from rallypoint.impl.rounds.groups import Groups, await_saves
 from rallypoint.impl.rounds.meeting import Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
+from rallypoint.impl.rounds.savepoints import Savepoint
+from rallypoint.impl.rounds.state import State, StateError
+from rallypoint.impl.rounds.tracker import Legacy, StateDiscardedError, Tracker
 from rallypoint.impl.workers.failures import read_symptom
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH
 from rallypoint.model.workers.failures import Symptom
@@ -37,13 +39,20 @@ from rallypoint.model.workers.handover import (
     plan_handover,
 )
 from rallypoint.model.workers.parking import Word, may_park
+from rallypoint.model.workers.trust import Position, Progress, prefer_furthest
 
 MAX_CAUSES = 5
+FINGERPRINT_BITS = 32
 PEER_PORT = re.compile(r"\]:\d+")  # gloo names the broken connection, and each round has other ports.
 UNFINISHED = (
     "the script has left `for round in rounds(...)` after a broken round, so its training is not finished. "
     "Do not leave that loop with break or return"
 )
+AFTER_STEP_SKIPPED = (
+    "after_step has not run for the last step, because the script has left the loop of round.steps. "
+    "Call round.stop() in after_step instead of break, and let round.steps be the first argument of zip"
+)
+CANNOT_DISCARD = "the state cannot be discarded, because a worker of rallypoint 0.3.6 or earlier may hold it"
 
 
 class RoundOver(SystemExit):
@@ -61,26 +70,28 @@ class Member:
 
     _handover: HandoverPlan
     _meeting: Meeting
+    _tracker: Tracker
 
-    def __init__(self, state: Mapping[str, transfer.Stateful], options: Mapping[str, Any], script: FrameType) -> None:
+    def __init__(self, state: State, options: Mapping[str, Any], script: FrameType, *, is_checked: bool) -> None:
         self.version = FRESH
         self.has_stepped = False
         """Whether its last commit was a step of the training."""
-        self._check: ScriptCheck | None = ScriptCheck(state, script)
-        self._state = state
-        self._options = options
+        self._check: ScriptCheck | None = ScriptCheck(state.objects, script)
+        self._state, self._options, self._is_checked = state, options, is_checked
+        self._lacks_state = not state.entries
         self._groups: Groups | None = None
-        self._is_state_torn = self._is_round_over = self._has_garbage = False
+        self._legacy: Legacy | None = None
+        self._is_state_torn = self._is_round_over = self._has_garbage = self._discards_state = False
+        self._is_script_running = self._has_left = self._are_all_current = self.wants_to_stop = False
+        self._ended_loops = 0
         self._last_error = ""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
-        models = [each for each in state.values() if isinstance(each, torch.nn.Module)]
-        self._modes = [(module, module.training) for model in models for module in model.modules()]
         self._agent = link.connect()
         if self._agent is not None:
             if self._agent.was_started_before_round:
                 outdated.suspend()
-            self._agent.offer_to_park(Word(is_listening=True, lacks_state=not state), self._interrupt)
+            self._agent.offer_to_park(Word(is_listening=True, lacks_state=self._lacks_state), self._interrupt)
             atexit.register(self._fail_if_unfinished, os.getpid())
 
     @property
@@ -94,9 +105,49 @@ class Member:
             while not self._try_round():
                 pass
 
-    def begin_step(self) -> None:
+    def run_steps(self, total: int, after_step: Callable[[], object] | None) -> Iterator[int]:
+        """Yield the number of each step. First repeat the call of ``after_step`` that a fault has interrupted."""
+        if self.version.step > total:
+            return
+        tracker, first = self._tracker, self.version
+        tracker.begin_loop(uses_after_step=after_step is not None)
+        while True:
+            if tracker.owes_after_step and after_step is not None:
+                self._run_after_step(after_step, is_last=self.version.step >= total)
+            if self.version.step >= total or tracker.progress.is_stopped:
+                break
+            if self.version == first:
+                tracker.begin_first_step(self.version.step)
+            self._begin_step()
+            yield self.version.step
+            tracker.end_step()
+        tracker.end_loop()
+        self._confirm(Position.LOOP_ENDED, is_patient=True)
+
+    def _run_after_step(self, after_step: Callable[[], object], *, is_last: bool) -> None:
+        self._tracker.take_census()
+        after_step()
+        self._confirm(Position.CONFIRMED, self._tracker.take_savepoint(), is_patient=is_last)
+
+    def _confirm(self, position: Position, savepoint: Savepoint | None = None, *, is_patient: bool = False) -> None:
+        """Wait until all ranks have come to this position. At the end of a loop, one of them may upload its result."""
+        is_stopped = False
+        if self._are_all_current and (savepoint or not self._lacks_state):
+            if is_patient:
+                self._ended_loops += 1
+                self._meeting.await_all(f"loop-{self._ended_loops}")
+            is_stopped = self._vote(savepoint or self._tracker.savepoint, may_leave=False)
+        self._tracker.confirm(position, savepoint, is_stopped=is_stopped)
+
+    def _leave_if_agreed(self) -> None:
         if self._is_round_over:
+            if not self._has_left and self._tracker.progress.position is not Position.COMMITTED:
+                self._confirm(Position.CONFIRMED)
+            self._has_left = True
             raise RoundOver
+
+    def _begin_step(self) -> None:
+        self._leave_if_agreed()
         if self._has_garbage:  # The script has only now replaced what it had built for the last round.
             self._has_garbage = False
             gc.collect()
@@ -108,11 +159,16 @@ class Member:
         if (check := self._check) is not None:
             self._check = None
             check.run()
-        self._vote()
-        self._is_state_torn = True
-        yield
+        self._leave_if_agreed()
         before = self.version
         after = commit(before, self._handover, before.step + 1 if step is None else step)
+        if is_step := after.step == before.step + 1 and (step is None or before != FRESH):
+            self._refuse_skipped_after_step()
+            self._tracker.prepare_step()
+        self._vote(self._tracker.savepoint if is_step and before != FRESH else None)
+        self._is_state_torn = True
+        with self._tracker.commit(before.step, after.step, is_step=is_step):
+            yield
         self.version, self._is_state_torn = after, False
         self.has_stepped = is_training_step(before, after, has_set_step=step is not None)
         if self.has_stepped:  # Until then, the script may still have to load its checkpoint.
@@ -125,11 +181,15 @@ class Member:
         if not dist.is_initialized():
             raise RuntimeError("the script has destroyed the round's process group: leave that to rounds")
         try:
-            if not self._is_round_over:
-                await_saves()
-                self._meeting.await_all("finished")
-            self._vote()
+            if self._has_left or (self._is_round_over and not self._are_all_current):
+                raise RoundOver
+            self._tracker.end_block()
+            self._refuse_skipped_after_step()
+            await_saves()
+            self._meeting.await_all("finished")
+            self._vote(self._tracker.savepoint)
             if self._is_round_over:
+                self._tracker.finish()
                 raise RoundOver
         except (Exception, RoundOver) as error:
             if self.park(error):
@@ -144,26 +204,27 @@ class Member:
         agent, groups, is_agreed = self._agent, self._groups, isinstance(error, RoundOver)
         if agent is None or groups is None or not (is_agreed or isinstance(error, Exception)):
             return False
+        if isinstance(error, StateError):
+            agent.fail_job(str(error))
+            outdated.exit_without_saving(error)
+        self._discards_state |= isinstance(error, StateDiscardedError)
         texts = [] if is_agreed else _describe_causes(error)
         symptom = read_symptom(texts)
         line = texts[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if texts else ""
         was_told, is_old = is_agreed or agent.is_interrupted, line == self._last_error and bool(PEER_PORT.search(line))
-        if not may_park(symptom, was_told_to_leave=was_told, is_state_torn=self._is_state_torn, is_error_old=is_old):
+        is_fit = may_park(symptom, was_told_to_leave=was_told, is_state_torn=self._is_state_torn, is_error_old=is_old)
+        if not (is_fit or isinstance(error, StateDiscardedError)):
             return False
         self._last_error = line
         if not is_agreed:
             groups.interrupt()
+        if self._discards_state:
+            link.tell(str(error))
+        self._settle_state()
         groups.destroy()
         self._groups, self._has_garbage = None, True
-        for each in self._state.values():
-            if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
-                each.zero_grad()
-        for module, is_training in self._modes:  # The round may have broken during an evaluation.
-            module.training = is_training
-        if not self._state:  # What the script has built inside the round is gone, so it needs its checkpoint.
-            self.version = FRESH
         has_timed_out = symptom is Symptom.COLLECTIVE_TIMEOUT
-        self._owes_round = agent.park(Word(True, True, line, has_timed_out, lacks_state=not self._state))
+        self._owes_round = agent.park(Word(True, True, line, has_timed_out, lacks_state=self._lacks_state))
         if not self._owes_round:  # While Python closes the loop of rounds, the hook cannot see the error.
             self.close()
         return self._owes_round
@@ -173,6 +234,25 @@ class Member:
         if (agent := self._agent) is not None:
             self._agent = None
             agent.close()
+
+    def _settle_state(self) -> None:
+        """Make the state fit for the next round, or give it up."""
+        doubt = ""
+        if self._lacks_state or self._discards_state:  # What the script has built inside the round is gone.
+            self.version, self._is_state_torn = FRESH, False
+        elif self._is_script_running and self.version != FRESH:
+            self._legacy, doubt = self._tracker.leave()
+        if doubt:
+            link.tell(f"rank {os.environ['RANK']} gives up its state: {doubt}")
+            self.version = FRESH
+        self._is_script_running = False
+        for each in self._state.objects.values():
+            if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
+                each.zero_grad()
+
+    def _refuse_skipped_after_step(self) -> None:
+        if self._tracker.owes_after_step:
+            raise StateError(AFTER_STEP_SKIPPED)
 
     def _fail_if_unfinished(self, pid: int) -> None:
         """The script would otherwise exit with 0. A generator that is being closed cannot raise."""
@@ -184,15 +264,28 @@ class Member:
         if (groups := self._groups) is not None:
             groups.interrupt()
 
-    def _vote(self) -> None:
+    def _vote(self, compared: Savepoint | None, *, may_leave: bool = True) -> bool:
+        """Compare the ranks' fingerprints, bit by bit. Return whether any rank wants to stop the training."""
         assert self._groups is not None
-        if self._is_round_over:
-            raise RoundOver
-        self._is_round_over = self._groups.vote(wants_to_leave=bool(self._agent and self._agent.is_asked_to_leave))
+        wants_to_leave = may_leave and bool(self._agent and self._agent.is_asked_to_leave)
+        if not self._are_all_current:
+            self._is_round_over |= any(self._groups.vote(wants_to_leave=wants_to_leave))
+            return False
+        fingerprints = self._tracker.take_fingerprints(compared) if compared else (0, 0)
+        bits = [each >> bit & 1 for each in fingerprints for bit in range(FINGERPRINT_BITS)]
+        leaving, stopping, *counts = self._groups.vote(wants_to_leave=wants_to_leave, flags=[self.wants_to_stop, *bits])
+        self._is_round_over |= bool(leaving)
+        self.wants_to_stop = False
+        if compared:
+            halves = counts[:FINGERPRINT_BITS], counts[FINGERPRINT_BITS:]
+            are_equal = [set(half) <= {0, dist.get_world_size()} for half in halves]
+            self._tracker.compare(compared, self._groups, self.version.step, are_equal)
+        return bool(stopping)
 
     def _try_round(self) -> bool:
         """Return False if this round has broken, and the worker has got another one."""
-        self._is_round_over, self._owes_round, self._groups = False, False, Groups()
+        self._is_round_over = self._has_left = self._owes_round = self.wants_to_stop = False
+        self._groups, self._ended_loops = Groups(), 0
         try:
             self._meet_peers()
             self._groups.create(self._options)
@@ -201,46 +294,79 @@ class Member:
             if self.park(error):
                 return False
             raise
+        self._is_script_running = True
         if self._agent is not None:
             self._agent.has_begun = True
         return True
 
     def _meet_peers(self) -> None:
         agent = self._agent
-        if serves_store():  # A later start would take the store from its peers, so it cannot ask them first.
+        if serves_store() and not self._discards_state:  # A later start would take the store from its peers.
             self._build_again_if_needed(is_state_held=self.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
-        self._build_again_if_needed(is_state_held=self._meeting.arrive(holds_state=self.version != FRESH))
+        attendance = self._meeting.arrive(holds_state=self.version != FRESH, discards_state=self._discards_state)
+        self._are_all_current = attendance.are_all_current
+        if attendance.is_state_discarded and attendance.is_state_held:
+            if not attendance.are_all_current:
+                raise StateError(CANNOT_DISCARD)
+            self.version = FRESH
+            self._meeting.await_all("discarded")  # A worker that starts anew forgets that it has asked for this.
+        self._discards_state = False
+        self._build_again_if_needed(is_state_held=attendance.is_state_held and not attendance.is_state_discarded)
         self._meeting.await_all("ready")
 
     def _build_again_if_needed(self, *, is_state_held: bool) -> None:
-        if (agent := self._agent) is not None and self._state:
+        if (agent := self._agent) is not None and not self._lacks_state:
             is_early = agent.was_started_before_round
             if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_state_held):
                 agent.start_anew("it knows of no committed state, and has built its own before the round")
 
     def _take_over_state(self, groups: Groups) -> None:
-        rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])
-        self._handover = handover = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
-        rank = dist.get_rank()
-        if not keeps_requests_to_save(self.version, handover):
+        self._handover = plan = self._plan_handover(groups)
+        state, rank, is_kept = self._state, dist.get_rank(), plan.version != FRESH
+        if not keeps_requests_to_save(self.version, plan):
             outdated.drop_delayed_signals()
-        if rank not in handover.receivers:
+        if rank not in plan.receivers:
             outdated.resume()
-        if handover.receivers:
-            if rank == handover.source:
-                transfer.send(transfer.take_snapshot(self._state), groups.device)
+        state.survey()
+        is_checked, legacy, settings, names = False, None, None, list(state.entries)
+        if self._are_all_current:
+            is_checked = all(row[0] for row in groups.gather([self._is_checked]))
+            handover.refuse_other_entries(state, groups)
+            if is_kept:
+                legacy, settings = groups.share((self._legacy, state.read_settings()), plan.source)
             else:
-                snapshot = transfer.receive(handover.source, groups.device, is_needed=rank in handover.receivers)
-            groups.vote(wants_to_leave=False)
-            if rank in handover.receivers:
-                self._is_state_torn = True
-                snapshot.load_into(self._state)
-                self.version, self._is_state_torn = handover.version, False
-                outdated.resume()
+                names = handover.choose_first_entries(state, groups)
+
+        def read() -> dict[str, Any]:
+            return self._tracker.savepoint.read_entries() if settings else {name: state.read(name) for name in names}
+
+        values = handover.copy_entries(read, plan, groups)
+        loaders = {name: transfer.take_snapshot(values[name]).copy() for name in state.loaders & values.keys()}
+        self._is_state_torn = True
+        if settings:
+            state.apply_settings(settings)
+            state.drop_values(but=values)
+        if self._are_all_current or rank in plan.receivers:
+            state.load(values)
+        self._legacy, self._tracker = legacy, Tracker(state, legacy, loaders, is_checked=is_checked)
+        self.version, self._is_state_torn = plan.version, False
+        if is_checked and is_kept:
+            handover.compare_states(state, groups, plan.version.step)
+        outdated.resume()
         is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
-        if rank == 0 and self._state and _read_round() > 1 and is_verbose:
-            link.tell(_describe_handover(handover))
+        if rank == 0 and not self._lacks_state and _read_round() > 1 and is_verbose:
+            link.tell(_describe_handover(plan))
+
+    def _plan_handover(self, groups: Groups) -> HandoverPlan:
+        rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])
+        plan = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
+        if not self._are_all_current:
+            return plan
+        progress = self._legacy.progress if self._legacy else Progress()
+        return prefer_furthest(
+            plan, groups.gather([progress.position, progress.is_between_loops, progress.has_ended_block])
+        )
 
 
 def _read_round() -> int:
@@ -257,8 +383,8 @@ def _describe_causes(error: BaseException) -> list[str]:
     return texts
 
 
-def _describe_handover(handover: HandoverPlan) -> str:
-    if handover.version == FRESH:
+def _describe_handover(plan: HandoverPlan) -> str:
+    if plan.version == FRESH:
         return "no worker holds a state, so the training goes back to its checkpoint or to its beginning"
-    origin = f"rank {handover.source} has sent its state" if handover.receivers else "all workers have kept their state"
-    return f"the training goes on from step {handover.version.step}: {origin}"
+    origin = f"rank {plan.source} has sent its state" if plan.receivers else "all workers have kept their state"
+    return f"the training goes on from step {plan.version.step}: {origin}"

@@ -30,7 +30,7 @@ class ScriptCheck:
 
     def run(self) -> None:
         """Call this in the first commit, when the script has built everything."""
-        transfer.take_snapshot(self._state)
+        transfer.take_snapshot([each.state_dict() for each in self._state.values()])
         groups = (group for each in self._state.values() for group in getattr(each, "param_groups", ()))
         has_scheduler = any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in self._state.values())
         if any("initial_lr" in group for group in groups) and not has_scheduler and dist.get_rank() == 0:

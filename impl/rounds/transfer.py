@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
+
+from rallypoint.impl.rounds.digests import SCALARS, is_dense
 
 
 class Stateful(Protocol):
@@ -26,23 +27,25 @@ class _Layout(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The result of ``state_dict`` for each object. In ``pickled``, a tensor is only its index in ``tensors``."""
+    """A value whose tensors stand apart. In ``pickled``, a tensor is only its index in ``tensors``."""
 
     pickled: bytes
     tensors: list[torch.Tensor]
 
-    def load_into(self, state: Mapping[str, Stateful]) -> None:
-        tensors = self.tensors
+    def copy(self) -> Snapshot:
+        return Snapshot(self.pickled, [tensor.clone() for tensor in self.tensors])
 
-        class Unpickler(pickle.Unpickler):
-            def persistent_load(self, index: int) -> torch.Tensor:
-                return tensors[index]
+    def unpack(self) -> Any:
+        return _Unpickler(self).load()
 
-        saved = Unpickler(io.BytesIO(self.pickled)).load()
-        if saved.keys() != state.keys():
-            raise ValueError(f"the ranks have passed different states to rounds: {list(saved)} and {list(state)}")
-        for name, each in state.items():
-            each.load_state_dict(saved[name])
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, snapshot: Snapshot) -> None:
+        super().__init__(io.BytesIO(snapshot.pickled))
+        self._tensors = snapshot.tensors
+
+    def persistent_load(self, index: int) -> torch.Tensor:
+        return self._tensors[index]
 
 
 class _Pickler(pickle.Pickler):
@@ -53,15 +56,14 @@ class _Pickler(pickle.Pickler):
 
     def persistent_id(self, value: object) -> int | None:
         """Tied weights are sent once."""
+        if type(value) in SCALARS:
+            return None
         if isinstance(value, torch.Tensor) and type(value).__name__ in ("DTensor", "ShardedTensor"):
             raise TypeError(
                 "the state that was passed to rounds is sharded, so no single rank could hand it over. "
                 "Call rounds() without a state, and build the model and load its checkpoint inside each round"
             )
-        if type(value) not in (torch.Tensor, torch.nn.Parameter):
-            return None
-        assert isinstance(value, torch.Tensor)
-        if value.layout != torch.strided or value.is_quantized or value.is_meta or not value.numel():
+        if not is_dense(value):
             return None
         identity = value.device, value.data_ptr(), value.shape, value.stride(), value.dtype
         if (index := self._indexes.setdefault(identity, len(self.tensors))) == len(self.tensors):
@@ -69,11 +71,11 @@ class _Pickler(pickle.Pickler):
         return index
 
 
-def take_snapshot(state: Mapping[str, Stateful]) -> Snapshot:
+def take_snapshot(value: object) -> Snapshot:
     """It refers to the tensors, and copies none. Raises if the state cannot be handed over."""
     file = io.BytesIO()
     pickler = _Pickler(file)
-    pickler.dump({name: each.state_dict() for name, each in state.items()})
+    pickler.dump(value)
     return Snapshot(file.getvalue(), pickler.tensors)
 
 

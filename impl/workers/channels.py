@@ -26,6 +26,8 @@ class Channel:
 
     def __init__(self) -> None:
         self.word = Word()
+        self.fatal_error = ""
+        """That of the last word, which outlasts the connection."""
         self.address = f"rallypoint-{secrets.token_hex(16)}"
         self._connection: socket.socket | None = None
         self._unsent_round: tuple[bytes, list[int]] | None = None
@@ -48,6 +50,7 @@ class Channel:
             self._send_round(self._connection)
             while True:
                 self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
+                self.fatal_error = self.word.fatal_error
         except BlockingIOError:
             pass
         except (OSError, ValueError, TypeError):  # The end of the connection is an empty message.

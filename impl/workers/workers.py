@@ -14,7 +14,7 @@ from rallypoint.impl.workers.channels import Channel
 from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
-from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, WAITED, Evidence, Failure
+from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, OWN, WAITED, Evidence, Failure
 from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import outcome, saves
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
@@ -119,7 +119,14 @@ class LocalWorkers:
         return outcome.choose_cause([*exits, *self._left.values()], self._hang)
 
     def find_exit(self, exit_codes: Collection[int]) -> Failure | None:
-        """Return the failure of the first worker that has ended with one of these codes, unless it was told to end."""
+        """Return the failure of the first worker that has ended with one of these codes, unless it was told to end.
+
+        A worker that has found the training's state wrong counts as such, whatever its exit code.
+        """
+        for rank, channel in self._channels.items():
+            channel.receive()
+            if channel.fatal_error:
+                return Failure(OWN, self._first_rank + rank, None, channel.fatal_error[:MAX_MESSAGE_LENGTH])
         local_rank = outcome.find_fatal_exit(self._failed_exits(), exit_codes)
         return None if local_rank is None else self._describe_exit(local_rank, self.processes.read_status())
 

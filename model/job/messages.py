@@ -104,6 +104,8 @@ def describe_end(record: Record, roster: Roster, fates: Fates, lost: TimeLost | 
 
 
 def describe_fatal_exit(failure: Failure) -> str:
+    if failure.exit_code is None:
+        return failure.describe(", and a restart could go on with a wrong state")
     return failure.describe(", and fatal_exit_codes forbids a restart")
 
 

@@ -32,6 +32,8 @@ class Word(NamedTuple):
     """Whether that was the timeout of a collective."""
     lacks_state: bool = False
     """Whether its script has passed no state to ``rounds``, so that only a checkpoint saves its steps."""
+    fatal_error: str = ""
+    """Why the training is wrong. A restart might resume from a checkpoint that is wrong, too, so the job ends."""
 
 
 class Candidate(NamedTuple):

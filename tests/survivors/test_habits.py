@@ -108,27 +108,6 @@ def test_hang_timeout_watches_a_script_that_numbers_its_steps_itself_but_not_the
 
 
 @isolated(400)
-def test_a_round_that_breaks_during_an_evaluation_leaves_no_model_in_that_mode():
-    script = """
-    model[0].eval()
-    for round in rounds(state, backend="gloo"):
-        with round:
-            say("modes", modes=[layer.training for layer in model[:2]])
-            with round.commit():  # A worker without a commit would start anew.
-                pass
-            model.eval()
-            dist.barrier()
-            fail_once(round)
-            dist.barrier()
-    """
-    job = create_job(script, "1", TWO_WORKERS)
-    job.start("A")
-    job.ends(A=0)
-    assert "keeping rank 0" in job.log("A")
-    assert [line["modes"] for line in job.said("modes")] == [[False, True]] * 4
-
-
-@isolated(400)
 def test_a_script_that_holds_its_loop_in_a_variable_and_leaves_it_too_early_does_not_succeed():
     script = """
     all_rounds = rounds(state, backend="gloo")

@@ -210,7 +210,7 @@ def test_a_scheduler_that_is_missing_from_the_state_gets_a_warning(is_forgotten)
     ("arguments", "options", "message"),
     [
         ([torch.nn.Identity()], {}, "must be a dictionary"),
-        ([{"step": 3}], {}, "'step' needs the methods state_dict and load_state_dict"),
+        ([{"step": object()}], {}, "'step' needs the methods state_dict and load_state_dict"),
         ([], {"model": torch.nn.Identity()}, "pass the state as a dictionary"),
         ([], {"rank": 0}, "takes no rank"),
     ],
@@ -248,11 +248,11 @@ def test_a_copy_has_the_values_types_and_memory_formats_of_the_source(monkeypatc
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
     monkeypatch.setattr(dist, "broadcast_object_list", lambda objects, *_, **__: wire.append(objects))
     monkeypatch.setattr(dist, "broadcast", lambda tensor, _: wire.append(tensor.clone()))
-    transfer.send(transfer.take_snapshot({"box": Box({"tensors": tensors, "rate": 0.1})}), cpu)
+    transfer.send(transfer.take_snapshot({"tensors": tensors, "rate": 0.1}), cpu)
 
     monkeypatch.setattr(dist, "broadcast_object_list", lambda objects, *_, **__: objects.__init__(wire.pop(0)))
     monkeypatch.setattr(dist, "broadcast", lambda tensor, _: tensor.copy_(wire.pop(0)))
-    transfer.receive(0, cpu, is_needed=True).load_into({"box": (box := Box())})
+    box = Box(transfer.receive(0, cpu, is_needed=True).unpack())
     torch.testing.assert_close(box.content, {"tensors": tensors, "rate": 0.1}, rtol=0, atol=0)
     assert box.content["tensors"][0] is box.content["tensors"][1]
     assert box.content["tensors"][8].is_contiguous(memory_format=torch.channels_last)

@@ -1,0 +1,94 @@
+"""Turns what ``state_dict`` returns into numbers that processes can compare."""
+
+from __future__ import annotations
+
+import marshal
+import math
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from numbers import Number
+from typing import Any, TypeGuard
+
+import torch
+
+Path = tuple[str | int, ...]
+SCALARS = {type(None), bool, int, float, complex, str, bytes}
+FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+MARSHAL_VERSION = 2  # Later versions also record which objects are shared.
+PIECE_BYTES, ROW_BYTES = 1 << 26, 1 << 13
+WINDOW = 64
+GOLDEN_RATIO = (1 + 5**0.5) / 2  # Its multiples spread evenly.
+
+
+def is_dense(value: object) -> TypeGuard[torch.Tensor]:
+    """Is this an ordinary tensor with values?"""
+    if type(value) not in (torch.Tensor, torch.nn.Parameter):
+        return False
+    assert isinstance(value, torch.Tensor)
+    return value.layout == torch.strided and not (value.is_quantized or value.is_meta) and value.numel() > 0
+
+
+def list_leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield what nested containers hold. A sequence of scalars is one leaf, because it may be long."""
+    if isinstance(value, Mapping):
+        for index, (key, each) in enumerate(value.items()):
+            yield from list_leaves(each, (*path, key if isinstance(key, str | int) else index))
+    elif isinstance(value, list | tuple | deque | set | frozenset):
+        items = sorted(value, key=repr) if isinstance(value, set | frozenset) else list(value)
+        if SCALARS.issuperset(map(type, items)):
+            yield path, items
+        else:
+            for index, each in enumerate(items):
+                yield from list_leaves(each, (*path, index))
+    else:
+        yield path, value
+
+
+def is_comparable(leaf: object) -> bool:
+    """Objects of other classes are handed over, but nothing tells which of their attributes should be equal."""
+    return type(leaf) in SCALARS or isinstance(leaf, list | Number | torch.Tensor) or _is_array(leaf)
+
+
+def digest_leaf(leaf: Any) -> int:
+    if isinstance(leaf, torch.Tensor):
+        return _digest_tensor(leaf) if is_dense(leaf) else 0
+    if type(leaf) in SCALARS or isinstance(leaf, list):
+        return zlib.crc32(marshal.dumps(leaf, MARSHAL_VERSION))
+    if isinstance(leaf, Number):
+        return digest_leaf(complex(leaf).real)  # type: ignore[call-overload]
+    return zlib.crc32(leaf.tobytes()) if _is_array(leaf) else 0
+
+
+def digest_leaves(leaves: Iterable[tuple[object, Any]]) -> int:
+    """Return a number of 32 bits, which does not depend on the order of the leaves."""
+    return sum(zlib.crc32(repr(path).encode(), digest_leaf(leaf)) for path, leaf in leaves) % 2**32
+
+
+def take_window(tensor: torch.Tensor, turn: int = 0) -> torch.Tensor:
+    """Return a view of a few neighbouring values, which are other ones in each turn."""
+    flat = tensor.detach().permute(tensor.dim_order()).reshape(-1)
+    first = int((turn + 1) * GOLDEN_RATIO % 1 * max(0, len(flat) - WINDOW))
+    return flat[first : first + WINDOW]
+
+
+def is_finite(tensor: torch.Tensor) -> bool:
+    """A sum is fast and needs no memory, but it can overflow."""
+    tensor = tensor.detach()
+    return tensor.dtype not in FLOATS or math.isfinite(tensor.sum().cpu()) or bool(tensor.cpu().isfinite().all())
+
+
+def _is_array(leaf: Any) -> bool:
+    return type(leaf).__module__ == "numpy" and hasattr(leaf, "tobytes") and not leaf.dtype.hasobject
+
+
+def _digest_tensor(tensor: torch.Tensor) -> int:
+    """Rows are summed first, because that is several times faster than a checksum."""
+    digest = 0
+    for piece in tensor.detach().reshape(-1).split(PIECE_BYTES // tensor.itemsize):
+        content = piece.cpu().contiguous().as_strided((len(piece),), (1,)).view(torch.uint8).numpy()
+        whole = len(content) - len(content) % ROW_BYTES
+        if whole:
+            digest = zlib.crc32(content[:whole].reshape(-1, ROW_BYTES).view("uint64").sum(1).data, digest)
+        digest = zlib.crc32(content[whole:].data, digest)
+    return digest

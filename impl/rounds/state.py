@@ -1,0 +1,185 @@
+"""The dictionary that a script has passed to ``rounds``: how its entries are read and loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from rallypoint.impl.rounds.census import Census
+from rallypoint.impl.rounds.digests import Path, is_comparable, is_dense, is_finite, list_leaves
+
+
+class StateError(RuntimeError):
+    """The script's state is wrong. It ends the job, because a checkpoint may already hold the wrong state."""
+
+
+class Settings(NamedTuple):
+    """What a script can change in its modules and optimizers, and ``state_dict`` leaves out."""
+
+    modes: dict[Path, bool]
+    trained: dict[Path, bool]
+    groups: dict[str, list[list[Path | None]]]
+    """For each optimizer, the weights in each of its groups."""
+
+
+def is_stateful(value: object) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
+class State:
+    """An entry is an object with ``state_dict`` and ``load_state_dict``, or else a plain value."""
+
+    def __init__(self, entries: Mapping[str, Any], may_differ: Collection[str]) -> None:
+        for name, each in entries.items():
+            if not is_stateful(each) and not all(is_comparable(leaf) for _, leaf in list_leaves(each)):
+                raise TypeError(
+                    f"the state's {name!r} needs the methods state_dict and load_state_dict, "
+                    "unless it consists of numbers, text and tensors"
+                )
+        self.entries: Any = entries
+        self.may_differ = frozenset(may_differ)
+        self._passed = dict(entries)
+        self.objects = {name: each for name, each in entries.items() if is_stateful(each)}
+        self.models = {name: each for name, each in entries.items() if isinstance(each, torch.nn.Module)}
+        self.optimizers = {name: each for name, each in entries.items() if isinstance(each, torch.optim.Optimizer)}
+        self.loaders = {name for name, each in self.objects.items() if _is_loader(each)}
+        """They are not read before the script's first step, because that can start their iteration too early."""
+        self.census = Census()
+        self._wrapped_weights: dict[Path, torch.Tensor] = {}
+        self._buffer_names: set[str] = set()
+        self._never_finite: set[Path] | None = None
+
+    def read(self, name: str) -> Any:
+        return self.objects[name].state_dict() if name in self.objects else self.entries[name]
+
+    def read_all_but_loaders(self) -> dict[str, Any]:
+        return {name: self.read(name) for name in self.entries if name not in self.loaders}
+
+    def survey(self) -> None:
+        """Find the weights that the script's own classes hold. Call this when a round begins."""
+        weights = {each.data_ptr(): each for each in self.census.find(torch.nn.Parameter) if is_dense(each)}
+        others = self.entries.keys() - self.models.keys() - self.optimizers.keys() - self.loaders
+        leaves = list_leaves({name: self.read(name) for name in self.entries if name in others})
+        addresses = {path: leaf.data_ptr() for path, leaf in leaves if is_dense(leaf)}
+        self._wrapped_weights = {path: weights[address] for path, address in addresses.items() if address in weights}
+        modules = [*self.census.find(torch.nn.Module), *self.list_modules().values()]
+        self._buffer_names = {"_extra_state", *(name for each in modules for name in vars(each).get("_buffers", ()))}
+        if self._never_finite is None:  # A mask can hold infinities.
+            self._never_finite = self._find_not_finite()
+
+    def refuse_other_objects(self) -> None:
+        for name in [*self.objects, *self.entries]:
+            each = self.entries.get(name)
+            if each is not self.objects.get(name) and (name in self.objects or is_stateful(each)):
+                raise StateError(
+                    f"{name!r} has been added to the state, replaced or removed after the call of rounds, so a new "
+                    "worker could not load it. Build it before rounds. If it needs a process group, as a sharded "
+                    "optimizer does, call rounds() without a state, and load a checkpoint in each round"
+                )
+
+    def list_modules(self) -> dict[Path, torch.nn.Module]:
+        return {(name, key): each for name, model in self.models.items() for key, each in model.named_modules()}
+
+    def list_weights(self) -> dict[Path, torch.Tensor]:
+        """The first part of a path is the entry's name."""
+        own = {(name, key): each for name, model in self.models.items() for key, each in model.named_parameters()}
+        return {path: each for path, each in [*own.items(), *self._wrapped_weights.items()] if is_dense(each)}
+
+    def list_compared(self, values: Mapping[str, Any]) -> dict[Path, Any]:
+        """Return the leaves that must be equal on all ranks. The buffers of modules need not be."""
+        leaves = list_leaves({name: each for name, each in values.items() if name not in self.may_differ})
+        return {path: leaf for path, leaf in leaves if is_comparable(leaf) and not self._is_buffer(path, leaf)}
+
+    def list_identities(self) -> set[int]:
+        """Return the ids of its objects, and the addresses of its tensors."""
+        tensors = [leaf for _, leaf in list_leaves(self.read_all_but_loaders()) if is_dense(leaf)]
+        return {*map(id, self.entries.values()), *(each.data_ptr() for each in tensors)}
+
+    def find_poisoned(self) -> frozenset[str]:
+        return name_roots(self._find_not_finite() - (self._never_finite or set()))
+
+    def read_settings(self) -> Settings:
+        weights = self.list_weights()
+        paths = {id(weight): path for path, weight in weights.items()}
+        return Settings(
+            {path: module.training for path, module in self.list_modules().items()},
+            {path: weight.requires_grad for path, weight in weights.items()},
+            {
+                name: [[paths.get(id(weight)) for weight in group["params"]] for group in each.param_groups]
+                for name, each in self.optimizers.items()
+            },
+        )
+
+    def apply_settings(self, settings: Settings) -> None:
+        for path, module in self.list_modules().items():
+            module.training = settings.modes.get(path, module.training)
+        weights: dict[Any, torch.Tensor] = self.list_weights()
+        for path, weight in weights.items():
+            weight.requires_grad = settings.trained.get(path, weight.requires_grad)
+        for name, optimizer in self.optimizers.items():
+            for paths in settings.groups.get(name, [])[len(optimizer.param_groups) :]:
+                optimizer.param_groups.append({"params": [weights[path] for path in paths if path in weights]})
+
+    def load(self, values: Mapping[str, Any]) -> None:
+        """Load these entries. The script's names for a parameter group, a list or a tensor stay valid."""
+        optimizers = [*self.optimizers.values(), *self.census.find(torch.optim.Optimizer)]
+        groups = {id(each): (each, each.param_groups) for each in optimizers if "param_groups" in vars(each)}
+        for name, value in values.items():
+            if name in self.objects:
+                self.objects[name].load_state_dict(value)
+            elif self.entries.get(name) is not self._passed.get(name) or not _try_to_fill(
+                self.entries.get(name), value
+            ):
+                self.entries[name] = value
+        for name in self.optimizers.keys() & values.keys():
+            _undo_casts(self.optimizers[name], values[name])
+        for optimizer, old in groups.values():
+            if optimizer.param_groups is not old and len(optimizer.param_groups) == len(old):
+                for group, new in zip(old, optimizer.param_groups, strict=True):
+                    _try_to_fill(group, dict(new))
+                optimizer.param_groups = old
+
+    def drop_values(self, *, but: Collection[str]) -> None:
+        for name in self.entries.keys() - self.objects.keys() - set(but):
+            del self.entries[name]
+
+    def _is_buffer(self, path: Path, leaf: object) -> bool:
+        keys = path[1:2] if path[0] in self.models else path[1:][-1:] if isinstance(leaf, torch.Tensor) else ()
+        names = {str(key).rpartition(".")[2] for key in keys}
+        return path[0] not in self.optimizers and bool(names & self._buffer_names - {"weight", "bias"})
+
+    def _find_not_finite(self) -> set[Path]:
+        leaves = list_leaves({name: self.read(name) for name in [*self.models, *self.optimizers]})
+        tensors = dict(leaves) | self._wrapped_weights
+        return {path for path, each in tensors.items() if is_dense(each) and not is_finite(each)}
+
+
+def name_roots(paths: Iterable[Path]) -> frozenset[str]:
+    return frozenset(str(path[0]) for path in paths)
+
+
+def _is_loader(each: object) -> bool:
+    return isinstance(each, Iterable) and not isinstance(each, torch.nn.Module | Mapping | list)
+
+
+def _undo_casts(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any]) -> None:
+    """PyTorch gives the moments that it loads the type of their weights, which may be less precise."""
+    for index, weight in enumerate(weight for group in optimizer.param_groups for weight in group["params"]):
+        for key, value in saved.get("state", {}).get(index, {}).items():
+            if is_dense(value) and is_dense(cast := optimizer.state[weight].get(key)) and cast.dtype != value.dtype:
+                optimizer.state[weight][key] = value
+
+
+def _try_to_fill(target: object, value: Any) -> bool:
+    if is_dense(target) and is_dense(value) and (target.shape, target.dtype) == (value.shape, value.dtype):
+        target.detach().copy_(value)
+    elif isinstance(target, list) and type(value) is type(target):
+        target[:] = value
+    elif isinstance(target, dict | set) and type(value) is type(target):
+        target.clear()
+        target.update(value)
+    else:
+        return False
+    return True

@@ -1,0 +1,242 @@
+"""Follows a script's state from step to step, and gathers the facts on which ``model/workers/trust.py`` decides."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch.distributed as dist
+
+from rallypoint.impl.rounds import link
+from rallypoint.impl.rounds.census import Unlisted
+from rallypoint.impl.rounds.comparison import find_difference, list_unequal
+from rallypoint.impl.rounds.digests import digest_leaves, list_leaves
+from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.savepoints import Sample, Sampler, Savepoint, find_changes
+from rallypoint.impl.rounds.state import State, StateError
+from rallypoint.impl.rounds.transfer import Snapshot
+from rallypoint.model.workers import trust
+from rallypoint.model.workers.trust import Doubt, Findings, Position, Progress, name_entries
+
+STEPS_PER_TURN = 16
+DRIFT = (
+    "the state's {name!r} differs between ranks 0 and {rank} after {step} steps. Is a scheduler, a scaler or another "
+    "value that the steps change missing from the state, or are some gradients not reduced? A checkpoint of the last "
+    "steps may be wrong. If the ranks are meant to differ, pass check=False to rounds"
+)
+UNEQUAL_VALUES = (
+    "{} differs between the ranks. Compute it on all ranks from reduced numbers, and not on rank 0 alone. "
+    "If the difference does no harm, pass the name to rounds in may_differ"
+)
+NOT_RESTORED = "{} differs between the ranks after the hand-over. Does its load_state_dict restore all of it?"
+SKIPPED = (
+    "a fault has interrupted step {} after its commit, so any validation or save there was skipped. " + trust.ADVICE
+)
+
+
+class StateDiscardedError(RuntimeError):
+    """All workers give up their state, and the job goes back to its checkpoint."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"the kept state is discarded: {reason}")
+
+
+class Legacy(NamedTuple):
+    """What a broken round leaves for the next one to repeat or to restore."""
+
+    progress: Progress
+    dependents: frozenset[str]
+    unlisted: frozenset[Unlisted]
+
+
+class Tracker:
+    """One round has one tracker. ``legacy`` is None if the round begins with no step behind it."""
+
+    def __init__(
+        self, state: State, legacy: Legacy | None, loaders: Mapping[str, Snapshot], *, is_checked: bool
+    ) -> None:
+        self._state, self._is_checked = state, is_checked
+        self._sampler = Sampler(state)
+        self.savepoint = self._sampler.take_savepoint(loaders)
+        self.progress = legacy.progress if legacy else Progress()
+        self._legacy = legacy
+        """It is dropped once the script has taken up the work where it was left."""
+        self._unlisted = legacy.unlisted if legacy else frozenset()
+        digests = self.savepoint.digests if legacy and is_checked else {}
+        self._loaded = {name: digest for name, digest in digests.items() if name in state.loaders}
+        self._has_census = self._has_stepped = False
+        self._is_first_comparison = legacy is not None
+        self._has_step_behind = legacy is not None
+        self._last_step: tuple[Sample, Sample] | None = None
+        """The weights before and after the commit of this round's last step."""
+        self._unread: list[tuple[Savepoint, Savepoint, bool]] = []
+        """Pairs of savepoints that have not been compared yet, and whether a commit lies between them."""
+        self._reported: frozenset[str] = frozenset()
+
+    @property
+    def owes_after_step(self) -> bool:
+        return self.progress.uses_after_step and self.progress.position < Position.CONFIRMED
+
+    def begin_loop(self, *, uses_after_step: bool) -> None:
+        """The call of an earlier loop's ``after_step`` stays due."""
+        self.progress = self.progress._replace(uses_steps=True, uses_after_step=uses_after_step or self.owes_after_step)
+
+    def begin_first_step(self, step: int) -> None:
+        """A call of ``round.steps`` is about to yield its first step."""
+        is_after_loop = self.progress.is_between_loops
+        self._doubt_first_step()
+        if self._legacy and (is_after_loop or self.progress.position is Position.COMMITTED) and dist.get_rank() == 0:
+            link.tell(SKIPPED.format(step - 1))
+        self.progress = self.progress._replace(is_between_loops=False)
+        self._advance(Position.NEXT_LOOP_BEGUN if is_after_loop else Position.STEP_ENDED)
+        loaded, self._loaded = self._loaded, {}
+        moved = find_changes(loaded, self.savepoint.digests).intersection(loaded)
+        if moved and not is_after_loop:
+            raise StateDiscardedError(Doubt.LOADER_MOVED.describe(moved))
+
+    def end_step(self) -> None:
+        self._advance(Position.STEP_ENDED)
+
+    def end_loop(self) -> None:
+        if self._legacy and (doubt := trust.find_doubt_at_end(self.progress, is_end_of_loop=True)):
+            raise StateDiscardedError(doubt)
+        self.take_census()
+        self._legacy, self.progress = None, self.progress._replace(is_between_loops=True)
+
+    def end_block(self) -> None:
+        if self._legacy:
+            if doubt := trust.find_doubt_at_end(self.progress, is_end_of_loop=False):
+                raise StateDiscardedError(doubt)
+            self.take_census()
+        self.progress = self.progress._replace(has_ended_block=True)
+
+    def finish(self) -> None:
+        """All ranks have ended the block, but the agent wants another round. Changed weights remain a doubt."""
+        savepoint = replace(self.take_savepoint(), sample=self.savepoint.sample)
+        self.confirm(Position.FINISHED, savepoint)
+
+    def confirm(self, position: Position, savepoint: Savepoint | None = None, *, is_stopped: bool = False) -> None:
+        """A vote has shown that all ranks have come this far."""
+        self._read_changes()
+        self.savepoint, old = savepoint or self.savepoint, self.progress
+        self.progress = old._replace(
+            position=max(position, old.position), unconfirmed=frozenset(), is_stopped=old.is_stopped or is_stopped
+        )
+
+    def take_savepoint(self) -> Savepoint:
+        self._state.refuse_other_objects()
+        return self._sampler.take_savepoint()
+
+    def prepare_step(self) -> None:
+        """Raise if the script must not commit a step."""
+        self._state.refuse_other_objects()
+        self._doubt_first_step()
+        self.take_census()
+
+    def take_census(self) -> None:
+        """Raise if this worker lacks something that the last round has changed beside the state."""
+        if self._is_checked and self._state.entries and not self._has_census:
+            self._has_census = True
+            if missing := self._unlisted - self._state.census.take(self._state.list_identities()):
+                raise (StateError if max(missing).is_certain else StateDiscardedError)(str(max(missing)))
+
+    @contextmanager
+    def commit(self, before: int, after: int, *, is_step: bool) -> Iterator[None]:
+        """Surround the block of a commit, which leads from one number of steps to the other."""
+        self._read_changes()
+        if not self._has_stepped or after % STEPS_PER_TURN == 0:
+            self._sampler.move_windows(after // STEPS_PER_TURN)
+        previous, sample, modes = self.savepoint, self._sampler.take_sample(), self._sampler.read_modes()
+        yield
+        self.savepoint = saved = self.take_savepoint()
+        # A mode that was set before the block may be a temporary one.
+        saved.modes = previous.modes | dict(saved.modes.items() - modes.items())
+        self._unread.append((previous, saved, True))
+        self._last_step = (sample, saved.sample) if is_step else None
+        if is_step or after != before:
+            self._legacy, self._unlisted, self._loaded = None, frozenset(), {}
+            self._has_stepped = self._has_step_behind = is_step
+            self.progress = trust.note_commit(self.progress, is_step=is_step)
+
+    def take_fingerprints(self, savepoint: Savepoint) -> tuple[int, int]:
+        """Return one number for the weights and one for the small entries, without those that are known to differ."""
+        if not self._is_checked:
+            return 0, 0
+        values = [each for each in savepoint.digests.items() if each[0] not in self.progress.differing]
+        return digest_leaves(self._sampler.take_sample().digests.items()), digest_leaves(values)
+
+    def compare(self, savepoint: Savepoint, groups: Groups, step: int, are_equal: list[bool]) -> None:
+        """Find out why fingerprints were unequal, and raise if the training must not go on."""
+        has_equal_weights, has_equal_values = are_equal
+        is_first, self._is_first_comparison = self._is_first_comparison, False
+        if not has_equal_weights and self._last_step:
+            # A script may average its weights after the commit, or load the best ones on one rank at the end.
+            samples = self._last_step[1], self._sampler.take_sample()
+            after_commit, now = (find_difference(dict(list_leaves(each.values)), groups, step) for each in samples)
+            if after_commit and now:
+                raise StateError(DRIFT.format(name=now[0][0], rank=now[1], step=step))
+        if not has_equal_values or (self.progress.differing and step % STEPS_PER_TURN == 0):
+            self._note_differing(frozenset(list_unequal(savepoint.digests, groups)), is_first=is_first)
+
+    def leave(self) -> tuple[Legacy | None, str]:
+        """Undo what the interrupted work has changed. Return what the next round inherits, and any doubt."""
+        self._read_changes()
+        findings = self._inspect()
+        doubt = trust.find_doubt(self.progress, findings, is_checked=self._is_checked)
+        self.savepoint.restore_modules()
+        if self.progress.position is not Position.COMMITTED:
+            self.savepoint.restore_groups()
+        dependents = trust.find_dependents(self.progress, findings) if self._is_checked else frozenset()
+        has_changed = self._has_census and not self._unlisted
+        unlisted = self._state.census.list_changed(self._state.list_identities()) if has_changed else self._unlisted
+        return Legacy(self.progress, dependents, unlisted) if self._has_step_behind else None, doubt
+
+    def _inspect(self) -> Findings:
+        saved, now, optimizers = self.savepoint, self._sampler.take_savepoint(), frozenset(self._state.optimizers)
+        accumulating = frozenset[str]()
+        if self._last_step:
+            before, after = self._last_step
+            applied = find_changes(before.digests, after.digests) | find_changes(before.writes, after.writes)
+            if not applied & before.with_gradients:
+                accumulating = saved.sample.with_gradients
+        return Findings(
+            not_finite=self._state.find_poisoned(),
+            changed_weights=find_changes(saved.sample.digests, now.sample.digests),
+            changed_values=find_changes(saved.digests, now.digests) - optimizers,
+            accumulating=accumulating,
+            small=frozenset(saved.digests) - optimizers,
+            is_evaluating=any(saved.modes.get(module) and not mode for module, mode in now.modes.items()),
+        )
+
+    def _doubt_first_step(self) -> None:
+        if self._legacy and (doubt := trust.find_doubt_at_first_step(self.progress, self._legacy.dependents)):
+            raise StateDiscardedError(doubt)
+
+    def _advance(self, position: Position) -> None:
+        previous, self.savepoint = self.savepoint, self.take_savepoint()
+        if self._has_stepped:
+            self._unread.append((previous, self.savepoint, False))
+        self.progress = self.progress._replace(position=max(position, self.progress.position))
+
+    def _read_changes(self) -> None:
+        """Call this only when the host has waited for the device anyway."""
+        for earlier, later, is_commit in self._unread if self._is_checked else ():
+            changed = find_changes(earlier.digests, later.digests)
+            if is_commit:
+                self.progress = self.progress._replace(changed_by_steps=self.progress.changed_by_steps | changed)
+            else:
+                changed |= find_changes(earlier.sample.digests, later.sample.digests)
+                self.progress = trust.note_work_after_commit(self.progress, changed)
+        self._unread.clear()
+
+    def _note_differing(self, names: frozenset[str], *, is_first: bool) -> None:
+        if plain := names.difference(self._state.objects):
+            raise StateError(UNEQUAL_VALUES.format(name_entries(plain)))
+        if is_first and names:
+            raise StateDiscardedError(NOT_RESTORED.format(name_entries(names)))
+        self.progress = self.progress._replace(differing=names)
+        if names - self._reported and dist.get_rank() == 0:
+            link.tell(f"a fault would send the job back to its checkpoint: {Doubt.DIFFERING.describe(names)}")
+        self._reported |= names

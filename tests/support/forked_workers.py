@@ -1,0 +1,137 @@
+"""Runs the workers of a job as forks, which start in milliseconds. They use the real ``rounds``, channel and gloo.
+
+This takes the agent's place, as far as a worker can tell. The other tests of ``keep_workers`` have real agents.
+"""
+
+import gc
+import os
+import signal
+import socket
+import sys
+import time
+import traceback
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
+from rallypoint.model.workers.parking import Fate
+
+STARTS_ANEW = 75
+"""A worker that starts anew becomes a program that exits with this code, and a new fork gets its round."""
+MAX_ROUNDS = 8
+
+
+def ask_for(command):
+    """A worker has the operator give "drain" for its own node, "join" or "restart", and waits until that is done."""
+    request = Path(f"command-{command}-{os.environ['RANK']}")
+    request.touch()
+    while request.exists():
+        time.sleep(0.005)
+
+
+def start_store():
+    """Return its port. It has a process of its own, because a fork would inherit the locks of its thread."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        if not os.fork():
+            try:
+                _store = dist.TCPStore(*address, is_master=True, master_listen_fd=listener.detach())
+                signal.pause()
+            finally:
+                os._exit(1)
+    return address[1]
+
+
+def exit_code_of(script):
+    try:
+        script()
+    except Exception:
+        traceback.print_exc()
+        return 1
+    return 0
+
+
+class ForkedJob:
+    """Each of the ``size`` workers calls ``script`` in the current folder. Use it in an isolated network."""
+
+    def __init__(self, script, size):
+        self.script, self.size = script, size
+        self.channels = [Channel() for _ in range(size)]
+        self.pids, self.codes, self.ports = {}, {}, []
+        self.output = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        torch.set_num_threads(1)
+        gc.freeze()
+
+    def run(self):
+        """Return whether the job has succeeded."""
+        for _ in range(MAX_ROUNDS):
+            self.ports.append(start_store())
+            self.codes = {}
+            for rank in range(self.size):
+                self._begin_round(rank)
+            self._await_end_of_round()
+            if any(channel.fatal_error for channel in self.channels):
+                break
+            if list(self.codes.values()) == [0] * self.size:
+                return True
+            self._tell(Fate.KEEP)
+        return False
+
+    def _begin_round(self, rank):
+        variables = {
+            "RANK": str(rank),
+            "WORLD_SIZE": str(self.size),
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(self.ports[-1]),
+            "RALLYPOINT_ROUND": str(len(self.ports)),
+            "TORCHELASTIC_USE_AGENT_STORE": "True",
+            "GLOO_SOCKET_IFNAME": "lo",
+        }
+        channel = self.channels[rank]
+        if rank in self.pids:
+            channel.begin_round(["/bin/sh", "-c", f"exit {STARTS_ANEW}"], variables, variables, [self.output] * 2)
+            return
+        channel.forget_process()
+        self.pids[rank] = os.fork()
+        if not self.pids[rank]:
+            try:
+                os.environ.update(variables, **{CHANNEL_VARIABLE: channel.address})
+                os.dup2(self.output, 1), os.dup2(self.output, 2)
+                sys.stdout = sys.stderr = os.fdopen(self.output, "w", buffering=1)
+                os._exit(exit_code_of(self.script))
+            finally:
+                os._exit(1)
+
+    def _await_end_of_round(self):
+        leaving = set()
+        while any(not self.channels[rank].word.is_parked for rank in self.pids):
+            time.sleep(0.005)
+            for rank in list(self.pids):
+                self._look_at(rank)
+            for request in Path().glob("command-*"):
+                _, command, rank = request.name.split("-")
+                leaving |= {"join": set(), "drain": {int(rank)}, "restart": set(self.pids)}[command]
+                self._tell(Fate.FINISH_STEP)
+                request.unlink()
+            if any(self.codes.values()) or any(channel.word.error for channel in self.channels):
+                self._tell(Fate.INTERRUPT)
+        for rank in leaving & self.pids.keys():
+            os.kill(self.pids[rank], signal.SIGKILL)
+            os.waitpid(self.pids.pop(rank), 0)
+
+    def _look_at(self, rank):
+        has_ended, status = os.waitpid(self.pids[rank], os.WNOHANG)
+        self.channels[rank].receive()
+        if has_ended:
+            del self.pids[rank]
+            if (code := os.waitstatus_to_exitcode(status)) == STARTS_ANEW:
+                self._begin_round(rank)
+            else:
+                self.codes[rank] = code
+
+    def _tell(self, fate):
+        for rank in self.pids:
+            if self.channels[rank].word.is_listening:
+                self.channels[rank].tell(fate)
