@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Collection, Iterable
+from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
@@ -68,11 +69,12 @@ class Census:
 
 
 def _find_instances(kinds: tuple[type, ...]) -> list[Any]:
-    """``isinstance`` would wake up lazy modules and dead proxies."""
-    objects = gc.get_objects()
-    classes = {id(each): each for each in map(type, objects)}
-    wanted = {key for key, each in classes.items() if issubclass(each, kinds)}
-    return [each for each in objects if id(type(each)) in wanted]
+    """``isinstance`` would wake up lazy modules and dead proxies, and there can be millions of objects."""
+    classes = list(kinds)
+    for each in classes:
+        classes.extend(type.__subclasses__(each))
+    objects, is_wanted = gc.get_objects(), set(map(id, classes)).__contains__
+    return list(compress(objects, map(is_wanted, map(id, map(type, objects)))))
 
 
 def _describe(each: Any, listed: Collection[int]) -> Unlisted | None:

@@ -67,7 +67,7 @@ def digest_leaves(leaves: Iterable[tuple[object, Any]]) -> int:
 
 def take_window(tensor: torch.Tensor, turn: int = 0) -> torch.Tensor:
     """Return a view of a few neighbouring values, which are other ones in each turn."""
-    flat = tensor.detach().permute(tensor.dim_order()).reshape(-1)
+    flat = tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True)).reshape(-1)
     first = int((turn + 1) * GOLDEN_RATIO % 1 * max(0, len(flat) - WINDOW))
     return flat[first : first + WINDOW]
 
@@ -85,7 +85,7 @@ def _is_array(leaf: Any) -> bool:
 def _digest_tensor(tensor: torch.Tensor) -> int:
     """Rows are summed first, because that is several times faster than a checksum."""
     digest = 0
-    for piece in tensor.detach().reshape(-1).split(PIECE_BYTES // tensor.itemsize):
+    for piece in torch.split(tensor.detach().reshape(-1), PIECE_BYTES // tensor.itemsize):
         content = piece.cpu().contiguous().as_strided((len(piece),), (1,)).view(torch.uint8).numpy()
         whole = len(content) - len(content) % ROW_BYTES
         if whole:

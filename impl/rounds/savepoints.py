@@ -63,7 +63,7 @@ class Savepoint:
         for module, is_training in self.modes.items():
             module.training = is_training
         for places, joined in self.buffers:
-            pieces = joined.split([shape.numel() for _, _, shape in places])
+            pieces = torch.split(joined, [shape.numel() for _, _, shape in places])
             for (module, name, shape), piece in zip(places, pieces, strict=True):
                 if is_dense(buffer := getattr(module, name, None)) and buffer.shape == shape and buffer.is_contiguous():
                     with torch.inference_mode(buffer.is_inference()):

@@ -1,0 +1,148 @@
+"""Ranks that drift apart end the job, and what rightly differs raises no alarm."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from composed_training import Values, note
+from forked_workers import ForkedJob
+from surviving_jobs import SurvivingJob
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.network import isolated
+
+pytestmark = pytest.mark.ci
+REPOSITORY = Path(__file__).parents[2]
+KEPT = [0, 0, 3, 3]
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def train(change=None, *, more=(), **options):
+    """Six steps, in each of which ``change`` gets the state and the rank. Rank 1 is killed after three."""
+    from rallypoint.worker import rounds
+
+    model = torch.nn.Linear(300, 1)
+    model.register_buffer("mask", torch.full((2,), -torch.inf))
+    state = {"model": model, **dict(more)}
+    for round in rounds(state, backend="gloo", **options):
+        with round:
+            note("begins", round.step)
+            for step in round.steps(6):
+                if (step, round.rank, os.environ["RALLYPOINT_ROUND"]) == (3, 1, "1"):
+                    os.kill(os.getpid(), signal.SIGKILL)
+                with round.commit():
+                    model.weight.data += 1
+                    if change:
+                        change(state, round.rank)
+            note("results", [model.weight.sum().item(), state.get("count")])
+
+
+@isolated(120)
+def run(worker):
+    """Return the steps at which the workers have begun their rounds, or None if the job has failed. Add its log."""
+    has_succeeded = ForkedJob(worker, 2).run()
+    return list(map(int, Path("begins").read_text().split())) if has_succeeded else None, Path("log").read_text()
+
+
+def drift(state, rank):
+    state["model"].weight.data += 1e-3 * rank
+
+
+def round_differently(state, rank):
+    state["model"].weight.data *= 1 + 1e-7 * rank
+
+
+def read_clock(state, _):
+    state["timer"]["now"] = time.monotonic()
+
+
+def count_in_new_entry(state, _):
+    state["count"] = state.get("count", 0) + 1
+
+
+class Forgetful(Values):
+    def load_state_dict(self, _):
+        note("loads", os.environ["RANK"])
+
+
+def test_drift_ends_the_job_before_any_fault():
+    begins, log = run(lambda: train(drift))
+    assert begins is None
+    assert "'model' differs between ranks 0 and 1 after 1 steps" in log
+
+
+@pytest.mark.parametrize(
+    ("change", "options"),
+    [
+        (drift, {"check": False}),
+        (drift, {"may_differ": ["model"]}),
+        (round_differently, {}),
+        (read_clock, {"more": {"timer": Values()}, "may_differ": ["timer"]}),
+    ],
+)
+def test_a_harmless_difference_costs_no_step(change, options):
+    begins, log = run(lambda: train(change, **options))
+    assert begins == KEPT, log
+
+
+def test_the_hand_over_compares_every_value_of_a_large_entry():
+    def change(state, _):
+        state["table"]["values"][123_456] += 1
+
+    begins, log = run(lambda: train(change, more={"table": Forgetful(values=torch.zeros(10**6))}))
+    assert begins is None
+    assert re.search("'table' differs .* after the hand-over.*load_state_dict", log)
+
+
+def test_all_ranks_load_after_a_fault_and_none_loads_an_equal_entry_at_the_start():
+    assert run(lambda: train(more={"settings": Forgetful()}))[0] == KEPT
+    assert sorted(Path("loads").read_text().split()) == ["0", "1"]
+
+
+def test_a_plain_value_that_is_added_later_is_handed_over():
+    assert run(lambda: train(count_in_new_entry))[0] == KEPT
+    assert Path("results").read_text().count(", 6]") == 2
+
+
+@pytest.mark.parametrize("old_rank", "01")
+def test_a_worker_of_the_last_release_shares_its_state_with_ours(unpack_release, old_rank):
+    folder = unpack_release("5b6c0fd")
+    source = subprocess.check_output(["git", "show", "5b6c0fd:rallypoint/worker.py"], cwd=REPOSITORY)
+    Path(folder, "rallypoint/worker.py").write_bytes(source)
+
+    def worker():
+        if os.environ["RANK"] == old_rank:
+            sys.path.insert(0, folder)
+            for name in [name for name in sys.modules if name.startswith("rallypoint")]:
+                del sys.modules[name]
+        torch.seed()
+        train()
+
+    begins, log = run(worker)
+    assert begins == KEPT, log
+    assert "release 5b6c0fd" in log
+    assert len(set(Path("results").read_text().splitlines())) == 1
+
+
+@isolated(400)
+def test_real_agents_restart_for_a_discarded_state_and_end_the_job_for_a_wrong_one():
+    job = SurvivingJob(C10D, "2")
+    job.start("A"), job.start("B")
+    job.trains("AB")
+    workers = job.goes_on("AB", lambda: job.order("B", "step", "round.discard_state('the loss has jumped')"))
+    assert [(worker["step"], worker["failures"]) for worker in workers] == [(0, 1)] * 2
+    assert "the loss has jumped" in job.log("B")
+    job.order("B", "commit", "model[0].bias.data += 1")
+    job.ends(A=1, B=1)
+    assert job.last_round() == workers[0]["round"]
+    assert all(re.search("the job has failed .*'model' differs", job.log(node)) for node in "AB"), job.logs()
