@@ -9,8 +9,6 @@ import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from operator import attrgetter
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -19,20 +17,13 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.constants import default_pg_timeout
 
+from rallypoint.impl.rounds import libraries
 from rallypoint.impl.rounds.sockets import RoundSockets
 
 SAVING_FILES = ("/torch/distributed/checkpoint/",)
 COMMUNICATING_FILES = (*SAVING_FILES, "/torch/distributed/distributed_c10d.py")
 THREAD_POLL_S = 0.05
 RELEASE_TIMEOUT_S = 5
-DTENSOR_CACHES = (
-    "_C._clear_DTensor_sharding_propagator_cache",
-    "distributed.tensor.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear",
-    "distributed.tensor.DTensor._op_dispatcher.sharding_propagator._propagate_tensor_meta_cached.cache_clear",
-    "distributed.tensor._redistribute._gen_transform_infos.cache_clear",
-    "distributed.tensor._redistribute.clear_redistribute_planner_cache",
-)
-"""The functions below ``torch`` that clear its caches of meshes. Not every version has each of these caches."""
 
 
 class Groups:
@@ -115,7 +106,7 @@ class Groups:
         distributed_c10d._world.group_count = 0
         if getattr(sys.excepthook, "__module__", "") == distributed_c10d.__name__:
             sys.excepthook = self._excepthook  # Each start wraps it once more.
-        _forget_device_meshes()
+        libraries.forget_round()
         if self.device.type != "cpu":
             torch.ones(1, device=self.device).cpu()
 
@@ -147,12 +138,3 @@ def _list_files_of_other_threads() -> set[str]:
         if was_enabled:
             gc.enable()
     return {frame.f_code.co_filename for top in tops for frame, _ in traceback.walk_stack(top)}
-
-
-def _forget_device_meshes() -> None:
-    """DTensor takes a mesh of the next round for one of the last, although this worker's rank may have changed."""
-    if "torch.distributed.tensor" not in sys.modules:
-        return
-    for name in DTENSOR_CACHES:
-        with suppress(AttributeError):
-            attrgetter(name)(torch)()

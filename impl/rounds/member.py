@@ -102,6 +102,8 @@ class Member:
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
         with outdated.exiting_on_error():
+            if self._has_garbage and self._lacks_state:  # The script is about to build its model again.
+                gc.collect()
             while not self._try_round():
                 pass
 

@@ -56,8 +56,8 @@ def exit_code_of(script):
 class ForkedJob:
     """Each of the ``size`` workers calls ``script`` in the current folder. Use it in an isolated network."""
 
-    def __init__(self, script, size):
-        self.script, self.size = script, size
+    def __init__(self, script, size, *, rotates_ranks=False):
+        self.script, self.size, self.rotates_ranks = script, size, rotates_ranks
         self.channels = [Channel() for _ in range(size)]
         self.pids, self.codes, self.ports = {}, {}, []
         self.output = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
@@ -81,7 +81,7 @@ class ForkedJob:
 
     def _begin_round(self, rank):
         variables = {
-            "RANK": str(rank),
+            "RANK": str((rank + self.rotates_ranks * len(self.ports)) % self.size),
             "WORLD_SIZE": str(self.size),
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(self.ports[-1]),

@@ -1,0 +1,46 @@
+"""Clears what libraries remember of a round. They expect that a process has one rank and one process group for life."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from operator import attrgetter
+
+import torch
+
+DTENSOR_CACHES = (
+    "_C._clear_DTensor_sharding_propagator_cache",
+    "distributed.tensor.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear",
+    "distributed.tensor.DTensor._op_dispatcher.sharding_propagator._propagate_tensor_meta_cached.cache_clear",
+    "distributed.tensor._redistribute._gen_transform_infos.cache_clear",
+    "distributed.tensor._redistribute.clear_redistribute_planner_cache",
+)
+"""The functions below ``torch`` that clear its caches of meshes. Not every version has each of these caches."""
+
+
+def forget_round() -> None:
+    _forget_device_meshes()
+    _end_saving_process()
+    _reset_accelerate()
+
+
+def _forget_device_meshes() -> None:
+    """DTensor takes a mesh of the next round for one of the last, although this worker's rank may have changed."""
+    if "torch.distributed.tensor" not in sys.modules:
+        return
+    for name in DTENSOR_CACHES:
+        with suppress(AttributeError):
+            attrgetter(name)(torch)()
+
+
+def _end_saving_process() -> None:
+    """PyTorch's process for asynchronous saves has a group with the old ranks. It ends with its last reference."""
+    if executor := sys.modules.get("torch.distributed.checkpoint._async_process_executor"):
+        vars(executor)["_CHECKPOINT_PROCESS"] = None
+
+
+def _reset_accelerate() -> None:
+    """The next Accelerator would have the old rank and world size, and so read the wrong share of the data."""
+    if state := sys.modules.get("accelerate.state"):
+        state.AcceleratorState._reset_state(reset_partial_state=True)
+        state.GradientState._reset_state()
