@@ -81,6 +81,11 @@ class Round:
         """How many steps the state has been through. It is 0 if no worker holds one."""
         return self._member.version.step
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a rank has called ``stop``. A loop around ``steps`` must then end, too."""
+        return self._member.is_stopped
+
     def steps(self, total: int, *, after_step: Callable[[Round], object] | None = None) -> Iterator[int]:
         """Yield ``step`` until it reaches ``total``. Each step must commit once. Planned changes fall between steps.
 
@@ -143,7 +148,7 @@ class Round:
                 "a step can commit only once, because a round can end between two commits. "
                 "Put both changes into one commit, or make them two steps"
             )
-        with self._member.commit(step):
+        with self._member.commit(step, is_in_loop=self._version_before_step is not None):
             yield
         if self._member.has_stepped:
             self._end_start_up()

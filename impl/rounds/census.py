@@ -8,7 +8,7 @@ A script that restores them in a way of its own passes this check.
 from __future__ import annotations
 
 import gc
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -37,21 +37,19 @@ class Unlisted(NamedTuple):
 
 
 class Census:
-    """Create it when the script calls ``rounds``. A tensor with the shape of a weight may then be an average of it."""
+    """It keeps none of the objects alive."""
 
     def __init__(self) -> None:
         self._objects: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._first: dict[int, Unlisted] = {}
-        found = _find_instances((*KINDS, torch.Tensor))
-        shapes = {each.shape for each in found if type(each) is torch.nn.Parameter and each.dim() > 1}
-        self._add(each for each in found if isinstance(each, KINDS) or (is_dense(each) and each.shape in shapes))
+        self._find_new_objects()
 
     def find(self, kind: type[Kind]) -> list[Kind]:
         return [each for each in self._objects.values() if isinstance(each, kind)]
 
     def take(self, listed: Collection[int]) -> set[Unlisted]:
         """Return what this process has beside the state. ``listed`` are the ids and addresses of what is in there."""
-        self._add(_find_instances(KINDS))
+        self._find_new_objects()
         self._first = self._describe_all(listed)
         return set(self._first.values())
 
@@ -59,8 +57,12 @@ class Census:
         """Return what has changed since ``take``."""
         return frozenset(each for key, each in self._describe_all(listed).items() if self._first.get(key, each) != each)
 
-    def _add(self, objects: Iterable[object]) -> None:
-        self._objects.update({id(each): each for each in objects})
+    def _find_new_objects(self) -> None:
+        """A tensor with the shape of a weight may be an average of it."""
+        found = _find_instances((*KINDS, torch.Tensor))
+        shapes = {each.shape for each in found if type(each) is torch.nn.Parameter and each.dim() > 1}
+        wanted = (each for each in found if isinstance(each, KINDS) or (is_dense(each) and each.shape in shapes))
+        self._objects.update({id(each): each for each in wanted})
 
     def _describe_all(self, listed: Collection[int]) -> dict[int, Unlisted]:
         gradients = {id(weight.grad) for weight in self.find(torch.nn.Parameter) if weight.is_leaf}

@@ -47,7 +47,7 @@ def list_leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
 
 def is_comparable(leaf: object) -> bool:
     """Objects of other classes are handed over, but nothing tells which of their attributes should be equal."""
-    return type(leaf) in SCALARS or isinstance(leaf, list | Number | torch.Tensor) or _is_array(leaf)
+    return type(leaf) in SCALARS or isinstance(leaf, list | Number | torch.Tensor) or is_array(leaf)
 
 
 def digest_leaf(leaf: Any) -> int:
@@ -57,7 +57,7 @@ def digest_leaf(leaf: Any) -> int:
         return zlib.crc32(marshal.dumps(leaf, MARSHAL_VERSION))
     if isinstance(leaf, Number):
         return digest_leaf(complex(leaf).real)  # type: ignore[call-overload]
-    return zlib.crc32(leaf.tobytes()) if _is_array(leaf) else 0
+    return zlib.crc32(leaf.tobytes()) if is_array(leaf) else 0
 
 
 def digest_leaves(leaves: Iterable[tuple[object, Any]]) -> int:
@@ -78,7 +78,7 @@ def is_finite(tensor: torch.Tensor) -> bool:
     return tensor.dtype not in FLOATS or math.isfinite(tensor.sum().cpu()) or bool(tensor.cpu().isfinite().all())
 
 
-def _is_array(leaf: Any) -> bool:
+def is_array(leaf: Any) -> bool:
     return type(leaf).__module__ == "numpy" and hasattr(leaf, "tobytes") and not leaf.dtype.hasobject
 
 

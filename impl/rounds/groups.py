@@ -9,6 +9,8 @@ import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -113,6 +115,13 @@ class Groups:
     def _check(self, *, is_complete: bool = True) -> None:
         if self._is_interrupted or not is_complete:
             raise dist.DistNetworkError("a collective was aborted, so its result is void")
+
+
+def count_collectives() -> int:
+    """Return how many this rank has begun in the default group, or 0 if that is unknown."""
+    with suppress(AttributeError, RuntimeError):
+        return int(attrgetter("_get_sequence_number_for_group")(dist.group.WORLD)())
+    return 0
 
 
 def await_saves() -> None:

@@ -14,6 +14,7 @@ from rallypoint.impl.rounds.comparison import find_difference, list_unequal
 from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.state import State, StateError
+from rallypoint.impl.rounds.tracker import Legacy
 from rallypoint.model.workers.handover import HandoverPlan
 
 UNEQUAL = (
@@ -43,7 +44,7 @@ def refuse_other_entries(state: State, groups: Groups) -> None:
 def copy_entries(read: Callable[[], Mapping[str, Any]], plan: HandoverPlan, groups: Groups) -> dict[str, Any]:
     """Return what this rank must load. A holder gets that from ``read``, and any other rank from the source."""
     rank = dist.get_rank()
-    snapshot = None if rank in plan.receivers else transfer.take_snapshot(read())
+    snapshot = None if rank in plan.receivers else transfer.take_snapshot(read(), is_sent=True)
     if plan.receivers:
         if snapshot and rank == plan.source:
             transfer.send(snapshot, groups.device)
@@ -55,9 +56,15 @@ def copy_entries(read: Callable[[], Mapping[str, Any]], plan: HandoverPlan, grou
     return dict(snapshot.unpack())
 
 
-def compare_states(state: State, groups: Groups, step: int) -> None:
-    """Compare every value. The loaders are compared at the first commit."""
-    if difference := find_difference(state.list_compared(state.read_all_but_loaders()), groups, step):
+def compare_states(state: State, groups: Groups, step: int, legacy: Legacy | None) -> None:
+    """Compare every value. The loaders are compared at the first commit.
+
+    A single rank could not know which of its numbers differ from rank to rank, so then only tensors count.
+    """
+    differing, was_alone = (legacy.progress.differing, legacy.world_size == 1) if legacy else ((), True)
+    leaves = state.list_compared(state.read_all_but_loaders()).items()
+    compared = {path: leaf for path, leaf in leaves if path[0] not in differing and (is_dense(leaf) or not was_alone)}
+    if difference := find_difference(compared, groups, step):
         (name, *keys), rank = difference
         raise StateError(UNEQUAL.format(name=name, rank=rank, key=keys or "its top level"))
 

@@ -19,6 +19,7 @@ from torch.distributed.rendezvous import rendezvous
 
 CONNECT_TIMEOUT_S = 1.0
 CONNECT_PAUSE_S = 0.05
+BRIEF_WAIT_S = 10.0
 PREFIX = "rallypoint/rounds"
 HOLDER_KEY = f"{PREFIX}/holder"
 DISCARD_KEY = f"{PREFIX}/discard"
@@ -39,6 +40,7 @@ class Meeting:
         timeout = max(default_pg_timeout, script_timeout or default_pg_timeout)
         if must_leave is not None:
             _await_store(timeout, must_leave)
+        self._passed: set[str] = set()
         self._store, self._rank, self._world_size = next(rendezvous("env://", timeout=timeout))
 
     def arrive(self, *, holds_state: bool, discards_state: bool) -> Attendance:
@@ -54,11 +56,25 @@ class Meeting:
         are_all_current = store.add(CURRENT_KEY, 0) == self._world_size
         return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), are_all_current)
 
-    def await_all(self, name: str) -> None:
+    def pass_point(self, name: str) -> str:
+        """Count this worker once, and return the key that is set when all have passed."""
         key = f"{PREFIX}/{name}"
-        if self._store.add(f"{key}/count", 1) >= self._world_size:
+        if name not in self._passed and self._store.add(f"{key}/count", 1) >= self._world_size:
             self._store.set(key, "")
-        self._store.wait([key])
+        self._passed.add(name)
+        return key
+
+    def await_all(self, name: str) -> None:
+        self._store.wait([self.pass_point(name)])
+
+    def do_all_pass(self, name: str) -> bool:
+        """Wait only briefly, because the others need not come this way."""
+        key, began = self.pass_point(name), time.monotonic()
+        while not self._store.check([key]):
+            if (waited_s := time.monotonic() - began) > BRIEF_WAIT_S:
+                return False
+            time.sleep(waited_s / 10)
+        return True
 
 
 def serves_store() -> bool:

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
@@ -39,7 +39,7 @@ from rallypoint.model.workers.handover import (
     plan_handover,
 )
 from rallypoint.model.workers.parking import Word, may_park
-from rallypoint.model.workers.trust import Position, Progress, prefer_furthest
+from rallypoint.model.workers.trust import Position, Progress, find_doubt_at_arrival, prefer_furthest
 
 MAX_CAUSES = 5
 FINGERPRINT_BITS = 32
@@ -65,6 +65,11 @@ class RoundOver(SystemExit):
         super().__init__(1)
 
 
+class _Votes(NamedTuple):
+    is_stopped: bool = False
+    has_saved: bool = False
+
+
 class Member:
     """``options`` are the arguments of ``init_process_group``, and ``script`` is the frame that runs the loop."""
 
@@ -83,7 +88,6 @@ class Member:
         self._legacy: Legacy | None = None
         self._is_state_torn = self._is_round_over = self._has_garbage = self._discards_state = False
         self._is_script_running = self._has_left = self._are_all_current = self.wants_to_stop = False
-        self._ended_loops = 0
         self._last_error = ""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
@@ -99,6 +103,15 @@ class Member:
         """This worker's rank, and the world size."""
         return dist.get_rank(), dist.get_world_size()
 
+    @property
+    def is_stopped(self) -> bool:
+        return self._tracker.progress.is_stopped
+
+    @property
+    def _end_of_loop(self) -> str:
+        """The name of the point at which a rank has left the loop that made the last commit."""
+        return f"loop/{self.version.round}/{self.version.commits}"
+
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
         with outdated.exiting_on_error():
@@ -112,7 +125,8 @@ class Member:
         if self.version.step > total:
             return
         tracker, first = self._tracker, self.version
-        tracker.begin_loop(uses_after_step=after_step is not None)
+        self._meeting.pass_point(self._end_of_loop)
+        tracker.begin_loop(first.step, total, uses_after_step=after_step is not None)
         while True:
             if tracker.owes_after_step and after_step is not None:
                 self._run_after_step(after_step, is_last=self.version.step >= total)
@@ -121,30 +135,33 @@ class Member:
             if self.version == first:
                 tracker.begin_first_step(self.version.step)
             self._begin_step()
-            yield self.version.step
+            try:
+                yield self.version.step
+            except GeneratorExit:
+                tracker.leave_loop()
+                raise
             tracker.end_step()
         tracker.end_loop()
-        self._confirm(Position.LOOP_ENDED, is_patient=True)
+        # In a zip with a loader of its own length, a rank can leave the loop without coming here.
+        if self._are_all_current and not self._lacks_state and self._meeting.do_all_pass(self._end_of_loop):
+            tracker.confirm_end_of_loop()
 
     def _run_after_step(self, after_step: Callable[[], object], *, is_last: bool) -> None:
         self._tracker.take_census()
         after_step()
-        self._confirm(Position.CONFIRMED, self._tracker.take_savepoint(), is_patient=is_last)
+        if is_last:  # One rank may upload the result, for longer than the timeout of a collective.
+            self._meeting.await_all(f"{self._end_of_loop}/after_step")
+        self._confirm(self._tracker.take_savepoint())
 
-    def _confirm(self, position: Position, savepoint: Savepoint | None = None, *, is_patient: bool = False) -> None:
-        """Wait until all ranks have come to this position. At the end of a loop, one of them may upload its result."""
-        is_stopped = False
-        if self._are_all_current and (savepoint or not self._lacks_state):
-            if is_patient:
-                self._ended_loops += 1
-                self._meeting.await_all(f"loop-{self._ended_loops}")
-            is_stopped = self._vote(savepoint or self._tracker.savepoint, may_leave=False)
-        self._tracker.confirm(position, savepoint, is_stopped=is_stopped)
+    def _confirm(self, savepoint: Savepoint | None = None) -> None:
+        """Wait until all ranks have done what follows the last commit."""
+        votes = self._vote(savepoint or self._tracker.savepoint, may_leave=False) if self._are_all_current else _Votes()
+        self._tracker.confirm(Position.CONFIRMED, savepoint, is_stopped=votes.is_stopped)
 
     def _leave_if_agreed(self) -> None:
         if self._is_round_over:
             if not self._has_left and self._tracker.progress.position is not Position.COMMITTED:
-                self._confirm(Position.CONFIRMED)
+                self._confirm()
             self._has_left = True
             raise RoundOver
 
@@ -155,7 +172,7 @@ class Member:
             gc.collect()
 
     @contextmanager
-    def commit(self, step: int | None) -> Iterator[None]:
+    def commit(self, step: int | None, *, is_in_loop: bool) -> Iterator[None]:
         if self._is_state_torn:
             raise RuntimeError("an earlier commit has not ended, so the state may be half changed")
         if (check := self._check) is not None:
@@ -164,9 +181,10 @@ class Member:
         self._leave_if_agreed()
         before = self.version
         after = commit(before, self._handover, before.step + 1 if step is None else step)
-        if is_step := after.step == before.step + 1 and (step is None or before != FRESH):
+        is_next = after.step == before.step + 1 and before != FRESH
+        if is_step := step is None or is_next or (is_in_loop and after.step > before.step):
             self._refuse_skipped_after_step()
-            self._tracker.prepare_step()
+            self._tracker.prepare_step(before.step)
         self._vote(self._tracker.savepoint if is_step and before != FRESH else None)
         self._is_state_torn = True
         with self._tracker.commit(before.step, after.step, is_step=is_step):
@@ -187,11 +205,14 @@ class Member:
                 raise RoundOver
             self._tracker.end_block()
             self._refuse_skipped_after_step()
+            if self._are_all_current:
+                self._meeting.await_all(self._end_of_loop)
+                self._tracker.confirm_end_of_loop()
             await_saves()
             self._meeting.await_all("finished")
-            self._vote(self._tracker.savepoint)
+            self._tracker.finish(self.version.step, has_saved=self._vote(self._tracker.savepoint).has_saved)
             if self._is_round_over:
-                self._tracker.finish()
+                self._tracker.keep_result()
                 raise RoundOver
         except (Exception, RoundOver) as error:
             if self.park(error):
@@ -239,18 +260,20 @@ class Member:
 
     def _settle_state(self) -> None:
         """Make the state fit for the next round, or give it up."""
-        doubt = ""
         if self._lacks_state or self._discards_state:  # What the script has built inside the round is gone.
             self.version, self._is_state_torn = FRESH, False
         elif self._is_script_running and self.version != FRESH:
             self._legacy, doubt = self._tracker.leave()
-        if doubt:
-            link.tell(f"rank {os.environ['RANK']} gives up its state: {doubt}")
-            self.version = FRESH
+            self._give_up_state_if(doubt)
         self._is_script_running = False
         for each in self._state.objects.values():
             if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
                 each.zero_grad()
+
+    def _give_up_state_if(self, doubt: str) -> None:
+        if doubt and self.version != FRESH:
+            link.tell(f"rank {os.environ['RANK']} gives up its state: {doubt}")
+            self.version = FRESH
 
     def _refuse_skipped_after_step(self) -> None:
         if self._tracker.owes_after_step:
@@ -266,28 +289,31 @@ class Member:
         if (groups := self._groups) is not None:
             groups.interrupt()
 
-    def _vote(self, compared: Savepoint | None, *, may_leave: bool = True) -> bool:
-        """Compare the ranks' fingerprints, bit by bit. Return whether any rank wants to stop the training."""
+    def _vote(self, compared: Savepoint | None, *, may_leave: bool = True) -> _Votes:
+        """Wait for all ranks, and compare their fingerprints bit by bit."""
         assert self._groups is not None
         wants_to_leave = may_leave and bool(self._agent and self._agent.is_asked_to_leave)
         if not self._are_all_current:
             self._is_round_over |= any(self._groups.vote(wants_to_leave=wants_to_leave))
-            return False
+            return _Votes()
         fingerprints = self._tracker.take_fingerprints(compared) if compared else (0, 0)
         bits = [each >> bit & 1 for each in fingerprints for bit in range(FINGERPRINT_BITS)]
-        leaving, stopping, *counts = self._groups.vote(wants_to_leave=wants_to_leave, flags=[self.wants_to_stop, *bits])
+        flags = [self.wants_to_stop, self._tracker.writes.has_saved(), *bits]
+        leaving, stopping, saving, *counts = self._groups.vote(wants_to_leave=wants_to_leave, flags=flags)
+        if saving:
+            self._tracker.note_save(self.version.step)
         self._is_round_over |= bool(leaving)
         self.wants_to_stop = False
         if compared:
             halves = counts[:FINGERPRINT_BITS], counts[FINGERPRINT_BITS:]
             are_equal = [set(half) <= {0, dist.get_world_size()} for half in halves]
             self._tracker.compare(compared, self._groups, self.version.step, are_equal)
-        return bool(stopping)
+        return _Votes(bool(stopping), bool(saving))
 
     def _try_round(self) -> bool:
         """Return False if this round has broken, and the worker has got another one."""
         self._is_round_over = self._has_left = self._owes_round = self.wants_to_stop = False
-        self._groups, self._ended_loops = Groups(), 0
+        self._groups = Groups()
         try:
             self._meet_peers()
             self._groups.create(self._options)
@@ -303,6 +329,9 @@ class Member:
 
     def _meet_peers(self) -> None:
         agent = self._agent
+        if legacy := self._legacy:
+            is_resized = legacy.world_size != int(os.environ["WORLD_SIZE"])
+            self._give_up_state_if(find_doubt_at_arrival(legacy.progress, is_resized=is_resized))
         if serves_store() and not self._discards_state:  # A later start would take the store from its peers.
             self._build_again_if_needed(is_state_held=self.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
@@ -354,7 +383,7 @@ class Member:
         self._legacy, self._tracker = legacy, Tracker(state, legacy, loaders, is_checked=is_checked)
         self.version, self._is_state_torn = plan.version, False
         if is_checked and is_kept:
-            handover.compare_states(state, groups, plan.version.step)
+            handover.compare_states(state, groups, plan.version.step, legacy)
         outdated.resume()
         is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
         if rank == 0 and not self._lacks_state and _read_round() > 1 and is_verbose:

@@ -19,9 +19,11 @@ from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves,
 from rallypoint.impl.rounds.state import State
 from rallypoint.impl.rounds.transfer import Snapshot, take_snapshot
 
-MAX_ENTRY_BYTES = 1 << 20
-MAX_ENTRY_TENSORS = 100
-MAX_BUFFER_BYTES = 1 << 16
+MAX_COPIED_BYTES = 1 << 20
+MAX_COPIED_TENSORS = 100
+WATCHED_TENSORS = 8
+Modes = dict[tuple[int, str], tuple[object, bool]]
+"""By id and attribute: each module with its ``training``, and each weight with its ``requires_grad``."""
 
 
 @dataclass
@@ -42,17 +44,35 @@ class Sample:
 class Savepoint:
     state: State
     copies: dict[str, Snapshot]
-    """Of an optimizer, it has only the options of the groups, such as their rates."""
+    """Of an optimizer, it has only the options of the groups, such as their rates. Of a large entry, it only
+    refers to the tensors."""
+    watched: dict[str, list[torch.Tensor]]
+    """Some values of the large entries' tensors."""
     buffers: list[tuple[list[tuple[torch.nn.Module, str, torch.Size]], torch.Tensor]]
-    modes: dict[torch.nn.Module, bool]
+    modes: Modes
     sample: Sample
 
     @cached_property
     def digests(self) -> dict[str, int]:
         """An entry with nothing to compare is left out."""
-        small = {name: copy.unpack() for name, copy in self.copies.items() if _is_small(copy)}
-        leaves = {name: self.state.list_compared({name: value}) for name, value in small.items()}
-        return {name: digest_leaves(each.items()) for name, each in leaves.items() if each}
+        leaves = defaultdict(list)
+        for name, copy in self.copies.items():
+            for path, leaf in self.state.list_compared({name: copy.unpack()}).items():
+                if name not in self.watched or not is_dense(leaf):
+                    leaves[name].append((path, leaf))
+        return {name: digest_leaves(each) for name, each in leaves.items()}
+
+    def find_lasting_changes(self, later: Savepoint) -> frozenset[str]:
+        """Return the entries whose changes this savepoint could not undo."""
+        watched = (
+            {name: digest_leaves(list_leaves(it)) for name, it in each.watched.items()} for each in (self, later)
+        )
+        started = self.state.loaders & later.copies.keys() - self.copies.keys()
+        return (
+            find_changes(self.sample.digests, later.sample.digests)
+            | find_changes(*watched).intersection(self.watched)
+            | started
+        )
 
     def read_entries(self) -> dict[str, Any]:
         """Return the whole state, with each small entry as it was."""
@@ -60,8 +80,8 @@ class Savepoint:
         return {name: saved[name] if name in saved else self.state.read(name) for name in [*self.state.objects, *saved]}
 
     def restore_modules(self) -> None:
-        for module, is_training in self.modes.items():
-            module.training = is_training
+        for (_, attribute), (owner, value) in self.modes.items():
+            setattr(owner, attribute, value)
         for places, joined in self.buffers:
             pieces = torch.split(joined, [shape.numel() for _, _, shape in places])
             for (module, name, shape), piece in zip(places, pieces, strict=True):
@@ -82,7 +102,8 @@ class Sampler:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._large = set(state.models)
+        self._unfollowed = set(state.models)
+        self._large: set[str] = set()
         self._persistent = {(name, key) for name in state.models for key in state.read(name)}
         self.move_windows(0)
 
@@ -92,9 +113,9 @@ class Sampler:
         self._modules = self._state.list_modules()
         self._buffers = [
             (module, name)
-            for (entry, key), module in self._modules.items()
+            for (entry, *_, key), module in self._modules.items()
             for name, _ in module.named_buffers(recurse=False)
-            if (entry, f"{key}.{name}".lstrip(".")) in self._persistent
+            if entry not in self._state.models or (entry, f"{key}.{name}".lstrip(".")) in self._persistent
         ]
         self._weights: dict[str, list[torch.Tensor]] = defaultdict(list)
         for path, weight in self._state.list_weights().items():
@@ -102,8 +123,10 @@ class Sampler:
                 self._weights[str(path[0])].append(weight)
         self._windows: dict[str, tuple[list[int], list[list[torch.Tensor]]]] = {}
 
-    def read_modes(self) -> dict[torch.nn.Module, bool]:
-        return {module: module.training for module in self._modules.values()}
+    def read_modes(self) -> Modes:
+        weights = (weight for each in self._weights.values() for weight in each)
+        modes: Modes = {(id(weight), "requires_grad"): (weight, weight.requires_grad) for weight in weights}
+        return modes | {(id(module), "training"): (module, module.training) for module in self._modules.values()}
 
     def take_sample(self) -> Sample:
         weights = self._weights.items()
@@ -113,19 +136,30 @@ class Sampler:
             frozenset(name for name, each in weights if any(weight.grad is not None for weight in each)),
         )
 
-    def take_savepoint(self, known: Mapping[str, Snapshot] | None = None) -> Savepoint:
-        """With ``known``, the loaders are not read, and have these values."""
-        copies = dict(known or {})
-        for name in self._state.entries:
-            if name not in self._large and (known is None or name not in self._state.loaders):
-                snapshot = take_snapshot(self._read_small_part(name))
-                if _is_small(snapshot):
-                    copies[name] = snapshot.copy()
-                elif name in self._state.objects:
-                    self._large.add(name)
-                else:  # This still undoes an assignment.
-                    copies[name] = snapshot
-        return Savepoint(self._state, copies, self._copy_buffers(), self.read_modes(), self.take_sample())
+    def take_savepoint(self, last: Mapping[str, Snapshot], *, reads_loaders: bool = True) -> Savepoint:
+        """A loader that is not read keeps its ``last`` copy."""
+        state, copies, watched = self._state, {}, {}
+        for name in (name for name in state.entries if name not in self._unfollowed):
+            if name in state.loaders and (state.is_unstarted(name) or not reads_loaders):
+                if name in last:
+                    copies[name] = last[name]
+            elif _is_small(snapshot := take_snapshot(value := self._read_small_part(name))):
+                copies[name] = snapshot.copy()
+            elif self._can_follow(name, snapshot):
+                tensors = list(filter(is_dense, state.list_compared({name: value}).values()))
+                chosen = tensors[:: 1 + len(tensors) // WATCHED_TENSORS]
+                copies[name], watched[name] = snapshot, [take_window(each).clone() for each in chosen]
+        return Savepoint(state, copies, watched, self._copy_buffers(), self.read_modes(), self.take_sample())
+
+    def _can_follow(self, name: str, snapshot: Snapshot) -> bool:
+        """An object is not read in every step if that copies much data."""
+        if name in self._state.objects and name not in self._large:
+            self._large.add(name)
+            addresses = {tensor.data_ptr() for tensor in take_snapshot(self._read_small_part(name)).tensors}
+            copied = [tensor for tensor in snapshot.tensors if tensor.data_ptr() not in addresses]
+            if not _is_small(Snapshot(snapshot.pickled, copied)):
+                self._unfollowed.add(name)
+        return name not in self._unfollowed
 
     def _read_small_part(self, name: str) -> Any:
         if optimizer := self._state.optimizers.get(name):
@@ -134,7 +168,7 @@ class Sampler:
 
     def _copy_buffers(self) -> list[Any]:
         buffers = [(getattr(module, name, None), module, name) for module, name in self._buffers]
-        small = [(each, *place) for each, *place in buffers if is_dense(each) and each.nbytes <= MAX_BUFFER_BYTES]
+        small = [(each, *place) for each, *place in buffers if is_dense(each) and each.nbytes <= MAX_COPIED_BYTES]
         with torch.no_grad():
             return [
                 ([(*place, each.shape) for each, *place in kind], torch.cat([each.flatten() for each, *_ in kind]))
@@ -156,7 +190,7 @@ def find_changes(before: Mapping[str, int], after: Mapping[str, int]) -> frozens
 
 def _is_small(snapshot: Snapshot) -> bool:
     size = len(snapshot.pickled) + sum(tensor.nbytes for tensor in snapshot.tensors)
-    return size <= MAX_ENTRY_BYTES and len(snapshot.tensors) <= MAX_ENTRY_TENSORS
+    return size <= MAX_COPIED_BYTES and len(snapshot.tensors) <= MAX_COPIED_TENSORS
 
 
 def _sort_by_kind(rows: Iterable[tuple[Any, ...]]) -> list[list[Any]]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 import torch
 
 from rallypoint.impl.rounds.census import Census
-from rallypoint.impl.rounds.digests import Path, is_comparable, is_dense, is_finite, list_leaves
+from rallypoint.impl.rounds.digests import SCALARS, Path, is_array, is_comparable, is_dense, is_finite, list_leaves
 
 
 class StateError(RuntimeError):
@@ -40,7 +42,7 @@ class State:
                 )
         self.entries: Any = entries
         self.may_differ = frozenset(may_differ)
-        self._passed = dict(entries)
+        self._passed = {id(each): each for each in _list_parts(list(entries.values()))}
         self.objects = {name: each for name, each in entries.items() if is_stateful(each)}
         self.models = {name: each for name, each in entries.items() if isinstance(each, torch.nn.Module)}
         self.optimizers = {name: each for name, each in entries.items() if isinstance(each, torch.optim.Optimizer)}
@@ -48,6 +50,7 @@ class State:
         """They are not read before the script's first step, because that can start their iteration too early."""
         self.census = Census()
         self._wrapped_weights: dict[Path, torch.Tensor] = {}
+        self._roots: dict[Path, torch.nn.Module] = {(name,): model for name, model in self.models.items()}
         self._buffer_names: set[str] = set()
         self._never_finite: set[Path] | None = None
 
@@ -66,8 +69,14 @@ class State:
         self._wrapped_weights = {path: weights[address] for path, address in addresses.items() if address in weights}
         modules = [*self.census.find(torch.nn.Module), *self.list_modules().values()]
         self._buffer_names = {"_extra_state", *(name for each in modules for name in vars(each).get("_buffers", ()))}
-        if self._never_finite is None:  # A mask can hold infinities.
-            self._never_finite = self._find_not_finite()
+        if self._never_finite is None:
+            self._never_finite = self._find_not_finite()  # A mask can hold infinities.
+            self._roots |= self._find_wrapped_models()
+
+    def is_unstarted(self, name: str) -> bool:
+        """torchdata's loader would start if it were read now, perhaps before the script has set its epoch."""
+        each = self.entries[name]
+        return name in self.loaders and hasattr(each, "next_iter_state") and getattr(each, "_iterator", 1) is None
 
     def refuse_other_objects(self) -> None:
         for name in [*self.objects, *self.entries]:
@@ -80,7 +89,7 @@ class State:
                 )
 
     def list_modules(self) -> dict[Path, torch.nn.Module]:
-        return {(name, key): each for name, model in self.models.items() for key, each in model.named_modules()}
+        return {(*path, key): each for path, model in self._roots.items() for key, each in model.named_modules()}
 
     def list_weights(self) -> dict[Path, torch.Tensor]:
         """The first part of a path is the entry's name."""
@@ -88,14 +97,17 @@ class State:
         return {path: each for path, each in [*own.items(), *self._wrapped_weights.items()] if is_dense(each)}
 
     def list_compared(self, values: Mapping[str, Any]) -> dict[Path, Any]:
-        """Return the leaves that must be equal on all ranks. The buffers of modules need not be."""
+        """Return the leaves that must be equal on all ranks."""
         leaves = list_leaves({name: each for name, each in values.items() if name not in self.may_differ})
-        return {path: leaf for path, leaf in leaves if is_comparable(leaf) and not self._is_buffer(path, leaf)}
+        return {path: leaf for path, leaf in leaves if is_comparable(leaf) and not self._rightly_differs(path, leaf)}
 
     def list_identities(self) -> set[int]:
         """Return the ids of its objects, and the addresses of its tensors."""
         tensors = [leaf for _, leaf in list_leaves(self.read_all_but_loaders()) if is_dense(leaf)]
-        return {*map(id, self.entries.values()), *(each.data_ptr() for each in tensors)}
+        objects = list(self.objects.values())
+        for each in objects:
+            objects.extend(getattr(each, "_schedulers", ()))  # SequentialLR and ChainedScheduler save these.
+        return {*map(id, objects), *(each.data_ptr() for each in tensors)}
 
     def find_poisoned(self) -> frozenset[str]:
         return name_roots(self._find_not_finite() - (self._never_finite or set()))
@@ -129,23 +141,55 @@ class State:
         for name, value in values.items():
             if name in self.objects:
                 self.objects[name].load_state_dict(value)
-            elif self.entries.get(name) is not self._passed.get(name) or not _try_to_fill(
-                self.entries.get(name), value
-            ):
-                self.entries[name] = value
+            else:
+                self.entries[name] = self._fill(self.entries.get(name), value)
         for name in self.optimizers.keys() & values.keys():
             _undo_casts(self.optimizers[name], values[name])
         for optimizer, old in groups.values():
             if optimizer.param_groups is not old and len(optimizer.param_groups) == len(old):
                 for group, new in zip(old, optimizer.param_groups, strict=True):
-                    _try_to_fill(group, dict(new))
+                    _replace_items(group, dict(new))
                 optimizer.param_groups = old
 
     def drop_values(self, *, but: Collection[str]) -> None:
         for name in self.entries.keys() - self.objects.keys() - set(but):
             del self.entries[name]
 
-    def _is_buffer(self, path: Path, leaf: object) -> bool:
+    def _find_wrapped_models(self) -> dict[Path, torch.nn.Module]:
+        """Each is named after its first weight in the state, so that all ranks give it the same name."""
+        modules = [each for each in self.census.find(torch.nn.Module) if "_modules" in vars(each)]
+        children = {id(child) for each in modules for child in each.children()}
+        paths = {id(weight): path for path, weight in self._wrapped_weights.items()}
+        roots = (each for each in modules if id(each) not in children)
+        found = (([paths[key] for key in map(id, each.parameters()) if key in paths], each) for each in roots)
+        return {own[0]: each for own, each in found if own}
+
+    def _fill(self, target: Any, value: Any) -> Any:
+        """Return ``value`` in the containers and tensors that were passed to ``rounds``, which others may refer to."""
+        if id(target) not in self._passed:
+            return value
+        if is_dense(target) and is_dense(value) and (target.shape, target.dtype) == (value.shape, value.dtype):
+            target.detach().copy_(value)
+        elif type(target) is not type(value):
+            return value
+        elif isinstance(target, list | deque):
+            items = list(map(self._fill, chain(target, repeat(None)), value))
+            target.clear()
+            target.extend(items)
+        elif isinstance(target, dict):
+            _replace_items(target, {key: self._fill(target.get(key), each) for key, each in value.items()})
+        elif isinstance(target, set):
+            _replace_items(target, value)
+        elif is_array(target) and target.ndim and (target.shape, target.dtype) == (value.shape, value.dtype):
+            target[:] = value
+        else:
+            return tuple(map(self._fill, chain(target, repeat(None)), value)) if type(value) is tuple else value
+        return target
+
+    def _rightly_differs(self, path: Path, leaf: object) -> bool:
+        """That is so for the buffers of modules, and for the seed of a loader's processes."""
+        if path[-1] == "_base_seed":
+            return True
         keys = path[1:2] if path[0] in self.models else path[1:][-1:] if isinstance(leaf, torch.Tensor) else ()
         names = {str(key).rpartition(".")[2] for key in keys}
         return path[0] not in self.optimizers and bool(names & self._buffer_names - {"weight", "bias"})
@@ -172,14 +216,14 @@ def _undo_casts(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any]) -> N
                 optimizer.state[weight][key] = value
 
 
-def _try_to_fill(target: object, value: Any) -> bool:
-    if is_dense(target) and is_dense(value) and (target.shape, target.dtype) == (value.shape, value.dtype):
-        target.detach().copy_(value)
-    elif isinstance(target, list) and type(value) is type(target):
-        target[:] = value
-    elif isinstance(target, dict | set) and type(value) is type(target):
-        target.clear()
-        target.update(value)
-    else:
-        return False
-    return True
+def _replace_items(target: Any, items: Any) -> None:
+    target.clear()
+    target.update(items)
+
+
+def _list_parts(value: object) -> Iterator[object]:
+    if type(value) not in SCALARS and not is_stateful(value):
+        yield value
+        if isinstance(value, dict | list | tuple):
+            for each in value.values() if isinstance(value, dict) else value:
+                yield from _list_parts(each)

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
 import torch.distributed as dist
+from torch.optim.lr_scheduler import LRScheduler
 
 from rallypoint.impl.rounds import link
 from rallypoint.impl.rounds.census import Unlisted
 from rallypoint.impl.rounds.comparison import find_difference, list_unequal
 from rallypoint.impl.rounds.digests import digest_leaves, list_leaves
-from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.groups import Groups, count_collectives
 from rallypoint.impl.rounds.savepoints import Sample, Sampler, Savepoint, find_changes
 from rallypoint.impl.rounds.state import State, StateError
 from rallypoint.impl.rounds.transfer import Snapshot
+from rallypoint.impl.rounds.writes import WriteCounter
 from rallypoint.model.workers import trust
 from rallypoint.model.workers.trust import Doubt, Findings, Position, Progress, name_entries
 
@@ -49,6 +51,7 @@ class Legacy(NamedTuple):
     progress: Progress
     dependents: frozenset[str]
     unlisted: frozenset[Unlisted]
+    world_size: int
 
 
 class Tracker:
@@ -59,29 +62,40 @@ class Tracker:
     ) -> None:
         self._state, self._is_checked = state, is_checked
         self._sampler = Sampler(state)
-        self.savepoint = self._sampler.take_savepoint(loaders)
+        self.savepoint = self._sampler.take_savepoint(loaders, reads_loaders=False)
+        self.writes, self._world_size = WriteCounter(state), dist.get_world_size()
         self.progress = legacy.progress if legacy else Progress()
         self._legacy = legacy
         """It is dropped once the script has taken up the work where it was left."""
         self._unlisted = legacy.unlisted if legacy else frozenset()
-        digests = self.savepoint.digests if legacy and is_checked else {}
-        self._loaded = {name: digest for name, digest in digests.items() if name in state.loaders}
-        self._has_census = self._has_stepped = False
-        self._is_first_comparison = legacy is not None
+        self._is_first_comparison = is_checked and legacy is not None and legacy.world_size == self._world_size
+        moving = state.loaders | {name for name, each in state.objects.items() if isinstance(each, LRScheduler)}
+        digests = self.savepoint.digests if self._is_first_comparison else {}
+        self._loaded = {name: digest for name, digest in digests.items() if name in moving}
+        self._has_census = self._has_equal_weights = False
+        self._steps_taken = 0
+        self._collectives_at_exit: int | None = None
+        """The count when a loop was left early. If it grows, the script has left the loop, and not an exception."""
         self._has_step_behind = legacy is not None
         self._last_step: tuple[Sample, Sample] | None = None
         """The weights before and after the commit of this round's last step."""
-        self._unread: list[tuple[Savepoint, Savepoint, bool]] = []
-        """Pairs of savepoints that have not been compared yet, and whether a commit lies between them."""
+        self._unread: list[tuple[Savepoint, Savepoint, Callable[[Progress, frozenset[str]], Progress]]] = []
+        """Pairs of savepoints that have not been compared yet, each with the function that notes its changes."""
         self._reported: frozenset[str] = frozenset()
 
     @property
     def owes_after_step(self) -> bool:
         return self.progress.uses_after_step and self.progress.position < Position.CONFIRMED
 
-    def begin_loop(self, *, uses_after_step: bool) -> None:
-        """The call of an earlier loop's ``after_step`` stays due."""
-        self.progress = self.progress._replace(uses_steps=True, uses_after_step=uses_after_step or self.owes_after_step)
+    def begin_loop(self, step: int, total: int, *, uses_after_step: bool) -> None:
+        """A call of ``after_step`` stays due, but the next epoch's function cannot stand in for the last one's."""
+        if self._legacy and self.owes_after_step and step == self.progress.total != total:
+            raise StateDiscardedError(Doubt.END_LOST.describe())
+        self._collectives_at_exit = None
+        self.progress = self.progress._replace(total=total, uses_after_step=uses_after_step or self.owes_after_step)
+
+    def leave_loop(self) -> None:
+        self._collectives_at_exit = count_collectives()
 
     def begin_first_step(self, step: int) -> None:
         """A call of ``round.steps`` is about to yield its first step."""
@@ -94,46 +108,66 @@ class Tracker:
         loaded, self._loaded = self._loaded, {}
         moved = find_changes(loaded, self.savepoint.digests).intersection(loaded)
         if moved and not is_after_loop:
-            raise StateDiscardedError(Doubt.LOADER_MOVED.describe(moved))
+            raise StateDiscardedError(Doubt.MOVED.describe(moved))
 
     def end_step(self) -> None:
         self._advance(Position.STEP_ENDED)
 
     def end_loop(self) -> None:
-        if self._legacy and (doubt := trust.find_doubt_at_end(self.progress, is_end_of_loop=True)):
+        if self._legacy and (doubt := trust.find_doubt_at_end_of_loop(self.progress)):
             raise StateDiscardedError(doubt)
         self.take_census()
         self._legacy, self.progress = None, self.progress._replace(is_between_loops=True)
 
+    def confirm_end_of_loop(self) -> None:
+        """All ranks have left the loop. That says nothing about the loop of an earlier round."""
+        if self.progress.is_between_loops and not self._legacy:
+            self.confirm(Position.LOOP_ENDED)
+
     def end_block(self) -> None:
         if self._legacy:
-            if doubt := trust.find_doubt_at_end(self.progress, is_end_of_loop=False):
-                raise StateDiscardedError(doubt)
             self.take_census()
         self.progress = self.progress._replace(has_ended_block=True)
 
-    def finish(self) -> None:
-        """All ranks have ended the block, but the agent wants another round. Changed weights remain a doubt."""
-        savepoint = replace(self.take_savepoint(), sample=self.savepoint.sample)
+    def finish(self, step: int, *, has_saved: bool) -> None:
+        """All ranks have ended the block. Raise if a save may be missing."""
+        if doubt := trust.find_doubt_at_end(self.progress, step, has_resumed=not self._legacy, has_saved=has_saved):
+            raise StateDiscardedError(doubt)
+
+    def keep_result(self) -> None:
+        """The agent wants another round after the finished one. Weights that only some ranks have changed are void."""
+        savepoint = self.take_savepoint()
+        if not self._has_equal_weights:
+            savepoint = replace(savepoint, sample=self.savepoint.sample)
         self.confirm(Position.FINISHED, savepoint)
 
     def confirm(self, position: Position, savepoint: Savepoint | None = None, *, is_stopped: bool = False) -> None:
-        """A vote has shown that all ranks have come this far."""
+        """All ranks are known to have come this far."""
+        if savepoint:
+            self._unread.append((self.savepoint, savepoint, trust.note_step))
+            self._loaded = {name: digest for name, digest in self._loaded.items() if name in self._state.loaders}
         self._read_changes()
         self.savepoint, old = savepoint or self.savepoint, self.progress
         self.progress = old._replace(
             position=max(position, old.position), unconfirmed=frozenset(), is_stopped=old.is_stopped or is_stopped
         )
 
-    def take_savepoint(self) -> Savepoint:
-        self._state.refuse_other_objects()
-        return self._sampler.take_savepoint()
+    def note_save(self, step: int) -> None:
+        """Up to its first step, a round also writes the caches of compilers."""
+        if self._steps_taken > 1 and self._is_checked:
+            self.progress = self.progress._replace(saves=self.progress.saves.add(step))
 
-    def prepare_step(self) -> None:
+    def take_savepoint(self, *, has_loaded: bool = False) -> Savepoint:
+        self._state.refuse_other_objects()
+        return self._sampler.take_savepoint({} if has_loaded else self.savepoint.copies, reads_loaders=not has_loaded)
+
+    def prepare_step(self, step: int) -> None:
         """Raise if the script must not commit a step."""
         self._state.refuse_other_objects()
         self._doubt_first_step()
         self.take_census()
+        if self._legacy:
+            self.progress = trust.note_skipped_work(self.progress, step)
 
     def take_census(self) -> None:
         """Raise if this worker lacks something that the last round has changed beside the state."""
@@ -146,18 +180,20 @@ class Tracker:
     def commit(self, before: int, after: int, *, is_step: bool) -> Iterator[None]:
         """Surround the block of a commit, which leads from one number of steps to the other."""
         self._read_changes()
-        if not self._has_stepped or after % STEPS_PER_TURN == 0:
+        if not self._steps_taken or after % STEPS_PER_TURN == 0:
             self._sampler.move_windows(after // STEPS_PER_TURN)
         previous, sample, modes = self.savepoint, self._sampler.take_sample(), self._sampler.read_modes()
         yield
-        self.savepoint = saved = self.take_savepoint()
+        self.savepoint = saved = self.take_savepoint(has_loaded=not is_step and after != before)
         # A mode that was set before the block may be a temporary one.
-        saved.modes = previous.modes | dict(saved.modes.items() - modes.items())
-        self._unread.append((previous, saved, True))
+        saved.modes = previous.modes | {key: each for key, each in saved.modes.items() if each != modes[key]}
+        if is_step or (after == before and self._steps_taken):
+            self._unread.append((previous, saved, trust.note_step if is_step else trust.note_extra_commit))
+        self._collectives_at_exit = None
         self._last_step = (sample, saved.sample) if is_step else None
         if is_step or after != before:
             self._legacy, self._unlisted, self._loaded = None, frozenset(), {}
-            self._has_stepped = self._has_step_behind = is_step
+            self._steps_taken, self._has_step_behind = self._steps_taken + 1 if is_step else 0, is_step
             self.progress = trust.note_commit(self.progress, is_step=is_step)
 
     def take_fingerprints(self, savepoint: Savepoint) -> tuple[int, int]:
@@ -169,9 +205,9 @@ class Tracker:
 
     def compare(self, savepoint: Savepoint, groups: Groups, step: int, are_equal: list[bool]) -> None:
         """Find out why fingerprints were unequal, and raise if the training must not go on."""
-        has_equal_weights, has_equal_values = are_equal
+        self._has_equal_weights, has_equal_values = are_equal
         is_first, self._is_first_comparison = self._is_first_comparison, False
-        if not has_equal_weights and self._last_step:
+        if not self._has_equal_weights and self._last_step:
             # A script may average its weights after the commit, or load the best ones on one rank at the end.
             samples = self._last_step[1], self._sampler.take_sample()
             after_commit, now = (find_difference(dict(list_leaves(each.values)), groups, step) for each in samples)
@@ -183,6 +219,8 @@ class Tracker:
     def leave(self) -> tuple[Legacy | None, str]:
         """Undo what the interrupted work has changed. Return what the next round inherits, and any doubt."""
         self._read_changes()
+        if self._collectives_at_exit is not None and count_collectives() > self._collectives_at_exit:
+            self.progress = trust.note_leaving_loop(self.progress)
         findings = self._inspect()
         doubt = trust.find_doubt(self.progress, findings, is_checked=self._is_checked)
         self.savepoint.restore_modules()
@@ -191,10 +229,11 @@ class Tracker:
         dependents = trust.find_dependents(self.progress, findings) if self._is_checked else frozenset()
         has_changed = self._has_census and not self._unlisted
         unlisted = self._state.census.list_changed(self._state.list_identities()) if has_changed else self._unlisted
-        return Legacy(self.progress, dependents, unlisted) if self._has_step_behind else None, doubt
+        return Legacy(self.progress, dependents, unlisted, self._world_size) if self._has_step_behind else None, doubt
 
     def _inspect(self) -> Findings:
-        saved, now, optimizers = self.savepoint, self._sampler.take_savepoint(), frozenset(self._state.optimizers)
+        saved, optimizers = self.savepoint, frozenset(self._state.optimizers)
+        now = self._sampler.take_savepoint(saved.copies)
         accumulating = frozenset[str]()
         if self._last_step:
             before, after = self._last_step
@@ -203,11 +242,13 @@ class Tracker:
                 accumulating = saved.sample.with_gradients
         return Findings(
             not_finite=self._state.find_poisoned(),
-            changed_weights=find_changes(saved.sample.digests, now.sample.digests),
+            changed_weights=saved.find_lasting_changes(now),
             changed_values=find_changes(saved.digests, now.digests) - optimizers,
             accumulating=accumulating,
             small=frozenset(saved.digests) - optimizers,
-            is_evaluating=any(saved.modes.get(module) and not mode for module, mode in now.modes.items()),
+            is_evaluating=any(
+                saved.modes.get(key, each) != each for key, each in now.modes.items() if "training" in key
+            ),
         )
 
     def _doubt_first_step(self) -> None:
@@ -216,19 +257,17 @@ class Tracker:
 
     def _advance(self, position: Position) -> None:
         previous, self.savepoint = self.savepoint, self.take_savepoint()
-        if self._has_stepped:
-            self._unread.append((previous, self.savepoint, False))
+        if self._steps_taken:
+            self._unread.append((previous, self.savepoint, trust.note_work_after_commit))
         self.progress = self.progress._replace(position=max(position, self.progress.position))
 
     def _read_changes(self) -> None:
         """Call this only when the host has waited for the device anyway."""
-        for earlier, later, is_commit in self._unread if self._is_checked else ():
+        for earlier, later, note in self._unread if self._is_checked else ():
             changed = find_changes(earlier.digests, later.digests)
-            if is_commit:
-                self.progress = self.progress._replace(changed_by_steps=self.progress.changed_by_steps | changed)
-            else:
-                changed |= find_changes(earlier.sample.digests, later.sample.digests)
-                self.progress = trust.note_work_after_commit(self.progress, changed)
+            if note is trust.note_work_after_commit:  # A commit can move the windows, so its samples do not compare.
+                changed |= earlier.find_lasting_changes(later)
+            self.progress = note(self.progress, changed)
         self._unread.clear()
 
     def _note_differing(self, names: frozenset[str], *, is_first: bool) -> None:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds.digests import SCALARS, is_dense
+from rallypoint.impl.rounds.digests import is_dense
 
 
 class Stateful(Protocol):
@@ -47,6 +47,14 @@ class _Unpickler(pickle.Unpickler):
     def persistent_load(self, index: int) -> torch.Tensor:
         return self._tensors[index]
 
+    def find_class(self, module: str, name: str) -> Any:
+        is_tensor = (module, name) == (__name__, _TensorIndex.__name__)
+        return self._tensors.__getitem__ if is_tensor else super().find_class(module, name)
+
+
+class _TensorIndex:
+    """Stands for a tensor in a local snapshot."""
+
 
 class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO) -> None:
@@ -54,10 +62,12 @@ class _Pickler(pickle.Pickler):
         self.tensors: list[torch.Tensor] = []
         self._indexes: dict[object, int] = {}
 
-    def persistent_id(self, value: object) -> int | None:
+    def reducer_override(self, value: object) -> Any:
+        index = self.find_index(value)
+        return NotImplemented if index is None else (_TensorIndex, (index,))
+
+    def find_index(self, value: object) -> int | None:
         """Tied weights are sent once."""
-        if type(value) in SCALARS:
-            return None
         if isinstance(value, torch.Tensor) and type(value).__name__ in ("DTensor", "ShardedTensor"):
             raise TypeError(
                 "the state that was passed to rounds is sharded, so no single rank could hand it over. "
@@ -71,10 +81,17 @@ class _Pickler(pickle.Pickler):
         return index
 
 
-def take_snapshot(value: object) -> Snapshot:
+class _WirePickler(_Pickler):
+    """Every release reads this format, but it takes a call for each number."""
+
+    def persistent_id(self, value: object) -> int | None:
+        return self.find_index(value)
+
+
+def take_snapshot(value: object, *, is_sent: bool = False) -> Snapshot:
     """It refers to the tensors, and copies none. Raises if the state cannot be handed over."""
     file = io.BytesIO()
-    pickler = _Pickler(file)
+    pickler = _WirePickler(file) if is_sent else _Pickler(file)
     pickler.dump(value)
     return Snapshot(file.getvalue(), pickler.tensors)
 

@@ -8,13 +8,14 @@ process. So the job goes on from another holder, or from its checkpoint, as it w
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 from rallypoint.model.workers.handover import HandoverPlan
 
-ADVICE = "Pass such work to round.steps as after_step, which is repeated until all ranks have done it"
+ADVICE = "Use one loop of round.steps, and pass such work as its after_step, which is repeated after a fault"
 
 
 class Position(IntEnum):
@@ -32,6 +33,24 @@ class Position(IntEnum):
     """All ranks have come to the end of ``with round:``."""
 
 
+class Saves(NamedTuple):
+    """When the script has saved. A rank may be lost in a save while the others go on and notice nothing."""
+
+    last_step: int = 0
+    interval: int = 0
+    """The greatest common divisor of the distances between the saves."""
+    is_one_skipped: bool = False
+    """Whether a fault has come when a save was due, and none has followed."""
+
+    def add(self, step: int) -> Saves:
+        return Saves(step, math.gcd(self.interval, step - self.last_step) if self.last_step else 0)
+
+    def is_due(self, step: int) -> bool:
+        """After a single save, it is unknown whether the script counts its steps from 0 or from 1."""
+        intervals = [self.interval] if self.interval else [self.last_step, self.last_step - 1]
+        return step > self.last_step and any(each > 0 and (step - self.last_step) % each == 0 for each in intervals)
+
+
 class Progress(NamedTuple):
     """It is handed over with the state. A state that was built or loaded has the defaults."""
 
@@ -39,13 +58,14 @@ class Progress(NamedTuple):
     is_between_loops: bool = False
     """Whether this worker has ended a loop of ``round.steps``, and has not begun the next."""
     has_ended_block: bool = False
-    """Whether it has come to the end of ``with round:``."""
+    """Whether it has come to the end of ``with round:``, or has left its loop with ``break``."""
     is_stopped: bool = False
     """Whether the ranks have agreed to take no further step."""
-    uses_steps: bool = False
+    total: int | None = None
+    """The argument of the last call of ``round.steps``, if the script uses that."""
     uses_after_step: bool = False
     changed_by_steps: frozenset[str] = frozenset()
-    """The entries that a step has ever changed, up to the end of its commit."""
+    """The entries that a step has ever changed, up to the end of its commit or in ``after_step``."""
     changed_after_commits: frozenset[str] = frozenset()
     """The entries that the script has ever changed between a commit and the next step, outside ``after_step``."""
     changed_after_last_commit: frozenset[str] = frozenset()
@@ -53,6 +73,7 @@ class Progress(NamedTuple):
     """The entries that occasional work has just changed. Another rank may have been lost in the middle of that work."""
     differing: frozenset[str] = frozenset()
     """The entries in which the ranks differed at the last vote."""
+    saves: Saves = Saves()
 
 
 class Findings(NamedTuple):
@@ -76,12 +97,13 @@ class Doubt(Enum):
         "{} differs between the ranks, so no rank can stand in for another. Derive such values from the step and the "
         "rank. If the difference does no harm, pass the name to rounds in may_differ"
     )
-    LOADER_MOVED = (
-        "{} does not go on where it was. Does its load_state_dict restore the position, and is each batch read "
-        "inside its step? Let round.steps be the first argument of zip"
+    MOVED = (
+        "{} does not go on where it was. Does its load_state_dict restore the position, and does only a step move it? "
+        "Let round.steps be the first argument of zip, and skip the finished epochs"
     )
-    WORK_LOST = "the script changes {} after a commit, and that work was interrupted. " + ADVICE
-    END_LOST = "the work after the last commit may be unfinished, and the script does not repeat it. " + ADVICE
+    WORK_LOST = "a fault has interrupted the work after a commit, and {} may depend on that work. " + ADVICE
+    END_LOST = "the work after the last commit of a loop may be unfinished, and is not repeated. " + ADVICE
+    SAVE_LOST = "a fault has come after a commit when a save was due, and no later save has followed. " + ADVICE
     STOP_LOST = "the script had left its loop, and would now train on. Call round.stop() in after_step instead"
 
     def describe(self, names: frozenset[str] = frozenset()) -> str:
@@ -103,6 +125,30 @@ def note_commit(progress: Progress, *, is_step: bool) -> Progress:
     )
 
 
+def note_step(progress: Progress, changed: frozenset[str]) -> Progress:
+    """Without ``round.steps``, a step includes the work after the last commit. So only the last one counts."""
+    earlier = frozenset() if progress.total is None else progress.changed_by_steps
+    return progress._replace(changed_by_steps=earlier | changed)
+
+
+def note_extra_commit(progress: Progress, changed: frozenset[str]) -> Progress:
+    """A commit between two steps is itself work that a fault can skip."""
+    return progress._replace(changed_after_commits=progress.changed_after_commits | changed)
+
+
+def note_leaving_loop(progress: Progress) -> Progress:
+    """The script has gone on outside an unfinished loop. After a commit, that looks like a decision to stop."""
+    has_stopped = progress.has_ended_block or progress.position is Position.COMMITTED
+    return progress._replace(is_between_loops=True, has_ended_block=has_stopped)
+
+
+def note_skipped_work(inherited: Progress, step: int) -> Progress:
+    """A round takes its first step without having repeated what followed the last commit."""
+    if inherited.position is Position.CONFIRMED or not inherited.saves.is_due(step):
+        return inherited
+    return inherited._replace(saves=inherited.saves._replace(is_one_skipped=True))
+
+
 def note_work_after_commit(progress: Progress, changed: frozenset[str]) -> Progress:
     """The script has changed these entries between a commit and the next step."""
     return progress._replace(
@@ -118,7 +164,8 @@ def find_dependents(progress: Progress, findings: Findings) -> frozenset[str]:
     An entry that no step changes, such as the best loss, is there for other work, which may not have run yet. Without
     ``round.steps``, only an evaluation shows that the script was at such work.
     """
-    may_have_other_work = not progress.uses_after_step and (progress.uses_steps or findings.is_evaluating)
+    is_after_commit = progress.total is not None or findings.is_evaluating
+    may_have_other_work = progress.is_between_loops or (is_after_commit and not progress.uses_after_step)
     idle = findings.small - progress.changed_by_steps if may_have_other_work else frozenset()
     return progress.changed_after_commits | findings.changed_values | idle
 
@@ -131,10 +178,14 @@ def find_doubt(progress: Progress, findings: Findings, *, is_checked: bool) -> s
         doubts |= {
             Doubt.CHANGED: findings.changed_weights,
             Doubt.ACCUMULATING: findings.accumulating,
-            Doubt.DIFFERING: progress.differing,
             Doubt.WORK_LOST: interrupted | progress.unconfirmed,
         }
     return next((doubt.describe(names) for doubt, names in doubts.items() if names), "")
+
+
+def find_doubt_at_arrival(inherited: Progress, *, is_resized: bool) -> str:
+    """At another world size, no run without faults exists with which the values of each rank would have to agree."""
+    return Doubt.DIFFERING.describe(inherited.differing) if inherited.differing and not is_resized else ""
 
 
 def find_doubt_at_first_step(inherited: Progress, dependents: frozenset[str]) -> str:
@@ -144,10 +195,20 @@ def find_doubt_at_first_step(inherited: Progress, dependents: frozenset[str]) ->
     return Doubt.WORK_LOST.describe(dependents) if inherited.is_between_loops and dependents else ""
 
 
-def find_doubt_at_end(inherited: Progress, *, is_end_of_loop: bool) -> str:
-    """Return why a round must not end its loop or its block, if it has repeated nothing. A save may be missing."""
-    needed = Position.CONFIRMED if is_end_of_loop else Position.FINISHED
-    return "" if inherited.position >= needed else Doubt.END_LOST.describe()
+def find_doubt_at_end_of_loop(inherited: Progress) -> str:
+    """Return why a round must not get past the end of a loop, if it has repeated nothing. A save may be missing."""
+    return "" if inherited.position >= Position.CONFIRMED else Doubt.END_LOST.describe()
+
+
+def find_doubt_at_end(progress: Progress, step: int, *, has_resumed: bool, has_saved: bool) -> str:
+    """Return why the job must not succeed. ``has_saved`` concerns the time since the round's last commit.
+
+    Without ``round.steps``, only a save shows that a round which took no step has repeated the final work.
+    """
+    is_repeated = progress.total is None and has_saved and not progress.saves.is_due(step)
+    if not (has_resumed or is_repeated or progress.position is Position.FINISHED):
+        return Doubt.END_LOST.describe()
+    return Doubt.SAVE_LOST.describe() if progress.saves.is_one_skipped and not has_saved else ""
 
 
 def prefer_furthest(plan: HandoverPlan, marks: Sequence[Sequence[int]]) -> HandoverPlan:

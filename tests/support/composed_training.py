@@ -5,6 +5,7 @@ import math
 import os
 import signal
 from contextlib import contextmanager, nullcontext, suppress
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
@@ -41,6 +42,7 @@ PARTS = [
     "frozen dropout",
     "later parameter group",
     "unseeded weights",
+    "wrapped model",
 ]
 MISTAKES = {
     "forgotten optimizer": "optimizer.*not in the state",
@@ -56,6 +58,7 @@ MISTAKES = {
     "best loss on rank 0": "'best'",
     "incomplete load_state_dict": "'loader'.*load_state_dict",
     "swapped weights": "outside a commit",
+    "large entry changed in a validation": "outside a commit",
 }
 """Each with what an error must say if it ends the job."""
 PLACES = [
@@ -174,6 +177,12 @@ class Training:
         self.build_optimizer()
         self.scaler = torch.amp.GradScaler("cpu", growth_interval=2, enabled="scaler" in script.precision)
         self.state = {"model": self.model, "optimizer": self.optimizer, "scaler": self.scaler}
+        if self.has("wrapped model"):
+            self.state["model"] = SimpleNamespace(
+                state_dict=self.model.state_dict, load_state_dict=self.model.load_state_dict
+            )
+        if self.has("large entry changed in a validation"):
+            self.state["table"] = self.shadow = torch.zeros(300_000)
         self.loader = self.build_loader()
         optional = {"scheduler": self.scheduler, "average": self.average, "loader": self.loader}
         self.state |= {name: each for name, each in optional.items() if each is not None}
@@ -333,6 +342,8 @@ class Training:
         self.model.eval()
         if self.has("swapped weights"):
             self.model[0].weight.data *= 0.5
+        if self.has("large entry changed in a validation"):
+            self.shadow += 1
         self.reach("validation")
         with torch.no_grad():
             score = self.compute_loss(lambda rows: self.model[2:](self.model[0](rows)), 9999).double()

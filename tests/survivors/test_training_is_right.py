@@ -88,7 +88,7 @@ def test_the_training_is_right_or_the_job_says_that_it_is_not(script, events):
 
 @pytest.mark.parametrize("mistake", parts.MISTAKES)
 def test_no_usual_mistake_goes_unnoticed(mistake):
-    place = "validation" if mistake == "swapped weights" else "before commit"
+    place = "validation" if mistake.startswith(("swapped", "large")) else "before commit"
     step = 5 if "scheduler" in mistake else 4
     assert check(Script(mistake=mistake), [Event("kill", place, step, 0)]) in ("failed", "went back")
 
