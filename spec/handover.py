@@ -40,6 +40,14 @@ def latest_state_wins(config: Config, state: State) -> bool:
     return all(age(worker.state) >= state.store.floor for worker in _training(state.store))
 
 
+def last_copy_stays(config: Config, state: State) -> bool:
+    """Unless a worker has crashed, a member holds the round's state or a later one, or is changing it."""
+    world = state.store
+    members = [world.workers[slot] for slot in world.members]
+    is_held = any(each.pc == "changing" or age(each.state) >= world.floor for each in members)
+    return is_held or not members or state.left.crashes < config.budget.crashes
+
+
 def never_overruled(config: Config, state: State) -> bool:
     """No worker ever gives up a state with more steps than the one that it gets."""
     return all(each.pc != "copying" or len(each.state) <= len(each.source_state) for each in state.store.workers)
@@ -50,6 +58,7 @@ INVARIANTS: dict[str, Check] = {
     "MembersAgree": members_agree,
     "StateWasCommitted": state_was_committed,
     "LatestStateWins": latest_state_wins,
+    "LastCopyStays": last_copy_stays,
 }
 NEVER: dict[str, Check] = {"NeverOverruled": never_overruled}
 LIVENESS: dict[str, Liveness] = {}

@@ -22,7 +22,9 @@ CONSTANTS
     Commits,        \* how many votes may succeed
     Crashes,        \* how often a worker may be replaced by a new process
     StoreLosses,    \* how often the job may count its rounds from 1 again
-    Mistake         \* "" or a wrong design: "most steps", "no vote", "parks torn", "copies in place" or "no token"
+    Drains,         \* how often an operator may take a member out of the job
+    Mistake         \* "" or a wrong design: "most steps", "no vote", "parks torn", "copies in place", "no token",
+                    \* "drains at once" or "any state will do"
 
 VARIABLES
     w,          \* each worker: what it does, its round, its state and version, and the plan of its round
@@ -56,7 +58,7 @@ Init ==
     /\ members = {}
     /\ floor = 0
     /\ committed = {}
-    /\ left = [rounds |-> Rounds, commits |-> Commits, crashes |-> Crashes, store_losses |-> StoreLosses]
+    /\ left = [rounds |-> Rounds, commits |-> Commits, crashes |-> Crashes, store_losses |-> StoreLosses, drains |-> Drains]
 
 Max(numbers) == CHOOSE n \in numbers : \A m \in numbers : n >= m
 Pay(cost) == left[cost] > 0 /\ left' = [left EXCEPT ![cost] = @ - 1]
@@ -139,12 +141,26 @@ Park(i) ==
        /\ UNCHANGED left
 
 \* It fails, hangs, does not park in time or is lost with its node.  A new process takes its place.
+\* This is also a worker that discards its state, because that is not finite or its script wants the checkpoint back.
+\* It leaves its round and claims Fresh, so it no longer counts as a holder.
 Crash(i) == Becomes(i, NewProcess(i)) /\ Pay("crashes")
+
+\* Who holds the state, as far as an agent can tell, and may_take_last_copy of model/job/holders.py.
+HasCurrent(i) == w[i].round = latest /\ w[i].pc \in {"ready", "voted", "changing"}
+HasAny(i) == HasCurrent(i) \/ w[i].version # Fresh
+MayTakeLastCopy(i) ==
+    HasAny(i) /\ ~\E j \in members \ {i} : IF Mistake = "any state will do" THEN HasAny(j) ELSE HasCurrent(j)
+
+\* An operator takes a member out of the job, and a standby with a new process takes its place.
+Drain(i) ==
+    /\ i \in members /\ (Mistake = "drains at once" \/ ~MayTakeLastCopy(i))
+    /\ Becomes(i, NewProcess(i))
+    /\ Pay("drains")
 
 Next ==
     \/ \E group \in SUBSET Workers \ {{}} : Begin(group)
     \/ Vote \/ LoseStore
-    \/ \E i \in Workers : Load(i) \/ Change(i) \/ Commit(i) \/ Park(i) \/ Crash(i)
+    \/ \E i \in Workers : Load(i) \/ Change(i) \/ Commit(i) \/ Park(i) \/ Crash(i) \/ Drain(i)
 
 Spec == Init /\ [][Next]_vars
 
@@ -159,6 +175,10 @@ StateWasCommitted == \A i \in Workers : w[i].pc = "changing" \/ Len(w[i].state) 
 
 \* No member trains with an older state than any member has brought along.  So an old round overrides no later one.
 LatestStateWins == \A i \in Training : Age(w[i].state) >= floor
+
+\* Only a crash destroys the last copy: without one, a member holds the round's state or a later one, or is changing it.
+LastCopyStays ==
+    left.crashes = Crashes /\ members # {} => \E i \in members : w[i].pc = "changing" \/ Age(w[i].state) >= floor
 
 \* This must be violated: a worker does return with more steps than the later round has, and gives them up.
 NeverOverruled == \A i \in Workers : w[i].pc = "copying" => Len(w[i].state) <= Len(w[i].plan.state)

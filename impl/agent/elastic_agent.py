@@ -61,6 +61,7 @@ from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.impl.workers.workers import LocalWorkers
 from rallypoint.model.job import FAILED, messages
 from rallypoint.model.job.evidence import Evidence, Failure
+from rallypoint.model.job.holders import Holding
 from rallypoint.model.job.limits import DEFAULT_LIMITS
 from rallypoint.model.job.machine.actions import (
     CheckDevices,
@@ -69,6 +70,7 @@ from rallypoint.model.job.machine.actions import (
     EnterExitBarrier,
     ExamineWorkers,
     ExchangeAsPyTorch,
+    FinishStep,
     ForwardSignal,
     Handover,
     LimitLifetime,
@@ -278,8 +280,12 @@ class RallypointAgent(_AgentSelector):
                 return WorkersExamined(workers.evidence(), workers.was_killed)
             case ExamineWorkers():
                 return WorkersExamined(Evidence(), was_killed=False)
+            case DetectSave() if workers is not None:
+                return SaveDetected(workers.is_saving(), workers.holding())
             case DetectSave():
-                return SaveDetected(workers is not None and workers.is_saving())
+                return SaveDetected(is_saving=False)
+            case FinishStep() if workers is not None:
+                workers.ask_to_finish_step()
             case ForwardSignal(number) if workers is not None:
                 workers.forward_signal(number, self._signals.handled)
             case StopWorkers(order):
@@ -300,6 +306,9 @@ class RallypointAgent(_AgentSelector):
 
     def start_workers_in_advance(self) -> None:
         self._keeper.start_in_advance()
+
+    def parked_holding(self) -> Holding:
+        return self._keeper.holding()
 
     def has_guard_struck(self) -> bool:
         return (workers := self._workers) is not None and workers.processes.has_expired
@@ -463,7 +472,7 @@ class RallypointAgent(_AgentSelector):
         for local_rank in self._workers.kept:
             self._keeper.keep(local_rank, take_process(self._pcontext, local_rank))
         self._fatal_exit = self.find_fatal_exit()
-        if outcome.do_failures_count(order):
+        if outcome.do_failures_count(order) and not stop.is_handed_over:
             self._collect_failures(self._workers, order.root_cause)
 
     def _collect_failures(self, workers: LocalWorkers, cause: Failure | None) -> None:

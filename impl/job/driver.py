@@ -28,6 +28,7 @@ from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.admission import LastCall
 from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.holders import Holding
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.limits import compute_limits
 from rallypoint.model.job.machine import life
@@ -95,6 +96,9 @@ class Agent(Protocol):
 
     def start_workers_in_advance(self) -> None:
         """Do so if the node keeps its workers, and has had none yet. The standby's thread calls this."""
+
+    def parked_holding(self) -> Holding:
+        """Return what the workers hold that wait for a round. The standby's thread calls this."""
 
     def has_guard_struck(self) -> bool: ...
 
@@ -238,7 +242,9 @@ class Driver:
         node = self._ready.node._replace(link=self._read_link())
         if starts_workers_in_advance(record):
             self._agent.start_workers_in_advance()
-        answer, problem = respond_while_waiting(node, last, record, is_interruptible=self._agent.is_interruptible())
+        answer, problem = respond_while_waiting(
+            node, last, record, is_interruptible=self._agent.is_interruptible(), holding=self._agent.parked_holding()
+        )
         if answer is not None:
             with suppress(*EXPECTED_ERRORS):
                 outage.retry_once(partial(perform_on_keys, answer, job, self._rendezvous))

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from rallypoint.impl.rounds import children, outdated, variables
-from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES
+from rallypoint.impl.workers.channels import ADDRESS_PREFIX, CHANNEL_VARIABLE, FIRST_WORD_FIELDS, MAX_MESSAGE_BYTES
 from rallypoint.impl.workers.hooks import CREDENTIALS
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
 
@@ -88,8 +88,9 @@ class AgentLink:
 
     def __init__(self, connection: socket.socket) -> None:
         self.is_asked_to_leave = self.is_interrupted = False
-        self.has_begun = False
-        """Whether the script has got its round."""
+        self._has_begun = False
+        self._offer = Word()
+        self._is_agent_older = ADDRESS_PREFIX not in os.fsdecode(connection.getpeername())
         self._interrupt: Callable[[], None] = lambda: None
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
@@ -103,6 +104,16 @@ class AgentLink:
     @property
     def was_started_before_round(self) -> bool:
         return self._round is not None
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the script has got its round. The agent is told, because this worker then holds the round's state."""
+        return self._has_begun
+
+    @has_begun.setter
+    def has_begun(self, has_begun: bool) -> None:
+        self._has_begun = has_begun
+        self._say(self._offer)
 
     def await_first_round(self) -> None:
         """A process that was started in advance may have waited for days. If its code has changed, it starts again."""
@@ -124,7 +135,7 @@ class AgentLink:
 
     def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
         """Orders come only after this. The thread calls ``interrupt`` to break the round."""
-        self._interrupt = interrupt
+        self._offer, self._interrupt = word, interrupt
         self._say(word)
 
     def park(self, word: Word) -> bool:
@@ -155,8 +166,10 @@ class AgentLink:
         return True
 
     def _say(self, word: Word) -> None:
+        word = word._replace(has_begun=self._has_begun, has_trained=self._has_trained)
+        fields = word[:FIRST_WORD_FIELDS] if self._is_agent_older else word
         with suppress(OSError):
-            self._socket.send(json.dumps(word).encode(), socket.MSG_NOSIGNAL)
+            self._socket.send(json.dumps(fields).encode(), socket.MSG_NOSIGNAL)
 
     def _listen(self) -> None:
         """The connection ends only with the loop of rounds, or with the agent."""
@@ -173,7 +186,7 @@ class AgentLink:
     def _obey(self, message: str | list[Any], outputs: list[int]) -> None:
         """Orders of the last round cannot reach the next one, because this thread takes both in turn."""
         if isinstance(message, list):
-            self.is_asked_to_leave = self.is_interrupted = self.has_begun = False
+            self.is_asked_to_leave = self.is_interrupted = self._has_begun = False
             command, environment, changes = message
             self._answers.put(_NextRound(command, environment, changes, outputs))
         elif Fate(message) in (Fate.DISMISS, Fate.KEEP):

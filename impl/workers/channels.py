@@ -2,7 +2,7 @@
 
 Each message is one packet of JSON. The agent sends the value of a ``Fate``, or the next round's command and variables
 together with the descriptors for standard output and standard error. The worker sends its ``Word`` when its script
-calls ``rounds``, and when it parks.
+calls ``rounds``, when it has a round's state, and when it parks.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ from rallypoint.model.workers.parking import Fate, Word
 
 CHANNEL_VARIABLE = "RALLYPOINT_CHANNEL"
 MAX_MESSAGE_BYTES = 1 << 20
+ADDRESS_PREFIX = "rallypoint-v2-"
+"""It tells a worker that its agent ignores unknown fields. The package may be upgraded while an agent runs."""
+FIRST_WORD_FIELDS = 5
 
 
 class Channel:
@@ -26,9 +29,9 @@ class Channel:
 
     def __init__(self) -> None:
         self.word = Word()
+        self.address = ADDRESS_PREFIX + secrets.token_hex(16)
         self.fatal_error = ""
         """That of the last word, which outlasts the connection."""
-        self.address = f"rallypoint-{secrets.token_hex(16)}"
         self._connection: socket.socket | None = None
         self._unsent_round: tuple[bytes, list[int]] | None = None
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -49,11 +52,11 @@ class Channel:
         try:
             self._send_round(self._connection)
             while True:
-                self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES)))
+                self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES))[: len(Word._fields)])
                 self.fatal_error = self.word.fatal_error
         except BlockingIOError:
             pass
-        except (OSError, ValueError, TypeError):  # The end of the connection is an empty message.
+        except (OSError, ValueError, TypeError, KeyError):  # The end of the connection is an empty message.
             self._disconnect()
 
     def tell(self, fate: Fate) -> None:
@@ -70,7 +73,7 @@ class Channel:
         outputs: Sequence[int],
     ) -> None:
         """A process that has not reached ``rounds`` yet gets its round in a later ``receive``."""
-        self.word = Word(self.word.is_listening, lacks_state=self.word.lacks_state)
+        self.word = Word(self.word.is_listening, lacks_state=self.word.lacks_state, has_trained=self.word.has_trained)
         message = json.dumps([list(map(str, command)), dict(environment), dict(changes)])
         self._unsent_round = message.encode(), list(map(os.dup, outputs))
         self.receive()

@@ -17,6 +17,8 @@ from rallypoint.impl.workers.fencing import Guard, KillOnAgentDeath
 from rallypoint.impl.workers.first_round import FIRST_ROUND_VARIABLE, FirstRound, create_first_round
 from rallypoint.impl.workers.spares import Command, find_changes, plan_script
 from rallypoint.impl.workers.startup.rallypoint_environment import ROUND_VARIABLES
+from rallypoint.model.job.holders import Holding
+from rallypoint.model.workers.parking import sum_up_holding
 
 
 class _Parked(NamedTuple):
@@ -42,6 +44,10 @@ class Keeper:
     @property
     def is_enabled(self) -> bool:
         return bool(self.channels)
+
+    def holding(self) -> Holding:
+        """Return what the parked workers hold. Any thread may call this."""
+        return sum_up_holding(channel.word for rank, channel in self.channels.items() if rank in self._parked)
 
     def environment(self, local_rank: int) -> dict[str, str]:
         return {CHANNEL_VARIABLE: self.channels[local_rank].address} if self.is_enabled else {}

@@ -15,11 +15,19 @@ from rallypoint.impl.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.workers.hangs import WorkerWatch
 from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH, OWN, WAITED, Evidence, Failure
+from rallypoint.model.job.holders import Holding
 from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import outcome, saves
 from rallypoint.model.workers.devices import LastWorkers, why_devices_are_busy
 from rallypoint.model.workers.failures import Symptom, classify_failure, is_failing
-from rallypoint.model.workers.parking import Candidate, Fate, choose_fate, describe_leaving
+from rallypoint.model.workers.parking import (
+    Candidate,
+    Fate,
+    choose_fate,
+    describe_leaving,
+    may_exit_by_itself,
+    sum_up_holding,
+)
 from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
@@ -137,6 +145,23 @@ class LocalWorkers:
         self._saving_at, is_saving = saves.follow_save(self._saving_at, statuses, self._files)
         return is_saving
 
+    def holding(self) -> Holding:
+        """Until the hand-over, a script's handlers are suspended, and only the kernel shows them."""
+        self._note_leaving()
+        words = {local_rank: channel.word for local_rank, channel in self._running_channels().items()}
+        catching = [local_rank for local_rank in words if self.processes.catches(local_rank, signal.SIGTERM)]
+        statuses = self.processes.read_status() if catching else {}
+        has_handler = any(
+            not words[rank].has_begun or self._has_handler(rank, statuses.get(rank, WorkerStatus()), signal.SIGTERM)
+            for rank in catching
+        )
+        return sum_up_holding(words.values(), has_handler=has_handler)
+
+    def ask_to_finish_step(self) -> None:
+        for channel in self._running_channels().values():
+            if channel.word.is_listening:
+                channel.tell(Fate.FINISH_STEP)
+
     def forward_signal(self, number: int, handled_signals: Collection[int]) -> None:
         """A hook may take a while to answer, so the hooks are asked only if their last answers leave a doubt."""
         statuses = {rank: track.sample.status for rank, track in self._watch.tracks.items()}
@@ -208,15 +233,16 @@ class LocalWorkers:
             channel.receive()
             has_handler = self.processes.catches(local_rank, state.stop.number)
             worker = Candidate(self._first_rank + local_rank, channel.word, local_rank in self._signalled, has_handler)
-            fate = choose_fate(worker, state.stop, root_cause, time.monotonic() - state.began_at)
+            elapsed_s = time.monotonic() - state.began_at
+            fate = choose_fate(worker, state.stop, root_cause, elapsed_s)
             if fate is not Fate.STOP:
                 channel.tell(fate)
             if fate is Fate.KEEP:
                 self.processes.keep(local_rank)
                 self.kept.add(local_rank)
-            if fate.delays_signal:
+            if fate.delays_signal or may_exit_by_itself(worker, state.stop, elapsed_s):
                 parking.add(local_rank)
-            if fate.delays_signal or (channel.word.is_parked and not channel.word.error):
+            if local_rank in parking or (channel.word.is_parked and not channel.word.error):
                 self._asked.add(local_rank)
         return parking
 

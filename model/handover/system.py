@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import NamedTuple
 
+from rallypoint.model.job.holders import Holding, may_take_last_copy
 from rallypoint.model.relation import Event, Move
 from rallypoint.model.workers.failures import Symptom
 from rallypoint.model.workers.handover import FRESH, Claim, HandoverPlan, Version, commit, plan_handover
@@ -28,6 +29,7 @@ class Budget:
     commits: int = 0
     crashes: int = 0
     store_losses: int = 0
+    drains: int = 0
 
 
 @dataclass(frozen=True)
@@ -101,11 +103,26 @@ def initial(config: Config) -> State:
 
 
 def moves(config: Config, world: World, node: Node) -> Iterator[Move]:
-    """Yield all steps that one worker takes by itself."""
+    """Yield all steps that one worker takes by itself. "Crash" also stands for discarding its state on purpose."""
     slot = int(node.id)
     for action, worker in _change_worker(config.mistake, world, world.workers[slot]):
         yield Move(action, world.with_worker(slot, worker), node)
     yield Move("Crash", world.with_worker(slot, _new_process(slot)), node, "crashes")
+    if slot in world.members and _may_drain(config.mistake, world, slot):
+        yield Move("Drain", world.with_worker(slot, _new_process(slot)), node, "drains")
+
+
+def _may_drain(mistake: str, world: World, slot: int) -> bool:
+    staying = [_holding(world, other) for other in world.members if other != slot]
+    if mistake == "any state will do":
+        staying = [each._replace(has_current=each.has_any) for each in staying]
+    return mistake == "drains at once" or not may_take_last_copy([_holding(world, slot)], staying)
+
+
+def _holding(world: World, slot: int) -> Holding:
+    worker = world.workers[slot]
+    has_current = worker.round == world.latest and worker.pc in ("ready", "voted", "changing")
+    return Holding(can_hold=True, has_current=has_current, has_earlier=worker.version != FRESH)
 
 
 def _change_worker(mistake: str, world: World, me: Worker) -> Iterator[tuple[str, Worker]]:

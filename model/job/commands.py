@@ -7,6 +7,9 @@ compare-and-set. So an order rests on answers that were given after all earlier 
 An order changes the record only as a member could: it announces a signal, and ends the round or the job. It names
 agents and not hosts, and the next round's record does not inherit it.
 
+With ``keep_workers``, the answers also say who holds the training's state. A drain waits until a node that stays
+has it, and sends no signal. An order that ends all holders comes with a warning.
+
 The command looks at the job, calls ``step``, writes the record if the step has one, and looks again.
 """
 
@@ -19,6 +22,7 @@ from typing import NamedTuple
 
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.fates import find_missing
+from rallypoint.model.job.holders import NOTHING, Holding, may_take_last_copy
 from rallypoint.model.job.limits import DEFAULT_LIMITS, STOP_MARGIN_S
 from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.ranks import natural_key
@@ -27,6 +31,7 @@ from rallypoint.model.job.record import (
     DRAIN,
     ENDED,
     FINISHING,
+    NO_SIGNAL,
     RESTART,
     RUNNING,
     STOP,
@@ -44,7 +49,8 @@ from rallypoint.model.text import count_nodes, list_names
 SIGTERM = 15
 ANSWER_S = 20.0  # It is longer than a dead node keeps its heartbeat by default.
 REPEAT_S = 6.0  # An inquiry is repeated after this time, because a node tries only once to answer it.
-SAVE_POLL_INTERVAL_S = 1.0
+ASK_AGAIN_S = 1.0
+STANDBY_RETURN_S = 2 * DEFAULT_LIMITS.settle_s  # A standby that a new round has left out pauses before it joins.
 _NOBODY = ""  # It stands among the silent nodes while no node lives.
 
 
@@ -53,7 +59,7 @@ class Command(NamedTuple):
 
     kind: str
     timeout_s: float
-    """The command waits this long for its effect. It may spend half of that on a checkpoint that is being written."""
+    """The command waits this long for its effect. It may spend half of that on a checkpoint or a hand-over."""
     host: str = ""
     is_forced: bool = False
 
@@ -73,6 +79,8 @@ class Answer(NamedTuple):
     can_leave: bool = True
     """Only a signal can end the wait of a standby, so its agent must be the one that handles SIGTERM."""
     is_leaving: bool = False
+    holding: Holding | None = None
+    """It is None if the node is of an earlier release."""
 
 
 class Observation(NamedTuple):
@@ -98,6 +106,8 @@ class Progress(NamedTuple):
     silent_since: Mapping[tuple[str, str], float] = {}
     """By round and process: since when a node has not answered."""
     asked_at: float = 0.0
+    asked_because: str = ""
+    """What the command waits for, while it asks the nodes again and again."""
     targets: tuple[Answer, ...] = ()
     """The agents that are to be drained."""
     left: tuple[Answer, ...] = ()
@@ -106,6 +116,12 @@ class Progress(NamedTuple):
     """The round that this command may have ended, if it expects another one."""
     stopped_at: float | None = None
     """When the job was first known to be stopped."""
+    short_since: float | None = None
+    """Since when the nodes that have answered are too few for a drain."""
+    keeps_state: bool = False
+    """Whether the order counts on workers that carry the state into the next round."""
+    warning: str = ""
+    """What the order does to the workers' state, unless that state is safe."""
 
 
 class Verdict(Enum):
@@ -144,7 +160,7 @@ def step(command: Command, progress: Progress, seen: Observation, token: str) ->
     if command.kind == STOP and record.cause == STOPPED_BY_OPERATOR:
         return _await_stop(progress, seen)
     if _have_all_left(progress):
-        return _await_departure(progress, seen)
+        return _await_departure(progress, seen, token)
     if record.phase in ENDED or seen.is_closed:
         return _fail(progress, _describe_end(record))
     if command.kind == RESTART and 0 < progress.ends_round < record.round:
@@ -153,16 +169,27 @@ def step(command: Command, progress: Progress, seen: Observation, token: str) ->
         return _fail(progress, "the workers of some nodes have finished, and another round would repeat their work")
     if awaited := _describe_pending_order(command, progress, seen):
         return _wait(progress, awaited)
+    if (
+        command.kind == DRAIN
+        and not progress.targets
+        and _is_round_new(first, seen)
+        and _has_time(command, first, seen)
+    ):
+        first = first._replace(living=first.living | seen.living)
+        return _wait(progress._replace(first=first), "a round has just begun, and its standbys must join again")
     if record.inquiry == first.record.inquiry != "":  # A killed command may have left it long ago, with its answers.
         return _wait(progress._replace(asked_at=seen.now), "the nodes must answer", record._replace(inquiry=token))
     answers = [it for name in sorted(seen.living) if (it := _find_answer(seen, name))]
     if not answers or len(answers) < len(seen.living):
         return _inquire(progress, seen, token)
-    progress = progress._replace(silent_since={})
-    order = _judge(command, progress, first, seen, answers)
-    savers = [answer for answer in answers if answer.is_saving]
-    if savers and _signals_workers(order, record) and seen.now - first.now < command.timeout_s / 2:
-        return _await_save(progress._replace(targets=order.progress.targets), seen, savers, token)
+    progress = progress._replace(silent_since={}, asked_because="")
+    order = _judge(command, progress, first, seen, answers, token)
+    if _ends_round(order, record) and _has_time(command, first, seen):
+        progress = progress._replace(targets=order.progress.targets)
+        if savers := [answer for answer in answers if answer.is_saving]:
+            return _ask_again(progress, seen, token, f"workers on {_list_labels(savers)} write a checkpoint")
+        if command.kind != DRAIN and _is_calm(record) and _can_save_later(_find_members(seen.roster, answers)):
+            return _ask_again(progress, seen, token, "the workers must hand over their state before they can save it")
     return order
 
 
@@ -179,7 +206,9 @@ def note_write(before: Progress, written: Step, now: float, *, is_written: bool)
     """Return the progress after a definite reply to the write of this step."""
     assert written.record is not None
     if not is_written:
-        return written.progress._replace(ends_round=before.ends_round)
+        return written.progress._replace(
+            ends_round=before.ends_round, keeps_state=before.keeps_state, warning=before.warning
+        )
     return written.progress._replace(stopped_at=now if written.record.phase == FAILED else None)
 
 
@@ -205,6 +234,17 @@ def _is_calm(record: Record) -> bool:
     return record.phase == RUNNING and not (record.signal_time or record.doubt)
 
 
+def _has_time(command: Command, first: Observation, seen: Observation) -> bool:
+    return seen.now - first.now < command.timeout_s / 2
+
+
+def _is_round_new(first: Observation, seen: Observation) -> bool:
+    """Has the round that the command has found only just replaced another one? Clocks that disagree can hide that."""
+    record = seen.record
+    is_recent = any(abs(seen.wall_time - summary.started) < STANDBY_RETURN_S for summary in seen.roster.history[-1:])
+    return is_recent and record.round_id == first.record.round_id != record.job_id
+
+
 def _longest_stop_s(roster: Roster) -> float:
     return max((member.stop_timeout for member in roster.members), default=0.0)
 
@@ -225,22 +265,23 @@ def _inquire(progress: Progress, seen: Observation, token: str) -> Step:
         return _fail(progress, f"{names} gave no answer within {patience_s:g} s. {why}. Send SIGTERM to agents instead")
     text = f"{names} must answer"
     if record.inquiry and now - max(progress.asked_at, min(progress.silent_since.values())) < REPEAT_S:
-        return _wait(progress, text)
-    return _wait(progress._replace(asked_at=now), text, record._replace(inquiry=token))
+        return _wait(progress, progress.asked_because or text)
+    return _wait(progress._replace(asked_at=now, asked_because=""), text, record._replace(inquiry=token))
 
 
-def _signals_workers(order: Step, record: Record) -> bool:
+def _ends_round(order: Step, record: Record) -> bool:
     return order.record is not None and order.record.signal_time != record.signal_time
 
 
-def _await_save(progress: Progress, seen: Observation, savers: Sequence[Answer], token: str) -> Step:
-    text = f"workers on {_list_labels(savers)} write a checkpoint"
-    if seen.now - progress.asked_at < SAVE_POLL_INTERVAL_S:
+def _ask_again(progress: Progress, seen: Observation, token: str, text: str) -> Step:
+    if seen.now - progress.asked_at < ASK_AGAIN_S:
         return _wait(progress, text)
-    return _wait(progress._replace(asked_at=seen.now), text, seen.record._replace(inquiry=token))
+    return _wait(progress._replace(asked_at=seen.now, asked_because=text), text, seen.record._replace(inquiry=token))
 
 
-def _judge(command: Command, progress: Progress, first: Observation, seen: Observation, answers: list[Answer]) -> Step:
+def _judge(
+    command: Command, progress: Progress, first: Observation, seen: Observation, answers: list[Answer], token: str
+) -> Step:
     """All living nodes have answered."""
     record, here = seen.record, {answer.node for answer in answers}
     absent = [rank for rank, member in enumerate(seen.roster.members) if member.node not in here]
@@ -250,6 +291,7 @@ def _judge(command: Command, progress: Progress, first: Observation, seen: Obser
     if command.kind == STOP:
         missing = tuple(absent) if record.phase in ACTIVE else record.missing
         stopped = record._replace(phase=FAILED, cause=STOPPED_BY_OPERATOR, missing=missing, root_cause=None)
+        progress = progress._replace(warning=_describe_discard(answers))
         return _wait(progress, "the workers must stop", _with_signal(_ordered(stopped, Order(STOP)), seen, answers))
     if command.kind == DRAIN and not progress.targets:
         targets = (it for it in known if command.host in (it.label.hostname, it.label.encode()))
@@ -261,12 +303,39 @@ def _judge(command: Command, progress: Progress, first: Observation, seen: Obser
     if absent:
         return _wait(progress, f"the job has lost {_list(seen.roster.members[rank].label for rank in absent)}")
     if command.kind == DRAIN:
-        return _order_drain(command, progress, seen, answers)
+        return _order_drain(command, progress, first, seen, answers, token)
     call = roll_call(seen.roster.members, seen.living, {})
     ended = _ordered(_rules_of(seen.roster).reserve_places(interrupted(record), call), Order(RESTART))
-    return _wait(
-        progress._replace(ends_round=record.round), "the workers must stop", _with_signal(ended, seen, answers)
+    progress = progress._replace(
+        ends_round=record.round, warning=_describe_discard(_find_members(seen.roster, answers))
     )
+    return _wait(progress, "the workers must stop", _with_signal(ended, seen, answers))
+
+
+def _find_members(roster: Roster, answers: Sequence[Answer]) -> list[Answer]:
+    """Return the members' answers in the order of their ranks."""
+    by_node = {answer.node: answer for answer in answers}
+    return [by_node[member.node] for member in roster.members if member.node in by_node]
+
+
+def _holdings(answers: Iterable[Answer], unknown: Holding = NOTHING) -> list[Holding]:
+    return [answer.holding or unknown for answer in answers]
+
+
+def _can_save_later(members: Sequence[Answer]) -> bool:
+    return any(it.has_any and it.has_handler and not it.can_save for it in _holdings(members))
+
+
+def _describe_discard(ending: Sequence[Answer]) -> str:
+    """Say what becomes of the state when the workers of these nodes end. Return "" if they hold none."""
+    if not (holders := [it for it in _holdings(ending) if it.has_any]):
+        return ""
+    if any(it.can_save for it in holders):
+        return "this discards the workers' state, except for what the script saves on SIGTERM"
+    why = "the script has no handler for SIGTERM"
+    if not any(it.has_current for it in holders):
+        why = "workers cannot save between two rounds"
+    return f"this discards the workers' state, and with it all steps since the last checkpoint, because {why}"
 
 
 def _rules_of(roster: Roster) -> Rules:
@@ -292,7 +361,9 @@ def _find_known(first: Observation, answers: Sequence[Answer]) -> list[Answer]:
     return [it for it in answers if it.node in members or process_of(it.rendezvous_id) in standbys]
 
 
-def _order_drain(command: Command, progress: Progress, seen: Observation, answers: Sequence[Answer]) -> Step:
+def _order_drain(
+    command: Command, progress: Progress, first: Observation, seen: Observation, answers: Sequence[Answer], token: str
+) -> Step:
     """Standbys go first, because they would otherwise take the places of the members that leave."""
     record, roster, here = seen.record, seen.roster, {answer.node for answer in answers}
     due = _find_due(progress)
@@ -303,14 +374,88 @@ def _order_drain(command: Command, progress: Progress, seen: Observation, answer
         return _fail(progress, f"the standby on {command.host} cannot obey, {why}. End that program instead")
     remaining = len(answers) - len(present)
     if not command.is_forced and (why := _why_job_would_end(command.host, present, remaining, roster)):
-        return _fail(progress, f"{why}. Use --force to drain it all the same")
+        since = seen.now if progress.short_since is None else progress.short_since
+        may_get_standby = remaining < roster.min_nodes and seen.now - since < STANDBY_RETURN_S
+        if may_get_standby and _has_time(command, first, seen):
+            return _wait(progress._replace(short_since=since), "a standby must answer")
+        return _refuse_drain(progress, why)
+    progress = progress._replace(short_since=None)
     members = {member.node for member in roster.members}
     standbys = [target for target in present if target.node not in members]
-    ordered = _ordered(record, Order(DRAIN, tuple(target.node for target in standbys or present), command.host))
+    order = Order(DRAIN, tuple(target.node for target in standbys or present), command.host)
     if standbys:
-        return _wait(progress, f"{command.host} must leave", ordered)
-    progress = progress._replace(ends_round=record.round if remaining >= roster.min_nodes else 0)
-    return _wait(progress, f"{command.host} must leave", _with_signal(ordered, seen, answers))
+        return _wait(progress, f"{command.host} must leave", _ordered(record, order))
+    split = _split_members(roster, answers, order)
+    if split.awaits_handover and (not command.is_forced or _has_time(command, first, seen)):
+        return _ask_again(progress, seen, token, f"another node must get the training's state from {command.host}")
+    if split.loses_state and not (command.is_forced or any(it.can_save for it in _holdings(split.leaving))):
+        why = f"no node that stays can take over the training's state from {command.host}"
+        return _refuse_drain(progress, f"{why}, and the script has no handler for SIGTERM that could save it")
+    goes_on = remaining >= roster.min_nodes
+    progress = progress._replace(ends_round=record.round if goes_on else 0, keeps_state=goes_on and split.keeps_state)
+    if progress.keeps_state:
+        order = order._replace(patience_s=(first.now + command.timeout_s - seen.now) / 2)
+        ordered = _ordered(record, order)._replace(stop_signal=NO_SIGNAL, signal_time=seen.wall_time)
+        return _wait(progress._replace(warning=""), f"{command.host} must leave", ordered)
+    progress = progress._replace(warning=_describe_signalled_drain(split, goes_on=goes_on))
+    return _wait(progress, f"{command.host} must leave", _with_signal(_ordered(record, order), seen, answers))
+
+
+def _refuse_drain(progress: Progress, why: str) -> Step:
+    return _fail(progress, f"{why}. Use --force to drain it all the same")
+
+
+class _Split(NamedTuple):
+    """The members that a drain takes out of the round, and the others.
+
+    A node of an earlier release does not say what it holds. If it leaves, it is taken to have a state. If it stays, it
+    is taken to have the state as soon as a leaving node has completed the hand-over, in which all workers take part.
+    """
+
+    leaving: list[Answer]
+    staying: list[Answer]
+    is_round_growing: bool
+
+    @property
+    def loses_state(self) -> bool:
+        leaving = _holdings(self.leaving)
+        unknown = Holding(has_current=any(it.has_current for it in leaving))
+        return may_take_last_copy(leaving, _holdings(self.staying, unknown))
+
+    @property
+    def awaits_handover(self) -> bool:
+        if self.loses_state:
+            is_under_way = not any(it.has_current for it in _holdings(self.leaving))
+            return is_under_way or self.is_round_growing or any(it.can_hold for it in _holdings(self.staying))
+        unknown = [Holding(has_earlier=True) for answer in self.leaving if answer.holding is None]
+        receivers = [it for it in _holdings(self.staying) if it.can_hold]
+        return bool(receivers) and may_take_last_copy(unknown, receivers)
+
+    @property
+    def keeps_state(self) -> bool:
+        """A handler would end the workers that hold the state, so these must get no signal."""
+        is_held = any(it.has_any for it in _holdings(self.staying)) and not self.loses_state
+        return is_held and all(answer.holding is not None for answer in self.leaving)
+
+
+def _split_members(roster: Roster, answers: Sequence[Answer], order: Order) -> _Split:
+    """With ``node_unit``, the members with the last ranks may have to become standbys."""
+    rules, members = _rules_of(roster), _find_members(roster, answers)
+    places = max(roster.min_nodes, rules.round_size(len(answers) - len(order.nodes)))
+    others = [answer for answer in members if answer.node not in order.nodes]
+    leaving = [answer for answer in members if answer.node in order.nodes] + others[places:]
+    return _Split(leaving, others[:places], rules.round_size(len(answers)) > len(members))
+
+
+def _describe_signalled_drain(split: _Split, *, goes_on: bool) -> str:
+    holders = [it for it in _holdings(split.staying) if it.has_any]
+    if split.loses_state or (holders and all(it.can_save for it in holders)):
+        return _describe_discard([*split.leaving, *split.staying])
+    if holders:
+        return "" if goes_on else "the workers' state is lost if the job ends for lack of nodes"
+    if any(it.has_any for it in _holdings(split.leaving)):
+        return "the workers' state may be lost, because nodes of an earlier release do not say whether they keep it"
+    return ""
 
 
 def _why_job_would_end(host: str, leaving: Sequence[Answer], remaining: int, roster: Roster) -> str:
@@ -347,10 +492,11 @@ def _describe_pending_order(command: Command, progress: Progress, seen: Observat
     is_pending = any(
         record.is_drained(it.node) and process_of(it.rendezvous_id) in living for it in _find_due(progress)
     )
-    return f"{command.host} must leave" if is_pending else ""
+    step_first = "the workers must finish their step, and " if progress.keeps_state else ""
+    return f"{step_first}{command.host} must leave" if is_pending else ""
 
 
-def _await_departure(progress: Progress, seen: Observation) -> Step:
+def _await_departure(progress: Progress, seen: Observation, token: str) -> Step:
     record, names = seen.record, _list_labels(progress.left)
     if record.phase in ENDED:
         return Step(Verdict.DONE, f"drained {names}, and {_describe_end(record)}", progress)
@@ -358,6 +504,14 @@ def _await_departure(progress: Progress, seen: Observation) -> Step:
         return _wait(progress, f"{names} must stop its workers and leave")
     if record.round <= progress.ends_round:
         return _wait(progress, f"{names} has left, and the next round must form")
+    if progress.keeps_state and _is_calm(record):
+        answers = [it for member in seen.roster.members if (it := _find_answer(seen, member.rendezvous_id))]
+        is_kept = any(it.has_earlier for it in _holdings(answers))
+        if not is_kept and 0 < len(answers) == len(seen.roster.members):
+            why = "the other workers have failed, or have not left their round within --shutdown-timeout"
+            progress = progress._replace(warning=f"the workers' state was lost, because {why}")
+        elif not is_kept and (inquiry := _inquire(progress, seen, token)).verdict is Verdict.WAIT:
+            return inquiry
     text = f"drained {names}{_describe_round(seen) if progress.ends_round else ''}"
     if any(answer.hosts_store for answer in progress.left):
         text += ". Its agent stays to host the store, and the job ends if you end that agent"

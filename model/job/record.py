@@ -45,6 +45,7 @@ WITHDRAWN = "withdrawn"  # It has no workers in this round, and joins the next o
 DRAIN = "drain"
 RESTART = "restart"
 STOP = "stop"
+NO_SIGNAL = 0  # If an order announces this, kept workers leave their round after its current step.
 
 
 class Order(NamedTuple):
@@ -53,6 +54,8 @@ class Order(NamedTuple):
     kind: str
     nodes: tuple[str, ...] = ()
     host: str = ""
+    patience_s: float = 0.0
+    """They stay for up to this long, so that kept workers can finish their step."""
 
 
 class Record(NamedTuple):

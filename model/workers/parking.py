@@ -7,10 +7,12 @@ that does not say it in time gets its signal from ``stopping.py``, as every work
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum
 from typing import NamedTuple
 
 from rallypoint.model.job.evidence import HUNG, PEER, WAITED, Failure
+from rallypoint.model.job.holders import Holding
 from rallypoint.model.job.machine.phases import Phase, Stopping
 from rallypoint.model.job.record import RESTART
 from rallypoint.model.workers.failures import Symptom
@@ -32,6 +34,10 @@ class Word(NamedTuple):
     """Whether that was the timeout of a collective."""
     lacks_state: bool = False
     """Whether its script has passed no state to ``rounds``, so that only a checkpoint saves its steps."""
+    has_begun: bool = False
+    """Whether it has completed this round's hand-over."""
+    has_trained: bool = False
+    """Whether its process has left a round, this one or an earlier one, after the hand-over."""
     fatal_error: str = ""
     """Why the training is wrong. A restart might resume from a checkpoint that is wrong, too, so the job ends."""
 
@@ -85,10 +91,22 @@ def describe_leaving(rank: int, word: Word) -> Failure:
     return Failure(WAITED if word.has_timed_out else PEER, rank, None, word.error)
 
 
+def sum_up_holding(words: Iterable[Word], *, has_handler: bool = False) -> Holding:
+    """``words`` are those of a node's living workers."""
+    stateful = [word for word in words if not word.lacks_state]
+    has_current = any(word.has_begun and not word.is_parked for word in stateful)
+    return Holding(bool(stateful), has_current, any(word.has_trained for word in stateful), has_handler)
+
+
 def is_restart_ordered(phase: Phase) -> bool:
     """Has an operator asked for new processes? They are to run changed code."""
     round = phase.round if isinstance(phase, Stopping) else None
     return round is not None and any(order.kind == RESTART for order in round.record.orders)
+
+
+def may_exit_by_itself(worker: Candidate, stop: Stop, elapsed_s: float) -> bool:
+    """Is a drained worker spared its signal for now? Its handler would save without the ranks that stay."""
+    return stop.is_handed_over and worker.has_handler and elapsed_s < STEP_SHARE * stop.timeout_s
 
 
 def choose_fate(worker: Candidate, stop: Stop, root_cause: Failure | None, elapsed_s: float) -> Fate:

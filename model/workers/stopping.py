@@ -41,6 +41,8 @@ class Stop(NamedTuple):
     """Whether an operator has asked for it, who can wait for a save."""
     needs_new_processes: bool = False
     """Whether an operator has ordered a restart, so that no worker is kept."""
+    is_handed_over: bool = False
+    """Whether this node is drained without a signal, because the workers of other nodes keep the state."""
 
     @property
     def awaits_writers(self) -> bool:
@@ -146,7 +148,9 @@ def plan_stop(
     number = order.received_signal or (order.peer_signal if order.peer_signal in handled_signals else SIGTERM)
     has_anything_failed = has_failed or order.has_lost_peer or order.root_cause is not None
     is_forwarded = bool(order.received_signal)
-    return Stop(number, timeout_s, is_forwarded, is_final, has_anything_failed, has_failed, order.is_commanded)
+    stop = Stop(number, timeout_s, is_forwarded, is_final, has_anything_failed, has_failed, order.is_commanded)
+    is_drained = order.is_commanded and order.sequel is Sequel.ERROR
+    return stop._replace(is_handed_over=is_drained and not (is_forwarded or order.peer_signal))
 
 
 def heeds_leftovers(running: Collection[int], awaits_child: Callable[[int], bool]) -> bool:

@@ -105,7 +105,7 @@ def test_an_ordered_restart_runs_changed_code_also_on_a_standby():
     job.start("A")
     job.trains("A")
     job.add_standby("B")
-    for node, command in {"A": ["restart"], "B": ["drain", "127.0.0.1"]}.items():
+    for node, command in {"A": ["restart"], "B": ["drain", "--force", "127.0.0.1"]}.items():
         job.write("small_model.py", (job.path / "small_model.py").read_text() + "\nprint('the code has changed')")
         with redirect_stdout(io.StringIO()), patch("signal.signal"):
             job.goes_on(node, partial(main, [*command, "--endpoint", job.endpoint]))

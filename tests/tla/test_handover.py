@@ -24,7 +24,10 @@ def test_tlc_has_the_verdicts_of_the_manifest(name):
     assert CONFIGS[name].surprises(run(replace(CONFIGS[name].job(), coverage=False))) == []
 
 
-@pytest.mark.parametrize("name", slow_except(["handover-two-rounds", "handover-crash"], "handover-two-rounds"))
+@pytest.mark.parametrize(
+    "name",
+    slow_except(["handover-two-rounds", "handover-drains", "handover-crash"], "handover-two-rounds", "handover-drains"),
+)
 def test_tlc_and_the_model_have_the_same_graph(name):
     rows = check_tla([CONFIGS[name]]).rows
     assert [(row.part, row.verdict, row.detail) for row in rows] == [("TLC", "holds", ""), ("TLC = model", "holds", "")]

@@ -501,6 +501,11 @@ class ExamineWorkers(WorkerAction):
 
 
 @dataclass(frozen=True)
+class FinishStep(WorkerAction):
+    """Ask the workers that run ``rounds`` to park after their current step. It does not wait for that."""
+
+
+@dataclass(frozen=True)
 class DetectSave(WorkerAction):
     """It is answered by ``SaveDetected``."""
 

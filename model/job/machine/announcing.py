@@ -6,11 +6,11 @@ that disagree only make the delivery less exact. An operator's command announces
 
 from __future__ import annotations
 
-from rallypoint.model.job.machine.actions import Action, AnnounceSignal, AwaitWallTime, ForwardSignal
+from rallypoint.model.job.machine.actions import Action, AnnounceSignal, AwaitWallTime, FinishStep, ForwardSignal
 from rallypoint.model.job.machine.events import Aborted, Done, Entered, Event, Failed, SignalAnnounced
 from rallypoint.model.job.machine.phases import Announcing, Round
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform
-from rallypoint.model.job.record import ACTIVE, RUNNING, Record
+from rallypoint.model.job.record import ACTIVE, NO_SIGNAL, RUNNING, Record
 
 
 def should_announce(round: Round, node: NodeState) -> bool:
@@ -34,6 +34,8 @@ def forward_signal(round: Round, node: NodeState, record: Record) -> tuple[Actio
     """Return what a member does if this record is the first in which it finds an announcement."""
     is_new = record.round_id == round.me.round_id and record.signal_time and not round.record.signal_time
     if is_new and (record.phase in ACTIVE or record.orders) and round.me.workers == RUNNING:
+        if record.stop_signal == NO_SIGNAL:
+            return (FinishStep(),)
         return AwaitWallTime(record.signal_time, _lead_s(round, node)), ForwardSignal(record.stop_signal)
     return ()
 

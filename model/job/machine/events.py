@@ -8,6 +8,7 @@ from rallypoint.model.job.assignments import Address, Application, Assignment, L
 from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.fates import NO_FATES, Fates
 from rallypoint.model.job.fencing import GivenPort, Sign
+from rallypoint.model.job.holders import NOTHING, Holding
 from rallypoint.model.job.machine.actions import Action
 from rallypoint.model.job.machine.values import Meeting, Problem, SaveStatus, SignOfLife, Topic
 from rallypoint.model.job.ranks import Ranks
@@ -274,6 +275,7 @@ class News(Event):
 @dataclass(frozen=True)
 class SaveDetected(Event):
     is_saving: bool
+    holding: Holding = NOTHING
 
 
 @dataclass(frozen=True)

@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 from rallypoint.model.job import messages
 from rallypoint.model.job.commands import Answer
+from rallypoint.model.job.holders import NOTHING, Holding
 from rallypoint.model.job.machine.actions import Action, Log, WriteAnswer
 from rallypoint.model.job.machine.state import NodeState
 from rallypoint.model.job.machine.values import Problem, Trouble
-from rallypoint.model.job.record import ENDED, STOP, STOPPED_BY_OPERATOR, Label, Record
+from rallypoint.model.job.record import ENDED, RUNNING, STOP, STOPPED_BY_OPERATOR, Label, Record
 
 DRAINED = Problem(Trouble.DRAINED, "an operator has drained this node. Start it again to let it join the job")
 
@@ -34,13 +35,20 @@ def must_leave(node: NodeState, record: Record) -> bool:
     return record.is_drained(node.setup.name) and record.phase not in ENDED
 
 
+def awaits_end_of_step(record: Record, workers: str, waited_s: float) -> bool:
+    """Does a drained member stay for now? Its departure would give the workers only ``--shutdown-timeout`` to park."""
+    return record.phase == workers == RUNNING and any(waited_s < order.patience_s for order in record.orders)
+
+
 def log_new_orders(last: Record, record: Record) -> tuple[Action, ...]:
     """A stop has its line at the end of the job."""
     orders = record.orders[len(last.orders) :] if record.round_id == last.round_id else ()
     return tuple(Log(messages.describe_order(order)) for order in orders if order.kind != STOP)
 
 
-def respond_while_waiting(node: NodeState, last: Record, record: Record, *, is_interruptible: bool) -> Response:
+def respond_while_waiting(
+    node: NodeState, last: Record, record: Record, *, is_interruptible: bool, holding: Holding = NOTHING
+) -> Response:
     """Between two rounds, no member would close the run of a stopped job, and so end the wait of this node."""
     is_stopped = record.cause == STOPPED_BY_OPERATOR and last.job_id == record.job_id and last.phase not in ENDED
     if is_interruptible and is_stopped:
@@ -48,12 +56,18 @@ def respond_while_waiting(node: NodeState, last: Record, record: Record, *, is_i
     if is_interruptible and must_leave(node, record):
         return Response(write_answer(node, is_leaving=True), DRAINED)
     if is_asked(last, record):
-        return Response(write_answer(node, record.inquiry, can_leave=is_interruptible))
+        return Response(write_answer(node, record.inquiry, can_leave=is_interruptible, holding=holding))
     return Response()
 
 
 def write_answer(
-    node: NodeState, inquiry: str = "", *, is_saving: bool = False, can_leave: bool = True, is_leaving: bool = False
+    node: NodeState,
+    inquiry: str = "",
+    *,
+    is_saving: bool = False,
+    can_leave: bool = True,
+    is_leaving: bool = False,
+    holding: Holding = NOTHING,
 ) -> WriteAnswer:
     setup, link = node.setup, node.link
     answer = Answer(
@@ -67,5 +81,6 @@ def write_answer(
         is_saving=is_saving,
         can_leave=can_leave,
         is_leaving=is_leaving,
+        holding=holding,
     )
     return WriteAnswer(answer)

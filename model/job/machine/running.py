@@ -121,8 +121,8 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
             return _obey(phase, node, now, record).after(*renewal, *forward_signal(phase.round, node, record))
         case MembershipRead():
             return _observe(phase, node, now, event)
-        case SaveDetected(is_saving) if phase.look is Look.ANSWERING:
-            answer = obeying.write_answer(node, phase.round.record.inquiry, is_saving=is_saving)
+        case SaveDetected(is_saving, holding) if phase.look is Look.ANSWERING:
+            answer = obeying.write_answer(node, phase.round.record.inquiry, is_saving=is_saving, holding=holding)
             return _look(phase, node).after(BestEffort(RetriedOnce(answer)))
         case SaveDetected(is_saving):
             status = SaveStatus.SAVING if is_saving else SaveStatus.NOT_SAVING
@@ -265,7 +265,8 @@ def _obey(phase: Running, node: NodeState, now: float, record: Record) -> Ready:
     if record.round_id != round.me.round_id or (round.me.leaving and obeying.must_leave(node, record)):
         return _take_record(phase, node, now, record)
     told = replace(phase, round=replace(round, record=record), changed_at=now)
-    if obeying.must_leave(node, record):
+    waited_s = now - phase.changed_at if record == round.record else 0.0
+    if obeying.must_leave(node, record) and not obeying.awaits_end_of_step(record, round.me.workers, waited_s):
         answer = BestEffort(RetriedOnce(obeying.write_answer(node, is_leaving=True)))
         ready = Ready(told, node, (answer,), event=Aborted(problem=obeying.DRAINED), reason="an order names it")
     elif obeying.is_asked(round.record, record):

@@ -35,6 +35,8 @@ def deliver(command: Command, run_id: str | None, endpoint: str | None, **option
         delivery = Delivery(inspector.runs_of(run_id, read_report(inspector, run_id)), run_id, command)
         with activity("reading the job", wide_console()) as show:
             step = delivery.run(lambda text: show(f"waiting: {printable(text)}"))
+    if warning := step.progress.warning:
+        click.echo(printable(f"rallypoint: {command.kind} of run '{run_id}': {warning}"), err=True)
     if step.verdict is Verdict.DONE:
         click.echo(printable(step.text))
         return 0

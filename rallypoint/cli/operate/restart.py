@@ -17,5 +17,6 @@ def command(timeout: int, **options: Any) -> int:
     """Start all workers of a running job anew, with the code that is on the nodes now.
 
     All workers get SIGTERM, so that they can save, and no restart is used up.
+    With keep_workers, this discards the state that they do not save.
     """
     return deliver(Command(RESTART, timeout), **options)

@@ -17,5 +17,6 @@ def command(timeout: int, **options: Any) -> int:
     """End a running job, with its standbys.
 
     All workers get SIGTERM, so that they can save. The agents exit with 1, or with their no_retry_exit_code.
+    With keep_workers, this discards the state that they do not save.
     """
     return deliver(Command(STOP, timeout), **options)

@@ -66,7 +66,7 @@ class Channel:
             self.worker.obey(Fate(fate.value))  # The simulated agent has its own classes.
 
     def begin_round(self, *_: object) -> None:
-        self.word = Word(is_listening=True)
+        self.word = Word(is_listening=True, has_trained=self.word.has_trained)
 
     def forget_process(self) -> None:
         self.word, self.worker, self._unread = Word(), None, None
@@ -84,7 +84,10 @@ class KeptWorker(WorkerProcess):
         self.version: Version = FRESH if predecessor is None else predecessor.version
         self.state: tuple[Commit, ...] = () if predecessor is None else predecessor.state
         self.brought = self.state
+        self.computes_until = 0.0
+        """Until then it makes no collective, as in a long validation, and so it cannot park."""
         self.begun_with: tuple[Commit, ...] | None = None
+        self._has_trained: bool = predecessor is not None and predecessor._has_trained
         self.has_parked = self.is_asked_to_leave = self._is_leaving = False
         self._channel: Channel = agent.channels[int(environment[CHANNEL_VARIABLE])]
         self._channel.worker = self
@@ -146,6 +149,7 @@ class KeptWorker(WorkerProcess):
                 group[rank].state, group[rank].version = group[plan.source].state, plan.version
             for worker in group:
                 worker.begun_with = worker.state
+                worker._channel.say(Word(is_listening=True, has_begun=True, has_trained=worker._has_trained))
             self._training.call_after(STEP_S, 0, self._vote, group, plan)
         elif all(worker.record.is_running for worker in group):
             self._training.call_after(COPY_S, 0, self._finish_copy, group, plan)
@@ -170,7 +174,8 @@ class KeptWorker(WorkerProcess):
     def _can_communicate(self, group: Sequence[KeptWorker]) -> bool:
         def takes_part(worker: KeptWorker) -> bool:
             is_busy = worker.is_hung or worker.is_stopping or worker._is_leaving or bool(worker._error)
-            return worker.record.is_running and bool(worker.group) and not is_busy
+            is_computing = self.agent.world.now < worker.computes_until
+            return worker.record.is_running and bool(worker.group) and not (is_busy or is_computing)
 
         return all(map(takes_part, group)) and self._training.is_connected(list(group))
 
@@ -183,10 +188,13 @@ class KeptWorker(WorkerProcess):
             self._training.call_after(LEAVE_S, busy_s, self._park, error)
 
     def _park(self, error: str) -> None:
-        if self.record.is_running and not (self.is_hung or self.is_stopping or self.agent.world.is_closed):
+        if (left_s := self.computes_until - self.agent.world.now) > 0:
+            self._training.call_after(LEAVE_S, left_s, self._park, error)
+        elif self.record.is_running and not (self.is_hung or self.is_stopping or self.agent.world.is_closed):
             self.has_parked, self._error, self.gone_at = True, error, self.agent.world.now
             self._end_work(Outcome.STOPPED if self.is_asked_to_leave else Outcome.LOST_PEER)
-            self._channel.say(Word(True, True, error, error == TIMEOUT_ERROR))
+            self._has_trained |= self.begun_with is not None
+            self._channel.say(Word(True, True, error, error == TIMEOUT_ERROR, has_trained=self._has_trained))
 
 
 def start_worker(agent: Agent, local_rank: int, environment: Mapping[str, str]) -> WorkerProcess:
