@@ -38,6 +38,7 @@ class Channel:
 
     def __init__(self) -> None:
         self.word = Word()
+        self.fatal_error = ""
         self.worker: KeptWorker | None = None
         self.readers = WaitQueue()
         self._unread: Word | None = None
