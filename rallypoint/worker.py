@@ -62,7 +62,7 @@ class Round:
     """One set of workers. As a context manager, it ends its block when a peer is lost or the job's nodes change."""
 
     def __init__(self, member: Member, end_start_up: Callable[[], None]) -> None:
-        self._member = member
+        self._member, self._loop = member, member.loop
         self._end_start_up = end_start_up
         self._is_entered = self._is_over = self._is_after_step = False
         self._version_before_step: Version | None = None
@@ -79,12 +79,12 @@ class Round:
     @property
     def step(self) -> int:
         """How many steps the state has been through. It is 0 if no worker holds one."""
-        return self._member.version.step
+        return self._member.held.version.step
 
     @property
     def is_stopped(self) -> bool:
         """Whether a rank has called ``stop``. A loop around ``steps`` must then end, too."""
-        return self._member.is_stopped
+        return self._loop.is_stopped
 
     def steps(self, total: int, *, after_step: Callable[[Round], object] | None = None) -> Iterator[int]:
         """Yield ``step`` until it reaches ``total``. Each step must commit once. Planned changes fall between steps.
@@ -102,13 +102,13 @@ class Round:
                 self._is_after_step = False
 
         self._check_is_open()
-        for step in self._member.run_steps(total, None if after_step is None else call_after_step):
-            before = self._version_before_step = self._member.version
+        for step in self._loop.run_steps(total, None if after_step is None else call_after_step):
+            before = self._version_before_step = self._member.held.version
             try:
                 yield step
             finally:
                 self._version_before_step = None
-            if self._member.version == before:
+            if self._member.held.version == before:
                 raise RuntimeError(
                     f"step {self.step} has not committed: put optimizer.step() in `with round.commit():`"
                 )
@@ -118,7 +118,7 @@ class Round:
         """End ``steps`` on all ranks, in this round and in any later one. Any rank can call this in ``after_step``."""
         if not self._is_after_step:
             raise RuntimeError("call round.stop() in the function that is passed to round.steps as after_step")
-        self._member.wants_to_stop = True
+        self._loop.wants_to_stop = True
 
     def discard_state(self, reason: str) -> NoReturn:
         """End this round, and let all workers start anew from the checkpoint. Any rank can call this.
@@ -143,14 +143,14 @@ class Round:
             raise RuntimeError(
                 "after_step takes no commit: its changes of the state count once all ranks have returned"
             )
-        if self._version_before_step not in (None, self._member.version):
+        if self._version_before_step not in (None, self._member.held.version):
             raise RuntimeError(
                 "a step can commit only once, because a round can end between two commits. "
                 "Put both changes into one commit, or make them two steps"
             )
-        with self._member.commit(step, is_in_loop=self._version_before_step is not None):
+        with self._loop.commit(step, is_in_loop=self._version_before_step is not None):
             yield
-        if self._member.has_stepped:
+        if self._loop.has_stepped:
             self._end_start_up()
 
     def __enter__(self) -> Round:

@@ -24,6 +24,7 @@ PREFIX = "rallypoint/rounds"
 HOLDER_KEY = f"{PREFIX}/holder"
 DISCARD_KEY = f"{PREFIX}/discard"
 CURRENT_KEY = f"{PREFIX}/compares"
+"""It stands for today's collectives and for the classes that they carry. A change of these needs another key."""
 
 
 class Attendance(NamedTuple):

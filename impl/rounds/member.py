@@ -10,18 +10,17 @@ import gc
 import os
 import re
 import secrets
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch.distributed as dist
 
 from rallypoint.impl.rounds import handover, link, outdated, transfer
-from rallypoint.impl.rounds.groups import Groups, await_saves
+from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.loop import Held, Loop, RoundOver
 from rallypoint.impl.rounds.meeting import Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
-from rallypoint.impl.rounds.savepoints import Savepoint
 from rallypoint.impl.rounds.state import State, StateError
 from rallypoint.impl.rounds.tracker import Legacy, StateDiscardedError, Tracker
 from rallypoint.impl.workers.failures import read_symptom
@@ -32,62 +31,37 @@ from rallypoint.model.workers.handover import (
     Claim,
     HandoverPlan,
     Version,
-    commit,
-    is_training_step,
     keeps_requests_to_save,
     must_build_again,
     plan_handover,
 )
 from rallypoint.model.workers.parking import Word, may_park
-from rallypoint.model.workers.trust import Position, Progress, find_doubt_at_arrival, prefer_furthest
+from rallypoint.model.workers.trust import Progress, find_doubt_at_arrival, prefer_furthest
 
 MAX_CAUSES = 5
-FINGERPRINT_BITS = 32
 PEER_PORT = re.compile(r"\]:\d+")  # gloo names the broken connection, and each round has other ports.
 UNFINISHED = (
     "the script has left `for round in rounds(...)` after a broken round, so its training is not finished. "
     "Do not leave that loop with break or return"
 )
-AFTER_STEP_SKIPPED = (
-    "after_step has not run for the last step, because the script has left the loop of round.steps. "
-    "Call round.stop() in after_step instead of break, and let round.steps be the first argument of zip"
-)
 CANNOT_DISCARD = "the state cannot be discarded, because a worker of rallypoint 0.3.6 or earlier may hold it"
-
-
-class RoundOver(SystemExit):
-    """The ranks have agreed to end their round between two steps. ``except Exception`` does not catch it.
-
-    It ends a worker that is not kept, quietly and with 1, because the training is not finished.
-    """
-
-    def __init__(self) -> None:
-        super().__init__(1)
-
-
-class _Votes(NamedTuple):
-    is_stopped: bool = False
-    has_saved: bool = False
 
 
 class Member:
     """``options`` are the arguments of ``init_process_group``, and ``script`` is the frame that runs the loop."""
 
-    _handover: HandoverPlan
+    loop: Loop
     _meeting: Meeting
     _tracker: Tracker
 
     def __init__(self, state: State, options: Mapping[str, Any], script: FrameType, *, is_checked: bool) -> None:
-        self.version = FRESH
-        self.has_stepped = False
-        """Whether its last commit was a step of the training."""
+        self.held = Held()
         self._check: ScriptCheck | None = ScriptCheck(state.objects, script)
         self._state, self._options, self._is_checked = state, options, is_checked
         self._lacks_state = not state.entries
         self._groups: Groups | None = None
         self._legacy: Legacy | None = None
-        self._is_state_torn = self._is_round_over = self._has_garbage = self._discards_state = False
-        self._is_script_running = self._has_left = self._are_all_current = self.wants_to_stop = False
+        self._has_garbage = self._discards_state = self._is_script_running = self._are_all_current = False
         self._last_error = ""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
@@ -103,15 +77,6 @@ class Member:
         """This worker's rank, and the world size."""
         return dist.get_rank(), dist.get_world_size()
 
-    @property
-    def is_stopped(self) -> bool:
-        return self._tracker.progress.is_stopped
-
-    @property
-    def _end_of_loop(self) -> str:
-        """The name of the point at which a rank has left the loop that made the last commit."""
-        return f"loop/{self.version.round}/{self.version.commits}"
-
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
         with outdated.exiting_on_error():
@@ -120,80 +85,6 @@ class Member:
             while not self._try_round():
                 pass
 
-    def run_steps(self, total: int, after_step: Callable[[], object] | None) -> Iterator[int]:
-        """Yield the number of each step. First repeat the call of ``after_step`` that a fault has interrupted."""
-        if self.version.step > total:
-            return
-        tracker, first = self._tracker, self.version
-        self._meeting.pass_point(self._end_of_loop)
-        tracker.begin_loop(first.step, total, uses_after_step=after_step is not None)
-        while True:
-            if tracker.owes_after_step and after_step is not None:
-                self._run_after_step(after_step, is_last=self.version.step >= total)
-            if self.version.step >= total or tracker.progress.is_stopped:
-                break
-            if self.version == first:
-                tracker.begin_first_step(self.version.step)
-            self._begin_step()
-            try:
-                yield self.version.step
-            except GeneratorExit:
-                tracker.leave_loop()
-                raise
-            tracker.end_step()
-        tracker.end_loop()
-        # In a zip with a loader of its own length, a rank can leave the loop without coming here.
-        if self._are_all_current and not self._lacks_state and self._meeting.do_all_pass(self._end_of_loop):
-            tracker.confirm_end_of_loop()
-
-    def _run_after_step(self, after_step: Callable[[], object], *, is_last: bool) -> None:
-        self._tracker.take_census()
-        after_step()
-        if is_last:  # One rank may upload the result, for longer than the timeout of a collective.
-            self._meeting.await_all(f"{self._end_of_loop}/after_step")
-        self._confirm(self._tracker.take_savepoint())
-
-    def _confirm(self, savepoint: Savepoint | None = None) -> None:
-        """Wait until all ranks have done what follows the last commit."""
-        votes = self._vote(savepoint or self._tracker.savepoint, may_leave=False) if self._are_all_current else _Votes()
-        self._tracker.confirm(Position.CONFIRMED, savepoint, is_stopped=votes.is_stopped)
-
-    def _leave_if_agreed(self) -> None:
-        if self._is_round_over:
-            if not self._has_left and self._tracker.progress.position is not Position.COMMITTED:
-                self._confirm()
-            self._has_left = True
-            raise RoundOver
-
-    def _begin_step(self) -> None:
-        self._leave_if_agreed()
-        if self._has_garbage:  # The script has only now replaced what it had built for the last round.
-            self._has_garbage = False
-            gc.collect()
-
-    @contextmanager
-    def commit(self, step: int | None, *, is_in_loop: bool) -> Iterator[None]:
-        if self._is_state_torn:
-            raise RuntimeError("an earlier commit has not ended, so the state may be half changed")
-        if (check := self._check) is not None:
-            self._check = None
-            check.run()
-        self._leave_if_agreed()
-        before = self.version
-        after = commit(before, self._handover, before.step + 1 if step is None else step)
-        is_next = after.step == before.step + 1 and before != FRESH
-        if is_step := step is None or is_next or (is_in_loop and after.step > before.step):
-            self._refuse_skipped_after_step()
-            self._tracker.prepare_step(before.step)
-        self._vote(self._tracker.savepoint if is_step and before != FRESH else None)
-        self._is_state_torn = True
-        with self._tracker.commit(before.step, after.step, is_step=is_step):
-            yield
-        self.version, self._is_state_torn = after, False
-        self.has_stepped = is_training_step(before, after, has_set_step=step is not None)
-        if self.has_stepped:  # Until then, the script may still have to load its checkpoint.
-            outdated.raise_delayed_signals()
-
     def finish(self) -> bool:
         """Return whether the training is over. No worker takes its state away before all have done their work."""
         if self._groups is None:  # This worker has parked, and has got another round.
@@ -201,19 +92,7 @@ class Member:
         if not dist.is_initialized():
             raise RuntimeError("the script has destroyed the round's process group: leave that to rounds")
         try:
-            if self._has_left or (self._is_round_over and not self._are_all_current):
-                raise RoundOver
-            self._tracker.end_block()
-            self._refuse_skipped_after_step()
-            if self._are_all_current:
-                self._meeting.await_all(self._end_of_loop)
-                self._tracker.confirm_end_of_loop()
-            await_saves()
-            self._meeting.await_all("finished")
-            self._tracker.finish(self.version.step, has_saved=self._vote(self._tracker.savepoint).has_saved)
-            if self._is_round_over:
-                self._tracker.keep_result()
-                raise RoundOver
+            self.loop.finish()
         except (Exception, RoundOver) as error:
             if self.park(error):
                 return False
@@ -235,7 +114,7 @@ class Member:
         symptom = read_symptom(texts)
         line = texts[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if texts else ""
         was_told, is_old = is_agreed or agent.is_interrupted, line == self._last_error and bool(PEER_PORT.search(line))
-        is_fit = may_park(symptom, was_told_to_leave=was_told, is_state_torn=self._is_state_torn, is_error_old=is_old)
+        is_fit = may_park(symptom, was_told_to_leave=was_told, is_state_torn=self.held.is_torn, is_error_old=is_old)
         if not (is_fit or isinstance(error, StateDiscardedError)):
             return False
         self._last_error = line
@@ -258,11 +137,16 @@ class Member:
             self._agent = None
             agent.close()
 
+    def _check_script(self) -> None:
+        if (check := self._check) is not None:
+            self._check = None
+            check.run()
+
     def _settle_state(self) -> None:
         """Make the state fit for the next round, or give it up."""
         if self._lacks_state or self._discards_state:  # What the script has built inside the round is gone.
-            self.version, self._is_state_torn = FRESH, False
-        elif self._is_script_running and self.version != FRESH:
+            self.held.version, self.held.is_torn = FRESH, False
+        elif self._is_script_running and self.held.version != FRESH:
             self._legacy, doubt = self._tracker.leave()
             self._give_up_state_if(doubt)
         self._is_script_running = False
@@ -271,13 +155,9 @@ class Member:
                 each.zero_grad()
 
     def _give_up_state_if(self, doubt: str) -> None:
-        if doubt and self.version != FRESH:
+        if doubt and self.held.version != FRESH:
             link.tell(f"rank {os.environ['RANK']} gives up its state: {doubt}")
-            self.version = FRESH
-
-    def _refuse_skipped_after_step(self) -> None:
-        if self._tracker.owes_after_step:
-            raise StateError(AFTER_STEP_SKIPPED)
+            self.held.version = FRESH
 
     def _fail_if_unfinished(self, pid: int) -> None:
         """The script would otherwise exit with 0. A generator that is being closed cannot raise."""
@@ -289,39 +169,29 @@ class Member:
         if (groups := self._groups) is not None:
             groups.interrupt()
 
-    def _vote(self, compared: Savepoint | None, *, may_leave: bool = True) -> _Votes:
-        """Wait for all ranks, and compare their fingerprints bit by bit."""
-        assert self._groups is not None
-        wants_to_leave = may_leave and bool(self._agent and self._agent.is_asked_to_leave)
-        if not self._are_all_current:
-            self._is_round_over |= any(self._groups.vote(wants_to_leave=wants_to_leave))
-            return _Votes()
-        fingerprints = self._tracker.take_fingerprints(compared) if compared else (0, 0)
-        bits = [each >> bit & 1 for each in fingerprints for bit in range(FINGERPRINT_BITS)]
-        flags = [self.wants_to_stop, self._tracker.writes.has_saved(), *bits]
-        leaving, stopping, saving, *counts = self._groups.vote(wants_to_leave=wants_to_leave, flags=flags)
-        if saving:
-            self._tracker.note_save(self.version.step)
-        self._is_round_over |= bool(leaving)
-        self.wants_to_stop = False
-        if compared:
-            halves = counts[:FINGERPRINT_BITS], counts[FINGERPRINT_BITS:]
-            are_equal = [set(half) <= {0, dist.get_world_size()} for half in halves]
-            self._tracker.compare(compared, self._groups, self.version.step, are_equal)
-        return _Votes(bool(stopping), bool(saving))
-
     def _try_round(self) -> bool:
         """Return False if this round has broken, and the worker has got another one."""
-        self._is_round_over = self._has_left = self._owes_round = self.wants_to_stop = False
-        self._groups = Groups()
+        self._owes_round, self._groups = False, Groups()
         try:
             self._meet_peers()
             self._groups.create(self._options)
-            self._take_over_state(self._groups)
+            self._take_over_state(plan := self._plan_handover(self._groups), self._groups)
         except Exception as error:
             if self.park(error):
                 return False
             raise
+        self.loop = Loop(
+            self.held,
+            plan,
+            self._groups,
+            self._meeting,
+            self._tracker,
+            self._agent,
+            self._check_script,
+            are_all_current=self._are_all_current,
+            lacks_state=self._lacks_state,
+            has_garbage=self._has_garbage,
+        )
         self._is_script_running = True
         if self._agent is not None:
             self._agent.has_begun = True
@@ -333,14 +203,14 @@ class Member:
             is_resized = legacy.world_size != int(os.environ["WORLD_SIZE"])
             self._give_up_state_if(find_doubt_at_arrival(legacy.progress, is_resized=is_resized))
         if serves_store() and not self._discards_state:  # A later start would take the store from its peers.
-            self._build_again_if_needed(is_state_held=self.version != FRESH)
+            self._build_again_if_needed(is_state_held=self.held.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
-        attendance = self._meeting.arrive(holds_state=self.version != FRESH, discards_state=self._discards_state)
+        attendance = self._meeting.arrive(holds_state=self.held.version != FRESH, discards_state=self._discards_state)
         self._are_all_current = attendance.are_all_current
         if attendance.is_state_discarded and attendance.is_state_held:
             if not attendance.are_all_current:
                 raise StateError(CANNOT_DISCARD)
-            self.version = FRESH
+            self.held.version = FRESH
             self._meeting.await_all("discarded")  # A worker that starts anew forgets that it has asked for this.
         self._discards_state = False
         self._build_again_if_needed(is_state_held=attendance.is_state_held and not attendance.is_state_discarded)
@@ -352,10 +222,9 @@ class Member:
             if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_state_held):
                 agent.start_anew("it knows of no committed state, and has built its own before the round")
 
-    def _take_over_state(self, groups: Groups) -> None:
-        self._handover = plan = self._plan_handover(groups)
+    def _take_over_state(self, plan: HandoverPlan, groups: Groups) -> None:
         state, rank, is_kept = self._state, dist.get_rank(), plan.version != FRESH
-        if not keeps_requests_to_save(self.version, plan):
+        if not keeps_requests_to_save(self.held.version, plan):
             outdated.drop_delayed_signals()
         if rank not in plan.receivers:
             outdated.resume()
@@ -374,14 +243,14 @@ class Member:
 
         values = handover.copy_entries(read, plan, groups)
         loaders = {name: transfer.take_snapshot(values[name]).copy() for name in state.loaders & values.keys()}
-        self._is_state_torn = True
+        self.held.is_torn = True
         if settings:
             state.apply_settings(settings)
             state.drop_values(but=values)
         if self._are_all_current or rank in plan.receivers:
             state.load(values)
         self._legacy, self._tracker = legacy, Tracker(state, legacy, loaders, is_checked=is_checked)
-        self.version, self._is_state_torn = plan.version, False
+        self.held.version, self.held.is_torn = plan.version, False
         if is_checked and is_kept:
             handover.compare_states(state, groups, plan.version.step, legacy)
         outdated.resume()
@@ -390,7 +259,7 @@ class Member:
             link.tell(_describe_handover(plan))
 
     def _plan_handover(self, groups: Groups) -> HandoverPlan:
-        rows = groups.gather([*self.version, _read_round(), secrets.randbits(63)])
+        rows = groups.gather([*self.held.version, _read_round(), secrets.randbits(63)])
         plan = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
         if not self._are_all_current:
             return plan
