@@ -9,6 +9,7 @@ from contextlib import suppress
 logger = logging.getLogger(__name__)
 
 OWN_FILES = 100
+FILES_PER_WORKER = 10  # Most of these are the pipes that end a worker with its agent.
 CONNECTIONS_PER_NODE = 5  # To a rendezvous store. In addition, each worker has one to the workers' store.
 HEADROOM_FACTOR = 2  # Connections of the last round linger, and a script may open some of its own.
 
@@ -20,7 +21,7 @@ def reserve_open_files(nodes: int, workers_per_node: int, *, hosts_store: bool) 
     """
     needed = OWN_FILES + nodes * (workers_per_node + (CONNECTIONS_PER_NODE if hosts_store else 0))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = HEADROOM_FACTOR * needed
+    wanted = HEADROOM_FACTOR * needed + FILES_PER_WORKER * workers_per_node
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return
     with suppress(ValueError, OSError):

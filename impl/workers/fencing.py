@@ -13,13 +13,14 @@ import threading
 import time
 import weakref
 from contextlib import suppress
+from functools import cache
 from typing import IO
 
 from rallypoint.impl.workers import guard
 
 logger = logging.getLogger(__name__)
 
-_agent_pipes: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
+_agent_pipes: weakref.WeakSet[IO[bytes] | socket.socket] = weakref.WeakSet()
 """The pipes whose end tells of the agent's death."""
 
 
@@ -27,6 +28,7 @@ def _close_agent_pipes() -> None:
     """A forked worker must not keep them open."""
     for pipe in list(_agent_pipes):
         pipe.close()
+    _get_shared_pipes.cache_clear()
 
 
 os.register_at_fork(after_in_child=_close_agent_pipes)
@@ -116,7 +118,7 @@ class Guard:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
-                pass_fds=[descriptor] if descriptor >= 0 else [],
+                pass_fds=[*([descriptor] if descriptor >= 0 else []), *list_shared_descriptors()],
                 start_new_session=True,
             )
         except OSError as error:
@@ -129,25 +131,80 @@ class Guard:
         return process
 
 
-class KillOnAgentDeath:
-    """Has the kernel kill a worker, and its process group if it leads one, when this process ends.
+class _SignalPipe:
+    """Has the kernel signal a process, or the group ``-owner``, when the last process that has this pipe ends.
 
-    A pipe signals the owner of one end when the other end is closed. Both ends stay in this process, so whichever the
-    kernel closes first sets off the other. Unlike PR_SET_PDEATHSIG, this also reaches the program of a wrapper script.
+    A pipe signals the owner of one end when the other end is closed. Both ends stay together, so whichever the kernel
+    closes first sets off the other. Unlike PR_SET_PDEATHSIG, this also reaches the program of a wrapper script.
     """
 
-    def __init__(self, pid: int) -> None:
-        owner = -pid if os.getpgid(pid) == pid else pid
+    def __init__(self, owner: int, number: int) -> None:
         reader, writer = os.pipe()
-        self._ends = os.fdopen(reader, "rb", buffering=0), os.fdopen(writer, "wb", buffering=0)
-        for end in self._ends:
+        self.ends = os.fdopen(reader, "rb", buffering=0), os.fdopen(writer, "wb", buffering=0)
+        for end in self.ends:
             _agent_pipes.add(end)
-            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETSIG, number)
             fcntl.fcntl(end, fcntl.F_SETOWN, owner)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
 
     def cancel(self) -> None:
-        for end in self._ends:
+        for end in self.ends:
             fcntl.fcntl(end, fcntl.F_SETFL, 0)
-        for end in self._ends:
+        for end in self.ends:
             end.close()
+
+
+class _SharedPipes:
+    """Keeps pipes open until the guard has ended, too. They lie unread in a socket that every guard inherits."""
+
+    def __init__(self) -> None:
+        self._sender, self.receiver = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        for end in self._sender, self.receiver:
+            end.setblocking(False)
+            _agent_pipes.add(end)
+        self._pipes: set[_SignalPipe] = set()
+        self._lock = threading.Lock()
+
+    def add(self, pipe: _SignalPipe) -> None:
+        with self._lock:
+            self._pipes.add(pipe)
+            self._replace_message()
+
+    def remove(self, pipe: _SignalPipe) -> None:
+        with self._lock:
+            self._pipes.discard(pipe)
+            self._replace_message()
+
+    def _replace_message(self) -> None:
+        with suppress(BlockingIOError):
+            self.receiver.recv(1)
+        with suppress(OSError):  # Pipes that cannot be sent end with the agent, which is safe.
+            socket.send_fds(self._sender, [b"."], [end.fileno() for pipe in self._pipes for end in pipe.ends])
+
+
+@cache
+def _get_shared_pipes() -> _SharedPipes:
+    return _SharedPipes()
+
+
+def list_shared_descriptors() -> list[int]:
+    return [_get_shared_pipes().receiver.fileno()]
+
+
+class KillOnAgentDeath:
+    """Has the kernel kill a worker when this process ends, and stop its process group if it leads one.
+
+    The kernel kills that group when the guard has ended, too. So the guard can let the group's cleaners finish.
+    """
+
+    def __init__(self, pid: int) -> None:
+        leads_group = os.getpgid(pid) == pid
+        self._pipes = [_SignalPipe(pid, signal.SIGKILL)]
+        if leads_group:
+            self._pipes += [_SignalPipe(-pid, signal.SIGSTOP), _SignalPipe(-pid, signal.SIGKILL)]
+            _get_shared_pipes().add(self._pipes[-1])
+
+    def cancel(self) -> None:
+        _get_shared_pipes().remove(self._pipes[-1])
+        for pipe in self._pipes:
+            pipe.cancel()

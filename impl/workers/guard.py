@@ -8,12 +8,16 @@ Standard input, one line each: ``round TOKEN`` begins a round, and ``round 0`` e
 workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, at which the processes are killed; it may
 be ``inf``. The input ends when the agent dies.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
+
+A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
+then exits. It runs none of the script's code, so it is killed only if it stays.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import re
 import resource
 import select
 import signal
@@ -33,6 +37,8 @@ KILL_INTERVAL_S = 0.01
 REPARENT_TIMEOUT_S = 1.0
 REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128
+CLEAN_UP_TIMEOUT_S = 30.0  # A large worker takes seconds to end, and its cleaner begins only then.
+CLEANER_COMMAND = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;|^[^\0]*/torch_shm_manager\0")
 
 
 def now() -> float:
@@ -100,25 +106,32 @@ class ProcessFamily:
         return [process for process in children.get(os.getppid(), ()) if self._is_marked(process.pid)]
 
     def doom(self, workers: Collection[int]) -> None:
-        """Send SIGKILL to all members. They then do no more work, although they may take seconds to end."""
+        """Send SIGKILL to all members but the cleaners. They then do no more work, but may take seconds to end."""
         doomed: set[int] = set()
-        while members := {*self.find(workers), *workers} - doomed:
-            for pid in members:
-                send_signal(pid, signal.SIGKILL)
+        while (members := {*self.find(workers), *workers}) - doomed:
+            _kill_all_but_cleaners(members)
             doomed |= members
+
+    def await_cleaners(self, workers: Collection[int]) -> None:
+        cleaners, deadline = self.find(workers), time.monotonic() + CLEAN_UP_TIMEOUT_S
+        while (cleaners := set(filter(is_cleaner, cleaners))) and time.monotonic() < deadline:
+            time.sleep(KILL_INTERVAL_S)
+        for pid in cleaners:
+            send_signal(pid, signal.SIGKILL)
 
     def kill(self, workers: Collection[int]) -> set[int]:
         """Kill all members, also those that are started meanwhile. Return those that do not end."""
         members = self.find(workers)
-        for pid in workers:
-            send_signal(pid, signal.SIGKILL)
+        _kill_all_but_cleaners({*members, *workers})
         deadline = time.monotonic() + KILL_TIMEOUT_S
         while members and time.monotonic() < deadline:
-            for pid in members:
-                send_signal(pid, signal.SIGKILL)
             time.sleep(KILL_INTERVAL_S)
-            members = self.find(members)
-        return members
+            members = self.find({*members, *filter(read_process, workers)})
+            _kill_all_but_cleaners(members)
+        cleaners = set(filter(is_cleaner, members))
+        for pid in cleaners:
+            send_signal(pid, signal.SIGKILL)
+        return members - cleaners
 
     def _is_marked(self, pid: int) -> bool:
         with suppress(AttributeError, OSError):
@@ -152,6 +165,21 @@ def send_signal(pid: int, number: int) -> None:
             os.killpg(pid, number)
         else:
             os.kill(pid, number)
+
+
+def is_cleaner(pid: int) -> bool:
+    with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as command:
+        return CLEANER_COMMAND.search(command.read()) is not None
+    return False
+
+
+def _kill_all_but_cleaners(pids: Collection[int]) -> None:
+    """The kernel has stopped a cleaner with its process group if the agent has died, so it gets SIGCONT."""
+    cleaners = set(filter(is_cleaner, pids))
+    send = os.kill if cleaners else send_signal
+    for pid in pids:
+        with suppress(OSError):
+            send(pid, signal.SIGCONT if pid in cleaners else signal.SIGKILL)
 
 
 def tell_watchers(listener: socket.socket, word: bytes) -> None:
@@ -223,6 +251,8 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
         with socket.socket(fileno=listener_descriptor) as listener:
             listener.setblocking(False)
             tell_watchers(listener, word)
+    if token:  # When the guard exits, the kernel kills what is left of the workers' process groups.
+        ProcessFamily(token, agent_pid).await_cleaners(workers)
 
 
 if __name__ == "__main__":

@@ -135,6 +135,7 @@ class WorkerProcesses:
                 _deliver(Delivery(pid, number))
             return
         everyone = [_describe(process) for process in guard.list_processes()]
+        everyone = [it._replace(is_cleaner=it.group == worker and guard.is_cleaner(it.pid)) for it in everyone]
         self._history, deliveries = descendants.signal_group(self._history, worker, number, everyone, self._handlers)
         for delivery in deliveries:
             _deliver(delivery)

@@ -21,6 +21,8 @@ class Process(NamedTuple):
     group: int
     is_fork: bool = False
     only_loads_data: bool = False
+    is_cleaner: bool = False
+    """Whether it only waits to remove the shared memory of the others, as Python's resource tracker does."""
 
 
 class Handlers(NamedTuple):
@@ -58,13 +60,14 @@ class SignalHistory(NamedTuple):
 def signal_group(
     history: SignalHistory, worker: int, number: int, everyone: Sequence[Process], handlers: Handlers
 ) -> tuple[SignalHistory, tuple[Delivery, ...]]:
-    """Signal a worker and its process group. If a fork needs a relay, each process gets its signal separately."""
-    others = [process for process in everyone if process.group == worker and process.pid != worker]
+    """Signal a worker and its process group. Beside a relay or a cleaner, each process gets its signal separately."""
+    group = [process for process in everyone if process.group == worker and process.pid != worker]
+    others = [process for process in group if not process.is_cleaner]
     shielded = {process.pid for process in others if handlers.has_relay(process, handlers.relays.get(number))}
     newly_signalled = {process.pid for process in others} - shielded - history.signalled
     children = {process.pid for process in everyone if process.parent in newly_signalled}
     history = SignalHistory(history.signalled | newly_signalled, history.shielded | shielded, history.known | children)
-    if not shielded:
+    if not shielded and others == group:
         return history, (Delivery(worker, number, includes_group=True),)
     pids = worker, *(process.pid for process in others)
     return history, tuple(Delivery(pid, handlers.relays[number] if pid in shielded else number) for pid in pids)

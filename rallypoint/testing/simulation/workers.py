@@ -219,11 +219,12 @@ def set_subreaper(is_subreaper: bool) -> Callable[[object], None]:
 
 
 STAND_INS: Mapping[str, Mapping[str, object]] = {
-    "rallypoint.impl.workers.fencing": {"KillOnAgentDeath": KillOnAgentDeath},
+    "rallypoint.impl.workers.fencing": {"KillOnAgentDeath": KillOnAgentDeath, "list_shared_descriptors": list},
     "rallypoint.impl.workers.guard": {
         "list_processes": list_processes,
         "read_process": read_process,
         "open": open_environment,
+        "is_cleaner": lambda pid: False,
     },
     "rallypoint.impl.workers.hooks": {"WorkerHooks": WorkerHooks},
     "rallypoint.impl.workers.orphans": {"adopt_orphans": set_subreaper(True), "stop_adopting": set_subreaper(False)},

@@ -8,6 +8,7 @@ import sys
 import time
 from contextlib import ExitStack, closing
 from functools import partial
+from pathlib import Path
 
 import pytest
 from scripts import ScriptJob
@@ -18,7 +19,9 @@ from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
+from rallypoint.testing.contracts.drivers.scripts import WRAPPER
 
 pytestmark = pytest.mark.ci
 
@@ -147,3 +150,48 @@ def test_the_guard_finds_an_orphan_although_its_input_ends_before_its_agent_does
     if has_survived := is_alive(orphan):
         os.kill(orphan, signal.SIGKILL)
     assert not has_survived
+
+
+AGENT = """if True:
+    import os, signal, subprocess, sys, time
+    from rallypoint.impl.workers.fencing import Guard
+    from rallypoint.impl.workers.processes import WorkerProcesses
+    processes = WorkerProcesses(guard := Guard())
+    worker = subprocess.Popen(sys.argv[1:], env=os.environ | processes.environment(0), start_new_session=True)
+    processes.watch({0: worker.pid}, {})
+    exec(input())
+    sys.stdin.read()
+"""
+SHARES_MEMORY = """if True:
+    import os, time
+    from multiprocessing import resource_tracker, shared_memory
+    block = shared_memory.SharedMemory(create=True, size=1)
+    if child := os.fork():
+        print(block.name, os.getpid(), child, resource_tracker._resource_tracker._pid, flush=True)
+    time.sleep(300)
+"""
+KILL_AGENT = "os.kill(os.getpid(), signal.SIGKILL)"
+ENDS = {
+    "the agent dies": KILL_AGENT,
+    "the lifetime is over": "processes.kill_at(0)",
+    "the stop times out": "processes.kill()",
+    "the terminal is closed": "processes.send_signal(0, signal.SIGHUP)",
+    "the guard dies, too": f"guard.close(); {KILL_AGENT}",
+}
+
+
+@pytest.mark.parametrize("end", ENDS)
+def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end):
+    command = [sys.executable, "-c", AGENT, *WRAPPER, sys.executable, "-S", "-c", SHARES_MEMORY]
+    restore_hangup = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, preexec_fn=restore_hangup) as agent:
+        name, *pids = agent.stdout.readline().split()
+        block = Path("/dev/shm", name)
+        try:
+            assert block.exists()
+            print(ENDS[end], file=agent.stdin, flush=True)
+            assert wait_until(lambda: not any(is_alive(int(pid)) for pid in pids), 60)
+            assert end == "the guard dies, too" or not block.exists()
+        finally:
+            block.unlink(missing_ok=True)
