@@ -53,6 +53,7 @@ from rallypoint.model.job.machine.actions import (
     WorkerAction,
     unwrap,
 )
+from rallypoint.model.job.machine.arriving import check_for_second_job
 from rallypoint.model.job.machine.background import (
     Heartbeat,
     KeyWait,
@@ -61,7 +62,7 @@ from rallypoint.model.job.machine.background import (
     starts_workers_in_advance,
     step_key_wait,
 )
-from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, Woken
+from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News, RoundRead, Woken
 from rallypoint.model.job.machine.obeying import respond_while_waiting
 from rallypoint.model.job.machine.phases import Phase
 from rallypoint.model.job.machine.state import Ready, Setup
@@ -138,6 +139,7 @@ class Driver:
         self.ordered_exit: Problem | None = None
         """Why this driver has interrupted its agent, if it has."""
         self.connections.standby.on_record = self._obey_while_waiting
+        self.connections.standby.on_round = self._check_for_second_job
         self.watchdog = Watchdog(setup.limits.blocked_s, self._must_stop_heartbeat)
         handler.attach_agent(self)
 
@@ -249,6 +251,14 @@ class Driver:
             with suppress(*EXPECTED_ERRORS):
                 outage.retry_once(partial(perform_on_keys, answer, job, self._rendezvous))
         if problem is not None:
+            self.ordered_exit = problem
+            self._agent.interrupt()
+
+    def _check_for_second_job(self, found: RoundRead) -> None:
+        log, problem = check_for_second_job(self._ready.node, found)
+        if log is not None:
+            tell(log.line, getattr(logging, log.level))
+        if problem is not None and self.ordered_exit is None and self._agent.is_interruptible():
             self.ordered_exit = problem
             self._agent.interrupt()
 

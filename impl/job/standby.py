@@ -18,7 +18,7 @@ from rallypoint.impl.job.requests import perform_on_keys
 from rallypoint.model.job.assignments import Neighbour
 from rallypoint.model.job.machine.actions import DismissSign, KeyAction, WatchNeighbour
 from rallypoint.model.job.machine.background import StandbyState, step_standby
-from rallypoint.model.job.machine.events import Event, News, RecordRead
+from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRead
 from rallypoint.model.job.machine.values import Witness
 from rallypoint.model.job.messages import describe_crowding
 from rallypoint.model.job.record import Record
@@ -42,6 +42,8 @@ class StandbyWatch:
         self.witness = Witness()
         self.on_record: Callable[[Record, JobStore], None] = lambda record, job: None
         """It is called in the thread, with each record that is read while the node still waits."""
+        self.on_round: Callable[[RoundRead], None] = lambda found: None
+        """It is called in the same way with the roster of each round that is under way."""
 
     def start(self) -> None:
         self._done = threading.Event()
@@ -68,6 +70,8 @@ class StandbyWatch:
                 while event is not None:
                     if isinstance(event, RecordRead) and not done.is_set():
                         self.on_record(event.record, job)
+                    elif isinstance(event, RoundRead) and not done.is_set():
+                        self.on_round(event)
                     state, actions = step_standby(state._replace(witness=self.witness), event, time.monotonic())
                     self.witness, event = state.witness, None
                     for action in actions:

@@ -13,6 +13,7 @@ from torch.distributed import DistError
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.interface import Processes
+from rallypoint.model.job.machine.actions import Log
 from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import hangs
 from rallypoint.model.workers.hangs import Counters, HangWatch
@@ -44,6 +45,7 @@ class WorkerWatch:
         self._processes = processes
         self._timeout = timeout
         self._store = TcpStore(*address, STORE_TIMEOUT)
+        self._address = address
         self._told = told
         self._is_warm = is_warm
         self._watch = HangWatch(timeout or math.inf)
@@ -62,6 +64,7 @@ class WorkerWatch:
         self._current = {rank: follow(self._current.get(rank), sample, self._clock) for rank, sample in samples.items()}
         self.tracks |= hangs.select_tracks_before_failure(self._current)
         self.advances = hangs.follow_training(self.advances, self._current, now)
+        self._tell_once(hangs.describe_wrong_store(self._current, self._address))
         if self._timeout is None:
             return None
         is_complete = hangs.are_all_sampled(self._processes.running, self._current)
@@ -87,13 +90,16 @@ class WorkerWatch:
         self._store.close()
 
     def _tell_coverage(self, is_complete: bool) -> None:
-        """``told`` outlives the round, so that each line appears once."""
         if is_complete:
             self._complete_at = self._clock
         is_importing = self._is_warm and not self._processes.running <= {*self.tracks, *self._current}
         log = hangs.describe_coverage(
             self._watch, self._current, self._complete_at, self._clock, is_importing=is_importing
         )
+        self._tell_once(log)
+
+    def _tell_once(self, log: Log | None) -> None:
+        """``told`` outlives the round, so that each line appears once."""
         if log is not None and log.line not in self._told:
             self._told.add(log.line)
             tell(log.line, getattr(logging, log.level))

@@ -77,6 +77,11 @@ def runs_other_command(mine: Launch, launches: Iterable[Launch], *, is_relaunch:
     return bool(commands) and not any(_matches(command[:words], mine.command[:words]) for command in commands)
 
 
+def may_be_second_job(mine: Launch, launches: Iterable[Launch], max_nodes: int) -> bool:
+    """Does a standby of a job of one node run another command? On the member's host, it could never take its place."""
+    return max_nodes == 1 and runs_other_command(mine, launches, is_relaunch=True)
+
+
 def find_differing_words(mine: Launch, launches: Iterable[Launch]) -> tuple[int, ...]:
     """Return the positions at which this command differs from the most similar one of its role.
 

@@ -38,6 +38,7 @@ OTHER_COMMAND = (
     "a job with another command is running under this id: give this job its own --rdzv-id, "
     "or this node its own --role if it belongs to that job"
 )
+SECOND_JOB = "a job of one node is running under this id with another command: give this job its own --rdzv-id"
 NO_NEW_ROUND = (
     "this node gives up, because no new round has formed: replace lost nodes sooner, or lower the minimum of --nnodes"
 )

@@ -27,6 +27,7 @@ EXCHANGES_PER_TIMEOUT = 8
 PROGRESS_REPORTS_PER_TIMEOUT = 3  # These are all the requests that a job which trains sends.
 SAMPLE_INTERVAL_S = 1.0
 MAX_COUNTED_GAP_S = 1.5
+CONNECTING_S = 2.0  # A store that is there accepts a worker sooner.
 
 
 def sample_interval_s(timeout_s: float | None) -> float:
@@ -166,6 +167,20 @@ def why_devices_are_unseen(tracks: Mapping[int, Track]) -> str:
     if unrecorded := sorted({backend for status in statuses for backend in status.unrecorded}):
         return f"no flight recorder shows the collectives of the backend {' or '.join(unrecorded)}"
     return "a worker may replay graphs" if any(status.has_graphs for status in statuses) else ""
+
+
+def describe_wrong_store(tracks: Mapping[int, Track], address: tuple[str, int]) -> Log | None:
+    """Warn of a worker that keeps waiting for a store at another address than the round's. It waits for minutes."""
+    for track in tracks.values():
+        host, port = track.sample.status.awaited_store or address
+        if (host.lower(), port) != (
+            address[0].lower(),
+            address[1],
+        ) and track.sampled_at > track.moved_at + CONNECTING_S:
+            option = f", or start torchrun with --master-port={port}" if port != address[1] else ""
+            remedy = f"let it use the MASTER_ADDR and MASTER_PORT that it is given{option}"
+            return Log(f"the script names its own address, {host}:{port}, where no store answers: {remedy}", "WARNING")
+    return None
 
 
 def describe_coverage(

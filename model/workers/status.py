@@ -62,6 +62,8 @@ class WorkerStatus(NamedTuple):
     """Whether its hook has failed at the last question. Then nothing is known about its progress."""
     handlers: tuple[int, ...] | None = None
     """The signals for which its Python code has a handler, if that is known."""
+    awaited_store: tuple[str, int] | None = None
+    """The host and port to which it is connecting, in the belief that an agent serves a store there."""
 
 
 class Record(NamedTuple):

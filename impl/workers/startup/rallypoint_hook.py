@@ -19,7 +19,7 @@ import os
 import sys
 from _operator import attrgetter, itemgetter, methodcaller
 from _thread import allocate_lock, get_ident, start_new_thread  # Later, gevent may replace them in their module.
-from itertools import accumulate, chain, islice, repeat, starmap, takewhile
+from itertools import accumulate, chain, compress, islice, repeat, starmap, takewhile
 from time import monotonic, thread_time
 
 TYPE_CHECKING = False
@@ -44,6 +44,7 @@ MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
 C10D = "torch.distributed.distributed_c10d"
 C10D_FILE = "/torch/distributed/distributed_c10d.py"
+CONNECTING_FUNCTION = "_create_c10d_store"
 BACKWARD_FILES = ("/torch/autograd/", "/torch/nn/parallel/", "/torch/distributed/", "/torch/_ops.py")
 RECORDERS = {
     "gloo": ("torch._C._distributed_c10d", "_dump_fr_trace_json", {}),
@@ -194,6 +195,7 @@ class Hook:
             "is_saving": phases["is_saving"] or _is_saving(stack, list(stacks.values())),
             "device": device,
             "handlers": _list_handlers(),
+            "awaited_store": _read_awaited_store(self._thread_id) if function == CONNECTING_FUNCTION else None,
         }
 
     def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
@@ -351,6 +353,16 @@ def _read_stacks() -> "dict[int, Stack]":
             frames = _follow_links(_find_for_thread(sys._current_frames, thread_id), "f_back", _FrameType)
             stacks[thread_id] = _list_at_once(map(describe, frames))
     return stacks
+
+
+def _read_awaited_store(thread_id: int) -> "tuple[str, int] | None":
+    """Return the address at which ``init_process_group`` expects the agent's store, while it connects to that."""
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+        return None
+    frames, named = (_find_for_thread(sys._current_frames, thread_id) for _ in range(2))
+    connecting = compress(frames, map(CONNECTING_FUNCTION.__eq__, map(attrgetter("f_code.co_name"), named)))
+    found = _list_at_once(map(itemgetter("hostname", "port"), map(attrgetter("f_locals"), connecting)))
+    return (str(found[0][0]), int(found[0][1])) if found else None
 
 
 def _find_handled_error(thread_id: int) -> "Iterator[Any]":

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from rallypoint.model.job import SUCCEEDED, messages
 from rallypoint.model.job.fencing import Sign
-from rallypoint.model.job.identity import has_finished_and_left
+from rallypoint.model.job.identity import has_finished_and_left, may_be_second_job
 from rallypoint.model.job.losses import is_turned_away
 from rallypoint.model.job.machine.actions import (
     CallRoll,
     InspectMachine,
+    Log,
     MarkDead,
     ReadClosed,
     ReadRecord,
@@ -82,6 +83,20 @@ def _assess_job(phase: Arriving, found: RoundRead, node: NodeState) -> Ready:
         if is_turned_away(record, roster, setup.label, setup.wall_time):
             return fail(phase, node, Trouble.INVALID, messages.describe_rejected_host(setup.label))
     return enter(Inspecting(phase), node, "a job is under way")
+
+
+def check_for_second_job(node: NodeState, found: RoundRead) -> tuple[Log | None, Problem | None]:
+    """Return a waiting node's warning, and why it must exit. Jobs that start together see nothing at their arrival.
+
+    A node on another host stays, because a standby may have arguments of its own.
+    """
+    record, roster, setup = found.record, found.roster, node.setup
+    is_outsider = record.job_id not in (node.known.job_id, node.predecessor.job_id)
+    if not (is_outsider and may_be_second_job(setup.launch, roster.launches, node.rules.max_nodes)):
+        return None, None
+    if any(member.hostname == setup.label for member in roster.members):
+        return Log(messages.SECOND_JOB, "ERROR"), Problem(Trouble.OTHER_COMMAND, messages.SECOND_JOB)
+    return Log(f"{messages.SECOND_JOB}, unless this node is meant to be its standby", "WARNING"), None
 
 
 def step_inspecting(phase: Inspecting, event: Event, node: NodeState, now: float) -> Ready | None:
