@@ -2,10 +2,12 @@
 
 import argparse
 import os
+import sys
 from pathlib import Path
 
 import lightning
 import torch
+from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from rallypoint.checkpoints import find_checkpoint, new_checkpoint, step_of
 
@@ -55,5 +57,8 @@ trainer = lightning.Trainer(
 torch.distributed.init_process_group("gloo")  # For GPUs, write "cpu:gloo,cuda:nccl".
 latest = find_checkpoint(args.checkpoints)
 data = generate_batches(step_of(latest) if latest else 0)
-trainer.fit(Model(), data, ckpt_path=latest / "state.ckpt" if latest else None)
+try:
+    trainer.fit(Model(), data, ckpt_path=latest / "state.ckpt" if latest else None)
+except SIGTERMException:
+    sys.exit(143)  # Lightning would exit with 0, which says that the training is finished.
 torch.distributed.destroy_process_group()

@@ -149,13 +149,14 @@ def complete_plan(
     present = {application.offer.member.node for application in applications}
     lost = [member for member in before.members if member.node not in present and member.ticket not in last.fates.left]
     losses = update_losses(before.losses, lost, present, wall_time)
+    restarts_before_charge = plan.record.restarts
     plan = charge_returning_nodes(rules, last.record, plan, losses, wall_time)
     members = tuple(offer.member for offer in plan.nodes)
     staying = {member.node for member in members}
     absent = [member for member in before.members if member.node not in staying]
     by_fate = group_by_fate(last.record, absent, last.fates, present, last.living)
     changes = messages.describe_changes(last.record, before, members, by_fate)
-    if before.members and plan.record.restarts > last.record.restarts:
+    if plan.record.restarts > restarts_before_charge:
         changes += (f"that uses up a restart, because the same host keeps being lost (restart {plan.record.restarts})",)
     survivors = [it for it in applications if it.offer.known.round == plan.record.round - 1]
     survivors = [it for it in survivors if it.offer.known.round_id == last.record.round_id] or survivors

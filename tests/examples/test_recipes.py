@@ -147,3 +147,14 @@ def test_a_job_that_grows_trains_on_the_same_data(recipe, tmp_path):
 
     train(tmp_path / "grown", 1, 20)
     torch.testing.assert_close(train(tmp_path / "grown", 2, 30), train(tmp_path / "fixed", 1, 30))
+
+
+@pytest.mark.parametrize("recipe", slow_except(LIBRARIES, "lightning"))
+@isolated(400)
+def test_a_signal_to_a_worker_alone_makes_no_success(recipe):
+    whole_jobs.PATIENCE_S = 300
+    use_frameworks()
+    os.environ.update(RECIPE=str(ROOT / f"examples/train_{recipe}.py"), LIBRARY=LIBRARIES[recipe])
+    job = ScriptJob(C10D, "1").runs(SCRIPT.replace("--steps=30", "--steps=1000000"), "A")
+    os.kill(job.hears("step")[0]["pid"], signal.SIGTERM)
+    job.ends(A=1)

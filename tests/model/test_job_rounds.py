@@ -449,3 +449,9 @@ def test_liveness_sockets_leave_half_of_the_ports_to_the_workers(count):
 def test_a_port_is_free_when_all_its_users_are_back(back, fields, agent_store, is_free):
     port, offers = fencing.GivenPort(2, "round", "a", 1, 10.0, 2), [returning(rank, **fields) for rank in back]
     assert fencing.are_users_back(port, offers, agent_store=agent_store) == is_free
+
+
+def test_a_restart_that_a_restored_store_has_forgotten_is_blamed_on_no_host():
+    known = RECORD._replace(round=RECORD.round + 2, restarts=RECORD.restarts + 1)
+    _, roster = coordinate(Rules(3, 3), after(), [returning(rank, known=known) for rank in range(3)])
+    assert (roster.history[-1].restarts, roster.history[-1].changes) == (known.restarts, ())

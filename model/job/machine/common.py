@@ -128,7 +128,7 @@ def end_work(round: Round | None, node: NodeState, reason: str) -> Ready:
 
 
 def depart_finished(round: Round | None, node: NodeState) -> Ready:
-    line = "the workers of this node have finished; it exits while other nodes are still at work"
+    line = "the workers of this node have finished, and it exits without knowing how the job ends"
     return end_work(round, node, "it has done its part").after(Log(line))
 
 
