@@ -10,13 +10,13 @@ from rallypoint.model.job import SUCCEEDED, messages, time_lost
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.fates import NO_FATES, find_final_failures
 from rallypoint.model.job.history import FORMAT
-from rallypoint.model.job.machine.actions import EndMixedJob, StartWorkers, WriteRoster, unwrap
+from rallypoint.model.job.machine.actions import EndMixedJob, RaiseError, StartWorkers, WriteRoster, unwrap
 from rallypoint.model.job.machine.events import Assigned, Done, Event, RecordUpdated, RoundRead
-from rallypoint.model.job.machine.phases import Concluding, Failing, Mixed, ShutOut, Starting
+from rallypoint.model.job.machine.phases import ClosingStore, Concluding, Failing, Mixed, Reporting, ShutOut, Starting
 from rallypoint.model.job.machine.state import NodeState, Ready, Setup
 from rallypoint.model.job.machine.values import WorkerStart
-from rallypoint.model.job.progress import Advances
-from rallypoint.model.job.record import ENDED, Record
+from rallypoint.model.job.progress import UNWATCHED, Advances, date_progress
+from rallypoint.model.job.record import ENDED, STOPPED_BY_OPERATOR, Record
 from rallypoint.model.job.roster import HostFailure, Roster
 from rallypoint.model.job.time_lost import Resumption, Stopwatch, Tally, TimeLost
 
@@ -31,6 +31,7 @@ class History:
         self._watch = Stopwatch()
         self._advances: Advances | None = None
         """It is None unless workers run whose round is not known to be over."""
+        self._earlier_progress: float | None = None
         self._round = Record()
         self._planned: WriteRoster | None = None
         self._has_ended = False
@@ -51,11 +52,14 @@ class History:
                     self._note_mixed_round(start, now)
                 self._advances = Advances()
                 self._update(*time_lost.note_start(self._watch, now))
+            case RoundRead(record), Reporting(RaiseError()) if self._is_foreign_success(record):
+                self._has_ended = True
+                self._write("refused", now)
             case RoundRead(record, roster, fates=fates), _ if isinstance(last.phase, Concluding | ShutOut):
                 if self._is_own_end(record, ready.node):
                     summary = messages.describe_end(record, roster, fates, ready.node.read_time_lost(record, now))
                     self._note_end(record, summary, find_final_failures(record, roster, fates), now)
-            case RecordUpdated(record), Failing() if self._is_own_end(record, ready.node):
+            case RecordUpdated(record), Failing() | ClosingStore() if self._is_own_end(record, ready.node):
                 summary = messages.describe_end(record, Roster(), NO_FATES, self.tally.read(now))
                 self._note_end(record, summary, find_final_failures(record, Roster(), NO_FATES), now)
             case _, Concluding(round=round, summary=summary) if summary:  # It could not read the roster.
@@ -70,8 +74,13 @@ class History:
 
     def follow_workers(self, advances: Advances) -> None:
         if self._advances is not None:
-            self._advances = advances
+            last, self._advances = self._advances, advances
+            if self._file is not None:
+                self._file.note_progress(date_progress(advances, self._earlier_progress))
             self._update(*time_lost.note_advances(self._watch, advances))
+            if advances.pace != last.pace and advances.progress_at is not None:
+                moment = advances.sampled_at if advances.pace == UNWATCHED else advances.progress_at
+                self._write(advances.pace, moment, round=self._round.round)
 
     def __enter__(self) -> None:
         pass
@@ -91,6 +100,8 @@ class History:
             self._advances = None
             self._update(*time_lost.note_success(self._watch, advances))
         elif outcome or noticed_at is not None:
+            if advances.training_since is not None:
+                self._earlier_progress = date_progress(advances, None)
             self._advances, known = None, self._watch.stall
             self._update(*time_lost.note_fault(self._watch, advances, now if noticed_at is None else noticed_at))
             stall = self._watch.stall
@@ -120,6 +131,7 @@ class History:
             restarts=record.restarts,
             causes=summary.changes,
             failures=_list_failures(summary.failures),
+            has_new_store=record.round > record.first_round and not summary.previous_nodes,
             members=members and [{"host": it.hostname, "node": it.label, "agent": it.node} for it in members],
         )
 
@@ -134,6 +146,10 @@ class History:
         """A node that finds the run closed may read the end of an earlier job under the same id."""
         return record.phase in ENDED and (record.job_id == node.job_id or record == node.final_record)
 
+    def _is_foreign_success(self, record: Record) -> bool:
+        """A node that fails in view of a success in which it had no round belongs to another launch."""
+        return record.phase == SUCCEEDED and not self._round.round
+
     def _note_end(self, record: Record, summary: str, failures: tuple[HostFailure, ...], now: float) -> None:
         if not self._has_ended:
             self._has_ended = True
@@ -143,6 +159,7 @@ class History:
                 job=record.job_id,
                 round=record.round,
                 outcome=record.phase,
+                is_stopped=record.cause == STOPPED_BY_OPERATOR,
                 summary=summary,
                 is_member=record.round_id == self._round.round_id,
                 failures=_list_failures(failures),

@@ -43,6 +43,7 @@ class HistoryFile:
         self._began = time.monotonic()
         self._lines: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._is_failing = False
+        self._progress_s: float | None = None
         self._thread = threading.Thread(target=self._write_until_closed, name="rallypoint-history", daemon=True)
         self._thread.start()
 
@@ -50,6 +51,10 @@ class HistoryFile:
         """``moment`` is on the monotonic clock. This never waits."""
         if self._lines.qsize() < MAX_UNWRITTEN_LINES:
             self._lines.put(self._encode(event, moment, fields))
+
+    def note_progress(self, moment: float | None) -> None:
+        """Every further line tells of this time of the last progress."""
+        self._progress_s = None if moment is None else round(moment - self._began, 3)
 
     def close(self) -> None:
         self._lines.put(None)
@@ -60,7 +65,8 @@ class HistoryFile:
     def _encode(self, event: str, moment: float, fields: Mapping[str, object]) -> bytes:
         time_of_day = datetime.fromtimestamp(time.time() - (time.monotonic() - moment)).astimezone()
         line = {"time": time_of_day.isoformat(timespec="milliseconds"), "event": event, **fields, **self._source}
-        return json.dumps({**line, "uptime_s": round(moment - self._began, 3)}).encode() + b"\n"
+        line |= {"uptime_s": round(moment - self._began, 3), "progress_s": self._progress_s}
+        return json.dumps(line).encode() + b"\n"
 
     def _write_until_closed(self) -> None:
         unwritten: deque[bytes] = deque(maxlen=MAX_UNWRITTEN_LINES)

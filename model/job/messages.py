@@ -26,6 +26,7 @@ from rallypoint.model.job.time_lost import TimeLost
 from rallypoint.model.text import list_names
 
 TOO_FEW_NODES = "too few nodes remain and no restart is left. Raise --max-restarts to wait for a replacement"
+JOB_IS_STOPPED = "an operator has stopped the job"
 MISSED_OUTCOME = (
     "a job has succeeded under this id, but this node had no part in it. The log of the store's host tells how "
     "this node's job has ended. Give each job its own --rdzv-id"
@@ -84,7 +85,7 @@ def describe_end(record: Record, roster: Roster, fates: Fates, lost: TimeLost | 
     if record.phase == SUCCEEDED:
         return f"the job has succeeded {figures}"
     if record.cause == STOPPED_BY_OPERATOR:
-        return f"an operator has stopped the job {figures}"
+        return f"{JOB_IS_STOPPED} {figures}"
     if record.cause == STORE_HOST_LEFT:
         why = "the node that hosts the store has left. To survive that, use an etcd backend"
     elif record.cause == ADDRESS_UNREACHABLE:

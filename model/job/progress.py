@@ -3,6 +3,8 @@
 A script makes a few collectives while it sets up, and may then load a checkpoint for a long time. So the training is
 recognized only after more collectives than a start-up takes. Its beginning is then dated back to the end of the last
 pause that was longer than a step.
+
+A *standstill* is a pause of the collectives that is much longer than those which the training keeps making.
 """
 
 from __future__ import annotations
@@ -13,6 +15,12 @@ from typing import NamedTuple
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 STEP_TOLERANCE = 1.4
 MAX_SAMPLE_AGE_S = 3.0  # An agent takes no samples while it waits for its store.
+MIN_STANDSTILL_S = 10.0
+STANDSTILL_FACTOR = 2.0
+REMEMBERED_PAUSES = 60
+
+# The pace of a node's workers. These are also the names of the history's events.
+ADVANCING, STANDSTILL, UNWATCHED = PACES = "advancing", "standstill", "unwatched"
 
 
 class Advances(NamedTuple):
@@ -28,6 +36,11 @@ class Advances(NamedTuple):
     is_advancing: bool = False
     has_graphs: bool = False
     """Whether a worker may replay graphs, which no counter shows."""
+    pace: str = UNWATCHED
+    progress_at: float | None = None
+    """The time of the last sample that has shown an advance or a long phase."""
+    pauses_s: tuple[float, ...] = ()
+    """The times between the last such samples."""
 
 
 def follow_advances(
@@ -50,6 +63,33 @@ def follow_advances(
     return after._replace(
         times=(moment,), training_since=_find_end_of_pause(before.times, longest_step_s), step_s=step_s
     )
+
+
+def follow_pace(advances: Advances, *, has_groups: bool, is_waiting: bool, in_long_phase: bool) -> Advances:
+    """Update the pace for the sample that was just taken in.
+
+    A script with only a few collectives may do its work without them. So it stands still only while it waits in one.
+    """
+    now, last = advances.sampled_at, advances.progress_at
+    if advances.is_advancing or in_long_phase or last is None:
+        pauses_s = () if last is None else (*advances.pauses_s, now - last)[-REMEMBERED_PAUSES:]
+        advances, last = advances._replace(progress_at=now, pauses_s=pauses_s), now
+    is_training = advances.training_since is not None or advances.collectives > STARTUP_COLLECTIVES
+    usual_pause_s = sorted((0.0, 0.0, *advances.pauses_s))[-2]  # A single long pause is no habit.
+    if advances.has_graphs or not (has_groups or in_long_phase):
+        pace = UNWATCHED
+    elif now - last > max(MIN_STANDSTILL_S, STANDSTILL_FACTOR * usual_pause_s):
+        pace = STANDSTILL if is_training or is_waiting else UNWATCHED
+    else:
+        pace = ADVANCING if is_training or in_long_phase else UNWATCHED
+    return advances._replace(pace=pace)
+
+
+def date_progress(advances: Advances, earlier: float | None) -> float | None:
+    """Return the time of a node's last progress, given that of its ``earlier`` rounds. None says that it is unknown."""
+    if advances.has_graphs:
+        return None
+    return advances.progress_at if advances.pace != UNWATCHED or advances.training_since is not None else earlier
 
 
 def _find_end_of_pause(times: Sequence[float], longest_step_s: float) -> float:

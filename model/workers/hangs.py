@@ -18,7 +18,7 @@ from typing import NamedTuple
 from rallypoint.model.job.evidence import UNCLEAR, WAITING
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.actions import Log
-from rallypoint.model.job.progress import STARTUP_COLLECTIVES, Advances, follow_advances
+from rallypoint.model.job.progress import STARTUP_COLLECTIVES, Advances, follow_advances, follow_pace
 from rallypoint.model.workers.status import BULK_BYTES_PER_S, Track
 
 PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
@@ -152,12 +152,14 @@ def is_training(tracks: Mapping[int, Track]) -> bool:
 def follow_training(advances: Advances, tracks: Mapping[int, Track], now: float) -> Advances:
     """Take in new samples for the measurement of the time lost. ``now`` is on the agent's monotonic clock."""
     statuses = [track.sample.status for track in tracks.values()]
-    return follow_advances(
-        advances,
-        max((sum(status.collectives.values()) for status in statuses), default=0),
-        now,
-        in_long_phase=any(status.in_long_phase for status in statuses),
-        has_graphs=any(status.has_graphs for status in statuses),
+    collectives = max((sum(status.collectives.values()) for status in statuses), default=0)
+    in_long_phase = any(status.in_long_phase for status in statuses)
+    has_graphs = any(status.has_graphs for status in statuses)
+    return follow_pace(
+        follow_advances(advances, collectives, now, in_long_phase=in_long_phase, has_graphs=has_graphs),
+        has_groups=collectives > 0 and not any(status.is_unreadable for status in statuses),
+        is_waiting=any(track.posture == WAITING for track in tracks.values()),
+        in_long_phase=in_long_phase,
     )
 
 

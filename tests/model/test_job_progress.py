@@ -1,9 +1,17 @@
 """Samples of the workers' collectives tell when the training began and when it stopped."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rallypoint.model.job.progress import Advances, find_first_progress, find_last_progress, follow_advances
+from rallypoint.model.job.progress import (
+    STANDSTILL,
+    Advances,
+    find_first_progress,
+    find_last_progress,
+    follow_advances,
+    follow_pace,
+)
 
 
 def sample(times, until, **flags):
@@ -41,3 +49,23 @@ def test_a_long_phase_is_progress_only_after_the_training_has_begun():
     advances = sample([30 + number / 20 for number in range(200)], 100, in_long_phase=True)
     assert abs(find_first_progress(advances, has_succeeded=False) - 30) <= 1.5
     assert find_last_progress(advances, 100) == 100
+
+
+@pytest.mark.parametrize(
+    ("count_at", "flags", "stands_still"),
+    [
+        pytest.param(lambda now: 20 * min(now, 550), {}, True, id="a hang"),
+        pytest.param(lambda now: 20 * (min(now, 50) + (now > 550)), {}, True, id="a second hang"),
+        pytest.param(lambda now: 20 * (now // 90 * 5 + min(now % 90, 5)), {}, False, id="slow steps"),
+        pytest.param(lambda now: 20 * min(now, 50), {"in_long_phase": True}, False, id="a long phase"),
+        pytest.param(lambda now: 20 * min(now, 50), {"has_graphs": True}, False, id="graphs"),
+        pytest.param(lambda now: 20 * now * (now < 50), {}, False, id="work after the last group"),
+        pytest.param(lambda now: 1, {}, False, id="work without collectives"),
+    ],
+)
+def test_only_an_unusual_pause_that_the_hook_can_see_is_a_standstill(count_at, flags, stands_still):
+    advances, in_long_phase, has_graphs = Advances(), "in_long_phase" in flags, "has_graphs" in flags
+    for now in range(1, 600):
+        advances = follow_advances(advances, count_at(now), now, in_long_phase=in_long_phase, has_graphs=has_graphs)
+        advances = follow_pace(advances, has_groups=count_at(now) > 0, is_waiting=False, in_long_phase=in_long_phase)
+    assert (advances.pace == STANDSTILL) == stands_still

@@ -22,6 +22,7 @@ BUGS = {
     "StopCutsNothingShort": ("model/workers/stopping.py", "if now >= deadline:", "if now >= state.began_at + 1:"),
     "NoSignalIsRepeated": ("model/workers/stopping.py", " - state.signalled:", ":"),
     "HostEndsTheJob": ("model/job/machine/leaving.py", "case Done() if not phase.at_once:", "case Done():"),
+    "HistoryIsTrue": ("model/job/progress.py", "pace = STANDSTILL if", "pace = ADVANCING if"),
     "StoreFollowsModel": ("impl/etcd/client.py", '{"value": value, "prevValue": prev,', '{"value": value,'),
 }
 """For each invariant that has no forged history, a file of the product, a text in it, and what replaces that text."""

@@ -7,6 +7,7 @@ from scripted_jobs import ETCD3, EVERY_BACKEND, log_of, punctual_cluster, second
 
 from rallypoint.model.job.messages import SECOND_JOB
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.invariants.promises.reports import read_accounts
 from rallypoint.testing.simulation.cluster import installed_program
 
 
@@ -40,3 +41,15 @@ def test_on_another_machine_it_warns_and_can_take_over():
         assert SECOND_JOB in log_of(cluster, "B")
         cluster.inject(Fault(FaultKind.TERMINATE, "A"))
         seconds_until_training(cluster, "B")
+
+
+def test_its_failure_is_no_part_of_the_first_ones_success():
+    with punctual_cluster(JobSpec(ETCD3, 1, 1)) as cluster:
+        start(cluster, "A", "B")
+        cluster.advance(70)
+        cluster.finish_training()
+        cluster.advance(10)
+        assert [(job.ending, *agents) for job, agents in read_accounts(cluster)] == [
+            ("succeeded", "A"),
+            ("failed", "B"),
+        ]

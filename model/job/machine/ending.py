@@ -36,7 +36,7 @@ from rallypoint.model.job.machine.phases import Concluding, Failing, Reporting, 
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import NoteFatalExit
 from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
-from rallypoint.model.job.record import ENDED, RUNNING, Record
+from rallypoint.model.job.record import ENDED, RUNNING, STOPPED_BY_OPERATOR, Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.state import NO_RECORD
 
@@ -50,7 +50,8 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
             lost = node.read_time_lost(record, now)
             return _announce_end(phase, node, messages.describe_end(record, roster, fates, lost))
         case Failed(Problem(Trouble.UNREACHABLE)):
-            return _announce_end(phase, node, f"the job has {record.phase}")
+            is_stopped = record.cause == STOPPED_BY_OPERATOR
+            return _announce_end(phase, node, messages.JOB_IS_STOPPED if is_stopped else f"the job has {record.phase}")
         case Done() if record.phase == SUCCEEDED and round.was_broken and node.link.hosts_store:
             return sleep(phase, node, now + node.limits.late_reader_s, "a node without a heartbeat may read the end")
         case Done() | Woken() if record.phase == SUCCEEDED:

@@ -30,6 +30,7 @@ from rallypoint.impl.etcd_options import OPTIONS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.history import STOPPED, UNKNOWN
 from rallypoint.model.job.roster import RoundSummary
 from rallypoint.model.text import printable
 
@@ -229,7 +230,8 @@ def _job_rows(report: Report) -> Iterator[tuple[str, Text]]:
     if record is None:
         return
     size = f"nodes: {len(roster.members)} (largest {roster.largest_size}); restarts: {record.restarts}"
-    yield "job", Text(printable(f"round {record.round} {record.phase}; {size}"))
+    phase = {STOPPED: "stopped by an operator", UNKNOWN: "without a known outcome"}.get(report.ending, record.phase)
+    yield "job", Text(printable(f"round {record.round} {phase}; {size}"))
     if roster.time_lost.seconds:
         remark = f", without the start of round {record.round} (the job's --log-dir has that, too)"
         yield "time lost", Text(wording.describe_time_lost(roster.time_lost) + remark)
@@ -347,6 +349,7 @@ def _report_json(inspector: RunInspector, run_id: str, report: Report) -> dict[s
         "status": report.status,
         "state": report.state,
         "outcome": report.ended or None,
+        "ending": report.ending or None,
         "missing": list(report.missing),
         "awaited": report.awaited,
         "since": report.since,

@@ -15,10 +15,10 @@ from rich.text import Text
 from rallypoint.cli.shared.console import columns, table, wide_console
 from rallypoint.cli.shared.options import write_json, write_text
 from rallypoint.cli.status import wording
-from rallypoint.cli.status.files import read_files
-from rallypoint.cli.status.history import Job, Round, find_jobs
 from rallypoint.cli.status.page import draw_page
 from rallypoint.cli.status.report import clock
+from rallypoint.live.history.files import read_files
+from rallypoint.live.history.jobs import Job, Round, find_jobs
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import list_names, printable
 
@@ -42,7 +42,7 @@ def show_folders(
         click.echo(history_exposition(jobs), nl=False)
     else:
         if len(jobs) > 1:
-            rows = [(job.run_id, job.job_id, clock(int(job.began)), job.state) for job in jobs]
+            rows = [(job.run_id, job.job_id, clock(int(job.began)), job.ending or job.state) for job in jobs]
             click.echo("\n".join(columns([("run", "job", "began", "state"), *rows])))
             click.echo(f"{len(jobs)} jobs, of which the last one follows; --run-id takes the id of a run or a job\n")
         wide_console().print(_render_job(jobs[-1]))
@@ -68,10 +68,13 @@ def _render_job(job: Job) -> Group:
     facts.add_row("run", printable(f"{job.run_id} (job {job.job_id})"))
     facts.add_row("state", Text(printable(wording.describe_state(job)), "bold"))
     facts.add_row("time", f"{clock(int(job.began))} to {clock(int(job.ended))} ({duration})")
+    facts.add_row("last progress", wording.describe_progress(job))
     facts.add_row("training", f"{wording.describe_share(job)} of that time")
     facts.add_row("time lost", wording.describe_time_lost(job.time_lost))
     if job.seconds_in("unseen"):
         facts.add_row("", Text(wording.UNSEEN, "dim"))
+    if standstill_s := job.seconds_in("standstill"):
+        facts.add_row("standstills", wording.describe_duration(standstill_s))
     if job.failures:
         facts.add_row("failures", wording.list_failed_hosts(job.failures))
     if departures := wording.list_departures(job):
@@ -106,9 +109,12 @@ def _job_json(job: Job) -> dict[str, Any]:
         "run_id": job.run_id,
         "job_id": job.job_id,
         "state": job.state,
+        "ending": job.ending or None,
         "text": wording.describe_state(job),
         "began": job.began,
         "ended": job.ended,
+        "last_progress": job.last_progress,
+        "standstill_s": job.seconds_in("standstill"),
         "training_share": job.training_share,
         "time_lost_s": job.time_lost.seconds,
         "is_time_lost_complete": job.time_lost.is_complete,

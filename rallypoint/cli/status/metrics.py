@@ -6,9 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
-from rallypoint.cli.status.history import Job
 from rallypoint.cli.status.report import Report
+from rallypoint.live.history.jobs import Job
 from rallypoint.model.etcd import document as docs
+from rallypoint.model.job.history import ENDINGS
 from rallypoint.model.job.record import ENDED
 from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.text import printable
@@ -26,6 +27,7 @@ class _Metrics:
         self._largest = self.gauge("job_largest_nodes", "Nodes in the job's largest round")
         self._restarts = self.gauge("job_restarts", "Restarts that worker failures have cost")
         self._outcome = self.gauge("job_outcome", "1 for the outcome of a job that has ended", "outcome")
+        self._ending = self.gauge("job_ending", "1 for how a job has ended, where a stop is no failure", "outcome")
         self._lost = self.gauge("job_time_lost_seconds", "Time without progress around the job's restarts")
         self._failures = self.gauge("host_failures", "Failures of a host in this job", "host", "kind")
 
@@ -38,7 +40,9 @@ class _Metrics:
         self._largest.labels(run_id).set(largest)
         self._restarts.labels(run_id).set(restarts)
 
-    def set_outcome(self, run_id: str, outcome: str) -> None:
+    def set_outcome(self, run_id: str, outcome: str, ending: str) -> None:
+        for name in ENDINGS:
+            self._ending.labels(run_id, name).set(name == ending)
         for name in dict.fromkeys((*ENDED, *filter(None, [outcome]))):
             self._outcome.labels(run_id, printable(name)).set(name == outcome)
 
@@ -56,13 +60,16 @@ def history_exposition(jobs: Sequence[Job]) -> str:
     metrics = _Metrics()
     share = metrics.gauge("job_training_ratio", "Share of the job's time in which it has trained")
     last_sign = metrics.gauge("job_last_event_timestamp_seconds", "Unix time of the outcome or the last sign of life")
+    progress = metrics.gauge("job_last_progress_timestamp_seconds", "Unix time of the last progress that was seen")
     for run_id, job in {printable(job.run_id, "\n"): job for job in jobs}.items():
         for last in job.rounds[-1:]:
             metrics.set_round(run_id, last.number, last.size, max(it.size for it in job.rounds), last.restarts)
-        metrics.set_outcome(run_id, job.outcome)
+        metrics.set_outcome(run_id, job.outcome, job.ending)
         metrics.set_losses(run_id, job.time_lost.seconds, job.failures)
         share.labels(run_id).set(job.training_share)
         last_sign.labels(run_id).set(job.ended)
+        if job.last_progress is not None:
+            progress.labels(run_id).set(job.last_progress)
     return str(metrics)
 
 
@@ -91,7 +98,7 @@ def exposition(reports: Mapping[str, Report]) -> str:
         waiting.labels(run_id).set(sum(member.role == "waiting" for member in living))
         members.labels(run_id).set(sum(member.role != "waiting" for member in living))
         missing.labels(run_id).set(len(report.missing))
-        metrics.set_outcome(run_id, report.ended)
+        metrics.set_outcome(run_id, report.ended, report.ending)
         if (record := report.record) is not None:
             roster = report.roster
             metrics.set_round(run_id, record.round, len(roster.members), roster.largest_size, record.restarts)

@@ -14,8 +14,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from importlib.resources import files
 
 from rallypoint.cli.status import wording
-from rallypoint.cli.status.history import EXITED, RUNNING, SILENT, Job, Period, Round
+from rallypoint.live.history.jobs import Job, Period, Round
 from rallypoint.model.job import FAILED, SUCCEEDED
+from rallypoint.model.job.history import STOPPED, UNKNOWN
 from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.text import count_nodes, list_names, printable
 
@@ -27,10 +28,11 @@ COLUMNS = 500
 MAX_TICKS = 6
 TICK_STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400)
 ROUND_LABEL_PERCENT = 7
-HEADLINES = {RUNNING: "is running", EXITED: "has no outcome", SILENT: "has no outcome"}
+HEADLINES = {STOPPED: "was stopped by an operator", UNKNOWN: "has ended without a known outcome"}
 KINDS = {
     "training": "training",
     "unseen": "running, progress not seen",
+    "standstill": "standing still",
     "stalled": "noticing and regrouping",
     "starting": "starting again",
     "launch": "first start",
@@ -60,8 +62,9 @@ def _escape(text: str) -> str:
 def draw_page(job: Job) -> str:
     pages = files("rallypoint.cli") / "pages"
     style = "".join((pages / name).read_text(encoding="utf-8") for name in ("base.css", "history.css"))
-    headline = f"Run “{job.run_id}” {HEADLINES.get(job.state, f'has {job.state}')}"
-    mood = {SUCCEEDED: ".good", FAILED: ".bad"}.get(job.state, "")
+    activity = "stands still" if job.stands_still else "is running"
+    headline = f"Run “{job.run_id}” {HEADLINES.get(job.ending, f'has {job.ending}') if job.ending else activity}"
+    mood = {SUCCEEDED: ".good", FAILED: ".bad", UNKNOWN: ".bad"}.get(job.ending, "")
     dates = f"{_date(job.began)} to {_date(job.ended)} {time.strftime('%Z', time.localtime(job.ended))}"
     state = wording.describe_state(job)
     header = _tag(
@@ -69,6 +72,7 @@ def draw_page(job: Job) -> str:
         _tag("p.soft", f"rallypoint · job {job.job_id} · {dates}"),
         _tag("h1", headline),
         _tag("p.state", state[:1].upper() + state[1:]),
+        _tag("p.soft", f"Last progress: {wording.describe_progress(job)}"),
     )
     body = _tag("main", header, _draw_figures(job), _draw_timeline(job), _draw_hosts(job), _draw_rounds(job))
     return (

@@ -18,8 +18,9 @@ from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINAB
 from rallypoint.model.etcd.forecast import PossibleStep
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.fates import NO_FATES, add_up_failures, find_final_failures
+from rallypoint.model.job.history import STOPPED, UNKNOWN
 from rallypoint.model.job.node_ids import ID_FORM, process_of
-from rallypoint.model.job.record import RUNNING, Label, Record
+from rallypoint.model.job.record import ENDED, RUNNING, STOPPED_BY_OPERATOR, Label, Record
 from rallypoint.model.job.roster import HostFailure, Roster
 from rallypoint.model.text import count_nodes, describe_joined
 
@@ -237,6 +238,17 @@ class Report:
         return outcome if outcome in (SUCCEEDED, FAILED) else ""
 
     @property
+    def ending(self) -> str:
+        """One of ``ENDINGS``, or "" while a job may go on. In an open run, a success may be that of an earlier job."""
+        record = self.record or Record()
+        if self.broken or (self.status != CLOSED and any(member.alive for member in self.members)):
+            return ""
+        if record.phase == FAILED and self.ended != SUCCEEDED:
+            return STOPPED if record.cause == STOPPED_BY_OPERATOR else FAILED
+        has_died_out = bool(record.job_id) and record.phase not in ENDED
+        return self.ended or (UNKNOWN if self.status == CLOSED or has_died_out else "")
+
+    @property
     def failures(self) -> tuple[HostFailure, ...]:
         """The job's failures by host, with the one that has ended it."""
         final = () if self.record is None else find_final_failures(self.record, self.roster, NO_FATES)
@@ -249,6 +261,8 @@ class Report:
             return f"broken: {self.broken}"
         if self.status == CLOSED:
             closed = "closed: no node can join this run"
+            if self.ending == STOPPED:
+                return f"{closed}; an operator has stopped its job"
             return f"{closed}; its job has {self.ended}" if self.ended else closed
         size = len(self._participants)
         nodes = count_nodes(size)

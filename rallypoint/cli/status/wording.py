@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from rallypoint.cli.status.history import EXITED, RUNNING, SILENT, Job, Round
 from rallypoint.cli.status.report import clock, span
+from rallypoint.live.history.jobs import EXITED, RUNNING, SILENT, Job, Round
 from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.job.time_lost import TimeLost
 from rallypoint.model.text import printable
@@ -36,20 +36,31 @@ def describe_state(job: Job) -> str:
     last_sign = clock(int(job.ended))
     if job.state == RUNNING:
         return f"the job is {_describe_activity(job)}, as of {last_sign}"
+    errors = [(node.last_sign or 0, job.names[agent], node.error) for agent, node in job.nodes.items() if node.error]
+    reason = ". The last error was on {1}: {2}".format(*max(errors)) if errors else ""
     if job.state == SILENT:
-        return f"the history ends at {last_sign} without an outcome: the agents were killed, or can no longer write"
+        return f"the history ends at {last_sign} without an outcome: agents were killed, or can no longer write{reason}"
+    if job.has_launch_failed:
+        return f"the launch has failed before it had a round{reason}"
     if job.state == EXITED:
-        errors = [
-            (node.last_sign or 0, job.names[agent], node.error) for agent, node in job.nodes.items() if node.error
-        ]
-        reason = ". The last error was on {1}: {2}".format(*max(errors)) if errors else ""
         return f"the agents have exited without recording an outcome{reason}"
     return job.summary
+
+
+def describe_progress(job: Job) -> str:
+    if job.last_progress is None:
+        return "not seen"
+    until = "the end" if job.ending else "the last sign of life"
+    return f"{clock(int(job.last_progress))}, {describe_duration(job.ended - job.last_progress)} before {until}"
 
 
 def _describe_activity(job: Job) -> str:
     if job.rounds and job.rounds[-1].stalled_at is not None:
         return "between two rounds"
+    if job.stands_still:
+        return f"standing still: no collective has advanced for {describe_duration(job.ended - job.periods[-1].start)}"
+    if job.periods[-1].kind == "unknown":
+        return "without a sign of life from its members"
     has_trained = bool(job.rounds) and job.rounds[-1].training_at is not None
     return "starting" if not has_trained and job.periods[-1].kind in ("launch", "starting") else "running"
 

@@ -6,6 +6,7 @@ from rallypoint.testing.invariants.promises.documented_timeouts import TIMEOUTS
 from rallypoint.testing.invariants.promises.endings import ENDINGS
 from rallypoint.testing.invariants.promises.protocol import REQUESTS
 from rallypoint.testing.invariants.promises.recovery import TIMING
+from rallypoint.testing.invariants.promises.reports import REPORTS
 from rallypoint.testing.invariants.promises.restarts import RESTART_POLICIES
 from rallypoint.testing.invariants.promises.rounds import ROUNDS
 from rallypoint.testing.invariants.promises.single_events import REACTIONS
@@ -22,6 +23,7 @@ PROMISES_BY_TOPIC = {
     "Time limits": TIMEOUTS,
     "Nodes that differ": NODE_POLICIES,
     "The protocol": REQUESTS,
+    "Reports": REPORTS,
 }
 REGRESSION_CHECKS_BY_TOPIC = {"Speed": SPEED, "Costs": COST_POLICIES, "The log": LOG_POLICIES}
 POLICIES_BY_TOPIC = PROMISES_BY_TOPIC | REGRESSION_CHECKS_BY_TOPIC

@@ -61,6 +61,10 @@ FIXED_JOBS = (
         ("HeartbeatIsAwaited", "SilentMemberIsDropped", "OutagesAreLogged"),
         (Fault(FaultKind.CUT_STORE, "B", 25),),
     ),
+    FixedJob(
+        ("HistoryIsTrue",),
+        (Fault(FaultKind.HANG_WORKER, "B", 90), Wait(40), Fault(FaultKind.KILL, "A"), Fault(FaultKind.KILL, "B")),
+    ),
     FixedJob(("GracePeriodIsKept",), (Fault(FaultKind.POWER_OFF, "B"), Wait(80)), 2, {"outage_timeout": "120"}),
     FixedJob(("OutageStopsWorkers",), (Fault(FaultKind.CUT_STORE, "B", 35),), 2),
     FixedJob(("OutageIsRiddenOut",), (Fault(FaultKind.STORE_PAUSE, seconds=19),)),

@@ -24,13 +24,14 @@ from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import rallypoint
-from rallypoint.testing.simulation import pytorch, requests, stdlib, survivors, threads, workers
+from rallypoint.testing.simulation import history_files, pytorch, requests, stdlib, survivors, threads, workers
 from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(rallypoint.__file__).parent
 STAND_INS: Mapping[str, Mapping[str, object]] = {
     **workers.STAND_INS,
     **survivors.STAND_INS,
+    **history_files.STAND_INS,
     "rallypoint.impl.core.trace": {"open_trace": requests.open_trace},
     "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
 }

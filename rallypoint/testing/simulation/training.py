@@ -166,6 +166,7 @@ class Agent(Launcher):
     """It runs a file of the agent's program."""
     keeper: Any
     """With ``keep_workers``, the agent's ``Keeper``."""
+    history_file: Any = None
 
     def __init__(self, training: Training, name: str, address: str, spec: NodeSpec) -> None:
         super().__init__(training.network, name, address)

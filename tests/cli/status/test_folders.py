@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from rallypoint.cli.main import main
-from rallypoint.cli.status.files import read_files
-from rallypoint.cli.status.history import find_jobs
 from rallypoint.cli.status.page import draw_page
+from rallypoint.live.history.files import read_files
+from rallypoint.live.history.jobs import find_jobs
 
 
 @pytest.fixture
@@ -168,3 +168,43 @@ def test_a_job_runs_from_its_first_progress_on(tmp_path, show, monkeypatch):
     write_round([Agent(tmp_path, "gpu1")], 1, 10)
     monkeypatch.setattr(time, "time", lambda: BEGAN + 31)
     assert show(tmp_path)[0][0]["text"].startswith("the job is running")
+
+
+@pytest.mark.parametrize(("host", "skew_s"), [("gpu1", 0), ("gpu9", 0), ("gpu9", -20)])
+@pytest.mark.parametrize("error", ["timed out", None])
+def test_only_a_late_node_that_exits_with_0_belongs_to_an_earlier_success(host, skew_s, error, tmp_path, show):
+    write_short_job([tmp_path])
+    Agent(tmp_path, host, 1003, skew_s=skew_s).write(1033, "exit", error=error)
+    assert [job["ending"] for job in show(tmp_path)[0]] == ["succeeded", *["failed"] * bool(error)]
+
+
+def test_a_new_standby_does_not_hide_an_old_job_that_writes_rarely(tmp_path, show):
+    write_round([Agent(tmp_path, "gpu1")], 1, 10, until=9000)
+    Agent(tmp_path, "gpu2", 9200)
+    assert len(show(tmp_path)[0]) == 1
+
+
+def test_a_stop_is_recognized_in_the_files_of_an_earlier_release(tmp_path, show):
+    write_round([agent := Agent(tmp_path, "gpu1")], 1, 10)
+    summary = "an operator has stopped the job in round 1"
+    agent.write(99, "end", job="job", outcome="failed", summary=summary, is_member=True, failures=[])
+    [job], _ = show(tmp_path)
+    assert (job["state"], job["ending"], job["last_progress"]) == ("failed", "stopped", None)
+
+
+@pytest.mark.parametrize(("other", "standstill_s"), [("standstill", 400), ("unwatched", 400), ("advancing", 0)])
+def test_a_standstill_that_passes_is_no_training_unless_another_node_advances(other, standstill_s, tmp_path, show):
+    write_round(agents := [Agent(tmp_path, "gpu1"), Agent(tmp_path, "gpu2")], 1, 10)
+    for agent, pace in zip(agents, ("standstill", other), strict=True):
+        for at, event in (30, "advancing"), (100, pace), (500, "advancing"):
+            agent.write(at, event, round=1)
+    write_end(agents, 1000)
+    [job], _ = show(tmp_path)
+    assert (job["standstill_s"], job["time_lost_s"]) == (standstill_s, 0)
+    assert job["training_share"] == pytest.approx((970 - standstill_s) / 1000)
+
+
+def test_a_standby_that_outlives_the_members_adds_no_training(tmp_path, show):
+    write_round([Agent(tmp_path, "gpu1")], 1, 10, until=100)
+    Agent(tmp_path, "gpu2").write(1000, "alive")
+    assert show(tmp_path)[0][0]["training_share"] == pytest.approx(0.7)

@@ -9,8 +9,11 @@ from staged import Status
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
+from rallypoint.cli.status.report import Member, Report
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL
+from rallypoint.model.job.record import STOPPED_BY_OPERATOR, Record
 
 
 @pytest.mark.parametrize("make", [create_rdzv_handler, create_etcd3_handler])
@@ -33,8 +36,24 @@ def test_status_says_how_a_job_has_ended(
         handler.shutdown()
     code, told, printed = status()
     assert (code, told["status"], told["outcome"]) == (0, "closed", outcome)
+    assert told["ending"] == (outcome or "unknown")
     metrics = status("--metrics")[2]
     for name in ("succeeded", "failed"):
         assert f'rallypoint_job_outcome{{outcome="{name}",run_id="job"}} {float(name == outcome)}' in metrics
     ended = f"; its job has {outcome}" if outcome else ""
     assert f"closed: no node can join this run{ended} next the id is free again in " in printed
+
+
+@pytest.mark.parametrize(
+    ("run", "phase", "cause", "is_alive", "ending"),
+    [
+        (CLOSED, "failed", STOPPED_BY_OPERATOR, False, "stopped"),
+        (FINAL, "running", "", True, ""),
+        (FINAL, "running", "", False, "unknown"),
+        (ABSENT, "succeeded", "", False, ""),
+    ],
+)
+def test_a_store_tells_a_stopped_and_a_dead_job_from_the_others(run, phase, cause, is_alive, ending) -> None:
+    members = (Member("node", "member 0", is_alive, None, None, None),)
+    report = Report("", "", run, "", None, members=members, record=Record("job", phase=phase, cause=cause))
+    assert (report.ending, "stopped" in report.state) == (ending, ending == "stopped")

@@ -156,6 +156,7 @@ AGENT = """if True:
     import os, signal, subprocess, sys, time
     from rallypoint.impl.workers.fencing import Guard
     from rallypoint.impl.workers.processes import WorkerProcesses
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
     processes = WorkerProcesses(guard := Guard())
     worker = subprocess.Popen(sys.argv[1:], env=os.environ | processes.environment(0), start_new_session=True)
     processes.watch({0: worker.pid}, {})
@@ -183,9 +184,7 @@ ENDS = {
 @pytest.mark.parametrize("end", ENDS)
 def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end):
     command = [sys.executable, "-c", AGENT, *WRAPPER, sys.executable, "-S", "-c", SHARES_MEMORY]
-    restore_hangup = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, preexec_fn=restore_hangup) as agent:
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as agent:
         name, *pids = agent.stdout.readline().split()
         block = Path("/dev/shm", name)
         try:

@@ -13,9 +13,9 @@ from click.testing import CliRunner
 from scripts import ScriptJob
 
 from rallypoint.cli.status.command import command
-from rallypoint.cli.status.files import read_files
 from rallypoint.impl.job import history_file
 from rallypoint.impl.job.history_file import HistoryFile, is_users_log_dir
+from rallypoint.live.history.files import read_files
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
 
@@ -63,6 +63,7 @@ def test_the_history_agrees_with_the_workers_own_times():
     assert told["time_lost_s"] == pytest.approx(lost_s, abs=3), job.logs()
     assert (told["state"], told["is_time_lost_complete"]) == ("succeeded", True)
     assert [round["members"] for round in told["rounds"]] == [["127.0.0.1", "127.0.0.2"]] * 2
+    assert told["rounds"][1]["started"] < told["last_progress"] <= told["ended"]
     assert told["text"] in job.log("A") + job.log("B")
     assert told["rounds"][1]["causes"][0] in job.log("A")
 

@@ -46,6 +46,12 @@ class Line(NamedTuple):
     """The Unix time by the clock of the agent's host."""
     fields: Mapping[str, Any]
 
+    @property
+    def progress_s(self) -> float | None:
+        """The uptime of the last progress. Earlier releases do not tell it."""
+        seconds = self.fields.get("progress_s")
+        return seconds if _fits(seconds, _SECONDS) else None
+
 
 @dataclass
 class AgentFile:

@@ -6,7 +6,8 @@ is aligned with that of the others at the first round that they share.
 
 from __future__ import annotations
 
-from collections import defaultdict
+import math
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -14,22 +15,27 @@ from itertools import groupby, pairwise
 from statistics import median_low
 from typing import Literal, NamedTuple
 
-from rallypoint.cli.status.files import AgentFile, Line
+from rallypoint.live.history.files import AgentFile, Line
+from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.fates import add_up_failures
-from rallypoint.model.job.history import find_alive_interval_s
+from rallypoint.model.job.history import STOPPED, UNKNOWN, find_alive_interval_s
+from rallypoint.model.job.messages import JOB_IS_STOPPED
+from rallypoint.model.job.progress import ADVANCING, PACES, STANDSTILL, UNWATCHED
 from rallypoint.model.job.record import Label
 from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.job.time_lost import Interruption, TimeLost
 
 CLOCK_TOLERANCE_S = 60.0
+WRITE_DELAY_S = 5.0
 RUNNING, EXITED, SILENT = "running", "exited", "silent"
-Kind = Literal["launch", "training", "unseen", "stalled", "starting", "unknown"]
+Kind = Literal["launch", "training", "unseen", "standstill", "stalled", "starting", "unknown"]
 
 
 class Period(NamedTuple):
     """What a job did for some time.
 
     In an "unseen" period, workers ran but no training was observed. No file covers an "unknown" period.
+    In a "standstill", the collectives did not advance. It becomes "stalled" if a fault then ends the round.
     """
 
     kind: Kind
@@ -49,6 +55,13 @@ class Node:
     alive_interval_s: float = 0.0
     has_exited: bool = False
     error: str | None = None
+    last_progress: float | None = None
+    is_silent: bool = False
+    """Whether its file has ended without an exit."""
+
+    @property
+    def is_gone(self) -> bool:
+        return self.has_exited or self.is_silent
 
 
 @dataclass
@@ -68,6 +81,10 @@ class Round:
     is_stall_seen: bool = False
     lost: Interruption | None = None
     """The interruption that this round has ended."""
+    has_new_store: bool = False
+    """Whether the store has lost the round before, so that nobody has named the nodes that are lost."""
+    paces: dict[str, list[tuple[float, str]]] = field(default_factory=dict)
+    """When the pace of each member's workers has changed, and to what."""
     periods: list[Period] = field(default_factory=list)
     """The periods from the start of this round to the start of the next."""
 
@@ -87,6 +104,33 @@ class Job:
     final_failures: tuple[HostFailure, ...]
     rounds: list[Round]
     nodes: dict[str, Node]
+    is_stopped: bool = False
+
+    @property
+    def ending(self) -> str:
+        """One of ``ENDINGS``, or "" while the job runs."""
+        if self.state == RUNNING:
+            return ""
+        return STOPPED if self.is_stopped else FAILED if self.has_launch_failed else self.outcome or UNKNOWN
+
+    @property
+    def has_launch_failed(self) -> bool:
+        return self.state == EXITED and not self.rounds and all(node.error for node in self.nodes.values())
+
+    @property
+    def last_progress(self) -> float | None:
+        """It is None if the workers may have made progress that no hook has seen."""
+        for round in reversed(self.rounds):
+            times = [self.nodes[agent].last_progress for agent in round.ranks]
+            if known := list(filter(None, [*times, round.stalled_at if round.is_stall_seen else None])):
+                return min(self.ended, max(known))
+            if round.training_at is not None:
+                break
+        return None
+
+    @property
+    def stands_still(self) -> bool:
+        return self.periods[-1].kind == "standstill" and self.state != SUCCEEDED
 
     @property
     def outcome(self) -> str:
@@ -104,7 +148,7 @@ class Job:
     @property
     def unresolved_s(self) -> float:
         """The time since the last training, if the job has stalled and has not trained again."""
-        seconds = 0.0
+        seconds = self.ended - self.periods[-1].start if self.stands_still else 0.0
         for round in reversed(self.rounds):
             seconds += sum(end - start for kind, start, end in round.periods if kind == "stalled")
             if round.training_at is not None:
@@ -137,29 +181,69 @@ class Job:
         return {agent: node.label if node.host in shared else node.host for agent, node in self.nodes.items()}
 
 
+@dataclass
+class _Launch:
+    """The files of one job. Each time is by the clock of the host that has written it."""
+
+    files: list[AgentFile] = field(default_factory=list)
+    began: float = math.inf
+    alive_until: float = -math.inf
+    ends: dict[str, float] = field(default_factory=dict)
+    """When each host has learned the outcome."""
+    has_succeeded: bool = False
+
+    def add(self, file: AgentFile) -> None:
+        self.files.append(file)
+        (first, last), line = _find_span(file), file.lines[-1]
+        last += 0.0 if line.event == "exit" else find_alive_interval_s(line.uptime_s)
+        self.began, self.alive_until = min(self.began, first), max(self.alive_until, last)
+        for line in file.lines:
+            if line.event == "end":
+                self.ends.setdefault(file.host, line.wall_time)
+                self.has_succeeded |= line.fields["outcome"] == SUCCEEDED
+
+    def measure_gap_s(self, file: AgentFile) -> float:
+        """Return the time between this job and an agent that names no job. It is infinite if that is no part of it."""
+        (first, last), events = _find_span(file), {line.event: line.fields for line in file.lines}
+        has_failed = bool(events.get("exit", {}).get("error"))
+        was_not_needed = "exit" in events and not has_failed and "round" not in events
+        ended = self.ends.get(file.host) or max(self.ends.values(), default=math.inf)
+        if self.has_succeeded and has_failed and file.host not in self.ends and last > ended:
+            ended -= CLOCK_TOLERANCE_S  # Its clock may be behind.
+        is_later = (first > ended or ("refused" in events and self.has_succeeded)) and not was_not_needed
+        if is_later or (has_failed and last < self.began):
+            return math.inf
+        return max(self.began, first) - min(self.alive_until, last)
+
+
 def find_jobs(files: Iterable[AgentFile], now: float) -> list[Job]:
     """Return the jobs in the order in which they began. A standby belongs to the job that ran under its run id."""
-    groups: dict[tuple[str, str], list[AgentFile]] = defaultdict(list)
+    named: dict[tuple[str, str], list[AgentFile]] = defaultdict(list)
     jobless: list[AgentFile] = []
     for file in files:
         for job_id, part in _split_by_job(file):
-            (groups[file.run_id, job_id] if job_id else jobless).append(part)
-    spans = {key: _find_span(group) for key, group in groups.items()}
+            (named[file.run_id, job_id] if job_id else jobless).append(part)
+    launches: dict[tuple[str, str], _Launch] = defaultdict(_Launch)
+    for key, parts in named.items():
+        for part in _without_outlived_ends(parts):
+            launches[key].add(part)
     for file in sorted(jobless, key=lambda file: file.lines[0].wall_time):
-        start, end = _find_span([file])
-        gaps = {
-            key: max(first, start) - min(last, end) for key, (first, last) in spans.items() if key[0] == file.run_id
-        }
-        key = min(gaps, key=gaps.__getitem__, default=None)
-        if key is None or gaps[key] > CLOCK_TOLERANCE_S:
-            key = file.run_id, file.agent
-            spans[key] = start, end
-        groups[key].append(file)
-    return sorted((_build_job(*key, group, now) for key, group in groups.items()), key=lambda job: job.began)
+        gaps = {key: launch.measure_gap_s(file) for key, launch in launches.items() if key[0] == file.run_id}
+        near = (key for key, gap_s in gaps.items() if gap_s <= CLOCK_TOLERANCE_S)
+        launches[min(near, key=gaps.__getitem__, default=(file.run_id, file.agent))].add(file)
+    return sorted((_build_job(*key, it.files, now) for key, it in launches.items()), key=lambda job: job.began)
 
 
-def _find_span(files: Sequence[AgentFile]) -> tuple[float, float]:
-    times = [line.wall_time for file in files for line in file.lines]
+def _without_outlived_ends(files: Sequence[AgentFile]) -> Iterator[AgentFile]:
+    """If an outcome is lost with the store, the nodes that have missed it can go on with the job in a later round."""
+    numbers = sorted({line.fields["round"] for file in files for line in file.lines if line.event == "round"})
+    for file in files:
+        if lines := [it for it in file.lines if it.event != "end" or it.fields.get("round") not in numbers[:-1]]:
+            yield replace(file, lines=lines)
+
+
+def _find_span(file: AgentFile) -> tuple[float, float]:
+    times = [line.wall_time for line in file.lines]
     return min(times), max(times)
 
 
@@ -200,24 +284,53 @@ def _build_job(run_id: str, job_id: str, files: Sequence[AgentFile], now: float)
     began = min(node.first_sign for node in nodes.values() if node.first_sign is not None)
     ended = max(node.last_sign for node in nodes.values() if node.last_sign is not None)
     ends = [(offsets[file.agent] + it.uptime_s, it.fields) for file in files for it in file.lines if it.event == "end"]
+    _note_silent_nodes(files, nodes, rounds, now)
+    for before, round in pairwise(rounds):
+        if round.has_new_store and not round.failures:
+            round.failures = _find_lost_nodes(
+                (nodes[it] for it in before.ranks if it not in round.ranks), round.started
+            )
+    writers = [nodes[file.agent] for file in files]
+    state, summary = RUNNING, ""
+    failures: tuple[HostFailure, ...] = ()
     if ends:
         ended = min(moment for moment, _ in ends)
         end = max((fields for _, fields in ends), key=lambda it: (it["is_member"], len(it["failures"])))
         state, summary, failures = end["outcome"], end["summary"], _read_failures(end["failures"])
-    else:
-        living = [file for file in files if not nodes[file.agent].has_exited]
-        is_running = any(
-            now < _find_span([file])[1] + nodes[file.agent].alive_interval_s + CLOCK_TOLERANCE_S for file in living
-        )
-        state, summary, failures = RUNNING if is_running else SILENT if living else EXITED, "", ()
+    elif all(node.is_gone for node in writers):
+        state = EXITED if all(node.has_exited for node in writers) else SILENT
+        members = [nodes[agent] for round in rounds[-1:] for agent in round.ranks]
+        failures = _find_lost_nodes((it for it in members if _is_overdue(it, ended)), ended)
+    # Earlier releases tell of a stop only in words.
+    is_stopped = any(it.get("is_stopped", it["summary"].startswith(JOB_IS_STOPPED)) is True for _, it in ends)
     ended = max(ended, began, *(round.started for round in rounds))
     _divide_into_periods(rounds, nodes, ended)
-    return Job(run_id, job_id, began, ended, state, summary, failures, rounds, nodes)
+    return Job(run_id, job_id, began, ended, state, summary, failures, rounds, nodes, is_stopped)
+
+
+def _note_silent_nodes(files: Sequence[AgentFile], nodes: dict[str, Node], rounds: Sequence[Round], now: float) -> None:
+    """The clocks of members are aligned, so the lines of the others show sooner than ``now`` that one is overdue."""
+    members = {agent for round in rounds for agent in round.ranks}
+    latest = max((nodes[agent].last_sign or 0.0 for agent in members), default=0.0)
+    for file in files:
+        node = nodes[file.agent]
+        is_old = now >= _find_span(file)[1] + node.alive_interval_s + CLOCK_TOLERANCE_S
+        node.is_silent = not node.has_exited and (is_old or (file.agent in members and _is_overdue(node, latest)))
+
+
+def _is_overdue(node: Node, moment: float) -> bool:
+    return moment > (node.last_sign or math.inf) + node.alive_interval_s + WRITE_DELAY_S
+
+
+def _find_lost_nodes(absent: Iterable[Node], moment: float) -> tuple[HostFailure, ...]:
+    lost = (node for node in absent if not node.has_exited and (node.last_sign or math.inf) < moment)
+    return tuple(HostFailure(node.host, "lost", node=node.host) for node in lost)
 
 
 def _read_node(file: AgentFile, offset: float) -> Node:
     by_event = {line.event: line.fields for line in file.lines}
     uptimes = [line.uptime_s for line in file.lines]
+    progress_s = file.lines[-1].progress_s
     return Node(
         file.host,
         Label(file.host, str(by_event.get("start", {}).get("pid", ""))).encode(),
@@ -226,6 +339,7 @@ def _read_node(file: AgentFile, offset: float) -> Node:
         find_alive_interval_s(max(uptimes)),
         has_exited="exit" in by_event,
         error=by_event.get("exit", {}).get("error"),
+        last_progress=None if progress_s is None else offset + progress_s,
     )
 
 
@@ -245,6 +359,7 @@ def _read_rounds(files: Sequence[AgentFile], offsets: dict[str, float], nodes: d
                 round = Round(fields["round"], moment, fields["nodes"], fields["restarts"], causes, failures)
                 round = rounds.setdefault(fields["round_id"], round)
                 round.ranks[file.agent] = fields["rank"]
+                round.has_new_store |= fields.get("has_new_store") is True
                 for rank, member in enumerate(fields["members"] or ()):
                     round.ranks[member["agent"]] = rank
                     nodes.setdefault(member["agent"], Node(member["host"], member["node"]))
@@ -252,6 +367,9 @@ def _read_rounds(files: Sequence[AgentFile], offsets: dict[str, float], nodes: d
                 _note_training(round, moment, fields["is_seen"], fields["lost"])
             elif event == "stall" and round is not None:
                 _note_stall(round, moment, fields["is_seen"])
+            elif event in PACES and round is not None:
+                paces = round.paces.setdefault(file.agent, [])
+                paces.append((max(moment, paces[-1][0]) if paces else moment, event))
     return sorted(rounds.values(), key=lambda round: (round.started, round.number))
 
 
@@ -285,7 +403,7 @@ def _divide_into_periods(rounds: Sequence[Round], nodes: dict[str, Node], ended:
         for (kind, _), (_, until) in pairwise([*marks, (start, end)]):
             begin, moment = moment, min(end, max(moment, until))
             if moment > begin:
-                round.periods.append(Period(kind, begin, moment))
+                round.periods += _cut_out_standstills(Period(kind, begin, moment), round, nodes)
         if round.training_at is not None:
             if round.lost is None and stalled_s:
                 starting_s = max(0.0, round.training_at - round.started) if round.is_training_seen else None
@@ -296,12 +414,50 @@ def _divide_into_periods(rounds: Sequence[Round], nodes: dict[str, Node], ended:
         has_run, has_seen_training = True, has_seen_training or round.is_training_seen
 
 
+def _cut_out_standstills(period: Period, round: Round, nodes: dict[str, Node]) -> Iterator[Period]:
+    kind, moment, end = period
+    for first, last in _find_standstills(round, nodes) if kind in ("training", "unseen") else ():
+        since, until = max(first, moment), min(last, end)
+        if since < until:
+            if moment < since:
+                yield Period(kind, moment, since)
+            yield Period("standstill", since, until)
+            moment = until
+    if moment < end:
+        yield Period(kind, moment, end)
+
+
+def _find_standstills(round: Round, nodes: dict[str, Node]) -> Iterator[tuple[float, float]]:
+    """Yield the spans in which a member stood still and none advanced, as one does in a long phase of its own."""
+    changes: list[tuple[float, str, str]] = []
+    for agent, paces in round.paces.items():
+        node, before = nodes[agent], UNWATCHED
+        for moment, pace in paces:
+            changes.append((moment, before, pace))
+            before = pace
+        if before == ADVANCING and node.is_gone:
+            changes.append((max(paces[-1][0], node.last_progress or 0.0), before, UNWATCHED))
+    counts: Counter[str] = Counter()
+    since = math.inf
+    for moment, before, pace in sorted(changes, key=lambda change: change[0]):
+        counts[before] -= 1
+        counts[pace] += 1
+        if counts[STANDSTILL] and not counts[ADVANCING]:
+            since = min(since, moment)
+        elif since < math.inf:
+            yield since, moment
+            since = math.inf
+    yield since, math.inf
+
+
 def _find_stop(round: Round, following: Round | None, nodes: dict[str, Node]) -> list[tuple[Kind, float]]:
     """Return the beginnings of the periods that follow the round's training."""
     members = [node for node in map(nodes.__getitem__, round.ranks) if node.last_sign is not None]
     last_sign = max(node.last_sign or 0.0 for node in members)
-    if following is None:
-        return [] if round.stalled_at is None else [("stalled", round.stalled_at)]
+    if following is None and round.stalled_at is not None:
+        return [("stalled", round.stalled_at)]
+    if following is None:  # A standby can outlive all members.
+        return [("unknown", last_sign)] if all(node.is_gone for node in members) else []
     if following.number > round.number + 1:  # The files of the rounds between are in other folders.
         return [("unknown", round.stalled_at or last_sign)]
     if round.stalled_at is not None:

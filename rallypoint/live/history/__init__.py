@@ -1,0 +1,1 @@
+"""Reads the history that agents write under ``--log-dir``, for ``status`` and for the simulation."""
