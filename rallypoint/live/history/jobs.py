@@ -79,6 +79,8 @@ class Round:
     is_training_seen: bool = False
     stalled_at: float | None = None
     is_stall_seen: bool = False
+    watched_until: float = 0.0
+    """The last progress that a member has seen before the stall. An agent takes no samples while it regroups."""
     lost: Interruption | None = None
     """The interruption that this round has ended."""
     has_new_store: bool = False
@@ -352,7 +354,8 @@ def _read_rounds(files: Sequence[AgentFile], offsets: dict[str, float], nodes: d
     rounds: dict[str, Round] = {}
     for file in files:
         round = None
-        for event, uptime_s, _, fields in file.lines:
+        for line in file.lines:
+            event, uptime_s, _, fields = line
             moment = offsets[file.agent] + uptime_s
             if event == "round":
                 causes, failures = tuple(fields["causes"]), _read_failures(fields["failures"])
@@ -367,6 +370,8 @@ def _read_rounds(files: Sequence[AgentFile], offsets: dict[str, float], nodes: d
                 _note_training(round, moment, fields["is_seen"], fields["lost"])
             elif event == "stall" and round is not None:
                 _note_stall(round, moment, fields["is_seen"])
+                if line.progress_s is not None:
+                    round.watched_until = max(round.watched_until, offsets[file.agent] + line.progress_s)
             elif event in PACES and round is not None:
                 paces = round.paces.setdefault(file.agent, [])
                 paces.append((max(moment, paces[-1][0]) if paces else moment, event))
@@ -398,6 +403,8 @@ def _divide_into_periods(rounds: Sequence[Round], nodes: dict[str, Node], ended:
             marks = [(start if has_seen_training else "unseen", round.started)]
         else:
             marks = [(start, round.started), ("training" if round.is_training_seen else "unseen", round.training_at)]
+        if round.is_training_seen and not round.is_stall_seen and 0 < round.watched_until < (round.stalled_at or 0):
+            marks.append(("unseen", round.watched_until))
         marks += _find_stop(round, following, nodes)
         end, moment = ended if following is None else following.started, round.started
         for (kind, _), (_, until) in pairwise([*marks, (start, end)]):
