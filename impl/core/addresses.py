@@ -10,7 +10,7 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -93,11 +93,18 @@ def wait_for_names(hosts: Sequence[str], timeout: float) -> None:
 
 
 def connect(host: str, port: int, timeout: float) -> socket.socket:
-    """Connect to the first address of ``host`` that accepts. Raises OSError.
+    """Connect to the first address of ``host`` that accepts. Raises OSError."""
+    return connect_in_order(host, port, timeout, list)[0]
+
+
+def connect_in_order(
+    host: str, port: int, timeout: float, order: Callable[[list[str]], list[str]]
+) -> tuple[socket.socket, str]:
+    """Try the addresses of ``host`` in this ``order``, and return a connection with its address. Raises OSError.
 
     The lookup has ``timeout`` seconds, and then the addresses share as much again.
     """
-    addresses, problem = resolve(host, timeout), OSError()
+    addresses, problem = order(resolve(host, timeout)), OSError()
     for index, address in enumerate(addresses):
         try:
             connection = socket.create_connection((address, port), timeout / len(addresses))
@@ -111,7 +118,7 @@ def connect(host: str, port: int, timeout: float) -> socket.socket:
         for name, value in KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):
                 connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-        return connection
+        return connection, address
     _lookup_of(host).expires = 0.0
     raise problem
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from posixpath import commonpath
 from typing import TypeAlias
 
-from rallypoint.impl.core.retry import sleep_within
+from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
 from rallypoint.impl.transport.etcd_keys import joined_key
@@ -40,6 +40,8 @@ class EtcdV2:
         self._observer = observer
         self._local = threading.local()
         self._facts: tuple[tuple[str, str | None, int], ...] = ()
+        self._silence_s = 0.0
+        """For how long watches have reported nothing since an awaited key was last read."""
 
     @property
     def last_index(self) -> int:
@@ -127,9 +129,11 @@ class EtcdV2:
         since, patience, slowest = self._known_index(request), FIRST, PATIENCE
         while time.monotonic() < deadline:
             try:
+                if self._silence_s > (0 if self.http.watches.must_poll() else self.http.attempt_timeout / 2):
+                    since = None
                 if since is not None and request.crowd is None and request.until is None:
                     end = min(deadline, time.monotonic() + (patience if request.alive else self.http.attempt_timeout))
-                    event = self.http.watch(self._absolute_key(request.key), since + 1, end, recursive=False)
+                    event = self._await_event(self._absolute_key(request.key), since + 1, end, recursive=False)
                     if (change := self._watch_next_value(request, event)) is not None:
                         return change
                     since, patience = (None, patience) if event is not None else (since, min(2 * patience, slowest))
@@ -148,6 +152,21 @@ class EtcdV2:
                 if time.monotonic() < deadline:
                     raise
         return None
+
+    def _await_event(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
+        began, event = time.monotonic(), None
+        try:
+            event = self.http.await_event(key, index, deadline, recursive=recursive)
+            return event
+        finally:
+            self._silence_s = 0 if event else self._silence_s + max(RETRY_PAUSE_S, time.monotonic() - began)
+
+    def _read_awaited_key(self, request: model.Await, deadline: float) -> tuple[str | None, int]:
+        value, index = self._read(request.key, deadline)
+        if self._silence_s and value != request.seen and (known := self._known_index(request)) is not None:
+            self.http.check_watch(self._absolute_key(request.key), known + 1, deadline)
+        self._silence_s = 0
+        return value, index
 
     def _known_index(self, request: model.Await) -> int | None:
         """Return an index at which the key is known to have held the seen value, or None."""
@@ -172,7 +191,7 @@ class EtcdV2:
 
         ``since``: as ``_known_index`` says. A keep-alive that is gone never comes back.
         """
-        value, index = (request.seen, since) if since is not None else self._read(request.key, deadline)
+        value, index = (request.seen, since) if since is not None else self._read_awaited_key(request, deadline)
         missing: tuple[str, ...] = ()
         crowd: tuple[str, ...] = ()
         found, listed = False, index
@@ -234,7 +253,7 @@ class EtcdV2:
         place = commonpath([name.rpartition("/")[0] for name in (*wanted, come) if name is not None])
         slice_end = min(deadline, time.monotonic() + self.http.attempt_timeout)
         while time.monotonic() < slice_end:
-            event = self.http.watch(place, index, slice_end, recursive=True)
+            event = self._await_event(place, index, slice_end, recursive=True)
             if event is None:
                 _pause_watch(REWATCH_PAUSE_S, slice_end)
                 return

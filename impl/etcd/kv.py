@@ -49,6 +49,9 @@ class UnreadableError(Exception):
 class KeyValue(KeySpace[EtcdHttp]):
     """A key space on etcd's v2 API."""
 
+    _quiet_slot: Slot | None = None
+    """The key of the last wait, if its watch has reported nothing."""
+
     def names(self, key: bytes) -> tuple[str, ...]:
         """The possible names of a key; the first one is always possible."""
         return tuple(f"{self.root}/{name}" for name in _names(key))
@@ -59,6 +62,14 @@ class KeyValue(KeySpace[EtcdHttp]):
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
         """One linearizable read of this key alone (two if it has two possible names)."""
+        quiet, slot = self._quiet_slot, self._read_slot(names, deadline)
+        if quiet is not None and quiet.names == names:
+            self._quiet_slot = None
+            if slot.value != quiet.value:
+                self.http.check_watch(slot.name, quiet.index + 1, deadline)
+        return slot
+
+    def _read_slot(self, names: tuple[str, ...], deadline: float) -> Slot:
         first = retry_until_answered(self.http, "GET", names[0], {}, deadline).reply
         if _is_file(first) or len(names) == 1:
             return _slot(names, names[0], first, first.index)
@@ -122,10 +133,11 @@ class KeyValue(KeySpace[EtcdHttp]):
         alone = len(slot.names) == 1
         while time.monotonic() < deadline:
             try:
-                event = self.http.watch(slot.name if alone else self.root, index, deadline, recursive=not alone)
+                event = self.http.await_event(slot.name if alone else self.root, index, deadline, recursive=not alone)
             except EtcdUnavailable:
                 sleep_within(BACKOFF_PAUSES_S[0], deadline)
-                return
+                event = None
+            self._quiet_slot = slot if event is None else None
             if alone or not isinstance(event, Answer) or event.node.key in slot.names:
                 return
             index = event.node.modified + 1

@@ -8,7 +8,6 @@ from contextlib import suppress
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.etcd3.client import REWATCH_PAUSE_S, WatchCache
-from rallypoint.impl.transport.connections import Stream
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import UnusableError
@@ -27,7 +26,7 @@ class WatchBell:
         self._known_revision = 0
 
     def listen(self) -> None:
-        if self._running_watch() is None:
+        if self._running_watch() is None and not self._http.watches.must_poll():
             self._start_watch()
         self._known_revision = 0 if self._watch is None else self._watch.revision
 
@@ -56,7 +55,7 @@ class WatchBell:
         if self._watch is not None:
             is_doubtful = self._watch.turn != self._http.turn or time.monotonic() >= self._expires
             with suppress(UnusableError):
-                if not is_doubtful and self._watch.apply_events(wait_until):
+                if not (is_doubtful or self._http.watches.must_poll()) and self._watch.apply_events(wait_until):
                     return self._watch
             self.close()
         return None
@@ -64,9 +63,7 @@ class WatchBell:
     def _start_watch(self) -> None:
         turn, now = self._http.turn, time.monotonic()
         with suppress(EtcdUnavailable, UnusableError):
-            stream = self._http.stream(
-                "/watch", {"create_request": {"key": as_base64(self._key)}}, now + POLL_TIMEOUT_S + self._http.slack
-            )
-            if isinstance(stream, Stream):
-                self._watch = WatchCache(self._key, stream, self._http.endpoint, turn)
+            stream = self._http.watch({"key": as_base64(self._key)}, now + POLL_TIMEOUT_S + self._http.slack)
+            if stream is not None:
+                self._watch = WatchCache(self._key, stream, self._http, turn)
                 self._expires = now + MAX_WATCH_AGE_S

@@ -7,7 +7,8 @@ answers. Whatever cuts the watch (a lost connection, a compaction, a member of t
 new watch and a new read, so no history is ever needed. So does any request that fails: the watch of an etcd that hangs
 just tells nothing, and it is the renewals of the lease that find out. A watch can also go silent alone, forever and
 without an end, behind a proxy that has forgotten it: one that has told nothing for ``WATCH_CHECK_INTERVAL_S`` seconds
-is checked by a request that costs the same however many keys there are.
+is checked by a request that costs the same however many keys there are. While watches do not get through at all
+(``transport/watches.py``), that check is made every ``POLL_INTERVAL_S`` seconds, and keeps the mirror up to date.
 
 A transaction that reads gets the names and revisions of all keys, but only the values that the mirror does not have.
 """
@@ -39,6 +40,7 @@ from rallypoint.impl.transport.etcd3_http import (
     refusal_error,
 )
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.watches import POLL_INTERVAL_S
 from rallypoint.model.etcd3 import store as model
 from rallypoint.model.etcd3.worker import Lease
 
@@ -208,31 +210,39 @@ class EtcdV3:
         return answer
 
     def _ensure_watch(self, prefix: str, deadline: float) -> WatchCache:
-        """Return the cache of this prefix, or a new and empty one with a running watch."""
+        """Return the cache of this prefix, or a new and empty one, with a running watch if that is possible."""
         turn = self.http.turn
         mirror = self._mirror
         if (
             mirror is not None
             and mirror.turn == turn
             and prefix.startswith(mirror.prefix)
-            and self._is_watch_current(mirror, deadline)
+            and (mirror.is_watched or not self.http.watches.may_start())
+            and self._catch_up(mirror, deadline)
         ):
             return mirror
         self.drop_watch()
-        stream = self.http.stream("/watch", {"create_request": prefix_range(prefix)}, deadline)
-        if isinstance(stream, Refusal):
-            raise refusal_error(stream, self.http.endpoint)
-        self._mirror = WatchCache(prefix, stream, self.http.endpoint, turn)
+        self._mirror = WatchCache(prefix, self.http.watch(prefix_range(prefix), deadline), self.http, turn)
         return self._mirror
 
-    def _is_watch_current(self, mirror: WatchCache, deadline: float) -> bool:
-        """Check that a watch which has been quiet for long has missed no write and no deletion."""
+    def _catch_up(self, mirror: WatchCache, deadline: float) -> bool:
+        """Look for writes and deletions that a quiet watch has missed. Return False if it has to be replaced."""
         if time.monotonic() >= mirror.sure_until and not mirror.apply_events(0):
             return False
         if time.monotonic() < mirror.sure_until:
             return True
         since = self._read(mirror.prefix, deadline, min_mod_revision=mirror.revision + 1, keys_only=True)
-        return not since.found and mirror.confirm(since.count)
+        if not mirror.loaded or since.revision < mirror.revision:
+            return False
+        if not since.found and mirror.confirm(since.count):
+            return True
+        if mirror.is_watched:
+            was_trusted = not self.http.watches.must_poll()
+            self.http.watches.note_miss()
+            if not mirror.apply_events(0) or was_trusted:  # One that is polled stays, to show whether it is only late.
+                return False
+        self._load(mirror, deadline)
+        return True
 
     def _note_revision(self, reply: model.Reply, revision: int) -> model.Reply:
         self._local.index = revision
@@ -242,29 +252,41 @@ class EtcdV3:
 class WatchCache:
     """The keys below a prefix, read once and then updated by a watch. ``revision`` is that of the last change.
 
-    ``turn``: that of the endpoints when the watch began. ``sure_until``: when its silence begins to be doubtful.
+    ``turn``: that of the endpoints when the watch began. Without a ``stream``, only reads update it.
     """
 
-    def __init__(self, prefix: str, stream: Stream, where: str, turn: int) -> None:
+    def __init__(self, prefix: str, stream: Stream | None, http: Etcd3Http, turn: int) -> None:
         self.prefix = prefix
         self.turn = turn
         self.loaded = False
         self.revision = 0
         self._read_at = 0
         self._stream = stream
-        self._where = where
+        self._where = http.endpoint
+        self._health = http.watches
         self._nodes: dict[str, model.Node] = {}
         self._views: dict[str, model.View] = {}
         self._heard()
 
-    def _heard(self) -> None:
-        self.sure_until = time.monotonic() + WATCH_CHECK_INTERVAL_S
+    @property
+    def is_watched(self) -> bool:
+        return self._stream is not None
 
-    def fileno(self) -> int:
-        return self._stream.fileno()
+    @property
+    def sure_until(self) -> float:
+        """When etcd has to be asked whether this cache has missed anything."""
+        is_trusted = self.is_watched and not self._health.must_poll()
+        return self._heard_at + (WATCH_CHECK_INTERVAL_S if is_trusted else POLL_INTERVAL_S)
+
+    def _heard(self) -> None:
+        self._heard_at = time.monotonic()
+
+    def fileno(self) -> int | None:
+        return None if self._stream is None else self._stream.fileno()
 
     def close(self) -> None:
-        self._stream.close()
+        if self._stream is not None:
+            self._stream.close()
 
     def reads(self) -> list[Fields]:
         """Return the reads with which a transaction must end, so that its answer can ``update`` this cache."""
@@ -311,6 +333,9 @@ class WatchCache:
 
     def apply_events(self, deadline: float) -> bool:
         """Apply the watch's events, waiting for some until the deadline. Return False if it has ended."""
+        if self._stream is None:
+            sleep_within(POLL_INTERVAL_S, deadline)
+            return True
         try:
             messages = [parse_reply(OK, line, self._where) for line in self._stream.lines(deadline)]
         except (OSError, EtcdUnavailable):
@@ -322,6 +347,7 @@ class WatchCache:
                 self.close()
                 return False
             for deleted, found in message.events:
+                self._health.note_event()
                 self._apply(deleted, node_of(found))
         return True
 

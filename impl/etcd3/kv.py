@@ -16,6 +16,7 @@ import secrets
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Protocol, TypeAlias
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
@@ -32,6 +33,7 @@ from rallypoint.impl.transport.etcd3_http import (
 )
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot, retry_with_backoff
+from rallypoint.impl.transport.watches import POLL_INTERVAL_S
 
 MAX_BATCH_KEYS = 127  # By default etcd allows 128 operations in a transaction, and the mark is one of them.
 MAX_BATCH_BYTES = 1 << 20  # By default it allows 1.5 MiB in a request.
@@ -115,19 +117,18 @@ class KeyValue3(KeySpace[Etcd3Http]):
 
         Also after ``attempt_timeout`` without one: an etcd that hangs would tell of none.
         """
-        where = {"create_request": {"key": as_base64(slot.name)}}
         try:
             # Etcd looks only ten times a second after a watch that begins in the past. So it begins now, and a read
             # tells what has happened before.
-            stream = self.http.stream("/watch", where, deadline)
-            if isinstance(stream, Refusal):
-                raise refusal_error(stream, slot.name)
-            try:
-                if self.read(slot.names, deadline).modified == slot.modified:
-                    stream.lines(deadline)  # that it has begun
-                    stream.lines(min(deadline, time.monotonic() + self.http.attempt_timeout))
-            finally:
-                stream.close()
+            stream = None if self.http.watches.must_poll() else self.http.watch({"key": as_base64(slot.name)}, deadline)
+            if stream is None:
+                sleep_within(POLL_INTERVAL_S, deadline)
+                return
+            with closing(stream):
+                end = min(deadline, time.monotonic() + self.http.attempt_timeout)
+                # The first line says that the watch has begun.
+                if self.read(slot.names, deadline).modified == slot.modified and len(stream.lines(end)) == 1:
+                    stream.lines(end)
         except (EtcdUnavailable, OSError, OutOfTimeError):
             sleep_within(BACKOFF_PAUSES_S[0], deadline)
 

@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeAlias
 
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from rallypoint.impl.core.addresses import connect
+from rallypoint.impl.core.addresses import connect_in_order
 from rallypoint.impl.transport.credentials import Certificates
 
 MAX_IDLE_CONNECTIONS = 4  # connections that are kept for the next requests
@@ -53,8 +53,9 @@ class Http2Error(ConnectionError):
 
 
 class ConnectionPool:
-    """HTTP connections to one address, with TLS if ``tls`` is given. It is safe for threads and forks.
+    """HTTP connections to one host and port, with TLS if ``tls`` is given. It is safe for threads and forks.
 
+    Of the host's ``addresses``, it stays with one until that takes no connection, or is passed over.
     All methods raise OSError (NotConnectedError if nothing was sent; SilentError; Http2Error; TimeoutError).
     """
 
@@ -64,6 +65,27 @@ class ConnectionPool:
         self._tls = tls
         self._idle: list[tuple[int, socket.socket]] = []
         """Each with its process: a fork that used its parent's connection would read the parent's replies."""
+        self.addresses = [host]
+        self._peer = ""
+        self._failures = 0
+        self._last_failure: dict[str, int] = {}
+        self._unfit: set[str] = set()
+        self.is_unfit = False
+        """Whether all its addresses of one IP version cannot serve. Few servers listen on both, as for localhost."""
+
+    def mark_unfit(self) -> None:
+        """Note that the address in use answers but cannot serve."""
+        self._unfit.add(peer := self._peer)
+        self.is_unfit = self._unfit.issuperset(it for it in self.addresses if (":" in it) == (":" in peer))
+
+    def pass_over(self) -> None:
+        """Try the address in use last from now on, and reuse no connection.
+
+        A proxy may have forgotten the connections, and a load balancer may lead a new one to a better server.
+        """
+        self._failures += 1
+        self._last_failure[self._peer], self._peer = self._failures, ""
+        self.close()
 
     def close(self) -> None:
         """Close all idle connections. The object stays usable."""
@@ -81,7 +103,7 @@ class ConnectionPool:
         on_head: Callable[[Headers], None] | None = None,
     ) -> Reply:
         """One request and its reply. ``on_head`` gets the reply's headers before there is content; it may raise."""
-        line = self._acquire(deadline)
+        failures, line = self._failures, self._acquire(deadline)
         try:
             incoming = _ask(line, self._request(method, path, headers, body, "1.1"), deadline)
             if on_head is not None:
@@ -90,7 +112,7 @@ class ConnectionPool:
         except BaseException:
             line.close()
             raise
-        if incoming.stays_open and len(self._idle) < MAX_IDLE_CONNECTIONS:
+        if incoming.stays_open and failures == self._failures and len(self._idle) < MAX_IDLE_CONNECTIONS:
             self._idle.append((os.getpid(), line))
         else:
             line.close()
@@ -126,9 +148,13 @@ class ConnectionPool:
                 line.close()
         return self._connect(deadline)
 
+    def _order_addresses(self, addresses: list[str]) -> list[str]:
+        self.addresses = addresses
+        return sorted(addresses, key=lambda address: (address != self._peer, self._last_failure.get(address, 0)))
+
     def _connect(self, deadline: float) -> socket.socket:
         try:
-            line = connect(*self._address, _seconds_left(deadline))
+            line, self._peer = connect_in_order(*self._address, _seconds_left(deadline), self._order_addresses)
         except OSError as error:
             raise NotConnectedError(str(error)) from error
         try:

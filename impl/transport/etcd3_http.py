@@ -9,16 +9,19 @@ docs/guides/etcd.md says why. Source: etcd documentation, "gRPC gateway" and "AP
 from __future__ import annotations
 
 import json
+import time
 from base64 import b64encode
 from binascii import a2b_base64
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-from rallypoint.impl.transport.connections import Stream
+from rallypoint.impl.transport.connections import OK, Stream
 from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, Endpoints, EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, Endpoints, EtcdUnavailable, MissingApiError
+from rallypoint.impl.transport.watches import WATCH_REPLY_S
 from rallypoint.model.errors import UnusableError
 
 Fields: TypeAlias = Mapping[str, Any]
@@ -42,7 +45,10 @@ HEADERS = {"Grpc-Metadata-hasleader": "true", "Accept": "application/json"}
 NAMELESS = "with users switched on, give a certificate without a common name (CN), and a user name and password"
 GRPC_OVERHEAD_BYTES = 512 << 10  # A read may be this much larger than --max-request-bytes.
 MAX_PROBE_BYTES = 16 << 20
-NO_PAGE = 404  # of HTTP
+NO_PAGE, BODY_TOO_LARGE = 404, 413  # of HTTP
+PROXY_LIMIT = "the request is too large for a proxy in front of it (nginx: client_max_body_size)"
+# These come with the code of a refusal, but are about the member and not about the request.
+UNFIT_MEMBER = ("not supported for learner", "not capable", "not leader")
 _BRANCHES = ("failure", "success")  # of a transaction, by whether its compares held
 FULL = "compact and defragment it, then disarm the alarm"
 NO_V3 = "name an etcd from 3.4 on that serves the v3 API as JSON (--enable-grpc-gateway, which is the default)"
@@ -116,7 +122,7 @@ class Etcd3Http(Endpoints):
         """
         key = f"{prefix}/".ljust(min(size, MAX_PROBE_BYTES) + GRPC_OVERHEAD_BYTES, "-")
         answer = self.call("/kv/range", {"key": as_base64(key)}, deadline)
-        return isinstance(answer, Refusal) and answer.code == TOO_LARGE
+        return isinstance(answer, Refusal) and answer.code == TOO_LARGE and PROXY_LIMIT not in answer.reason
 
     def call(self, path: str, fields: Fields, deadline: float) -> Answer | Refusal:
         """Perform one request once, by ``deadline`` (monotonic seconds) and within ``attempt_timeout``, or longer if it
@@ -124,25 +130,50 @@ class Etcd3Http(Endpoints):
 
         ``path``: below /v3. Raises EtcdUnavailable or UnusableError.
         """
-        answer = self._attempt(path, fields, deadline, goes_on=False)
-        assert not isinstance(answer, Stream)
-        return answer
+        return self._with_token(lambda token: self._exchange(path, fields, deadline, token), deadline)
 
-    def stream(self, path: str, fields: Fields, deadline: float) -> Stream | Refusal:
-        """As ``call``, for a request that is answered line by line (``parse_reply`` takes one)."""
-        answer = self._attempt(path, fields, deadline, goes_on=True)
-        assert not isinstance(answer, Answer)
-        return answer
+    def watch(self, keys: Fields, deadline: float) -> Stream | None:
+        """Start a watch of a key or a range, whose lines ``parse_reply`` takes. Raises as ``call``.
 
-    def _attempt(self, path: str, fields: Fields, deadline: float, *, goes_on: bool) -> Answer | Stream | Refusal:
+        Return None if etcd can be read but not watched, so that the caller has to poll.
+        """
+        if not self.watches.may_start():
+            return None
+        turn = self.turn
+        stream = self.stream("/watch", {"create_request": keys}, deadline)
+        if isinstance(stream, Stream):
+            self.watches.note_start()
+            return stream
+        self.call("/kv/range", {"key": keys["key"], "keys_only": True}, deadline)
+        if self.turn == turn:
+            self.watches.note_failed_start()
+        return None
+
+    def stream(self, path: str, fields: Fields, deadline: float) -> Stream | Answer | Refusal | None:
+        """Send a request that is answered line by line. Return None if no reply of etcd begins promptly.
+
+        That says nothing about the endpoint, so half of the time is left for a request that does.
+        """
+
+        def send(token: str) -> Stream | Answer | Refusal | None:
+            (connections, where), now = self._endpoint_at(self.turn), time.monotonic()
+            end = now + min(WATCH_REPLY_S + self.slack, self.attempt_timeout, (deadline - now) / 2)
+            with suppress(OSError, EtcdUnavailable, UnusableError):
+                reply = connections.stream(f"/v3{path}", _headers(token), json.dumps(fields).encode(), end)
+                return reply if isinstance(reply, Stream) else parse_reply(reply.status, reply.content, where)
+            return None
+
+        return self._with_token(send, deadline)
+
+    def _with_token(self, send: Callable[[str], _Kind], deadline: float) -> _Kind:
         """A request is repeated only if it was not carried out for want of a token that is still good.
 
         Where users are changed all the time, a token can be too old as soon as it is there.
         """
         token = self._token or (self.log_in(deadline) if self.access.username else "")
-        answer = self._exchange(path, fields, deadline, token, goes_on=goes_on)
+        answer = send(token)
         if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
-            answer = self._exchange(path, fields, deadline, self.log_in(deadline), goes_on=goes_on)
+            answer = send(self.log_in(deadline))
         if isinstance(answer, Refusal) and answer.code == NO_TOKEN:
             raise EtcdUnavailable(f"etcd at {self.endpoint} says: {answer.reason}", maybe_applied=False)
         return answer
@@ -152,10 +183,10 @@ class Etcd3Http(Endpoints):
 
         def authenticate(password: str) -> str:
             user = {"name": self.access.username, "password": password}
-            answer = self._exchange("/auth/authenticate", user, deadline, "", goes_on=False)
+            answer = self._exchange("/auth/authenticate", user, deadline, "")
             if isinstance(answer, Answer):
                 return answer.token
-            if isinstance(answer, Refusal) and answer.code == PRECONDITION:
+            if answer.code == PRECONDITION:
                 return ""
             raise PasswordRefusedError("etcd refused the user", self.endpoint, "check user name and password")
 
@@ -168,25 +199,21 @@ class Etcd3Http(Endpoints):
         self._token, self._has_logged_in = token, True
         return token
 
-    def _exchange(
-        self, path: str, fields: Fields, deadline: float, token: str, *, goes_on: bool
-    ) -> Answer | Stream | Refusal:
-        headers = HEADERS | ({"Authorization": token} if token else {})
+    def _exchange(self, path: str, fields: Fields, deadline: float, token: str) -> Answer | Refusal:
         body = json.dumps(fields).encode()
         end = self._attempt_deadline(deadline, len(body))
-        with self._exchanging() as (connections, where):
-            if goes_on:
-                reply = connections.stream(f"/v3{path}", headers, body, end)
-            else:
-                reply = connections.ask("POST", f"/v3{path}", headers, body, end)
-            if isinstance(reply, Stream):
-                return reply
+        with self._exchanging(end) as (connections, where):
+            reply = connections.ask("POST", f"/v3{path}", _headers(token), body, end)
             answer = parse_reply(reply.status, reply.content, where)
             if isinstance(answer, Answer) and len(answer.parts) != len(fields.get(_BRANCHES[answer.held], ())):
                 raise EtcdUnavailable(f"the reply of {where} is not to this request", maybe_applied=True)
         if isinstance(answer, Refusal) and answer.code == TOO_LARGE:
             return Refusal(TOO_LARGE, f"{answer.reason}; this one has about {len(body) * 3 // 4} bytes")
         return answer
+
+
+def _headers(token: str) -> dict[str, str]:
+    return HEADERS | ({"Authorization": token} if token else {})
 
 
 def as_base64(text: str) -> str:
@@ -219,12 +246,15 @@ def parse_reply(status: int, content: bytes, where: str) -> Answer | Refusal:
         if not code:
             raise ValueError("neither a header nor an error code")
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
+        if status == BODY_TOO_LARGE:
+            return Refusal(TOO_LARGE, PROXY_LIMIT)
         if status == NO_PAGE:
-            raise UnusableError("this server has no v3 API", where, NO_V3) from error
+            raise MissingApiError("this server has no v3 API", where, NO_V3) from error
         if b"CommonName" in content:
             said = content.decode(errors="replace").strip()[:200]
             raise UnusableError(f"etcd refused the client certificate: {said}", where, NAMELESS) from error
-        raise EtcdUnavailable(f"the reply of {where} is not one of etcd ({error})", maybe_applied=True) from error
+        detail = error if status == OK else f"HTTP status {status}"
+        raise EtcdUnavailable(f"the reply of {where} is not one of etcd ({detail})", maybe_applied=True) from error
     return _refusal(code, reason, where)
 
 
@@ -292,6 +322,8 @@ def _refusal(code: int, reason: str, where: str) -> Refusal:
         raise UnusableError("etcd refused the user", where, todo)
     if code == EXHAUSTED and "space" in reason:
         raise EtcdUnavailable(f"etcd's database is full ({where}): {FULL}", maybe_applied=True)
-    if code in REFUSED:
+    if code == NOT_FOUND and "lease" not in reason:  # The gateway of another service says so of any path.
+        raise MissingApiError("this server has no v3 API", where, NO_V3)
+    if code in REFUSED and not any(text in reason for text in UNFIT_MEMBER):
         return Refusal(code, reason)
     raise EtcdUnavailable(f"etcd at {where} says: {reason[:200]}", maybe_applied=True)

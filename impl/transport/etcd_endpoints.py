@@ -13,6 +13,7 @@ from rallypoint.impl.transport.credentials import Password
 from rallypoint.impl.transport.etcd_address import Access, bracketed, check_access
 from rallypoint.impl.transport.etcd_tls import watch_certificates
 from rallypoint.impl.transport.latency import Latency
+from rallypoint.impl.transport.watches import WatchHealth
 from rallypoint.model.errors import Unavailable, UnusableError
 
 ATTEMPT_TIMEOUT = 5.0  # seconds for one request
@@ -30,8 +31,19 @@ class EtcdUnavailable(Unavailable):
         self.maybe_applied = maybe_applied
 
 
+class UnfitAddressError(UnusableError):
+    """What answers at one address cannot serve this client. Another address may."""
+
+
+class MissingApiError(UnfitAddressError):
+    """The server does not know the paths of this API. It may be no etcd at all."""
+
+
 class Endpoints:
     """The configured endpoints, one of which is the current one: after a failure it is the next, in a circle.
+
+    The addresses of one name take turns in the same way. An address that answers but cannot serve counts as
+    unavailable, unless none has ever served and all are like that.
 
     ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
     Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a
@@ -54,6 +66,7 @@ class Endpoints:
         self._latency = Latency()
         self._password = Password(access.password, access.password_file)
         self._has_connected = False
+        self.watches = WatchHealth()
 
     def close(self) -> None:
         """Close all idle connections. The object stays usable."""
@@ -70,12 +83,30 @@ class Endpoints:
         """The seconds to add to the deadline of a few requests, because etcd has lately been slow."""
         return self._latency.slack()
 
+    @property
+    def _turns_per_circle(self) -> int:
+        """After so many failures, each known address has had its turn."""
+        return len(self._connections) * max(len(connections.addresses) for connections in self._connections)
+
     def first(self, ask: Callable[[], _Kind]) -> _Kind:
-        """The first answer, with one attempt on each endpoint. Raises what the last one does."""
-        for _ in self.access.endpoints[1:]:
-            with contextlib.suppress(EtcdUnavailable, UnusableError):
+        """Return the first answer, with one attempt on each address.
+
+        Raises UnusableError if an attempt does, and else EtcdUnavailable with the reasons of all.
+        """
+        refusals: list[UnusableError] = []
+        outages: list[EtcdUnavailable] = []
+        while len(refusals) + len(outages) < self._turns_per_circle:
+            try:
                 return ask()
-        return ask()
+            except UnusableError as error:
+                refusals.append(error)
+            except EtcdUnavailable as error:
+                outages.append(error)
+        if refusals:
+            raise min(refusals, key=lambda error: isinstance(error, MissingApiError))
+        reasons = "; ".join(dict.fromkeys(error.reason for error in outages))
+        maybe_applied = any(error.maybe_applied for error in outages)
+        raise EtcdUnavailable(reasons, maybe_applied=maybe_applied) from outages[-1].__cause__
 
     def _attempt_deadline(self, deadline: float, size: int) -> float:
         """Return when one attempt to send so many bytes must end."""
@@ -88,12 +119,14 @@ class Endpoints:
         reason = f"etcd at {where} no longer accepts the password: put the new one into {self._password.path}"
         return EtcdUnavailable(reason, maybe_applied=False)
 
+    def _endpoint_at(self, turn: int) -> tuple[ConnectionPool, str]:
+        return self._connections[turn % len(self._names)], self._names[turn % len(self._names)]
+
     @contextlib.contextmanager
-    def _exchanging(self, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
+    def _exchanging(self, deadline: float, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
         """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
         turn = self.turn
-        where = self._names[turn % len(self._names)]
-        connections = self._connections[turn % len(self._connections)]
+        connections, where = self._endpoint_at(turn)
         began = time.monotonic()
         try:
             yield connections, where
@@ -103,22 +136,39 @@ class Endpoints:
         except (OSError, EtcdUnavailable, UnusableError) as error:
             if isinstance(error, TimeoutError):
                 self._latency.note_timeout(time.monotonic() - began)
-            self.turn = max(self.turn, turn + 1)  # several threads that find this at once all do the same
-            if not isinstance(error, OSError):
+            failure = translate_network_error(error, where) if isinstance(error, OSError) else error
+            if isinstance(failure, UnfitAddressError):
+                connections.mark_unfit()
+                if not self._is_final(failure, connections, deadline):
+                    failure = EtcdUnavailable(str(failure), maybe_applied=True)
+            if self.turn == turn:  # Otherwise another thread has already found this out.
+                self.turn = turn + 1
+                connections.pass_over()
+            if failure is error:
                 raise
-            connections.close()  # a proxy that has forgotten this one without a word has forgotten the idle ones, too
-            failure = translate_network_error(error, where)
-            if self._has_connected and isinstance(error, ssl.SSLError) and isinstance(failure, UnusableError):
-                failure = EtcdUnavailable(str(failure), maybe_applied=True)
             raise failure from error
+
+    def _is_final(self, error: UnfitAddressError, connections: ConnectionPool, deadline: float) -> bool:
+        """Return whether it is pointless to wait for any address. The members of one etcd all have the same APIs."""
+        if self._has_connected:
+            return False
+        if all(each.is_unfit for each in self._connections):
+            return True
+        return isinstance(error, MissingApiError) and _is_etcd(connections, deadline)
+
+
+def _is_etcd(connections: ConnectionPool, deadline: float) -> bool:
+    with contextlib.suppress(OSError):
+        return b'"etcdserver"' in connections.ask("GET", "/version", {}, b"", deadline).content
+    return False
 
 
 def translate_network_error(error: Exception, where: str) -> EtcdUnavailable | UnusableError:
     """Return the error that a failed exchange means to the caller."""
     if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
-        return UnusableError("no trusted TLS connection", where, f"check protocol and certificates ({error})")
+        return UnfitAddressError("no trusted TLS connection", where, f"check protocol and certificates ({error})")
     if isinstance(error, Http2Error):
-        return UnusableError("this port of etcd serves gRPC only", where, HTTP_PORT)
+        return UnfitAddressError("this port of etcd serves gRPC only", where, HTTP_PORT)
     secure = where.startswith("https:")
     if isinstance(error, ClosedWithoutReplyError):
         hint = (

@@ -11,18 +11,28 @@ advertised ones (defect P-A), and takes two to three times the CPU of ``connecti
 from __future__ import annotations
 
 import json
+import time
 from base64 import b64encode
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
+from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.transport.connections import Headers, Reply
 from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, Endpoints, EtcdUnavailable
+from rallypoint.impl.transport.etcd_endpoints import (
+    ATTEMPT_TIMEOUT,
+    Endpoints,
+    EtcdUnavailable,
+    MissingApiError,
+    UnfitAddressError,
+)
 from rallypoint.impl.transport.etcd_keys import checked_key
+from rallypoint.impl.transport.watches import POLL_INTERVAL_S, WATCH_REPLY_S
 from rallypoint.model.errors import UnusableError
 
 READ_TIMEOUT = 60.0  # seconds for one operation, as python-etcd and upstream have it
@@ -120,21 +130,11 @@ class EtcdHttp(Endpoints):
 
         Raises EtcdUnavailable if none can be reached.
         """
-        trouble: EtcdUnavailable | None = None
-        answered = False
-        for _ in self.access.endpoints:
-            try:
-                self.call("GET", key, {}, deadline)
-                return True
-            except UnusableError as error:
-                if error.todo != NO_V2:
-                    return True
-                answered = True
-            except EtcdUnavailable as error:
-                trouble = error
-        if trouble is not None and not answered:
-            raise trouble
-        return False
+        try:
+            self.check(key, deadline)
+        except UnusableError as error:
+            return not isinstance(error, MissingApiError)
+        return True
 
     def call(self, method: str, key: str, params: Mapping[str, str], deadline: float) -> Answer | Refusal:
         """Perform one request once, by ``deadline`` (monotonic seconds) and within ``attempt_timeout``.
@@ -150,7 +150,29 @@ class EtcdHttp(Endpoints):
     def watch(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
         """The first event on ``key`` (or below) with at least this index; None: none in time, or the watch was cut."""
         fields = {"wait": "true", "waitIndex": str(index), "recursive": str(recursive).lower()}
-        return self._attempt("GET", key, fields, deadline)
+        if (event := self._attempt("GET", key, fields, deadline)) is not None:
+            self.watches.note_event()
+        return event
+
+    def await_event(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
+        """Like ``watch``, for a caller that reads after None. While watches fail, it is the pause between two reads."""
+        if not self.watches.must_poll():
+            return self.watch(key, index, deadline, recursive=recursive)
+        deadline = min(deadline, time.monotonic() + POLL_INTERVAL_S)
+        with suppress(EtcdUnavailable):
+            return self.watch(key, index, deadline, recursive=recursive)
+        sleep_within(POLL_INTERVAL_S, deadline)
+        return None
+
+    def check_watch(self, key: str, index: int, deadline: float) -> None:
+        """Find out whether watches work, by a change of the key at ``index`` or later that none has reported."""
+        now, event = time.monotonic(), None
+        if self.watches.is_silent() or deadline - now < WATCH_REPLY_S:
+            return
+        with suppress(EtcdUnavailable):
+            event = self.watch(key, index, min(deadline, now + WATCH_REPLY_S + self.slack), recursive=False)
+        if event is None:
+            self.watches.note_miss()
 
     def _attempt(self, method: str, key: str, fields: dict[str, str], deadline: float) -> Answer | Refusal | None:
         """A request is repeated only if it was not carried out for want of the right password."""
@@ -182,7 +204,7 @@ class EtcdHttp(Endpoints):
             headers, body = headers | FORM, form.encode()
         elif form:
             path = f"{path}?{form}"
-        with self._exchanging(is_timed="wait" not in fields) as (connections, where):
+        with self._exchanging(end, is_timed="wait" not in fields) as (connections, where):
             try:
                 reply = connections.ask(method, path, headers, body, end, self._check_cluster)
             except TimeoutError:
@@ -256,9 +278,9 @@ def _read_refusal(reply: Reply, where: str) -> Refusal:
     if code in REFUSED:
         return Refusal(code, cause, index)
     if status in {401, 403} or code == 110:
-        raise PasswordRefusedError(
-            "etcd refused the user", where, "give a user name and password with the rights for this key"
-        )
+        wants_password = code == 110 or {"x-etcd-cluster-id", "www-authenticate"} & reply.headers.keys()
+        kind = PasswordRefusedError if wants_password else UnfitAddressError
+        raise kind("etcd refused the user", where, "give a user name and password with the rights for this key")
     if "page not found" in cause:
-        raise UnusableError("this server has no v2 API", where, NO_V2)
+        raise MissingApiError("this server has no v2 API", where, NO_V2)
     raise EtcdUnavailable(f"etcd at {where} says: {message} ({' '.join(cause.split())[:200]})", maybe_applied=True)

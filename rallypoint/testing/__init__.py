@@ -9,7 +9,17 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from rallypoint.testing.cluster import Cluster, ClusterError, Fault, FaultKind, JobSpec, NodeSpec, Outcome, Worker
+from rallypoint.testing.cluster import (
+    Cluster,
+    ClusterError,
+    EtcdRoute,
+    Fault,
+    FaultKind,
+    JobSpec,
+    NodeSpec,
+    Outcome,
+    Worker,
+)
 from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 
 if TYPE_CHECKING:
@@ -35,6 +45,7 @@ __all__ = [
     "CreateBackendMachine",
     "Etcd3Machine",
     "EtcdMachine",
+    "EtcdRoute",
     "EtcdV2Machine",
     "Fault",
     "FaultKind",

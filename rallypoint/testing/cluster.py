@@ -44,6 +44,26 @@ class NodeKind(_Kind):
     """For rallypoint-etcd-v2: PyTorch's dynamic handler, on what our ``create_backend`` returns."""
 
 
+class EtcdRoute(_Kind):
+    """What stands between the nodes and a simulated etcd, for the whole life of a job."""
+
+    DIRECT = "direct"
+    BUFFERED = "buffered"
+    """A proxy holds back each reply until it is complete, which a watch of the v3 API never is."""
+    NO_WATCHES = "no watches"
+    """A proxy refuses every watch."""
+    NO_EVENTS = "no events"
+    """Watches start, but never report anything."""
+    BAD_ENDPOINT = "bad endpoint"
+    """The first of two endpoints answers but cannot serve, like a web server or a member without a leader."""
+    BAD_ADDRESS = "bad address"
+    """The endpoint is a name, and the first of its two addresses is like that."""
+
+    @property
+    def hinders_watches(self) -> bool:
+        return self in (EtcdRoute.BUFFERED, EtcdRoute.NO_WATCHES, EtcdRoute.NO_EVENTS)
+
+
 @dataclass(frozen=True)
 class JobSpec(_PrintedBriefly):
     """The options that all nodes of a job pass to torchrun."""
@@ -66,6 +86,8 @@ class JobSpec(_PrintedBriefly):
     """For bare handlers: the name of a bug of ``live/mutants/faults.py`` that is planted in ours."""
     workers: int = 1
     """For bare handlers on real hosts: how many workers of each member take part in the collectives."""
+    route: EtcdRoute = EtcdRoute.DIRECT
+    """Only a simulated cluster with etcd has other routes."""
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from random import Random
 from typing import ClassVar, TypeVar
 
 from rallypoint.testing.choices import Choices
-from rallypoint.testing.cluster import Cluster, Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.cluster import Cluster, EtcdRoute, Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.invariants.limits import REGISTRATION_S
 from rallypoint.testing.moves import MOVES, Move, draw_erratic_store
 from rallypoint.testing.results import Violation
@@ -31,6 +31,8 @@ HABITS = {Habit.HANDLER: 4, Habit.NONE: 1, Habit.CLEAN_UP: 2, Habit.BUSY_CHILD: 
 REPEAT_SIGNAL_S = {0: 9, 0.002: 1, 0.1: 1, 1: 1}
 OWN_OPTIONS = ("health_command", "true", 4), ("fatal_exit_codes", "42+43", 3), ("outage_timeout", "70", 10)
 """One node in so many has this option for itself."""
+ROUTES = (*[EtcdRoute.DIRECT] * 14, *EtcdRoute)
+"""The seed of a job on etcd chooses one of these, so that the same draws give the same moves on every backend."""
 MIX_FACTORS = (0, 0, 1, 1, 4)
 """Each job multiplies the weight of each move and fault by one of these. So some jobs repeat what others never do."""
 
@@ -203,6 +205,8 @@ class JobGenerator:
         opening = Opening(job, nodes, self.pick(AFTER_START))
         if not self.is_simulated():
             return opening
+        if self.backend != C10D and self.program is None and self._may_disturb_start():
+            opening = replace(opening, job=replace(job, route=ROUTES[job.seed % len(ROUTES)]))
         rest_s = self.pick({0: 2, REGISTRATION_S: 1})
         opening = replace(opening, rest_s=rest_s, has_late_node=self.one_in(3), mix=self.pick(range(1000)))
         if self._may_disturb_start() and self.one_in(8):

@@ -173,3 +173,11 @@ def workers_were_starting(history: History, hang: Reaction) -> bool:
     start-up.
     """
     return hang.incident.time <= hang.before.connected_at + START_UP_S
+
+
+@excuse("guides/etcd.md#proxies-and-load-balancers")
+def watches_were_hindered(history: History, situation: Any) -> bool:
+    """A job may be slower and send more requests if its watches do not get through to etcd, because its nodes have to
+    find that out, and then poll.
+    """
+    return history.cluster.job.route.hinders_watches

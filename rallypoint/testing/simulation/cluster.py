@@ -20,6 +20,7 @@ from rallypoint.testing.cluster import (
     HANDLER_ONLY_FAULTS,
     Cluster,
     ClusterError,
+    EtcdRoute,
     Fault,
     FaultKind,
     JobSpec,
@@ -27,7 +28,7 @@ from rallypoint.testing.cluster import (
     NodeSpec,
     Worker,
 )
-from rallypoint.testing.simulation.etcd import EtcdServer
+from rallypoint.testing.simulation.etcd import EtcdServer, UnfitServer
 from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import (
@@ -100,6 +101,9 @@ class SimulatedCluster(Cluster):
         self.etcd: EtcdServer | None = None
         if job.backend != C10D:
             self.etcd = EtcdServer(NetworkProcess(self.network, "etcd", self._add_machine()), self.store_port)
+            self.etcd.route = job.route
+            if job.route in (EtcdRoute.BAD_ENDPOINT, EtcdRoute.BAD_ADDRESS):
+                self.endpoint = self._add_unfit_address()
         self._training = Training(
             self.network, collectives_hang=job.collectives_hang, on_change=self._note_change, on_group=self._note_group
         )
@@ -283,6 +287,15 @@ class SimulatedCluster(Cluster):
         number = len(self.network.names)
         address = self.network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
         return address
+
+    def _add_unfit_address(self) -> str:
+        """Start a server that cannot serve, and return an endpoint that leads to it before etcd."""
+        address = self._add_machine()
+        UnfitServer(NetworkProcess(self.network, "unfit", address), self.store_port)
+        if self.job.route is EtcdRoute.BAD_ENDPOINT:
+            return f"{address}:{self.store_port},{self.endpoint}"
+        self.network.services["etcd"] = [address, STORE_ADDRESS]
+        return f"etcd:{self.store_port}"
 
     def _start_misfit(self, role: str) -> None:
         job, unit = self.job, int(self.job.conf.get("node_unit", 1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from rallypoint.testing.cluster import EtcdRoute
 from rallypoint.testing.simulation.etcd2 import V2Api
 from rallypoint.testing.simulation.etcd3 import V3Api
 from rallypoint.testing.simulation.etcd_process import EtcdProcess
@@ -12,6 +13,15 @@ from rallypoint.testing.simulation.network import Listener, NetworkProcess, Sock
 
 _HEAD = re.compile(rb"(\w+) (\S+) (?:.*?Content-Length: (\d+))?", re.DOTALL)
 _END_OF_HEAD = b"\r\n\r\n"
+_UNFIT_REPLIES = (
+    (502, "Bad Gateway"),
+    (404, "404 page not found"),
+    (200, "Welcome"),
+    (403, {"message": "Forbidden"}),
+    (404, {"code": 5, "message": "Not Found"}),
+    (503, {"code": 14, "message": "etcdserver: no leader"}),
+    (400, {"code": 9, "message": "etcdserver: rpc not supported for learner"}),
+)
 
 
 @lru_cache(maxsize=1024)
@@ -60,7 +70,18 @@ class EtcdServer(EtcdProcess):
         return True
 
     def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
-        if target.startswith("/v3/"):
+        if self.route is EtcdRoute.BUFFERED and target == "/v3/watch":
+            return
+        if self.route is EtcdRoute.NO_WATCHES and (target == "/v3/watch" or "wait=true" in target):
+            self.reply(connection, self.response(403, "Forbidden"))
+        elif target.startswith("/v3/"):
             self.v3.serve(connection, target.removeprefix("/v3/"), body)
         else:
             self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
+
+
+class UnfitServer(EtcdServer):
+    """Answers every request, and performs none."""
+
+    def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
+        self.reply(connection, self.response(*self.world.random.choice(_UNFIT_REPLIES)))

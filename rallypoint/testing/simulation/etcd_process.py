@@ -6,7 +6,8 @@ import json
 import math
 from collections.abc import Callable
 
-from rallypoint.testing.simulation.network import Server
+from rallypoint.testing.cluster import EtcdRoute
+from rallypoint.testing.simulation.network import Server, Socket
 
 EXPIRY_PERIOD_S = 0.5
 
@@ -14,6 +15,11 @@ EXPIRY_PERIOD_S = 0.5
 class EtcdProcess(Server):
     _stops = 0
     """How many faults keep it stopped."""
+    route = EtcdRoute.DIRECT
+
+    def notify(self, connection: Socket, data: bytes) -> None:
+        if self.route is not EtcdRoute.NO_EVENTS:
+            super().notify(connection, data)
 
     def response(self, status: int, content: object, headers: str = "") -> bytes:
         body = json.dumps(content)

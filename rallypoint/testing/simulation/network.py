@@ -63,6 +63,8 @@ class Network:
     def __init__(self, world: World) -> None:
         self.world = world
         self.names: dict[str, str] = {"localhost": LOOPBACK}
+        self.services: dict[str, list[str]] = {}
+        """The names that have several addresses."""
         self.listeners: dict[tuple[str, int], Listener] = {}
         self.sockets: dict[Socket, None] = {}
         self.cuts: list[Cut] = []
@@ -479,10 +481,11 @@ def socketpair() -> tuple[Socket, Socket]:
 
 
 def getaddrinfo(host: str, port: int | None, *_: object, **__: object) -> list[tuple[Any, ...]]:
-    names = current_network_process().network.names
-    if host not in names and host not in names.values():
+    network = current_network_process().network
+    if host not in (*network.services, *network.names, *network.names.values()):
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (names.get(host, host), port or 0))]
+    addresses = network.services.get(host, [network.names.get(host, host)])
+    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (it, port or 0)) for it in addresses]
 
 
 def gethostname() -> str:

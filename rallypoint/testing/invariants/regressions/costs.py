@@ -24,6 +24,7 @@ from rallypoint.testing.invariants.situations import (
     simulation_of,
     store_was_lost,
     undisturbed_successes,
+    watches_were_hindered,
     whole_job,
 )
 from rallypoint.testing.simulation import SimulatedCluster
@@ -80,7 +81,9 @@ def undisturbed_trainings(history: History) -> Iterator[Training]:
             yield Training(history, group, until)
 
 
-@COST_POLICIES.add("TrainingIsCheap", undisturbed_trainings, unless=[members_joined_again], when=has_budget)
+@COST_POLICIES.add(
+    "TrainingIsCheap", undisturbed_trainings, [members_joined_again, watches_were_hindered], when=has_budget
+)
 def training_is_cheap(history: History, training: Training) -> Iterator[str]:
     """Nodes send few requests during training."""
     budget, group = BUDGETS[history.cluster.job.backend], training.group
@@ -92,7 +95,7 @@ def training_is_cheap(history: History, training: Training) -> Iterator[str]:
             yield f"{name} has sent {count} requests in {end - start:.1f} s, while {group} trained"
 
 
-@COST_POLICIES.add("RestartsAreCheap", restarts, unless=[store_was_lost], when=has_budget)
+@COST_POLICIES.add("RestartsAreCheap", restarts, unless=[store_was_lost, watches_were_hindered], when=has_budget)
 def restarts_are_cheap(history: History, restart: Restart) -> Iterator[str]:
     """A restart takes few requests, and leaves no keys."""
     incident, before, after = restart
@@ -119,7 +122,7 @@ def full_launches(history: History) -> list[Group]:
     return [first for first, starts in _launches(history) if starts == [0] * history.cluster.job.max_nodes]
 
 
-@COST_POLICIES.add("StartIsCheap", full_launches, when=simulated_to_its_end, once=True)
+@COST_POLICIES.add("StartIsCheap", full_launches, [watches_were_hindered], when=simulated_to_its_end, once=True)
 def start_is_cheap(history: History, first: Group) -> Iterator[str]:
     """A start takes few requests per node, at any size."""
     total = sum(_count_requests(history, name, 0, first.started_at) for name in first.nodes)
@@ -192,7 +195,7 @@ def _restarts_without_a_wait(history: History, budget: Budget) -> Iterator[Miles
             yield Milestone(f"the start of {after} after {fault.kind.value}", after.started_at, deadline)
 
 
-@COST_POLICIES.add("NoTimeIsWasted", milestones_on_idle_machines, when=has_budget)
+@COST_POLICIES.add("NoTimeIsWasted", milestones_on_idle_machines, unless=[watches_were_hindered], when=has_budget)
 def no_time_is_wasted(history: History, milestone: Milestone) -> Iterator[str]:
     """Idle machines start, restart and exit in about a second."""
     if milestone.time > milestone.deadline:

@@ -251,6 +251,8 @@ def _has_store_trouble(history: History, incidents: Sequence[Incident]) -> bool:
 @LOG_POLICIES.add("LogIsCalm", warnings, when=simulated_to_its_end)
 def log_is_calm(history: History, line: LogLine) -> Iterator[str]:
     """Nobody warns of trouble that never happened."""
+    if history.cluster.job.route.hinders_watches and Says.POLLING.is_in(line.text):
+        return
     if line.time < history.first_fault_at and not Says.USUAL_WARNING.is_in(line.text):
         yield f"no fault has struck, and {line.node} warns: {line.text}"
     tells_of_trouble = line.time < history.finishing_since and Says.TROUBLE.is_in(line.text)

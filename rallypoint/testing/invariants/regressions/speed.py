@@ -27,6 +27,7 @@ from rallypoint.testing.invariants.situations import (
     restarts,
     store_was_lost,
     undisturbed_successes,
+    watches_were_hindered,
 )
 
 SPEED = RegressionChecks()
@@ -82,7 +83,7 @@ def lost_worker_may_have_the_port(history: History, recovery: Recovery) -> bool:
 REASONS_TO_WAIT = store_was_lost, too_few_nodes_remained, no_member_remained, lost_worker_may_have_the_port
 
 
-@SPEED.add("RecoversPromptly", sudden_faults, unless=REASONS_TO_WAIT, when=simulated)
+@SPEED.add("RecoversPromptly", sudden_faults, unless=[*REASONS_TO_WAIT, watches_were_hindered], when=simulated)
 def recovery_is_prompt(history: History, recovery: Recovery) -> Iterator[str]:
     """Training resumes seconds after a failure or loss is noticed."""
     if not has_recovered(history, recovery):
@@ -132,7 +133,9 @@ def older_workers_were_stopping(history: History, due: DueExit) -> bool:
     return is_outsider and any(start < due.since < end for start, end in lifetimes(history, due.name))
 
 
-@SPEED.add("EndsPromptly", undisturbed_ends, unless=[older_workers_were_stopping], when=simulated)
+@SPEED.add(
+    "EndsPromptly", undisturbed_ends, unless=[older_workers_were_stopping, watches_were_hindered], when=simulated
+)
 def job_ends_promptly(history: History, due: DueExit) -> Iterator[str]:
     """An undisturbed job ends within seconds."""
     if history.nodes[due.name].is_healthy_at(due.deadline):
@@ -163,7 +166,7 @@ def undisturbed_arrivals(history: History) -> Iterator[Arrival]:
                 yield Arrival(time, size, deadline)
 
 
-@SPEED.add("StartsPromptly", undisturbed_arrivals, when=simulated, once=True)
+@SPEED.add("StartsPromptly", undisturbed_arrivals, unless=[watches_were_hindered], when=simulated, once=True)
 def new_nodes_train_promptly(history: History, arrival: Arrival) -> Iterator[str]:
     """New nodes wait for nothing but the last call."""
     time, size, deadline = arrival
