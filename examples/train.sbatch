@@ -24,8 +24,9 @@ record_result='
 
 # Without --no-kill on both sbatch and srun, Slurm ends the whole job when one node fails.
 # Without --kill-on-bad-exit=0 and --wait=0, the site's settings can end it when one agent exits.
+# At the time limit, workers have only the site's KillWait to save (30 s by default), whatever --shutdown-timeout says.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 bash -c "$record_result" bash \
-    torchrun --nnodes=2:"$SLURM_JOB_NUM_NODES" --nproc-per-node=1 \
+    torchrun --nnodes=2:"$SLURM_JOB_NUM_NODES" --nproc-per-node=1 --max-restarts=3 \
     --rdzv-backend=rallypoint-c10d --rdzv-endpoint="$head":29400 --rdzv-id="$SLURM_JOB_ID" \
     --rdzv-conf=no_retry_exit_code=64 \
     examples/train.py --checkpoints="checkpoints/$SLURM_JOB_ID" "$@"

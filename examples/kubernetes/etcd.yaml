@@ -41,4 +41,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 1Gi}
+          requests: {storage: 8Gi}  # for the quota, a copy during defragmentation, and the write-ahead log

@@ -26,6 +26,7 @@ spec:
   template:
     spec:
       restartPolicy: Never
+      terminationGracePeriodSeconds: 60  # Keep this 30 s above --shutdown-timeout, or an eviction kills a long save.
       containers:
         - name: agent
           image: registry.example/train:1
@@ -46,6 +47,9 @@ spec:
             - --checkpoints=/checkpoints/$(RUN_ID)
           volumeMounts:
             - {name: checkpoints, mountPath: /checkpoints}
+            - {name: shared-memory, mountPath: /dev/shm}
       volumes:
         - name: checkpoints
           persistentVolumeClaim: {claimName: checkpoints}
+        - name: shared-memory  # NCCL and data loaders need more than a container's default of 64 MB.
+          emptyDir: {medium: Memory}

@@ -59,8 +59,10 @@ class ConnectionPool:
     All methods raise OSError (NotConnectedError if nothing was sent; SilentError; Http2Error; TimeoutError).
     """
 
-    def __init__(self, host: str, port: int, tls: Certificates | ssl.SSLContext | None) -> None:
-        self._address = (host, port)
+    def __init__(self, host: str, port: int, tls: Certificates | ssl.SSLContext | None, address: str = "") -> None:
+        """With an ``address``, only that one of the host's addresses is used."""
+        self._host = host
+        self._address = (address or host, port)
         self._name = f"[{host}]" if ":" in host else host
         self._tls = tls
         self._idle: list[tuple[int, socket.socket]] = []
@@ -161,7 +163,7 @@ class ConnectionPool:
             if self._tls is None:
                 return line
             line.settimeout(_seconds_left(deadline))
-            return self._tls.wrap_socket(line, server_hostname=self._address[0])
+            return self._tls.wrap_socket(line, server_hostname=self._host)
         except BaseException:
             line.close()
             raise

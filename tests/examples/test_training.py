@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -22,6 +21,7 @@ from rallypoint.live.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[2] / "examples"
+RECIPES = ON_C10D, ON_ETCD = "train.sbatch", "train_etcd.sbatch"
 BIN = Path(sys.executable).parent
 
 
@@ -71,17 +71,8 @@ def start_slurm(folder):
     return hosts
 
 
-def power_off(host):
-    network = os.readlink(f"/proc/{host.keeper.pid}/ns/net")
-    shell(f"ip link set {host.link} nomaster")
-    for process in Path("/proc").glob("[0-9]*"):  # In this namespace, all processes are this test's own.
-        with suppress(OSError):
-            if os.readlink(process / "ns/net") == network:
-                os.kill(int(process.name), signal.SIGKILL)
-
-
 @isolated(850)
-def run_on_slurm():
+def run_on_slurm(recipe):
     os.chdir(os.environ["TMPDIR"])
     hosts, output = start_slurm(Path.cwd()), Path("output")
     Path("examples").symlink_to(EXAMPLES)
@@ -99,20 +90,21 @@ def run_on_slurm():
     shell(f"sbatch --output=output --wrap '{step} --no-python echo trained; {step} --no-python echo evaluated'")
     printed_after("evaluated", "trained", 1)
 
-    job = shell("sbatch --parsable --output=output examples/train.sbatch --steps=100000").strip()
+    job = shell(f"sbatch --parsable --output=output examples/{recipe} --steps=100000").strip()
     printed_after("on 3 workers")
     shell(f"scontrol requeue {job}")
     printed_after("on 3 workers", f"joining run '{job}'", 6)
-    power_off(hosts[2])
+    hosts[2].power_off()
     shell("scontrol update nodename=n3 state=down reason=test")
     printed_after("on 2 workers", "2 nodes (was 3); lost n3", 1)
     assert output.read_text().count("step 50:") == 1
 
 
 @pytest.mark.slow
-def test_two_steps_a_requeue_and_a_node_failure_on_slurm():
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_two_steps_a_requeue_and_a_node_failure_on_slurm(recipe):
     require("ip", "unshare", "slurmctld", "slurmd", "munged")
-    run_on_slurm()
+    run_on_slurm(recipe)
 
 
 STAND_IN = """
@@ -125,24 +117,27 @@ def save(*_):
 
 signal.signal(signal.SIGTERM, save if "--saves" in sys.argv else signal.SIG_DFL)
 print(f"node {os.environ['SLURM_NODEID']} of {os.environ['WORLD_SIZE']} has agent {os.getppid()}", flush=True)
-time.sleep(3 if os.environ["WORLD_SIZE"] == "2" or "--fails" in sys.argv else 600)
+time.sleep(1 if "--fails" in sys.argv else 3 if os.environ["WORLD_SIZE"] == "2" else 600)
 sys.exit("--fails" in sys.argv)
 """
 
 
 @isolated(850)
-def check_the_states_of_jobs():
+def check_the_states_of_jobs(recipe):
     os.chdir(os.environ["TMPDIR"])
     start_slurm(Path.cwd())
     Path("examples").mkdir()
     Path("examples/train.py").write_text(STAND_IN)
 
     def submit(*arguments):
-        job = shell(f"sbatch --parsable {EXAMPLES}/train.sbatch {' '.join(arguments)}").strip()
+        job = shell(f"sbatch --parsable {EXAMPLES}/{recipe} {' '.join(arguments)}").strip()
         return job, Path(f"slurm-{job}.out")
 
     def wait_for_three_workers(output):
         assert wait_until(lambda: output.exists() and output.read_text().count(" of 3 has") == 3, 240), output
+
+    def signal_agent(node, number):
+        os.kill(int(re.search(rf"node {node} of 3 has agent (\d+)", output.read_text())[1]), number)
 
     def final_state(job):
         assert wait_until(lambda: time.sleep(0.5) or not shell("squeue --noheader"), 240)
@@ -150,13 +145,13 @@ def check_the_states_of_jobs():
 
     job, output = submit()
     wait_for_three_workers(output)
-    os.kill(int(re.search(r"node 2 of 3 has agent (\d+)", output.read_text())[1]), signal.SIGKILL)
+    signal_agent(0 if recipe == ON_ETCD else 2, signal.SIGKILL)
     assert final_state(job) == "COMPLETED", output.read_text()
     assert output.read_text().count(" of 2 has") == 2
 
     job, output = submit("--fails")
     assert final_state(job) == "FAILED", output.read_text()
-    assert " of 3 has" in output.read_text()
+    assert "(restart 3 of 3)" in output.read_text()
     assert {"Restarts=0", "ExitCode=64:0"} <= set(shell(f"scontrol show job {job}").split())
 
     job, output = submit("--saves")
@@ -167,13 +162,15 @@ def check_the_states_of_jobs():
 
     job, output = submit()
     wait_for_three_workers(output)
-    os.kill(int(re.search(r"node 0 of 3 has agent (\d+)", output.read_text())[1]), signal.SIGTERM)
+    for node in range(3 if recipe == ON_ETCD else 1):
+        signal_agent(node, signal.SIGTERM)
     assert wait_until(lambda: time.sleep(0.5) or "Restarts=1" in shell(f"scontrol show job {job}"), 240), output
 
 
-def test_slurm_records_the_result_of_the_training_and_lets_it_save_when_cancelled():
+@pytest.mark.parametrize("recipe", [ON_ETCD, pytest.param(ON_C10D, marks=pytest.mark.slow)])
+def test_slurm_records_the_result_of_the_training_and_lets_it_save_when_cancelled(recipe):
     require("ip", "unshare", "slurmctld", "slurmd", "munged")
-    check_the_states_of_jobs()
+    check_the_states_of_jobs(recipe)
 
 
 OLDER_FILES = [

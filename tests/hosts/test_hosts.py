@@ -1,30 +1,17 @@
 """Real agents on separate hosts, without --local-addr. Every agent checks that it reaches MASTER_ADDR."""
 
-import functools
 import os
 import socket
 import time
 
 import pytest
-from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etcd
+from separate_hosts import BRIDGE, ETCD, create_hosts, on_hosts, shell, start_etcd
 from whole_jobs import Job
 
 from rallypoint.impl.transport import tcpstore
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
-from rallypoint.live.processes.network import isolated
 
 pytestmark = pytest.mark.ci
-
-
-def on_hosts(test):
-    run = isolated(300)(test)
-
-    @functools.wraps(test)
-    def checked(*args, **kwargs):
-        require("ip", "unshare")
-        run(*args, **kwargs)
-
-    return checked
 
 
 def launch(hosts, endpoint, *options, backend=C10D):

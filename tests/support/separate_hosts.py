@@ -1,16 +1,19 @@
 """Hosts with their own network, name and /etc/hosts, on one bridge. Use them inside ``network.isolated``."""
 
 import ctypes
+import functools
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import is_healthy
 from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import NoNetworkError
+from rallypoint.live.processes.network import NoNetworkError, isolated
 
 BRIDGE = "10.9.0.254"
 ETCD = f"{BRIDGE}:2379"
@@ -20,6 +23,17 @@ def require(*programs):
     """Outside CI, a test that lacks one of these is reported as not checked."""
     if os.geteuid() or not all(map(shutil.which, programs)):
         raise NoNetworkError("no separate hosts", ", ".join(programs), "install these, and run the test as root")
+
+
+def on_hosts(test):
+    run = isolated(300)(test)
+
+    @functools.wraps(test)
+    def checked(*args, **kwargs):
+        require("ip", "unshare")
+        run(*args, **kwargs)
+
+    return checked
 
 
 def shell(command, **more):
@@ -33,7 +47,8 @@ class Host:
         self.knows(f"127.0.1.1 {name}")  # This is how Debian installs a machine.
         (self.etc / "resolv.conf").write_text("nameserver 127.0.0.1\n")
         mounts = "".join(f"mount --bind {self.etc}/{file} /etc/{file}; " for file in ("hosts", "resolv.conf"))
-        command = ["unshare", "--net", "--uts", "--mount", "sh", "-ec", f"{mounts}hostname {name}; echo; sleep 3600"]
+        script = f"{mounts}hostname {name}; echo; exec sleep 3600"
+        command = ["unshare", "--net", "--uts", "--mount", "sh", "-ec", script]
         self.keeper = subprocess.Popen(command, stdout=subprocess.PIPE)
         assert self.keeper.stdout.readline()
         shell(f"ip link add {self.link} up master br0 type veth peer name eth0 netns {self.keeper.pid}")
@@ -49,6 +64,15 @@ class Host:
             with open(f"/proc/{self.keeper.pid}/ns/{kind}") as namespace:
                 assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
         os.chdir(folder)
+
+    def power_off(self):
+        """Cut the host off, and kill all that runs on it."""
+        network = os.readlink(f"/proc/{self.keeper.pid}/ns/net")
+        shell(f"ip link set {self.link} nomaster")
+        for process in Path("/proc").glob("[0-9]*"):  # In this namespace, all processes are this test's own.
+            with suppress(OSError):
+                if os.readlink(process / "ns/net") == network and int(process.name) != self.keeper.pid:
+                    os.kill(int(process.name), signal.SIGKILL)
 
     def shell(self, command):
         return shell(command, preexec_fn=self.enter)

@@ -26,20 +26,19 @@ FEATURES = {
 """The name and the installation of each optional feature that has several conditions."""
 
 
-def _host_and_port(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, int] | None:
-    if value is None:
-        return None
-    parts = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([^\s:/\[\]]+)):([0-9]{1,5})", value)
-    if parts is None or not 0 < int(parts[3]) < 1 << 16:
-        raise click.BadParameter(f"{value!r} is not HOST:PORT with a port from 1 to 65535", ctx, param)
-    return parts[1] or parts[2], int(parts[3])
+def _check_endpoint(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    for entry in () if value is None else value.split(","):
+        parts = re.fullmatch(r"(?:\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})", entry)
+        if parts is None or not 0 < int(parts[1]) < 1 << 16:
+            raise click.BadParameter(f"{entry!r} is not HOST:PORT with a port from 1 to 65535", ctx, param)
+    return value
 
 
 @click.command("doctor")
 @click.option(
     "--endpoint",
-    metavar="HOST:PORT",
-    callback=_host_and_port,
+    metavar="HOST:PORT[,...]",
+    callback=_check_endpoint,
     help="Check this etcd or TCPStore, and what jobs on it need. Nothing is written to it.",
 )
 @click.option(
@@ -50,7 +49,7 @@ def _host_and_port(ctx: click.Context, param: click.Parameter, value: str | None
 @click.option("--prefix", help="With --endpoint: the etcd_prefix of the runs, to check what --username may do there.")
 @access_options
 @json_option
-def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | None, **access: str | None) -> int:
+def command(endpoint: str | None, patches: bool, json_file: Path | None, **access: str | None) -> int:
     """Check the environment, and say how to get what is missing.
 
     Without --endpoint, this checks what a job needs. If the extra `check` is installed, it also checks what
@@ -74,7 +73,7 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
     if endpoint:
         from rallypoint.cli.doctor.servers import server_probes
 
-        server, probes = server_probes(*endpoint, access)
+        server, probes = server_probes(endpoint, access)
         user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
@@ -95,8 +94,7 @@ def command(endpoint: tuple[str, int] | None, patches: bool, json_file: Path | N
     write_json(json_file, {"usable": not unmet, "conditions": found})
     for condition in conditions:
         if endpoint and condition.name.startswith("endpoint") and not condition.met:
-            host, port = endpoint
-            raise UnusableError(condition.found, f"--endpoint {host}:{port}", condition.todo)
+            raise UnusableError(condition.found, f"--endpoint {endpoint}", condition.todo)
     return 1 if unmet else 0
 
 

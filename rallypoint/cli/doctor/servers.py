@@ -8,24 +8,28 @@ import socket
 import ssl
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any
+from http import HTTPStatus
 
 from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
 from rallypoint.cli.doctor.probes import ENVIRONMENT
 from rallypoint.cli.shared.runs import ETCD, TCPSTORE
 from rallypoint.cli.shared.sight import RunInspector
-from rallypoint.impl.transport.connections import ConnectionPool, NotConnectedError
-from rallypoint.impl.transport.etcd3_http import FULL, NO_V3, Etcd3Http
+from rallypoint.impl.core.addresses import resolve
+from rallypoint.impl.transport.connections import ConnectionPool, NotConnectedError, Stream
+from rallypoint.impl.transport.etcd3_http import FULL, NO_V3, Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_access import is_v2_unprotected
-from rallypoint.impl.transport.etcd_address import bracketed
+from rallypoint.impl.transport.etcd_address import Access, bracketed
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable, translate_network_error
 from rallypoint.impl.transport.etcd_http import NO_V2, EtcdHttp
 from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.impl.transport.etcd_tls import create_tls_context
+from rallypoint.impl.transport.watches import PROXY_ADVICE
 from rallypoint.model.errors import UnusableError
 
 PATIENCE = 5  # The timeout of one request, in seconds.
+WATCH_ATTEMPTS = 4
 
 
 def kind(where: str, options: str) -> Finding:
@@ -56,18 +60,62 @@ def tcpstore(where: str, options: str) -> Finding:
 
 
 def etcd(where: str, options: str) -> Finding:
+    """Check that one address can serve jobs, and name those that cannot."""
+    good, bad = _check_addresses(where, options)
+    problems, todo = _describe_problems(bad)
+    if not good:
+        return Finding(bad[0].verdict, problems, todo)
+    return Finding(Verdict.OK, f"{good[0].found}; jobs pass over: {problems}", todo) if bad else good[0]
+
+
+def members(where: str, options: str) -> Finding:
+    """Check that every address can serve jobs, so that any one of them may be lost."""
+    good, bad = _check_addresses(where, options)
+    return (
+        Finding(Verdict.BROKEN, *_describe_problems(bad))
+        if bad
+        else Finding(Verdict.OK, f"all {len(good)} are healthy")
+    )
+
+
+def _describe_problems(findings: list[Finding]) -> tuple[str, str]:
+    return "; ".join(it.found for it in findings), "; ".join(dict.fromkeys(it.todo for it in findings))
+
+
+def _check_addresses(where: str, options: str) -> tuple[list[Finding], list[Finding]]:
+    """Return the findings on the addresses that can serve, and on the others."""
     try:
         access = RunInspector(where, **json.loads(options)).access
-        [(host, port)] = access.endpoints
-        server = ConnectionPool(host, port, create_tls_context(access))
+        with ThreadPoolExecutor() as pool:
+            found = [it for each in pool.map(lambda end: _check_host(access, *end), access.endpoints) for it in each]
     except UnusableError as error:
-        return Finding(Verdict.BROKEN, f"{error.what} ({error.where})", error.todo)
+        return [], [Finding(Verdict.BROKEN, f"{error.what} ({error.where})", error.todo)]
+    return [it for it in found if it.verdict is Verdict.OK], [it for it in found if it.verdict is not Verdict.OK]
 
-    def ask(path: str) -> Any:
-        return json.loads(server.ask("GET", path, {}, b"", time.monotonic() + PATIENCE).content)
 
+def _check_host(access: Access, host: str, port: int) -> list[Finding]:
+    """Check each address of a name. If only one IP version answers, as for localhost, the other is left out."""
+    where = f"{bracketed(host)}:{port}"
     try:
-        version, health = ask("/version")["etcdserver"], ask("/health")
+        addresses = resolve(host, PATIENCE)
+    except OSError as error:
+        return [Finding(Verdict.MISSING, f"{where} cannot be reached: {error}", "correct --endpoint")]
+    names = {it: where if len(addresses) == 1 else f"{where} ({it})" for it in addresses}
+    found = {it: _check_address(access, host, port, it, name) for it, name in names.items()}
+    versions = {":" in it for it in addresses if found[it].verdict is not Verdict.MISSING}
+    return [found[it] for it in addresses if not versions or (":" in it) in versions]
+
+
+def _check_address(access: Access, host: str, port: int, address: str, where: str) -> Finding:
+    server = ConnectionPool(host, port, create_tls_context(access), address)
+    try:
+        with contextlib.closing(server):
+            reply = server.ask("GET", "/version", {}, b"", time.monotonic() + PATIENCE)
+            if reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                found = f"{where} answers, but cannot serve (HTTP status {reply.status})"
+                return Finding(Verdict.BROKEN, found, "if that is a proxy, check that it reaches a running etcd")
+            version = json.loads(reply.content)["etcdserver"]
+            health = json.loads(server.ask("GET", "/health", {}, b"", time.monotonic() + 2 * PATIENCE).content)
         is_healthy, reason = health["health"] == "true", health.get("reason") or "it does not say why"
     except NotConnectedError as error:
         if isinstance(error.__cause__, TimeoutError):
@@ -82,7 +130,7 @@ def etcd(where: str, options: str) -> Finding:
         found = f"{where} takes connections, and does not answer within {PATIENCE} s"
         return Finding(Verdict.BROKEN, found, "see whether etcd is stopped, overloaded, or short of disk or memory")
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        if access.protocol == "http" and _speaks_tls(host, port):
+        if access.protocol == "http" and _speaks_tls(address, port):
             todo = "give --protocol https here, protocol=https to jobs, and cacert to both if its CA is your own"
             return Finding(Verdict.BROKEN, f"{where} speaks TLS only", todo)
         cause = translate_network_error(error, where) if isinstance(error, OSError) else None
@@ -91,7 +139,7 @@ def etcd(where: str, options: str) -> Finding:
         return Finding(Verdict.BROKEN, f"{where} answers, but not as an etcd does", "correct --endpoint")
     if not is_healthy:
         todo = "check the other members: a majority must be running and reach each other"
-        found = f"etcd {version} answers that it is not healthy: {reason}"
+        found = f"etcd {version} at {where} answers that it is not healthy: {reason}"
         return Finding(Verdict.BROKEN, found, FULL if "NOSPACE" in reason else todo)
     return Finding(Verdict.OK, f"etcd {version} answers, and is healthy")
 
@@ -113,9 +161,10 @@ def etcd_api(where: str, options: str) -> Finding:
     inspector = RunInspector(where, **json.loads(options))
     http, key = EtcdHttp(inspector.access), joined_key(inspector.prefix, "run_")
     refusals: dict[str, UnusableError] = {}
-    for name, api in (("v2", http), ("v3", Etcd3Http(http.access))):
+    http3 = Etcd3Http(http.access)
+    for name, api in (("v2", http), ("v3", http3)):
         try:
-            api.check(key, time.monotonic() + PATIENCE)
+            api.check(key, time.monotonic() + 4 * PATIENCE)
         except UnusableError as error:
             refusals[name] = error
         except EtcdUnavailable as error:
@@ -137,26 +186,43 @@ def etcd_api(where: str, options: str) -> Finding:
         found += "; but only v3 asks for a user, and v2 is open to all"
     elif refused:
         found += "; etcd asks for a user: --username and --password-file try one"
+    if "v3" not in refusals and not _can_watch(http3, key):
+        return Finding(Verdict.OK, f"{found}; but v3's watches stay silent or are refused, so jobs poll", PROXY_ADVICE)
     return Finding(Verdict.OK, found)
 
 
+def _can_watch(http: Etcd3Http, key: str) -> bool:
+    for _ in range(WATCH_ATTEMPTS):
+        stream = http.stream("/watch", {"create_request": {"key": as_base64(key)}}, time.monotonic() + 2 * PATIENCE)
+        if isinstance(stream, Stream):
+            stream.close()
+            return True
+    return False
+
+
 _RUNS = Probe("runs", runs, needs=("endpoint",), only_for="rallypoint status", seconds=120)
-SERVERS = {
+SERVERS: dict[str, tuple[tuple[str, ...], tuple[Probe, ...]]] = {
     ETCD.name: (
         ("python", "python-etcd", "torch", "device autoload"),
-        (Probe("endpoint", etcd), Probe("endpoint API", etcd_api, needs=("endpoint",)), _RUNS),
+        (
+            Probe("endpoint", etcd, seconds=120),
+            Probe("endpoint API", etcd_api, needs=("endpoint",), seconds=120),
+            _RUNS,
+        ),
     ),
     TCPSTORE.name: (("python", "torch", "device autoload"), (Probe("endpoint", tcpstore, seconds=120), _RUNS)),
 }
 """For each kind of server: the names of the probes of this machine, and the probes of the server."""
 
 
-def server_probes(host: str, port: int, access: Mapping[str, str | None]) -> tuple[str, list[Probe]]:
+def server_probes(endpoint: str, access: Mapping[str, str | None]) -> tuple[str, list[Probe]]:
     """Return the kind of the server at this address, and the probes of what jobs need to use it with these options."""
-    arguments = (f"{bracketed(host)}:{port}", json.dumps(access))
+    arguments = (endpoint, json.dumps(access))
     found = run(Probe("kind", kind, seconds=120, arguments=arguments))
     # If the options are wrong, the probe of etcd says why.
     server = found.found if found.verdict is Verdict.OK else ETCD.name
     names, of_server = SERVERS[server]
+    if server == ETCD.name and "," in endpoint:
+        of_server = (*of_server, Probe("members", members, needs=("endpoint",), seconds=120))
     here = [probe for probe in ENVIRONMENT if probe.name in names]
     return server, here + [replace(probe, arguments=arguments) for probe in of_server]
