@@ -23,6 +23,7 @@ Observer: TypeAlias = Callable[[model.Request, model.Reply, int], None]
 
 REWATCH_PAUSE_S = 0.05  # seconds before a watch that was cut off is set up again
 FIRST, PATIENCE = 0.5, 1.0  # seconds for which an Await watches its key alone, at first and at last
+MAX_SILENCE_S = 2.0  # seconds of watches without an event after which the key is read
 BATCH_WAIT_S = 0.0005  # seconds to wait for each other key that may come
 MAX_REMEMBERED_VALUES = 4  # values that are remembered
 
@@ -129,7 +130,7 @@ class EtcdV2:
         since, patience, slowest = self._known_index(request), FIRST, PATIENCE
         while time.monotonic() < deadline:
             try:
-                if self._silence_s > (0 if self.http.watches.must_poll() else self.http.attempt_timeout / 2):
+                if self._silence_s > (0 if self.http.watches.must_poll() else MAX_SILENCE_S):
                     since = None
                 if since is not None and request.crowd is None and request.until is None:
                     end = min(deadline, time.monotonic() + (patience if request.alive else self.http.attempt_timeout))

@@ -144,7 +144,7 @@ class EtcdRuns(OnEtcd):
         return space, space.names(JOB_KEY.format(run_id, key).encode())
 
     def check(self, run_id: str | None) -> None:
-        self.http.check(self.keys_of(run_id)[0] if run_id else STATES, self.deadline())
+        self.check_key(self.keys_of(run_id)[0] if run_id else STATES)
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
         states, index = self._read_states(STATES)

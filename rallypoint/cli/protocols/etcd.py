@@ -121,7 +121,7 @@ class EtcdRuns(OnEtcd):
         return space, space.names(key.encode())
 
     def check(self, run_id: str | None) -> None:
-        self.http.check(self.keys_of(run_id)[0] if run_id else self.place, self.deadline())
+        self.check_key(self.keys_of(run_id)[0] if run_id else self.place)
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
         read = at_once(self.http, self.place)

@@ -129,7 +129,7 @@ class Etcd3Runs(OnEtcd):
         return space, space.names(key.encode())
 
     def check(self, run_id: str | None) -> None:
-        self.http.check(f"{self.keys_of(run_id)[0]}{ROOT}/" if run_id else self.first, self.deadline())
+        self.check_key(f"{self.keys_of(run_id)[0]}{ROOT}/" if run_id else self.first)
 
     def reports(self, *, leases: bool) -> dict[str, Report]:
         seen = _read_runs(self.http, (self.first,), self.first.count("/"), time.monotonic() + PATIENCE).items()

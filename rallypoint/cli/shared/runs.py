@@ -134,6 +134,10 @@ class OnEtcd(Runs):
         space, names = self.job_keys(run_id, "record")
         return space.update(names, lambda value: after if value == before else None, self.deadline()) == after
 
+    def check_key(self, key: str) -> None:
+        """Find an address that can read this key. There is time for two more, because a name can have several."""
+        self.http.check(key, self.deadline() + 2 * PATIENCE)
+
     def deadline(self) -> float:
         """Return a deadline that leaves a request enough time to try every endpoint."""
         return time.monotonic() + PATIENCE * len(self.http.access.endpoints)

@@ -49,7 +49,7 @@ class Says(Enum):
         r"going on without|is back after|not renewed|no contact with|is left to its TTL|is lost:"
         r"|was blocked|has no effect|a lost node may cost|^run 'job': "
     )
-    POLLING = r"this node polls"
+    WATCHES_FAIL = r"this node polls|Forbidden"
     USUAL_WARNING = (
         r"sent SIGTERM|gloo: connection closed|is a standby|is not needed|the rank exchange was interrupted"
         r"|:29400 cannot be reached.*trying again"

@@ -151,7 +151,8 @@ def _is_down_time_right(history: History, restart: Restart, logged_s: float) -> 
     """Nobody knows when a silent machine has stopped. Workers that hang or stop for a signal count as running."""
     (time, fault), before, after = restart
     longest_s = after.started_at - time
-    shortest_s = longest_s if fault.kind is FaultKind.FAIL_WORKER else 0
+    is_noticed_at_once = fault.kind is FaultKind.FAIL_WORKER and not history.cluster.job.route.hinders_watches
+    shortest_s = longest_s if is_noticed_at_once else 0
     has_newcomer = any(0 <= time - start < limits.REGISTRATION_S for start in history.starts)
     if has_newcomer and history.has_bench(before):  # The members see the failure only when they have joined again.
         shortest_s -= limits.DOUBT_TIMEOUT_S
@@ -251,7 +252,7 @@ def _has_store_trouble(history: History, incidents: Sequence[Incident]) -> bool:
 @LOG_POLICIES.add("LogIsCalm", warnings, when=simulated_to_its_end)
 def log_is_calm(history: History, line: LogLine) -> Iterator[str]:
     """Nobody warns of trouble that never happened."""
-    if history.cluster.job.route.hinders_watches and Says.POLLING.is_in(line.text):
+    if history.cluster.job.route.hinders_watches and Says.WATCHES_FAIL.is_in(line.text):
         return
     if line.time < history.first_fault_at and not Says.USUAL_WARNING.is_in(line.text):
         yield f"no fault has struck, and {line.node} warns: {line.text}"
