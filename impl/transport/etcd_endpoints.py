@@ -63,6 +63,8 @@ class Endpoints:
         self._connections = [ConnectionPool(host, port, tls) for host, port in access.endpoints]
         self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
         self.turn = 0
+        self.last_heard = self._names[0]
+        """The endpoint that has last served or refused a request, for messages."""
         self._latency = Latency()
         self._password = Password(access.password, access.password_file)
         self._has_connected = False
@@ -130,7 +132,7 @@ class Endpoints:
         began = time.monotonic()
         try:
             yield connections, where
-            self._has_connected = True
+            self._has_connected, self.last_heard = True, where
             if is_timed:
                 self._latency.note_reply(time.monotonic() - began)
         except (OSError, EtcdUnavailable, UnusableError) as error:
@@ -141,6 +143,8 @@ class Endpoints:
                 connections.mark_unfit()
                 if not self._is_final(failure, connections, deadline):
                     failure = EtcdUnavailable(str(failure), maybe_applied=True)
+            if isinstance(failure, UnusableError):
+                self.last_heard = where
             if self.turn == turn:  # Otherwise another thread has already found this out.
                 self.turn = turn + 1
                 connections.pass_over()

@@ -64,6 +64,7 @@ def test_the_job_survives_the_loss_of_each_host_in_turn():
             shell(f"ip link set {host.link} master br0")
             job.start_etcd(standby := name, member)
     job.shows_status_on("node-1")
+    assert "node-3:2379" not in job.log("status")
     job.finishes(others)
 
 

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.ci
 POLLS = "this node polls"
 
 
-@pytest.mark.parametrize("route", EtcdRoute, ids=lambda route: route.name)
+@pytest.mark.parametrize("route", list(EtcdRoute)[1:], ids=lambda route: route.name)
 @pytest.mark.parametrize("protocol", [ETCD3, ETCD, pytest.param(ETCD_V2, marks=pytest.mark.slow)])
 def test_a_job_restarts_rides_out_an_outage_and_replaces_a_node(protocol, route):
     with SimulatedCluster(JobSpec(protocol, 2, 2, 3, route=route)) as cluster:

@@ -117,7 +117,7 @@ class OnEtcd(Runs):
 
     @property
     def endpoint(self) -> str:
-        return self.http.endpoint
+        return self.http.last_heard
 
     def close(self) -> None:
         self.http.close()
