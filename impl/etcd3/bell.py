@@ -65,5 +65,5 @@ class WatchBell:
         with suppress(EtcdUnavailable, UnusableError):
             stream = self._http.watch({"key": as_base64(self._key)}, now + POLL_TIMEOUT_S + self._http.slack)
             if stream is not None:
-                self._watch = WatchCache(self._key, stream, self._http, turn)
+                self._watch = WatchCache(self._key, stream, self._http.endpoint, turn, self._http.watches)
                 self._expires = now + MAX_WATCH_AGE_S

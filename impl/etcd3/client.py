@@ -40,7 +40,7 @@ from rallypoint.impl.transport.etcd3_http import (
     refusal_error,
 )
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
-from rallypoint.impl.transport.watches import POLL_INTERVAL_S
+from rallypoint.impl.transport.watches import POLL_INTERVAL_S, WatchHealth
 from rallypoint.model.etcd3 import store as model
 from rallypoint.model.etcd3.worker import Lease
 
@@ -222,7 +222,8 @@ class EtcdV3:
         ):
             return mirror
         self.drop_watch()
-        self._mirror = WatchCache(prefix, self.http.watch(prefix_range(prefix), deadline), self.http, turn)
+        stream = self.http.watch(prefix_range(prefix), deadline)
+        self._mirror = WatchCache(prefix, stream, self.http.endpoint, turn, self.http.watches)
         return self._mirror
 
     def _catch_up(self, mirror: WatchCache, deadline: float) -> bool:
@@ -255,15 +256,17 @@ class WatchCache:
     ``turn``: that of the endpoints when the watch began. Without a ``stream``, only reads update it.
     """
 
-    def __init__(self, prefix: str, stream: Stream | None, http: Etcd3Http, turn: int) -> None:
+    def __init__(
+        self, prefix: str, stream: Stream | None, where: str, turn: int, health: WatchHealth | None = None
+    ) -> None:
         self.prefix = prefix
         self.turn = turn
         self.loaded = False
         self.revision = 0
         self._read_at = 0
         self._stream = stream
-        self._where = http.endpoint
-        self._health = http.watches
+        self._where = where
+        self._health = health or WatchHealth()
         self._nodes: dict[str, model.Node] = {}
         self._views: dict[str, model.View] = {}
         self._heard()

@@ -90,6 +90,10 @@ class Endpoints:
         """After so many failures, each known address has had its turn."""
         return len(self._connections) * max(len(connections.addresses) for connections in self._connections)
 
+    def check(self, key: str, deadline: float) -> None:
+        """Read a key at each address until one answers. Raises as ``first``."""
+        raise NotImplementedError
+
     def first(self, ask: Callable[[], _Kind]) -> _Kind:
         """Return the first answer, with one attempt on each address.
 

@@ -225,6 +225,7 @@ def looking() -> list[list[str]]:
     texts = [block.text for block in BLOCKS if block.language == "sh" and not block.runs]
     found = [words[1:] for text in texts for words in commands(text) if words[0] == "rallypoint"]
     found = [words for words in found if not {"--serve", "--since"} & set(words)]  # a server, and a branch's checks
+    found = [words for words in found if "node-1:" not in " ".join(words)]  # tests/hosts has these hosts.
     names = [words for words in found if words and words[0] in LOOKS and words != LONG]
     return [list(words) for words in dict.fromkeys(map(tuple, names)) if "$(" not in " ".join(words)]
 

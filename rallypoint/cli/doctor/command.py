@@ -26,19 +26,21 @@ FEATURES = {
 """The name and the installation of each optional feature that has several conditions."""
 
 
-def _check_endpoint(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+def _hosts_and_ports(ctx: click.Context, param: click.Parameter, value: str | None) -> list[tuple[str, int]]:
+    found = []
     for entry in () if value is None else value.split(","):
-        parts = re.fullmatch(r"(?:\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})", entry)
-        if parts is None or not 0 < int(parts[1]) < 1 << 16:
+        parts = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([^\s:/\[\]]+)):([0-9]{1,5})", entry)
+        if parts is None or not 0 < int(parts[3]) < 1 << 16:
             raise click.BadParameter(f"{entry!r} is not HOST:PORT with a port from 1 to 65535", ctx, param)
-    return value
+        found.append((parts[1] or parts[2], int(parts[3])))
+    return found
 
 
 @click.command("doctor")
 @click.option(
     "--endpoint",
     metavar="HOST:PORT[,...]",
-    callback=_check_endpoint,
+    callback=_hosts_and_ports,
     help="Check this etcd or TCPStore, and what jobs on it need. Nothing is written to it.",
 )
 @click.option(
@@ -49,7 +51,7 @@ def _check_endpoint(ctx: click.Context, param: click.Parameter, value: str | Non
 @click.option("--prefix", help="With --endpoint: the etcd_prefix of the runs, to check what --username may do there.")
 @access_options
 @json_option
-def command(endpoint: str | None, patches: bool, json_file: Path | None, **access: str | None) -> int:
+def command(endpoint: list[tuple[str, int]], patches: bool, json_file: Path | None, **access: str | None) -> int:
     """Check the environment, and say how to get what is missing.
 
     Without --endpoint, this checks what a job needs. If the extra `check` is installed, it also checks what
@@ -73,7 +75,7 @@ def command(endpoint: str | None, patches: bool, json_file: Path | None, **acces
     if endpoint:
         from rallypoint.cli.doctor.servers import server_probes
 
-        server, probes = server_probes(endpoint, access)
+        server, probes = server_probes(*endpoint[0], access, endpoint[1:])
         user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
@@ -94,7 +96,8 @@ def command(endpoint: str | None, patches: bool, json_file: Path | None, **acces
     write_json(json_file, {"usable": not unmet, "conditions": found})
     for condition in conditions:
         if endpoint and condition.name.startswith("endpoint") and not condition.met:
-            raise UnusableError(condition.found, f"--endpoint {endpoint}", condition.todo)
+            where = ",".join(f"{host}:{port}" for host, port in endpoint)
+            raise UnusableError(condition.found, f"--endpoint {where}", condition.todo)
     return 1 if unmet else 0
 
 

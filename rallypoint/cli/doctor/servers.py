@@ -7,7 +7,7 @@ import json
 import socket
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from http import HTTPStatus
@@ -215,14 +215,20 @@ SERVERS: dict[str, tuple[tuple[str, ...], tuple[Probe, ...]]] = {
 """For each kind of server: the names of the probes of this machine, and the probes of the server."""
 
 
-def server_probes(endpoint: str, access: Mapping[str, str | None]) -> tuple[str, list[Probe]]:
-    """Return the kind of the server at this address, and the probes of what jobs need to use it with these options."""
+def server_probes(
+    host: str, port: int, access: Mapping[str, str | None], others: Sequence[tuple[str, int]] = ()
+) -> tuple[str, list[Probe]]:
+    """Return the kind of the server at this address, and the probes of what jobs need to use it with these options.
+
+    ``others`` are the further members of an etcd.
+    """
+    endpoint = ",".join(f"{bracketed(name)}:{number}" for name, number in [(host, port), *others])
     arguments = (endpoint, json.dumps(access))
     found = run(Probe("kind", kind, seconds=120, arguments=arguments))
     # If the options are wrong, the probe of etcd says why.
     server = found.found if found.verdict is Verdict.OK else ETCD.name
     names, of_server = SERVERS[server]
-    if server == ETCD.name and "," in endpoint:
+    if server == ETCD.name and others:
         of_server = (*of_server, Probe("members", members, needs=("endpoint",), seconds=120))
     here = [probe for probe in ENVIRONMENT if probe.name in names]
     return server, here + [replace(probe, arguments=arguments) for probe in of_server]
