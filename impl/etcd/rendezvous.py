@@ -161,7 +161,7 @@ class EtcdRendezvous(PyTorchMethods):
         weakref.finalize(self, self._driver.revoke_leases)
         with contextlib.ExitStack() as unfinished, self._translated_errors():
             unfinished.callback(self._http.close)
-            wait_for_store(lambda deadline: self._http.first(lambda: self._check_document(deadline)), self._timeout)
+            wait_for_store(self._check_document, self._timeout)
             unfinished.pop_all()
 
     def _attempt_join(self) -> Worker:

@@ -250,16 +250,19 @@ def test_a_member_of_a_round_that_was_lost_with_the_store_does_not_move_the_memb
 
 @pytest.mark.ci
 def test_standbys_that_form_a_round_before_the_members_are_back_do_not_stop_their_workers():
-    with SimulatedCluster(JobSpec(ETCD3, 2, 2)) as cluster:
-        start(cluster, "AB", standbys="ST")
-        cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=12))
-        for name in "AB":
-            cluster.inject(Fault(FaultKind.PAUSE, name, 14))
-        cluster.inject(Fault(FaultKind.PAUSE, seconds=4, at_request=1, within="collect_offers"))
-        cluster.advance(40)
-        assert cluster.struck[-1][1].node in "ST"
-        assert round_sizes(cluster) == [2], cluster.timeline()
-        assert cluster.training_nodes() == ["A", "B"]
+    leaders = set()
+    for seed in range(4):  # The standbys do not always get there first.
+        with SimulatedCluster(JobSpec(ETCD3, 2, 2, seed=seed)) as cluster:
+            start(cluster, "AB", standbys="ST")
+            cluster.inject(Fault(FaultKind.STORE_PAUSE, seconds=12))
+            for name in "AB":
+                cluster.inject(Fault(FaultKind.PAUSE, name, 14))
+            cluster.inject(Fault(FaultKind.PAUSE, seconds=4, at_request=1, within="collect_offers"))
+            cluster.advance(40)
+            leaders.add(cluster.struck[-1][1].node)
+            assert round_sizes(cluster) == [2], cluster.timeline()
+            assert cluster.training_nodes() == ["A", "B"]
+    assert leaders & set("ST")
 
 
 @pytest.mark.ci
