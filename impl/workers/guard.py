@@ -39,6 +39,8 @@ REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128
 CLEAN_UP_TIMEOUT_S = 30.0  # A large worker takes seconds to end, and its cleaner begins only then.
 CLEANER_COMMAND = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;|^[^\0]*/torch_shm_manager\0")
+SHM_MANAGER_NAME = b"torch_shm_manag"  # Linux keeps 15 bytes of a name.
+STOP_SIGNALS_MASK = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGTERM - 1)
 
 
 def now() -> float:
@@ -56,6 +58,8 @@ class Process(NamedTuple):
     is_fork: bool
     """Whether it still runs the program of the process that has forked it."""
     cpu_ticks: int
+    ignores_stop_signals: bool = False
+    """Whether it ignores or blocks both SIGINT and SIGTERM, as a resource tracker does from its start."""
 
 
 class ProcessFamily:
@@ -168,6 +172,10 @@ def send_signal(pid: int, number: int) -> None:
 
 
 def is_cleaner(pid: int) -> bool:
+    """Only a likely cleaner's command is read, because that waits for a lock which a hung worker may hold forever."""
+    process = read_process(pid)
+    if process is None or not (process.ignores_stop_signals or process.name == SHM_MANAGER_NAME):
+        return False
     with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as command:
         return CLEANER_COMMAND.search(command.read()) is not None
     return False
@@ -198,7 +206,9 @@ def read_process(pid: int, entry: str = "stat") -> Process | None:
         is_alive = fields[0] not in b"ZX" or int(fields[17]) > 1
         is_fork = bool(int(fields[6]) & PF_FORKNOEXEC)
         parent, group, session = map(int, fields[1:4])
-        return Process(pid, name, parent, group, session, is_alive, is_fork, int(fields[11]) + int(fields[12]))
+        cpu_ticks = int(fields[11]) + int(fields[12])
+        ignores_stop_signals = (int(fields[29]) | int(fields[30])) & STOP_SIGNALS_MASK == STOP_SIGNALS_MASK
+        return Process(pid, name, parent, group, session, is_alive, is_fork, cpu_ticks, ignores_stop_signals)
     return None
 
 

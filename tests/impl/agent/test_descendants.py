@@ -1,5 +1,6 @@
 """What becomes of the processes that a worker has started, and of those that only look like them."""
 
+import io
 import os
 import resource
 import signal
@@ -194,3 +195,13 @@ def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end)
             assert end == "the guard dies, too" or not block.exists()
         finally:
             block.unlink(missing_ok=True)
+
+
+def test_workers_are_killed_without_a_read_of_their_memory(monkeypatch):
+    """Such a read waits for a lock, which a worker that hangs in a device driver may hold forever."""
+    opened = set()
+    monkeypatch.setattr(guard, "open", lambda path, *_, **__: opened.add(path) or io.FileIO(path), raising=False)
+    with subprocess.Popen(["sleep", "60"], start_new_session=True) as worker:
+        guard.ProcessFamily(guard.create_token(), os.getpid()).kill([worker.pid])
+    assert worker.returncode == -signal.SIGKILL
+    assert {path for path in opened if path.startswith(f"/proc/{worker.pid}/")} == {f"/proc/{worker.pid}/stat"}
