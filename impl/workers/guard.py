@@ -38,7 +38,7 @@ REPARENT_TIMEOUT_S = 1.0
 REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128
 CLEAN_UP_TIMEOUT_S = 30.0  # A large worker takes seconds to end, and its cleaner begins only then.
-CLEANER_COMMAND = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;|^[^\0]*/torch_shm_manager\0")
+CLEANER_COMMAND = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;|^torch_shm_manager\0")
 SHM_MANAGER_NAME = b"torch_shm_manag"  # Linux keeps 15 bytes of a name.
 STOP_SIGNALS_MASK = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGTERM - 1)
 

@@ -205,3 +205,23 @@ def test_workers_are_killed_without_a_read_of_their_memory(monkeypatch):
         guard.ProcessFamily(guard.create_token(), os.getpid()).kill([worker.pid])
     assert worker.returncode == -signal.SIGKILL
     assert {path for path in opened if path.startswith(f"/proc/{worker.pid}/")} == {f"/proc/{worker.pid}/stat"}
+
+
+def test_a_killed_worker_leaves_no_shared_tensor():
+    script = """if True:
+        import time, torch
+        torch.multiprocessing.set_sharing_strategy("file_system")
+        storage = torch.ones(1).share_memory_().untyped_storage()
+        print(storage._share_filename_cpu_()[1].decode(), flush=True)
+        time.sleep(300)
+    """
+    command = [sys.executable, "-c", script]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as worker:
+        block = Path("/dev/shm" + worker.stdout.readline().strip())
+        try:
+            existed = block.is_file()
+            guard.ProcessFamily(guard.create_token(), os.getpid()).doom([worker.pid])
+            assert existed
+            assert wait_until(lambda: not block.exists(), 30)
+        finally:
+            block.unlink(missing_ok=True)
