@@ -20,6 +20,7 @@ from rallypoint.model.job.record import ENDED, STOPPED_BY_OPERATOR, Record
 from rallypoint.model.job.roster import HostFailure, Roster
 from rallypoint.model.job.time_lost import Resumption, Stopwatch, Tally, TimeLost
 
+MAX_EVENT_AGE_S = 2.0  # Any line puts off the next sign of life, but one that is dated back further is none itself.
 MAX_ERROR_LENGTH = 1000
 
 
@@ -179,6 +180,8 @@ class History:
     def _write(self, event: str, moment: float, **fields: object) -> None:
         if self._file is not None:
             self._file.append(event, moment, fields)
+            if (now := time.monotonic()) > moment + MAX_EVENT_AGE_S:
+                self._file.append("alive", now, {})
 
 
 def _list_failures(failures: tuple[HostFailure, ...]) -> list[dict[str, str]]:

@@ -12,6 +12,8 @@ from test_commands import Call, job
 
 from rallypoint.cli.status.metrics import history_exposition
 from rallypoint.cli.status.page import draw_page
+from rallypoint.live.history.jobs import WRITE_DELAY_S
+from rallypoint.model.job.history import find_alive_interval_s
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
 from rallypoint.testing.invariants.promises.reports import read_accounts
 from rallypoint.testing.simulation.kernel import EPOCH
@@ -120,3 +122,16 @@ def test_a_failure_that_was_lost_with_the_store_does_not_end_the_history():
         cluster.start_node("C", NodeSpec(host="A"))
         seconds_until_training(cluster, "BC")
         assert [account.job.ending for account in read_accounts(cluster)] == [""]
+
+
+def test_an_event_that_is_dated_back_delays_no_sign_of_life():
+    """A job whose signs of life are late counts as dead."""
+    with job(ETCD3, 2, 2) as cluster:
+        start(cluster, "AB")
+        cluster.advance(7)
+        strike(FaultKind.HANG_WORKER, "B", 9000)(cluster)
+        for _ in range(30):
+            cluster.advance(1)
+            [(told, _)] = read_accounts(cluster)
+            assert EPOCH + cluster.now - told.ended <= find_alive_interval_s(cluster.now) + WRITE_DELAY_S
+        assert told.stands_still
