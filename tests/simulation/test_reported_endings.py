@@ -96,7 +96,7 @@ def test_a_hang_is_no_training_even_among_the_first_collectives(trained_s):
         [(told, _)] = read_accounts(cluster)
     assert told.last_progress == pytest.approx(hung_at, abs=1.5)
     assert told.seconds_in("training", "unseen") == pytest.approx(trained_s, abs=2)
-    assert told.time_lost.seconds == pytest.approx(told.ended - hung_at, abs=1.5)
+    assert told.seconds_in("standstill") == pytest.approx(told.ended - hung_at, abs=1.5)
 
 
 @pytest.mark.parametrize("returns", [False, True])

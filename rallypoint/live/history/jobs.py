@@ -150,7 +150,7 @@ class Job:
     @property
     def unresolved_s(self) -> float:
         """The time since the last training, if the job has stalled and has not trained again."""
-        seconds = self.ended - self.periods[-1].start if self.stands_still else 0.0
+        seconds = 0.0
         for round in reversed(self.rounds):
             seconds += sum(end - start for kind, start, end in round.periods if kind == "stalled")
             if round.training_at is not None:
