@@ -123,7 +123,7 @@ class Loop:
         if is_step := step is None or is_next or (is_in_loop and after.step > before.step):
             self._refuse_skipped_after_step()
             self.tracker.prepare_step(before.step)
-        self._vote(self.tracker.savepoint if is_step and before != FRESH else None)
+        self._vote(self.tracker.savepoint if is_step else None)
         self.held.is_torn = True
         with self.tracker.commit(before.step, after.step, is_step=is_step):
             yield

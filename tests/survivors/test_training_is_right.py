@@ -103,6 +103,7 @@ def test_no_usual_mistake_goes_unnoticed(mistake):
         (Script(validation=BODY), ("kill", "validation", 9, 1), "back"),
         (Script(validation="between loops"), ("kill", "save", 9, 0), "back"),
         (Script(validation="between loops"), ("kill", "commit", 2, 0), "back"),
+        (Script(mistake="generator for each rank", validation=BODY), ("kill", "backward", 1, 0), "back"),
         (Script(scheduler="plateau"), ("kill", "save", 6, 0), "on"),
         (Script(parts=frozenset({"early stopping"})), ("kill", "end", 6, 0), "on"),
         (Script(parts=frozenset({"checkpoints"}), validation=BODY), ("nan", "forward", 4, 1), "back"),
