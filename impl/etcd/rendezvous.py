@@ -161,7 +161,11 @@ class EtcdRendezvous(PyTorchMethods):
         weakref.finalize(self, self._driver.revoke_leases)
         with contextlib.ExitStack() as unfinished, self._translated_errors():
             unfinished.callback(self._http.close)
-            wait_for_store(self._check_document, self._timeout)
+            # A member without the v2 API is not passed over, because nodes could then choose different APIs.
+            wait_for_store(
+                lambda deadline: self._http.first(lambda: self._check_document(deadline), is_refusal_final=True),
+                self._timeout,
+            )
             unfinished.pop_all()
 
     def _attempt_join(self) -> Worker:

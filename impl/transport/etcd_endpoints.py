@@ -94,7 +94,7 @@ class Endpoints:
         """Read a key at each address until one answers. Raises as ``first``."""
         raise NotImplementedError
 
-    def first(self, ask: Callable[[], _Kind]) -> _Kind:
+    def first(self, ask: Callable[[], _Kind], *, is_refusal_final: bool = False) -> _Kind:
         """Return the first answer, with one attempt on each address.
 
         Raises UnusableError if an attempt does, and else EtcdUnavailable with the reasons of all.
@@ -105,6 +105,8 @@ class Endpoints:
             try:
                 return ask()
             except UnusableError as error:
+                if is_refusal_final:
+                    raise
                 refusals.append(error)
             except EtcdUnavailable as error:
                 outages.append(error)

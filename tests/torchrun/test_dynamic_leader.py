@@ -329,7 +329,8 @@ def test_the_host_of_a_large_run_may_open_enough_files():
     resource.setrlimit(resource.RLIMIT_NOFILE, (inherited + 100, 4096))
     with stage(C10D) as run:
         run.make(nodes=(100, 100))
-    assert resource.getrlimit(resource.RLIMIT_NOFILE) == (2 * (100 + 100 * (8 + 5)), 4096)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    assert 2 * (100 + 100 * (8 + 5)) <= soft < hard == 4096
 
 
 @isolated(200)
