@@ -38,6 +38,7 @@ class Groups:
         self._excepthook = sys.excepthook
         self._is_interrupted = False
         self._abort_lock = threading.Lock()
+        self._finished_group: object = None
         self._held_votes: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
     def create(self, options: Mapping[str, Any]) -> None:
@@ -84,7 +85,9 @@ class Groups:
         """Destroy the groups after the last vote, once gloo's threads have freed the tensors of the votes.
 
         They need the GIL for that. A DistributedDataParallel that is freed meanwhile holds it, and waits for them.
+        They need it again when a tensor already counts as freed, so that wrapper must not be the group's last owner.
         """
+        self._finished_group = dist.group.WORLD if self.device.type == "cpu" else None
         deadline = time.monotonic() + RELEASE_TIMEOUT_S
         while self.device.type == "cpu" and self._held_votes and time.monotonic() < deadline:
             time.sleep(THREAD_POLL_S)

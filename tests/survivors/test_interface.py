@@ -10,6 +10,7 @@ import threading
 import time
 import weakref
 from contextlib import redirect_stderr
+from pathlib import Path
 
 import pytest
 import torch
@@ -169,6 +170,18 @@ def test_the_loop_ends_only_when_a_late_thread_of_gloo_has_freed_the_last_vote(m
         with round:
             pass
     assert not held
+
+
+@isolated(120)
+def test_a_wrapper_that_is_freed_after_the_loop_does_not_wait_for_the_threads_of_gloo():
+    """It would hold the GIL meanwhile, which they may need."""
+    import torch._dynamo  # A later import would keep the group in the defaults of some functions.
+
+    for round in alone():
+        with round:
+            parallel = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    del parallel
+    assert any("gloo" in name.read_text() for name in Path("/proc/self/task").glob("*/comm"))
 
 
 @isolated(120)
