@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from rallypoint.model.explorer import Check
 from rallypoint.model.handover.system import Config, State, Worker, World, age
+from rallypoint.model.workers.handover import FRESH
 from rallypoint.spec.liveness import Liveness
 
 
@@ -30,9 +31,10 @@ def members_agree(config: Config, state: State) -> bool:
 
 
 def state_was_committed(config: Config, state: State) -> bool:
-    """Outside a commit, a worker holds the state of a new process, or one that a vote has allowed."""
+    """Outside a commit, a worker trains with or offers only the state of a new process, or one that a vote allowed."""
     world = state.store
-    return all(each.pc == "changing" or len(each.state) == 1 or each.state in world.committed for each in world.workers)
+    holders = (each for each in world.workers if each.pc in ("ready", "voted") or each.version != FRESH)
+    return all(each.pc == "changing" or len(each.state) == 1 or each.state in world.committed for each in holders)
 
 
 def latest_state_wins(config: Config, state: State) -> bool:

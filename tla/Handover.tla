@@ -24,7 +24,7 @@ CONSTANTS
     StoreLosses,    \* how often the job may count its rounds from 1 again
     Drains,         \* how often an operator may take a member out of the job
     Mistake         \* "" or a wrong design: "most steps", "no vote", "parks torn", "copies in place", "no token",
-                    \* "drains at once" or "any state will do"
+                    \* "keeps mixture", "drains at once" or "any state will do"
 
 VARIABLES
     w,          \* each worker: what it does, its round, its state and version, and the plan of its round
@@ -73,10 +73,12 @@ Key(v) == (IF Mistake = "most steps" THEN 10000 * v.step ELSE 0) + 1000 * v.roun
 Source(group) ==
     LET newest == {i \in group : \A j \in group : Key(w[i].version) >= Key(w[j].version)}
     IN CHOOSE i \in newest : \A j \in newest : i <= j
+\* must_build_again: if nobody holds a committed state, each worker builds its own anew.
+Brought(group, i) == IF w[Source(group)].version = Fresh /\ Mistake # "keeps mixture" THEN <<-i>> ELSE w[i].state
 Plan(group) ==
     LET source == w[Source(group)]
     IN [round |-> Max({source.version.round + 1, number + 1}), token |-> IF Mistake = "no token" THEN 0 ELSE 9 - latest,
-        version |-> source.version, state |-> source.state]
+        version |-> source.version, state |-> Brought(group, Source(group))]
 NeedsCopy(group, i) == i # Source(group) /\ (w[i].version = Fresh \/ w[i].version # Plan(group).version)
 
 IsWhole == members # {} /\ \A i \in members : w[i].round = latest
@@ -87,11 +89,11 @@ Begin(group) ==
     /\ Pay("rounds")
     /\ w' = [i \in Workers |-> IF i \notin group THEN w[i]
                 ELSE [w[i] EXCEPT !.pc = IF NeedsCopy(group, i) THEN "copying" ELSE "ready",
-                                  !.round = latest + 1, !.plan = Plan(group)]]
+                                  !.round = latest + 1, !.plan = Plan(group), !.state = Brought(group, i)]]
     /\ latest' = latest + 1
     /\ number' = number + 1
     /\ members' = group
-    /\ floor' = Max({Age(w[i].state) : i \in group})
+    /\ floor' = Max({Age(Brought(group, i)) : i \in group})
     /\ UNCHANGED committed
 
 \* All members have come to their commit, so each has completed the collectives of this step.
@@ -133,16 +135,17 @@ Commit(i) ==
        /\ Becomes(i, [w[i] EXCEPT !.pc = "ready", !.state[Len(w[i].state)] = w[i].round, !.version = new])
        /\ UNCHANGED left
 
-\* A collective fails or the agent asks for it, and the worker leaves its round.
+\* A collective fails or the agent asks for it, and the worker leaves its round.  A receiver with nothing to lose
+\* loads in place, and so is left with a mixture of two states.
 Park(i) ==
-    LET isHalfCopied == Mistake = "copies in place" /\ w[i].pc = "copying"
+    LET isHalfCopied == w[i].pc = "copying" /\ (w[i].version = Fresh \/ Mistake = "copies in place")
     IN /\ w[i].pc \in {"copying", "ready", "voted"} \/ (Mistake = "parks torn" /\ w[i].pc = "changing")
-       /\ Becomes(i, Parked(IF isHalfCopied THEN Append(w[i].state, 0) ELSE w[i].state, w[i].version))
+       /\ Becomes(i, Parked(IF isHalfCopied THEN <<w[i].state[1], 0>> ELSE w[i].state, w[i].version))
        /\ UNCHANGED left
 
 \* It fails, hangs, does not park in time or is lost with its node.  A new process takes its place.
-\* This is also a worker that discards its state, because that is not finite or its script wants the checkpoint back.
-\* It leaves its round and claims Fresh, so it no longer counts as a holder.
+\* This is also a worker that discards its state, because that is not finite, its script wants the checkpoint back,
+\* or its host has no room for a copy.  It leaves its round and claims Fresh, so it no longer counts as a holder.
 Crash(i) == Becomes(i, NewProcess(i)) /\ Pay("crashes")
 
 \* Who holds the state, as far as an agent can tell, and may_take_last_copy of model/job/holders.py.
@@ -170,8 +173,10 @@ Training == {i \in members : w[i].round = latest /\ w[i].pc = "ready"}
 \* Whenever the members of a round can take a step together, they hold the same state.
 MembersAgree == Training = members => \A i, j \in members : w[i].state = w[j].state
 
-\* Outside a commit, a worker holds the state of a new process, or one that a vote has allowed.
-StateWasCommitted == \A i \in Workers : w[i].pc = "changing" \/ Len(w[i].state) = 1 \/ w[i].state \in committed
+\* Outside a commit, a worker trains with or offers only the state of a new process, or one that a vote allowed.
+StateWasCommitted ==
+    \A i \in Workers : w[i].pc \in {"ready", "voted"} \/ w[i].version # Fresh =>
+        w[i].pc = "changing" \/ Len(w[i].state) = 1 \/ w[i].state \in committed
 
 \* No member trains with an older state than any member has brought along.  So an old round overrides no later one.
 LatestStateWins == \A i \in Training : Age(w[i].state) >= floor

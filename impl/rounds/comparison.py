@@ -15,21 +15,30 @@ ROUNDING_UNITS = 8
 Key = TypeVar("Key")
 
 
-def list_unequal(digests: Mapping[Key, int], groups: Groups) -> list[Key]:
-    """Return the keys that have another digest on some rank, or are missing there."""
-    reference = groups.share(dict(digests), 0)
+def list_unequal(digests: Mapping[Key, int], groups: Groups, source: int = 0) -> dict[Key, list[int]]:
+    """Return the keys that have another digest on some ranks than on ``source``, or are missing, with these ranks."""
+    reference = groups.share(dict(digests), source)
     mine = [key for key in {**reference, **digests} if reference.get(key) != digests.get(key)]
-    return list(dict.fromkeys(key for keys in groups.gather_objects(mine) for key in keys))
+    unequal: dict[Key, list[int]] = {}
+    for rank, keys in enumerate(groups.gather_objects(mine)):
+        for key in keys:
+            unequal.setdefault(key, []).append(rank)
+    return unequal
 
 
 def find_difference(leaves: Mapping[Path, Any], groups: Groups, steps: int) -> tuple[Path, int] | None:
     """Return a leaf and a rank that differ from rank 0 by more than the rounding of so many steps explains."""
     for path in list_unequal({path: digest_leaf(leaf) for path, leaf in leaves.items()}, groups):
-        mine = leaf.detach().cpu().clone() if is_dense(leaf := leaves.get(path)) else leaf
-        verdicts = groups.gather([_is_close(mine, groups.share(mine, 0), steps)])
-        if [False] in verdicts:
-            return path, verdicts.index([False])
+        if ranks := list_distant_ranks(leaves.get(path), groups, steps):
+            return path, ranks[0]
     return None
+
+
+def list_distant_ranks(leaf: Any, groups: Groups, steps: int, source: int = 0) -> list[int]:
+    """Return the ranks whose leaf differs from that of ``source`` by more than rounding."""
+    mine = leaf.detach().cpu().clone() if is_dense(leaf) else leaf
+    verdicts = groups.gather([_is_close(mine, groups.share(mine, source), steps)])
+    return [rank for rank, (is_close,) in enumerate(verdicts) if not is_close]
 
 
 def _is_close(mine: Any, reference: Any, steps: int) -> bool:

@@ -45,6 +45,21 @@ def list_leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
         yield path, value
 
 
+def list_tensors(value: Any) -> dict[Path, torch.Tensor]:
+    return {path: leaf for path, leaf in list_leaves(value) if is_dense(leaf)}
+
+
+def split_tensor(tensor: torch.Tensor, max_bytes: int) -> Iterator[torch.Tensor]:
+    """Yield views that hold its values in order. They depend on its shape and type, but not on its strides."""
+    if tensor.nbytes <= max_bytes:
+        yield tensor
+    elif rows := max_bytes // (tensor.nbytes // len(tensor)):
+        yield from torch.split(tensor, rows)
+    else:
+        for index in range(len(tensor)):
+            yield from split_tensor(tensor[index], max_bytes)
+
+
 def is_comparable(leaf: object) -> bool:
     """Objects of other classes are handed over, but nothing tells which of their attributes should be equal."""
     return type(leaf) in SCALARS or isinstance(leaf, list | Number | torch.Tensor) or is_array(leaf)
@@ -86,7 +101,7 @@ def _digest_tensor(tensor: torch.Tensor) -> int:
     """Rows are summed first, because that is several times faster than a checksum."""
     digest = 0
     for piece in torch.split(tensor.detach().reshape(-1), PIECE_BYTES // tensor.itemsize):
-        content = piece.cpu().contiguous().as_strided((len(piece),), (1,)).view(torch.uint8).numpy()
+        content = piece.cpu().resolve_conj().contiguous().as_strided((len(piece),), (1,)).view(torch.uint8).numpy()
         whole = len(content) - len(content) % ROW_BYTES
         if whole:
             digest = zlib.crc32(content[:whole].reshape(-1, ROW_BYTES).view("uint64").sum(1).data, digest)

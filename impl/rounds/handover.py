@@ -3,70 +3,218 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import transfer
-from rallypoint.impl.rounds.comparison import find_difference, list_unequal
-from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves
+from rallypoint.impl.rounds import link, memory, stream, transfer
+from rallypoint.impl.rounds.chain import Chain
+from rallypoint.impl.rounds.comparison import list_distant_ranks, list_unequal
+from rallypoint.impl.rounds.digests import (
+    PIECE_BYTES,
+    Path,
+    digest_leaf,
+    digest_leaves,
+    is_dense,
+    list_leaves,
+    list_tensors,
+    split_tensor,
+    take_window,
+)
 from rallypoint.impl.rounds.groups import Groups
-from rallypoint.impl.rounds.state import State, StateError
-from rallypoint.impl.rounds.tracker import Legacy
-from rallypoint.model.workers.handover import HandoverPlan
+from rallypoint.impl.rounds.loop import Held
+from rallypoint.impl.rounds.meeting import Attendance, Meeting
+from rallypoint.impl.rounds.state import Settings, State, StateError
+from rallypoint.impl.rounds.tracker import Legacy, Tracker
+from rallypoint.model.workers.handover import (
+    FRESH,
+    HandoverPlan,
+    has_room_for_copy,
+    is_fault_of_receivers,
+    loads_in_place,
+)
 
 UNEQUAL = (
-    "the state's {name!r} differs between ranks 0 and {rank} after the hand-over, at {key}. Either its load_state_dict "
-    "does not restore all that its state_dict returns, or the ranks had drifted apart before. "
+    "the state's {name!r} differs between ranks {source} and {rank} after the hand-over, at {key}. Either its "
+    "load_state_dict does not restore all that its state_dict returns, or the ranks had drifted apart before. "
     "If the difference does no harm, pass the name to rounds in may_differ"
 )
+SPOILED = (
+    "the state's {name!r} has changed the tensor {key} while loading it. Its load_state_dict may get the tensors that "
+    "its state_dict has returned, so it must not reset or scale them"
+)
+BROADCASTS = (
+    "{}, so the state is broadcast in the process group. That needs memory for a second state, and a fault during the "
+    "copy can cost the state. Let the workers reach each other on all TCP ports"
+)
+NO_ROOM = "rank {} gives up its older state, because its host has no room for a copy beside it"
 DEVICE_GENERATOR_BYTES = 16
 
 
-def choose_first_entries(state: State, groups: Groups) -> list[str]:
-    """Return the entries that rank 0 must send if nobody holds a state.
+@dataclass
+class Handover:
+    """The start of one round. All ranks call ``copy`` and then ``compare``, and ``held`` is right at every moment."""
 
-    As in plain DDP, nothing is loaded without need, and each rank keeps its own loaders and random generators.
-    """
-    values = state.read_all_but_loaders()
-    snapshots = {name: transfer.take_snapshot(each) for name, each in values.items() if not _is_generator(each)}
-    digests = {name: digest_leaves(list_leaves(each)) for name, each in snapshots.items()}
-    return [name for name in list_unequal(digests, groups) if name in values]
+    state: State
+    held: Held
+    plan: HandoverPlan
+    groups: Groups
+    meeting: Meeting
+    attendance: Attendance
+    is_checked: bool
+    _has_nothing_to_send: bool = False
 
-
-def refuse_other_entries(state: State, groups: Groups) -> None:
-    if names := list_unequal(dict.fromkeys(state.objects, 0), groups):
-        raise ValueError(f"the ranks have passed different states to rounds: only some have {names}")
-
-
-def copy_entries(read: Callable[[], Mapping[str, Any]], plan: HandoverPlan, groups: Groups) -> dict[str, Any]:
-    """Return what this rank must load. A holder gets that from ``read``, and any other rank from the source."""
-    rank = dist.get_rank()
-    snapshot = None if rank in plan.receivers else transfer.take_snapshot(read(), is_sent=True)
-    if plan.receivers:
-        if snapshot and rank == plan.source:
-            transfer.send(snapshot, groups.device)
+    def copy(self, legacy: Legacy | None, last: Tracker | None) -> tuple[Legacy | None, Tracker]:
+        """Load the source's state. Take what this worker has from its last round, and return that for this round."""
+        state, settings, names = self.state, None, list(self.state.entries)
+        state.survey()
+        if not self.attendance.are_all_current:
+            self.is_checked, legacy = False, None
         else:
-            received = transfer.receive(plan.source, groups.device, is_needed=snapshot is None)
-            snapshot = snapshot or received
-        groups.vote(wants_to_leave=False)
-    assert snapshot is not None
-    return dict(snapshot.unpack())
+            self._await_all("surveyed")
+            self.is_checked = all(row[0] for row in self.groups.gather([self.is_checked]))
+            self._refuse_other_entries()
+            if self.plan.version == FRESH:
+                legacy, names = None, self._choose_first_entries()
+            else:
+                legacy, settings = self.groups.share((legacy, state.read_settings()), self.plan.source)
+        values = None
+        if self.meeting.rank not in self.plan.receivers:
+            values = last.savepoint.read_entries() if last and settings else {name: state.read(name) for name in names}
+        copy = self._copy_entries(values, names)
+        self.held.is_torn = True
+        tracker = Tracker(state, legacy, self._load(copy, settings), is_checked=self.is_checked)
+        self.held.is_torn = False
+        if self.held.version != FRESH:  # A new worker's state counts only once it has been compared.
+            self.held.version = self.plan.version
+        return legacy, tracker
 
+    def compare(self, legacy: Legacy | None) -> None:
+        """Compare every value of a kept state. The loaders are compared at the first commit."""
+        is_compared = self.is_checked and self.plan.version != FRESH
+        pieces = self._list_compared(legacy) if is_compared else {}
+        digests = {key: digest_leaf(piece) for key, piece in pieces.items()}
+        self._await_all("loaded")
+        for key in list_unequal(digests, self.groups, self._reference) if is_compared else ():
+            if ranks := list_distant_ranks(pieces.get(key), self.groups, self.plan.version.step, self._reference):
+                name, *keys = key[:-1] if self.attendance.can_all_stream else key
+                problem = UNEQUAL.format(name=name, source=self._reference, rank=ranks[0], key=keys or "its top level")
+                self._refuse(ranks, StateError(problem))
+        self.held.version = self.plan.version
 
-def compare_states(state: State, groups: Groups, step: int, legacy: Legacy | None) -> None:
-    """Compare every value. The loaders are compared at the first commit.
+    @property
+    def _reference(self) -> int:
+        """The rank with which the others compare their states. Workers of earlier versions expect rank 0."""
+        return self.plan.source if self.attendance.can_all_stream else 0
 
-    A single rank could not know which of its numbers differ from rank to rank, so then only tensors count.
-    """
-    differing, was_alone = (legacy.progress.differing, legacy.world_size == 1) if legacy else ((), True)
-    leaves = state.list_compared(state.read_all_but_loaders()).items()
-    compared = {path: leaf for path, leaf in leaves if path[0] not in differing and (is_dense(leaf) or not was_alone)}
-    if difference := find_difference(compared, groups, step):
-        (name, *keys), rank = difference
-        raise StateError(UNEQUAL.format(name=name, rank=rank, key=keys or "its top level"))
+    def _await_all(self, name: str) -> None:
+        """Wait outside the process group, whose timeout is not meant for work on the whole state."""
+        if self.attendance.can_all_stream:
+            self.meeting.await_all(name)
+
+    def _refuse_other_entries(self) -> None:
+        if unequal := list_unequal(dict.fromkeys(self.state.objects, 0), self.groups, self._reference):
+            problem = f"the ranks have passed different states to rounds: only some have {list(unequal)}"
+            self._refuse([rank for ranks in unequal.values() for rank in ranks], ValueError(problem))
+
+    def _refuse(self, ranks: Sequence[int], error: Exception) -> NoReturn:
+        """These ranks differ from the source. If all are receivers, only they fail, and the others may park."""
+        if not (self.attendance.can_all_stream and is_fault_of_receivers(ranks, self.plan)):
+            raise error
+        self.held.is_torn = self.meeting.rank in ranks
+        self.meeting.await_all("refused")
+        if self.held.is_torn:
+            raise ValueError(*error.args)
+        raise dist.DistNetworkError(f"rank {ranks[0]} cannot take the state: {error}")
+
+    def _choose_first_entries(self) -> list[str]:
+        """Return the entries that rank 0 must send if nobody holds a state.
+
+        As in plain DDP, nothing is loaded without need, and each rank keeps its own loaders and random generators.
+        """
+        values = self.state.read_all_but_loaders()
+        snapshots = {name: transfer.take_snapshot(each) for name, each in values.items() if not _is_generator(each)}
+        digests = {name: digest_leaves(self._split(dict(list_leaves(each)))) for name, each in snapshots.items()}
+        self._await_all("digested")
+        unequal = list_unequal(digests, self.groups)
+        self._has_nothing_to_send = not unequal
+        return [name for name in unequal if name in values]
+
+    def _copy_entries(self, values: Mapping[str, Any] | None, names: list[str]) -> transfer.Snapshot | stream.Receiver:
+        """Return what this rank must load. A holder passes its ``values``."""
+        own = None if values is None else transfer.take_snapshot(values, is_sent=True)
+        if own and not self.plan.receivers:
+            return own
+        if not self.attendance.can_all_stream:
+            return self._broadcast(own)
+        if self._has_nothing_to_send:
+            return transfer.take_snapshot({})
+        with closing(Chain([self.plan.source, *sorted(self.plan.receivers)], self.meeting)) as chain:
+            copy = own or stream.Receiver(chain, self.state, names)
+            if problem := chain.connect():
+                if self.meeting.rank == 0:
+                    link.tell(BROADCASTS.format(problem))
+                return self._broadcast(own)
+            if isinstance(copy, stream.Receiver):
+                self._receive(copy)
+            elif self.meeting.rank == self.plan.source:
+                stream.send(chain, copy, values or {}, self.state)
+        self.meeting.await_progress_of_all("copied")
+        return copy
+
+    def _receive(self, receiver: stream.Receiver) -> None:
+        size = receiver.receive_header()
+        if not (loads_in_place(self.held.version) or has_room_for_copy(size, memory.find_spare_bytes())):
+            link.tell(NO_ROOM.format(self.meeting.rank))
+            self.held.version = FRESH
+        receiver.receive_tensors(is_in_place=loads_in_place(self.held.version))
+
+    def _broadcast(self, own: transfer.Snapshot | None) -> transfer.Snapshot:
+        if own and self.meeting.rank == self.plan.source:
+            transfer.send(copy := own, self.groups.device)
+        else:
+            copy = transfer.receive(self.plan.source, self.groups.device, is_needed=own is None)
+        self.groups.vote(wants_to_leave=False)
+        return own or copy
+
+    def _load(
+        self, copy: transfer.Snapshot | stream.Receiver, settings: Settings | None
+    ) -> dict[str, transfer.Snapshot]:
+        """Return what the loaders have got."""
+        state, values = self.state, copy.unpack()
+        loaders = {name: transfer.take_snapshot(values[name]).copy() for name in state.loaders & values.keys()}
+        tensors = list_tensors(values) if self.is_checked else {}
+        own = state.find_trained(tensors) | state.find_originals(tensors)
+        digests = {path: digest_leaf(take_window(tensors[path])) for path in own}
+        if settings:
+            state.apply_settings(settings)
+            state.drop_values(but=values)
+        if self.attendance.are_all_current or self.meeting.rank in self.plan.receivers:
+            state.load(values)
+        for path, digest in digests.items():
+            if digest_leaf(take_window(tensors[path])) != digest:  # All ranks do the same, so no comparison shows it.
+                raise StateError(SPOILED.format(name=path[0], key=list(path[1:])))
+        return loaders
+
+    def _list_compared(self, legacy: Legacy | None) -> dict[Path, Any]:
+        """A single rank could not know which of its numbers differ from rank to rank, so then only tensors count."""
+        differing, was_alone = (legacy.progress.differing, legacy.world_size == 1) if legacy else ((), True)
+        leaves = self.state.list_compared(self.state.read_all_but_loaders()).items()
+        kept = {path: leaf for path, leaf in leaves if path[0] not in differing and (is_dense(leaf) or not was_alone)}
+        return dict(self._split(kept))
+
+    def _split(self, leaves: Mapping[Path, Any]) -> Iterator[tuple[Path, Any]]:
+        """Yield pieces of a bounded size, each with its number after its path. Earlier versions expect whole leaves."""
+        for path, leaf in leaves.items():
+            if self.attendance.can_all_stream:
+                pieces = split_tensor(leaf.detach(), PIECE_BYTES) if is_dense(leaf) else [leaf]
+                yield from (((*path, number), piece) for number, piece in enumerate(pieces))
+            else:
+                yield path, leaf
 
 
 def _is_generator(value: object) -> bool:

@@ -24,7 +24,11 @@ PREFIX = "rallypoint/rounds"
 HOLDER_KEY = f"{PREFIX}/holder"
 DISCARD_KEY = f"{PREFIX}/discard"
 CURRENT_KEY = f"{PREFIX}/compares"
-"""It stands for today's collectives and for the classes that they carry. A change of these needs another key."""
+"""A worker counts itself there if it compares states. A change of its collectives or their classes needs a new key."""
+STREAM_KEY = f"{PREFIX}/streams"
+"""A worker counts itself there if it can copy the state with ``stream.py``."""
+PROGRESS_KEY = f"{PREFIX}/progress"
+PROGRESS_REPORTS_PER_TIMEOUT = 10
 
 
 class Attendance(NamedTuple):
@@ -32,6 +36,7 @@ class Attendance(NamedTuple):
     is_state_discarded: bool
     are_all_current: bool
     """A worker of 0.3.6 or earlier knows no other collectives than the copy of the state and the plain vote."""
+    can_all_stream: bool
 
 
 class Meeting:
@@ -42,7 +47,8 @@ class Meeting:
         if must_leave is not None:
             _await_store(timeout, must_leave)
         self._passed: set[str] = set()
-        self._store, self._rank, self._world_size = next(rendezvous("env://", timeout=timeout))
+        self._must_leave, self._timeout_s, self._reported_at = must_leave, timeout.total_seconds(), time.monotonic()
+        self._store, self.rank, self._world_size = next(rendezvous("env://", timeout=timeout))
 
     def arrive(self, *, holds_state: bool, discards_state: bool) -> Attendance:
         """Wait for all workers. A rank may arrive again once all have."""
@@ -51,11 +57,46 @@ class Meeting:
             store.set(HOLDER_KEY, "")
         if discards_state:
             store.set(DISCARD_KEY, "")
-        if store.add(f"{CURRENT_KEY}/{self._rank}", 1) == 1:
+        is_encrypted = os.environ.get("GLOO_DEVICE_TRANSPORT") == "TCP_TLS"  # The stream would not be.
+        if store.add(f"{CURRENT_KEY}/{self.rank}", 1) == 1:
             store.add(CURRENT_KEY, 1)
+            store.add(STREAM_KEY, 0 if is_encrypted else 1)
         self.await_all("arrived")
-        are_all_current = store.add(CURRENT_KEY, 0) == self._world_size
-        return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), are_all_current)
+        are_all_current, can_all_stream = (store.add(key, 0) == self._world_size for key in (CURRENT_KEY, STREAM_KEY))
+        return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), are_all_current, can_all_stream)
+
+    def publish(self, name: str, text: str) -> None:
+        self._store.set(f"{PREFIX}/{name}", text)
+
+    def look_up(self, name: str) -> str:
+        return self._store.get(f"{PREFIX}/{name}").decode() if self._store.check([f"{PREFIX}/{name}"]) else ""
+
+    def share_problem(self, name: str, problem: str) -> str:
+        """Wait for all workers, and return the problem of one that has any."""
+        if problem:
+            self.publish(f"{name}/problem", problem)
+        self.await_all(name)
+        return self.look_up(f"{name}/problem")
+
+    def report_progress(self) -> None:
+        """Keep the workers that wait for this one from timing out."""
+        if time.monotonic() - self._reported_at > self._timeout_s / PROGRESS_REPORTS_PER_TIMEOUT:
+            self._reported_at = time.monotonic()
+            self._store.add(PROGRESS_KEY, 1)
+
+    def await_progress_of_all(self, name: str) -> None:
+        """Wait for all workers, for as long as one of them reports progress."""
+        while True:
+            reports = self._store.add(PROGRESS_KEY, 0)
+            try:
+                return self.await_all(name)
+            except dist.DistStoreError:
+                if self._store.add(PROGRESS_KEY, 0) == reports:
+                    raise
+
+    def raise_if_interrupted(self) -> None:
+        if self._must_leave is not None and self._must_leave():
+            raise dist.DistNetworkError("the round has ended during the copy of the state")
 
     def pass_point(self, name: str) -> str:
         """Count this worker once, and return the key that is set when all have passed."""

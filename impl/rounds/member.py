@@ -16,10 +16,11 @@ from typing import Any
 
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import handover, link, outdated, transfer
+from rallypoint.impl.rounds import link, outdated
 from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.handover import Handover
 from rallypoint.impl.rounds.loop import Held, Loop, RoundOver
-from rallypoint.impl.rounds.meeting import Meeting, serves_store
+from rallypoint.impl.rounds.meeting import Attendance, Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
 from rallypoint.impl.rounds.state import State, StateError
 from rallypoint.impl.rounds.tracker import Legacy, StateDiscardedError, Tracker
@@ -52,7 +53,7 @@ class Member:
 
     loop: Loop
     _meeting: Meeting
-    _tracker: Tracker
+    _attendance: Attendance
 
     def __init__(self, state: State, options: Mapping[str, Any], script: FrameType, *, is_checked: bool) -> None:
         self.held = Held()
@@ -61,7 +62,8 @@ class Member:
         self._lacks_state = not state.entries
         self._groups: Groups | None = None
         self._legacy: Legacy | None = None
-        self._has_garbage = self._discards_state = self._is_script_running = self._are_all_current = False
+        self._tracker: Tracker | None = None
+        self._has_garbage = self._discards_state = self._is_script_running = False
         self._last_error = ""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
@@ -146,7 +148,7 @@ class Member:
         """Make the state fit for the next round, or give it up."""
         if self._lacks_state or self._discards_state:  # What the script has built inside the round is gone.
             self.held.version, self.held.is_torn = FRESH, False
-        elif self._is_script_running and self.held.version != FRESH:
+        elif self._tracker and self._is_script_running and self.held.version != FRESH:
             self._legacy, doubt = self._tracker.leave()
             self._give_up_state_if(doubt)
         self._is_script_running = False
@@ -175,7 +177,7 @@ class Member:
         try:
             self._meet_peers()
             self._groups.create(self._options)
-            self._take_over_state(plan := self._plan_handover(self._groups), self._groups)
+            tracker = self._take_over_state(plan := self._plan_handover(self._groups), self._groups)
         except Exception as error:
             if self.park(error):
                 return False
@@ -185,10 +187,10 @@ class Member:
             plan,
             self._groups,
             self._meeting,
-            self._tracker,
+            tracker,
             self._agent,
             self._check_script,
-            are_all_current=self._are_all_current,
+            are_all_current=self._attendance.are_all_current,
             lacks_state=self._lacks_state,
             has_garbage=self._has_garbage,
         )
@@ -206,7 +208,7 @@ class Member:
             self._build_again_if_needed(is_state_held=self.held.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
         attendance = self._meeting.arrive(holds_state=self.held.version != FRESH, discards_state=self._discards_state)
-        self._are_all_current = attendance.are_all_current
+        self._attendance = attendance
         if attendance.is_state_discarded and attendance.is_state_held:
             if not attendance.are_all_current:
                 raise StateError(CANNOT_DISCARD)
@@ -222,46 +224,27 @@ class Member:
             if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_state_held):
                 agent.start_anew("it knows of no committed state, and has built its own before the round")
 
-    def _take_over_state(self, plan: HandoverPlan, groups: Groups) -> None:
-        state, rank, is_kept = self._state, dist.get_rank(), plan.version != FRESH
+    def _take_over_state(self, plan: HandoverPlan, groups: Groups) -> Tracker:
+        rank = dist.get_rank()
         if not keeps_requests_to_save(self.held.version, plan):
             outdated.drop_delayed_signals()
         if rank not in plan.receivers:
             outdated.resume()
-        state.survey()
-        is_checked, legacy, settings, names = False, None, None, list(state.entries)
-        if self._are_all_current:
-            is_checked = all(row[0] for row in groups.gather([self._is_checked]))
-            handover.refuse_other_entries(state, groups)
-            if is_kept:
-                legacy, settings = groups.share((self._legacy, state.read_settings()), plan.source)
-            else:
-                names = handover.choose_first_entries(state, groups)
-
-        def read() -> dict[str, Any]:
-            return self._tracker.savepoint.read_entries() if settings else {name: state.read(name) for name in names}
-
-        values = handover.copy_entries(read, plan, groups)
-        loaders = {name: transfer.take_snapshot(values[name]).copy() for name in state.loaders & values.keys()}
-        self.held.is_torn = True
-        if settings:
-            state.apply_settings(settings)
-            state.drop_values(but=values)
-        if self._are_all_current or rank in plan.receivers:
-            state.load(values)
-        self._legacy, self._tracker = legacy, Tracker(state, legacy, loaders, is_checked=is_checked)
-        self.held.version, self.held.is_torn = plan.version, False
-        if is_checked and is_kept:
-            handover.compare_states(state, groups, plan.version.step, legacy)
+        elif plan.version != FRESH:  # It must not save a state that is half copied.
+            outdated.suspend()
+        handover = Handover(self._state, self.held, plan, groups, self._meeting, self._attendance, self._is_checked)
+        self._legacy, self._tracker = handover.copy(self._legacy, self._tracker)
+        handover.compare(self._legacy)
         outdated.resume()
         is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
         if rank == 0 and not self._lacks_state and _read_round() > 1 and is_verbose:
             link.tell(_describe_handover(plan))
+        return self._tracker
 
     def _plan_handover(self, groups: Groups) -> HandoverPlan:
         rows = groups.gather([*self.held.version, _read_round(), secrets.randbits(63)])
         plan = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
-        if not self._are_all_current:
+        if not self._attendance.are_all_current:
             return plan
         progress = self._legacy.progress if self._legacy else Progress()
         return prefer_furthest(

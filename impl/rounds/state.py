@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, repeat
@@ -10,7 +11,17 @@ from typing import Any, NamedTuple
 import torch
 
 from rallypoint.impl.rounds.census import Census
-from rallypoint.impl.rounds.digests import SCALARS, Path, is_array, is_comparable, is_dense, is_finite, list_leaves
+from rallypoint.impl.rounds.digests import (
+    SCALARS,
+    WINDOW,
+    Path,
+    is_array,
+    is_comparable,
+    is_dense,
+    is_finite,
+    list_leaves,
+    list_tensors,
+)
 
 
 class StateError(RuntimeError):
@@ -53,6 +64,7 @@ class State:
         self._roots: dict[Path, torch.nn.Module] = {(name,): model for name, model in self.models.items()}
         self._buffer_names: set[str] = set()
         self._never_finite: set[Path] | None = None
+        self._originals: dict[Path, weakref.ref[torch.UntypedStorage]] = {}
 
     def read(self, name: str) -> Any:
         return self.objects[name].state_dict() if name in self.objects else self.entries[name]
@@ -64,14 +76,30 @@ class State:
         """Find the weights that the script's own classes hold. Call this when a round begins."""
         weights = {each.data_ptr(): each for each in self.census.find(torch.nn.Parameter) if is_dense(each)}
         others = self.entries.keys() - self.models.keys() - self.optimizers.keys() - self.loaders
-        leaves = list_leaves({name: self.read(name) for name in self.entries if name in others})
-        addresses = {path: leaf.data_ptr() for path, leaf in leaves if is_dense(leaf)}
+        tensors = list_tensors({name: self.read(name) for name in self.entries if name in others})
+        addresses = {path: tensor.data_ptr() for path, tensor in tensors.items()}
         self._wrapped_weights = {path: weights[address] for path, address in addresses.items() if address in weights}
         modules = [*self.census.find(torch.nn.Module), *self.list_modules().values()]
         self._buffer_names = {"_extra_state", *(name for each in modules for name in vars(each).get("_buffers", ()))}
         if self._never_finite is None:
             self._never_finite = self._find_not_finite()  # A mask can hold infinities.
             self._roots |= self._find_wrapped_models()
+            storages = {path: each.untyped_storage() for path, each in tensors.items() if each.numel() > WINDOW}
+            # Memory that PyTorch has not allocated, such as that of a file, may be read-only.
+            self._originals = {path: weakref.ref(each) for path, each in storages.items() if each.resizable()}
+
+    def find_originals(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
+        """Return those that are still in the memory that the script has given them before its first round."""
+        paths = tensors.keys() & self._originals.keys()
+        return {path for path in paths if self._originals[path]() is tensors[path].untyped_storage()}
+
+    def find_trained(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
+        """Return those that are the weights and buffers of the state's modules, or the moments of an optimizer."""
+        optimizers = [*self.optimizers.values(), *self.census.find(torch.optim.Optimizer)]
+        moments = list_tensors([vars(each).get("state") for each in optimizers]).values()
+        buffers = (buffer for model in self._roots.values() for buffer in model.buffers() if is_dense(buffer))
+        addresses = {each.data_ptr() for each in chain(self.list_weights().values(), buffers, moments)}
+        return {path for path, tensor in tensors.items() if tensor.data_ptr() in addresses}
 
     def is_unstarted(self, name: str) -> bool:
         """torchdata's loader would start if it were read now, perhaps before the script has set its epoch."""

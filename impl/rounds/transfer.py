@@ -1,4 +1,7 @@
-"""Copies the state of one rank to the others. The tensors are broadcast one by one, and all else is pickled."""
+"""Takes a state apart into its tensors and a pickle of all else, and broadcasts these in the process group.
+
+The broadcast serves only where ``stream.py`` cannot: with workers of earlier versions, and behind a firewall.
+"""
 
 from __future__ import annotations
 
@@ -75,8 +78,7 @@ class _Pickler(pickle.Pickler):
             )
         if not is_dense(value):
             return None
-        identity = value.device, value.data_ptr(), value.shape, value.stride(), value.dtype
-        if (index := self._indexes.setdefault(identity, len(self.tensors))) == len(self.tensors):
+        if (index := self._indexes.setdefault(identify(value), len(self.tensors))) == len(self.tensors):
             self.tensors.append(value.detach())
         return index
 
@@ -86,6 +88,11 @@ class _WirePickler(_Pickler):
 
     def persistent_id(self, value: object) -> int | None:
         return self.find_index(value)
+
+
+def identify(tensor: torch.Tensor) -> object:
+    """Return a key that is equal for tied weights."""
+    return tensor.device, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.is_conj()
 
 
 def take_snapshot(value: object, *, is_sent: bool = False) -> Snapshot:
@@ -99,7 +106,7 @@ def take_snapshot(value: object, *, is_sent: bool = False) -> Snapshot:
 def send(snapshot: Snapshot, device: torch.device) -> None:
     """All other ranks call ``receive``. ``device`` is the one on which the process group communicates."""
     source = dist.get_rank()
-    dist.broadcast_object_list([snapshot.pickled, list(map(_describe, snapshot.tensors))], source, device=device)
+    dist.broadcast_object_list([snapshot.pickled, list(map(describe_layout, snapshot.tensors))], source, device=device)
     for tensor in snapshot.tensors:
         dist.broadcast(tensor.contiguous().view(-1).view(torch.uint8).to(device), source)
 
@@ -120,6 +127,6 @@ def receive(source: int, device: torch.device, *, is_needed: bool) -> Snapshot:
     return Snapshot(pickled, tensors)
 
 
-def _describe(tensor: torch.Tensor) -> _Layout:
+def describe_layout(tensor: torch.Tensor) -> _Layout:
     strides = torch.empty_like(tensor, device="meta").stride()  # These leave no gaps, unlike those of a slice.
     return _Layout(tuple(tensor.shape), strides, tensor.dtype, tensor.device.type)

@@ -14,7 +14,16 @@ from typing import NamedTuple
 from rallypoint.model.job.holders import Holding, may_take_last_copy
 from rallypoint.model.relation import Event, Move
 from rallypoint.model.workers.failures import Symptom
-from rallypoint.model.workers.handover import FRESH, Claim, HandoverPlan, Version, commit, plan_handover
+from rallypoint.model.workers.handover import (
+    FRESH,
+    Claim,
+    HandoverPlan,
+    Version,
+    commit,
+    loads_in_place,
+    must_build_again,
+    plan_handover,
+)
 from rallypoint.model.workers.parking import may_park
 
 Contents = tuple[int, ...]
@@ -138,8 +147,8 @@ def _change_worker(mistake: str, world: World, me: Worker) -> Iterator[tuple[str
     if me.pc != "parked" and may_park(
         Symptom.PEER_LOST, was_told_to_leave=False, is_state_torn=is_torn, is_error_old=False
     ):
-        is_half_copied = mistake == "copies in place" and me.pc == "copying"
-        yield "Park", Worker((*me.state, HALF_DONE) if is_half_copied else me.state, me.version)
+        is_half_copied = me.pc == "copying" and (loads_in_place(me.version) or mistake == "copies in place")
+        yield "Park", Worker((me.state[0], HALF_DONE) if is_half_copied else me.state, me.version)
 
 
 def environment(config: Config, world: World, held: frozenset[str]) -> Iterator[Event]:
@@ -155,6 +164,9 @@ def environment(config: Config, world: World, held: frozenset[str]) -> Iterator[
 
 def _begin(mistake: str, world: World, group: tuple[int, ...]) -> World:
     workers, latest, number = [world.workers[slot] for slot in group], world.latest + 1, world.number + 1
+    is_held = any(each.version != FRESH for each in workers)
+    if must_build_again(was_started_before_round=True, does_anybody_hold_state=is_held) and mistake != "keeps mixture":
+        workers = list(map(_new_process, group))
     nonce = 0 if mistake == "no token" else 10 - latest
     plan = _plan(mistake, [Claim(each.version, number, nonce) for each in workers])
     common = plan._replace(source=0, receivers=frozenset())  # These two are of no use afterwards.

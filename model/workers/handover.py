@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 LOADING_COMMITS = 2  # A round may first load pretrained weights, and then a checkpoint.
+COPY_SHARE = 1 / 2  # Of the spare memory of its host, a receiver may take this much.
 
 
 class Version(NamedTuple):
@@ -54,6 +55,24 @@ def plan_handover(claims: Sequence[Claim]) -> HandoverPlan:
     holders = {source} if newest == FRESH else {rank for rank, version in enumerate(versions) if version == newest}
     number = max(newest.round + 1, *(claim.round for claim in claims))
     return HandoverPlan(source, newest, frozenset(range(len(claims))) - holders, number, claims[0].nonce)
+
+
+def loads_in_place(version: Version) -> bool:
+    """Return whether a receiver overwrites its state as the copy arrives. Any other keeps it until the copy is whole.
+
+    If the source is lost halfway, the mixture never wins: a holder overwrites it, or ``must_build_again`` applies.
+    """
+    return version == FRESH
+
+
+def has_room_for_copy(copy_bytes: int, spare_bytes: int) -> bool:
+    """Return whether a receiver may keep its older state. A host that runs out of memory might kill a holder."""
+    return copy_bytes <= COPY_SHARE * spare_bytes
+
+
+def is_fault_of_receivers(differing_ranks: Sequence[int], handover: HandoverPlan) -> bool:
+    """Return whether the holders of a committed state agree, so that only the ranks that differ have to fail."""
+    return handover.version != FRESH and handover.receivers.issuperset(differing_ranks)
 
 
 def must_build_again(*, was_started_before_round: bool, does_anybody_hold_state: bool) -> bool:

@@ -63,10 +63,11 @@ def obey(place):
     with open(taken) as file:
         exec(file.read(), globals())
 
-def broadcast(*arguments, original=dist.broadcast):
+from rallypoint.impl.rounds.chain import Chain
+def pass_on(*arguments, original=Chain.pass_on):
     original(*arguments)
     obey("copy")
-dist.broadcast = broadcast
+Chain.pass_on = pass_on
 
 torch.manual_seed(0)
 model, optimizer = build()

@@ -97,7 +97,7 @@ def test_a_harmless_difference_costs_no_step(change, options):
 
 def test_the_hand_over_compares_every_value_of_a_large_entry():
     def change(state, _):
-        state["table"]["values"][123_456] += 1
+        state["table"]["values"] = state["table"]["values"] + (torch.arange(10**6) == 123_456)
 
     begins, log = run(lambda: train(change, more={"table": Forgetful(values=torch.zeros(10**6))}))
     assert begins is None
@@ -115,9 +115,10 @@ def test_a_plain_value_that_is_added_later_is_handed_over():
 
 
 @pytest.mark.parametrize("old_rank", "01")
-def test_a_worker_of_the_last_release_shares_its_state_with_ours(unpack_release, old_rank):
-    folder = unpack_release("5b6c0fd")
-    source = subprocess.check_output(["git", "show", "5b6c0fd:rallypoint/worker.py"], cwd=REPOSITORY)
+@pytest.mark.parametrize("release", ["5b6c0fd", "36f2faa"])
+def test_a_worker_of_an_earlier_release_shares_its_state_with_ours(unpack_release, release, old_rank):
+    folder = unpack_release(release)
+    source = subprocess.check_output(["git", "show", f"{release}:rallypoint/worker.py"], cwd=REPOSITORY)
     Path(folder, "rallypoint/worker.py").write_bytes(source)
 
     def worker():
@@ -130,7 +131,7 @@ def test_a_worker_of_the_last_release_shares_its_state_with_ours(unpack_release,
 
     begins, log = run(worker)
     assert begins == KEPT, log
-    assert "release 5b6c0fd" in log
+    assert f"release {release}" in log
     assert len(set(Path("results").read_text().splitlines())) == 1
 
 

@@ -16,7 +16,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import transfer
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.mistakes import NO_SCHEDULER
 from rallypoint.live.processes.network import isolated
@@ -252,20 +251,3 @@ def test_a_sharded_state_is_refused_at_the_first_commit():
         box.content = distribute_tensor(torch.ones(2), init_device_mesh("cpu", (1,)))
         with round, pytest.raises(TypeError, match="is sharded"), round.commit():
             pass
-
-
-def test_a_copy_has_the_values_types_and_memory_formats_of_the_source(monkeypatch):
-    wire, cpu, tied = [], torch.device("cpu"), torch.randn(3, 4)
-    tensors = [tied, tied.detach(), tied.t(), tied[:, ::2], torch.tensor(3), torch.empty(0, 2), tied > 0]
-    tensors += [tied.bfloat16(), torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last), tied.to_sparse()]
-    monkeypatch.setattr(dist, "get_rank", lambda: 0)
-    monkeypatch.setattr(dist, "broadcast_object_list", lambda objects, *_, **__: wire.append(objects))
-    monkeypatch.setattr(dist, "broadcast", lambda tensor, _: wire.append(tensor.clone()))
-    transfer.send(transfer.take_snapshot({"tensors": tensors, "rate": 0.1}), cpu)
-
-    monkeypatch.setattr(dist, "broadcast_object_list", lambda objects, *_, **__: objects.__init__(wire.pop(0)))
-    monkeypatch.setattr(dist, "broadcast", lambda tensor, _: tensor.copy_(wire.pop(0)))
-    box = Box(transfer.receive(0, cpu, is_needed=True).unpack())
-    torch.testing.assert_close(box.content, {"tensors": tensors, "rate": 0.1}, rtol=0, atol=0)
-    assert box.content["tensors"][0] is box.content["tensors"][1]
-    assert box.content["tensors"][8].is_contiguous(memory_format=torch.channels_last)

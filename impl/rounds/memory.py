@@ -1,0 +1,40 @@
+"""The host's memory, as a worker that receives a state needs it."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+HUGE_PAGE_BYTES = 1 << 21
+CGROUPS = Path("/sys/fs/cgroup")
+CGROUP_FILES = {"": ("memory.max", "anon", "shmem"), "memory": ("memory.limit_in_bytes", "total_rss", "total_shmem")}
+"""For cgroups of versions 2 and 1: the file with the limit, and the counts of what the kernel cannot reclaim."""
+
+
+def find_spare_bytes() -> int:
+    """Return this worker's share of what its host, its container and its batch job have left."""
+    spare = [1024 * _read_count(Path("/proc/meminfo"), "MemAvailable:")]
+    with suppress(OSError):
+        for controller, name in re.findall(r"(?m)^\d+:(memory|):/(.*)", Path("/proc/self/cgroup").read_text()):
+            limit, *counts = CGROUP_FILES[controller]
+            for folder in (CGROUPS / controller / each for each in (Path(name), *Path(name).parents)):
+                with suppress(OSError, ValueError):  # Without a limit, the file says "max".
+                    used = sum(_read_count(folder / "memory.stat", each) for each in counts)
+                    spare.append(int((folder / limit).read_text()) - used)
+    return min(spare) // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+
+
+def prefer_huge_pages(address: int, size: int) -> None:
+    """Advise the kernel on memory that is about to be filled. Faults of small pages take longer than the copy."""
+    if size >= HUGE_PAGE_BYTES:
+        start = ctypes.c_void_p(address - address % mmap.PAGESIZE)
+        ctypes.CDLL(None).madvise(start, ctypes.c_size_t(size), mmap.MADV_HUGEPAGE)
+
+
+def _read_count(file: Path, name: str) -> int:
+    found = re.search(rf"(?m)^{name} +(\d+)", file.read_text())
+    return int(found[1]) if found else 0

@@ -1,0 +1,125 @@
+"""Sends a state along a chain of receivers, in pieces of a bounded size. A header comes first, and then each tensor."""
+
+from __future__ import annotations
+
+import ctypes
+import pickle
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from rallypoint.impl.rounds import memory
+from rallypoint.impl.rounds.chain import Chain
+from rallypoint.impl.rounds.digests import Path, list_tensors, split_tensor
+from rallypoint.impl.rounds.state import State
+from rallypoint.impl.rounds.transfer import Snapshot, describe_layout, identify
+
+PIECE_BYTES = 1 << 22
+LENGTH_BYTES = 8
+
+
+class _Item(NamedTuple):
+    """What the header says about one tensor. It is sent as a plain tuple."""
+
+    path: Path
+    is_original: bool
+    """Whether it is in ``State.find_originals`` of the source."""
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    dtype: torch.dtype
+    device_type: str
+
+    def allocate(self, device_type: str) -> torch.Tensor:
+        tensor = torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=device_type)
+        if tensor.is_cpu:
+            memory.prefer_huge_pages(tensor.data_ptr(), tensor.nbytes)
+        return tensor
+
+    def fits(self, tensor: torch.Tensor) -> bool:
+        is_alike = (tensor.shape, tensor.stride(), tensor.dtype) == (self.shape, self.strides, self.dtype)
+        return is_alike and tensor.device.type == self.device_type
+
+
+def send(chain: Chain, snapshot: Snapshot, values: Mapping[str, Any], state: State) -> None:
+    """Send the ``snapshot`` of these entries."""
+    tensors = list_tensors(values)
+    paths, originals = {identify(each): path for path, each in tensors.items()}, state.find_originals(tensors)
+    items = [
+        (path := paths.get(identify(each), ()), path in originals, *describe_layout(each)) for each in snapshot.tensors
+    ]
+    header = pickle.dumps((snapshot.pickled, items))
+    chain.pass_on(memoryview(len(header).to_bytes(LENGTH_BYTES, "big")))
+    chain.pass_on(memoryview(header))
+    for tensor in snapshot.tensors:
+        for piece in split_tensor(tensor, PIECE_BYTES):
+            _pass_on(chain, piece if _is_plain_memory(piece) else _allocate_buffer(piece).copy_(piece))
+
+
+class Receiver:
+    """Create it before the chain connects, because the script's ``state_dict`` may take long."""
+
+    def __init__(self, chain: Chain, state: State, names: Collection[str]) -> None:
+        self._chain = chain
+        own = list_tensors({name: state.read(name) for name in names if name not in state.loaders})
+        self._trained, originals = state.find_trained(own), state.find_originals(own)
+        self._own = {path: own[path].detach() for path in self._trained | originals}
+        self._tensors: list[torch.Tensor] = []
+        self._overwritten: dict[Path, torch.Tensor] = {}
+        """The tensors of this worker's state that take the new values."""
+
+    def receive_header(self) -> int:
+        """Return how many bytes follow."""
+        self._chain.pass_on(length := memoryview(bytearray(LENGTH_BYTES)))
+        self._chain.pass_on(header := memoryview(bytearray(int.from_bytes(length, "big"))))
+        self._pickled, items = pickle.loads(header)
+        self._items = list(map(_Item._make, items))
+        # Tensors that are tied here and not on the source cannot both be overwritten.
+        paths = {self._own[item.path].data_ptr(): item.path for item in self._items if self._may_overwrite(item)}
+        self._overwritten = {path: self._own[path].detach() for path in paths.values()}
+        return sum(torch.Size(item.shape).numel() * item.dtype.itemsize for item in self._items)
+
+    def receive_tensors(self, *, is_in_place: bool) -> None:
+        """Unless ``is_in_place``, they wait in the host's memory, and the worker's own state is not touched."""
+        self._is_in_place = is_in_place
+        for item in self._items:
+            self._tensors.append(tensor := self._find_place(item) if is_in_place else item.allocate("cpu"))
+            for piece in split_tensor(tensor, PIECE_BYTES):
+                _pass_on(self._chain, buffer := piece if _is_plain_memory(piece) else _allocate_buffer(piece))
+                if buffer is not piece:
+                    _copy(buffer, piece)
+
+    def unpack(self) -> dict[str, Any]:
+        """Move each tensor to its place, which changes the worker's state, and return the entries to be loaded."""
+        for index, item in enumerate(() if self._is_in_place else self._items):
+            if item.path in self._overwritten or item.device_type != "cpu":
+                waiting, self._tensors[index] = self._tensors[index], self._find_place(item)
+                pieces = (split_tensor(each, PIECE_BYTES) for each in (waiting, self._tensors[index]))
+                for source, target in zip(*pieces, strict=True):
+                    _copy(source, target)
+        return dict(Snapshot(self._pickled, self._tensors).unpack())
+
+    def _may_overwrite(self, item: _Item) -> bool:
+        """A tensor that the source's training has replaced may serve another purpose here, such as a constant."""
+        is_meant = item.path in self._trained or (item.is_original and item.path in self._own)
+        return is_meant and item.fits(self._own[item.path])
+
+    def _find_place(self, item: _Item) -> torch.Tensor:
+        return self._overwritten[item.path] if item.path in self._overwritten else item.allocate(item.device_type)
+
+
+def _is_plain_memory(piece: torch.Tensor) -> bool:
+    return piece.is_cpu and piece.is_contiguous() and not (piece.is_conj() or piece.is_neg())
+
+
+def _allocate_buffer(piece: torch.Tensor) -> torch.Tensor:
+    return torch.empty(piece.shape, dtype=piece.dtype, device="cpu")
+
+
+def _pass_on(chain: Chain, buffer: torch.Tensor) -> None:
+    chain.pass_on(memoryview((ctypes.c_char * buffer.nbytes).from_address(buffer.data_ptr())))
+
+
+def _copy(source: torch.Tensor, target: torch.Tensor) -> None:
+    with torch.inference_mode(target.is_inference()):
+        target.copy_(source)

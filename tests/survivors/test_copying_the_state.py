@@ -1,0 +1,253 @@
+"""The copy of a state is exact and needs little memory, and nothing that a receiver does costs a holder its state."""
+
+import os
+import re
+import signal
+import socket
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch._dynamo  # Each fork would import it for its optimizer.
+from composed_training import Values, note
+from forked_workers import ForkedJob
+
+from rallypoint.impl.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
+from rallypoint.live.processes.network import isolated
+from rallypoint.worker import rounds
+
+pytestmark = pytest.mark.ci
+MIB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def is_at(round, *ranks):
+    return int(os.environ["RALLYPOINT_ROUND"]) == round and int(os.environ["RANK"]) in ranks
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def train(more=(), change=id, *, lost=(1,), behind=(), **options):
+    """Four steps. After two, the ``lost`` ranks are killed. The ranks that stay ``behind`` miss the second commit."""
+    model = torch.nn.ParameterList([torch.zeros(8 * MIB)])
+    state = {"model": model, **dict(more)}
+    for round in rounds(state, backend="gloo", **options):
+        with round:
+            note("begins", round.step)
+            for step in round.steps(4):
+                if step == 2 and is_at(1, *lost):
+                    time.sleep(0.2), die()
+                if step == 1 and is_at(1, *behind):
+                    lose_next_vote()
+                with round.commit():
+                    model[0].data += 1
+                    change(state)
+                note(f"committed-{step}", "")
+                while is_at(1, round.rank) and count(f"committed-{step}") < round.world_size - len(behind):
+                    time.sleep(0.01)
+            assert (model[0] == 4).all()
+    return state
+
+
+def count(file):
+    return len(Path(file).read_text().splitlines()) if Path(file).exists() else 0
+
+
+def lose_next_vote(original=torch.distributed.all_reduce):
+    def all_reduce(votes):
+        torch.distributed.all_reduce = original
+        original(votes)
+        while not count("committed-1"):
+            time.sleep(0.01)
+        raise torch.distributed.DistNetworkError("a fault of the test")
+
+    torch.distributed.all_reduce = all_reduce
+
+
+def during_copy(action, *ranks, piece=3):
+    """In the second round, these ranks act in the middle of the weights, or at each piece."""
+    original, buffers = chain.Chain.pass_on, []
+
+    def pass_on(self, buffer):
+        original(self, buffer)
+        buffers.append(len(buffer))
+        if is_at(2, *ranks) and piece in (None, len(buffers)):
+            note("acted", ""), action()
+
+    chain.Chain.pass_on = pass_on
+
+
+@isolated(200)
+def run(worker, size=2):
+    """Return the steps at which the later rounds have begun, or None if the job has failed, and the log."""
+    has_succeeded = ForkedJob(worker, size).run()
+    begins = set(map(int, Path("begins").read_text().split()[size:]))
+    return begins if has_succeeded else None, Path("log").read_text()
+
+
+def build_tensors(seed):
+    torch.manual_seed(seed)
+    tied, image = torch.randn(30, 40), torch.randn(2, 3, 40, 50).to(memory_format=torch.channels_last)
+    views = [tied, tied.detach(), tied.t(), tied[:, ::2], torch.randn(1).expand(100)]
+    return [image, *views, torch.tensor(seed), torch.empty(0, 2), tied > 0, tied.bfloat16(), tied.to_sparse()]
+
+
+def block_ports(*, original=socket.create_connection):
+    def connect(address, timeout):
+        return original(address if address[1] == int(os.environ["MASTER_PORT"]) else ("127.0.0.1", 1), timeout)
+
+    socket.create_connection = connect
+
+
+@pytest.mark.parametrize("has_firewall", [False, True])
+def test_each_receiver_gets_the_values_types_and_memory_formats_of_the_source(has_firewall):
+    def worker():
+        stream.PIECE_BYTES = 100
+        if has_firewall and is_at(1, 2):
+            block_ports()
+        box = Values(tensors=build_tensors(int(os.environ["RANK"])))
+        for round in rounds({"box": box}, backend="gloo"):
+            with round:
+                note("begins", 0)
+        torch.testing.assert_close(box["tensors"], build_tensors(0), rtol=0, atol=0)
+        assert box["tensors"][0].is_contiguous(memory_format=torch.channels_last)
+        assert box["tensors"][1] is box["tensors"][2]
+
+    begins, log = run(worker, 3)
+    assert begins == set(), log
+    assert ("rank 2 cannot reach" in log) == has_firewall
+
+
+def test_no_rank_needs_memory_for_a_second_state():
+    def read_mib(name):
+        return int(re.search(rf"{name}:\s*(\d+)", Path("/proc/self/status").read_text())[1]) >> 10
+
+    def worker():
+        frozen, average = torch.nn.ParameterList([torch.ones(32 * MIB)]), Values(shadow=torch.ones(32 * MIB))
+        frozen[0].data += int(os.environ["RANK"])
+        before = read_mib("VmRSS")
+        train({"frozen": frozen, "average": average}, lambda _: average["shadow"].add_(1))
+        assert read_mib("VmHWM") - before < 128
+        assert (frozen[0].max(), average["shadow"].min()) == (1, 5)
+
+    begins, log = run(worker)
+    assert begins == {2}, log
+
+
+def test_only_the_ranks_that_need_the_state_receive_it():
+    assert run(lambda: (during_copy(time.time, 0, 1, 2, 3), train(lost=[2])), 4)[0] == {2}
+    assert count("acted") == 2
+
+
+def freeze():
+    """The worker stands still for longer than the source waits."""
+    while not count("timed-out"):
+        time.sleep(0.01)
+    die()
+
+
+@pytest.mark.parametrize("fault", [die, freeze, lambda: 1 / 0], ids=["dies", "freezes", "raises"])
+def test_the_only_holder_outlives_a_receiver(fault):
+    def worker():
+        if fault is freeze and is_at(1, 0):
+            chain.PROGRESS_TIMEOUT_S, close = 3, chain.Chain.close
+            chain.Chain.close = lambda self: (close(self), note("timed-out", ""))
+        during_copy(fault, 1), train()
+
+    begins, log = run(worker)
+    assert (begins, count("acted")) == ({2}, 1), log
+
+
+@pytest.mark.parametrize("other", ["name", "shape", "type"])
+def test_the_only_holder_outlives_a_receiver_with_another_script(other):
+    def worker():
+        odd = other if is_at(2, 0) else ""
+        head = torch.nn.Linear(2, 3 if odd == "shape" else 2, dtype=torch.half if odd == "type" else None)
+        train({"tail" if odd == "name" else "head": head}, lost=[0])
+
+    begins, log = run(worker)
+    assert begins == {2}, log
+    assert re.search("Error: .*(different states|state_dict)", log)
+
+
+@pytest.mark.parametrize(
+    ("who", "has_room", "step"),
+    [({}, True, 0), ({"lost": (), "behind": [1]}, True, 1), ({"lost": (), "behind": [1]}, False, 0)],
+    ids=["new", "behind", "behind without room"],
+)
+def test_half_a_copy_is_never_trained_with(who, has_room, step):
+    def worker():
+        if not has_room:
+            memory.find_spare_bytes = lambda: MIB
+        during_copy(die, 0, piece=5), train(**who)
+
+    begins, log = run(worker)
+    assert (begins, count("acted")) == ({step}, 1), log
+
+
+def test_a_worker_that_is_a_step_behind_catches_up():
+    begins, log = run(lambda: train(lost=(), behind=[1]))
+    assert begins == {2}, log
+
+
+def test_a_copy_may_take_longer_than_any_timeout_while_it_makes_progress():
+    def worker():
+        meeting.default_pg_timeout = timeout = timedelta(seconds=8)
+        chain.PROGRESS_TIMEOUT_S = timeout.total_seconds()
+        during_copy(lambda: time.sleep(1), 1, piece=None), train(timeout=timeout)
+        assert is_at(2, 0, 1, 2)
+
+    begins, log = run(worker, 3)
+    assert begins == {2}, log
+    assert count("acted") > 8
+
+
+def test_a_stranger_who_connects_first_gets_nothing():
+    def create_server(*arguments, original=socket.create_server, **options):
+        listener = original(*arguments, **options)
+        stranger = socket.create_connection(("127.0.0.1", listener.getsockname()[1]))
+        stranger.sendall(bytes(32))
+        threading.Thread(target=lambda: note("stranger", len(stranger.recv(1)))).start()
+        return listener
+
+    begins, log = run(lambda: (setattr(socket, "create_server", create_server), train()))
+    assert (begins, Path("stranger").read_text()) == ({2}, "0\n"), log
+
+
+def test_a_constant_with_which_an_entry_began_is_not_overwritten():
+    def worker():
+        box = Values(total=(ones := torch.ones(1000)))
+        train({"box": box}, lambda _: box.update(total=box["total"] + ones))
+        assert (box["total"] == 5).all()
+
+    begins, log = run(worker)
+    assert begins == {2}, log
+
+
+def test_an_entry_that_resets_itself_before_it_loads_ends_the_job():
+    class Total(Values):
+        def load_state_dict(self, saved):
+            self["total"].zero_().add_(saved["total"])
+
+    begins, log = run(lambda: train({"box": Total(total=torch.ones(MIB))}))
+    assert begins is None
+    assert "'box' has changed the tensor ['total']" in log
+
+
+def test_the_spare_memory_respects_the_limit_of_a_container(tmp_path, monkeypatch):
+    for folder, limit, prefix in (tmp_path, "max", "anon"), (tmp_path / "memory", "limit_in_bytes", "total_rss"):
+        folder.mkdir(exist_ok=True)
+        (folder / f"memory.{limit}").write_text("9000\n")
+        (folder / "memory.stat").write_text(f"{prefix} 1000\nfile 5000\n")
+    monkeypatch.setattr(memory, "CGROUPS", tmp_path)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    assert memory.find_spare_bytes() == 1000
