@@ -16,7 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import link, outdated
+from rallypoint.impl.rounds import link, memory, outdated
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.handover import Handover
 from rallypoint.impl.rounds.loop import Held, Loop, RoundOver
@@ -67,6 +67,9 @@ class Member:
         self._last_error = ""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
+        for weight in state.list_weights().values():
+            if weight.requires_grad:  # A standby has time for this now, and none in the hand-over.
+                memory.prepare_for_writes(weight)
         self._agent = link.connect()
         if self._agent is not None:
             if self._agent.was_started_before_round:

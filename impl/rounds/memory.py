@@ -9,7 +9,10 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+import torch
+
 HUGE_PAGE_BYTES = 1 << 21
+MADV_POPULATE_WRITE = 23
 CGROUPS = Path("/sys/fs/cgroup")
 CGROUP_FILES = {"": ("memory.max", "anon", "shmem"), "memory": ("memory.limit_in_bytes", "total_rss", "total_shmem")}
 """For cgroups of versions 2 and 1: the file with the limit, and the counts of what the kernel cannot reclaim."""
@@ -28,11 +31,21 @@ def find_spare_bytes() -> int:
     return min(spare) // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
 
-def prefer_huge_pages(address: int, size: int) -> None:
-    """Advise the kernel on memory that is about to be filled. Faults of small pages take longer than the copy."""
-    if size >= HUGE_PAGE_BYTES:
-        start = ctypes.c_void_p(address - address % mmap.PAGESIZE)
-        ctypes.CDLL(None).madvise(start, ctypes.c_size_t(size), mmap.MADV_HUGEPAGE)
+def prefer_huge_pages(tensor: torch.Tensor) -> None:
+    """Advise the kernel on a new tensor that is about to be filled. Faults of small pages take longer than the copy."""
+    _advise(tensor, mmap.MADV_HUGEPAGE)
+
+
+def prepare_for_writes(tensor: torch.Tensor) -> None:
+    """Take the page faults of the first write now. Pretrained weights are often mapped from their file."""
+    _advise(tensor, MADV_POPULATE_WRITE)
+
+
+def _advise(tensor: torch.Tensor, advice: int) -> None:
+    """No value changes, and a kernel that does not know the advice ignores it."""
+    if tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= HUGE_PAGE_BYTES:
+        start = ctypes.c_void_p(tensor.data_ptr() - tensor.data_ptr() % mmap.PAGESIZE)
+        ctypes.CDLL(None).madvise(start, ctypes.c_size_t(tensor.nbytes), advice)
 
 
 def _read_count(file: Path, name: str) -> int:

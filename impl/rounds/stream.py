@@ -32,8 +32,7 @@ class _Item(NamedTuple):
 
     def allocate(self, device_type: str) -> torch.Tensor:
         tensor = torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=device_type)
-        if tensor.is_cpu:
-            memory.prefer_huge_pages(tensor.data_ptr(), tensor.nbytes)
+        memory.prefer_huge_pages(tensor)
         return tensor
 
     def fits(self, tensor: torch.Tensor) -> bool:
