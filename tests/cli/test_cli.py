@@ -101,6 +101,7 @@ def script(path: Path, text: str) -> str:
     return str(path)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -161,6 +162,7 @@ def added_command(folder: Path, code: str) -> list[str]:
     return [sys.executable, "-c", caller]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "OSError", "RuntimeError"])
 def test_a_sub_command_that_cannot_be_loaded_is_one_line(tmp_path: Path, error: str) -> None:
     command = added_command(tmp_path, f"raise {error}('libascendcl.so: cannot open')")

@@ -45,6 +45,7 @@ def missing() -> Finding:
     return Finding(Verdict.MISSING, "not there", "get one")
 
 
+@pytest.mark.ci
 def test_a_finding_comes_back_whole() -> None:
     assert run(Probe("healthy", healthy)) == Finding(Verdict.OK, "fine — ünïcode", "")
 

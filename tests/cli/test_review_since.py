@@ -135,6 +135,7 @@ def unexecuted_lines(folder, monkeypatch, diff):
     return [sides["new"].split("\n")[line - 1].strip() for line in measured.unexecuted.get(file, ())]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("diff", "expected"),
     [

@@ -63,6 +63,7 @@ def test_wait_returns_once_all_are_there(store: Any) -> None:
     assert store.check(["a", "b"])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("call", ["get", "wait"])
 def test_a_wait_for_a_missing_key_times_out(store: Any, call: str) -> None:
     store.set("a", "1")

@@ -214,6 +214,7 @@ def test_the_model_and_etcd_have_the_same_replies_indices_and_keys(machine: type
         assert any(how == answered for _, answered in machine.performed) or how == "directory not empty"
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(3600)
 def test_keys_expire_in_the_model_as_they_do_in_etcd(machine: type[EtcdMachine]) -> None:
     class OneEtcd(ExpiringMachine):

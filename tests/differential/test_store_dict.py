@@ -100,6 +100,7 @@ def judge(store: EtcdStore, hands: list[Hand]) -> None:
     assert (store.get("baton"), passed) == (baton, len(after))
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(3600)
 def test_each_call_of_concurrent_clients_takes_effect_once(etcd_server: EtcdServer) -> None:
     @settings(max_examples=max(8, settings().max_examples // 5))

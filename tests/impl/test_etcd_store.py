@@ -97,6 +97,7 @@ def test_a_foreign_key_is_ignored_and_a_foreign_value_is_an_error(
         etcd_store.add("text", 1)
 
 
+@pytest.mark.ci
 def test_a_value_too_large_for_etcd_is_an_error(etcd_store: EtcdStore) -> None:
     etcd_store.set("k", b"x" * 3_000_000)
     assert len(etcd_store.get("k")) == 3_000_000
@@ -104,6 +105,7 @@ def test_a_value_too_large_for_etcd_is_an_error(etcd_store: EtcdStore) -> None:
         etcd_store.set("k", b"x" * 12_000_000)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [1_600_000, 12_000_000])
 def test_a_value_too_large_for_etcd_is_an_error_at_once_over_v3(http: EtcdHttp, prefix: str, size: int) -> None:
     """Etcd refuses the first, gRPC the second before etcd sees it."""
@@ -232,6 +234,7 @@ def test_a_watch_that_is_cut_is_set_up_again(proxy: FaultProxy, prefix: str, etc
         assert waiter.result(10) == b"v"
 
 
+@pytest.mark.ci
 @pytest.mark.covers("S-L")
 @pytest.mark.parametrize(
     "call",

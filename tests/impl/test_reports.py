@@ -177,6 +177,7 @@ def test_no_lease_logs_an_error_after_shutdown(
     assert prefix not in caplog.text  # The leases of earlier tests have other names.
 
 
+@pytest.mark.ci
 @pytest.mark.covers("R81")
 def test_a_watch_misses_nothing_when_etcd_has_cleared_its_history(
     make: Make, proxy: FaultProxy, http: EtcdHttp, prefix: str

@@ -216,6 +216,7 @@ def test_wait_and_check_succeed_once_all_keys_are_set(store: Store) -> None:
     store.wait(["a"], LONG)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "call",
     [

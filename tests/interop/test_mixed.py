@@ -118,6 +118,7 @@ def test_nodes_of_both_sides_agree_in_a_job_of_fixed_size(run: Run, mix: tuple[s
     agree(run.meet(mix, len(mix), len(mix))[1], len(mix))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mix", FEW, ids="-".join)
 def test_nodes_of_both_sides_agree_in_an_elastic_job(run: Run, mix: tuple[str, ...]) -> None:
     # All are in before the minimum lets the last call begin, or during it.
@@ -268,6 +269,7 @@ def test_a_member_that_joins_again_is_noticed_by_the_other(run: Run, order: tupl
     agree([result(again), result(other)], 2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("side", [OURS, UPSTREAM])
 def test_waiters_of_both_sides_are_counted(run: Run, side: str) -> None:
     (member,), _ = run.meet((side,), 1, 3)

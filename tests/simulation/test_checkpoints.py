@@ -52,6 +52,7 @@ def test_a_save_that_never_ends_keeps_nobody_out(backend):
         assert any(all(fact in line.text for fact in facts) for line in cluster.world.warnings), cluster.timeline()
 
 
+@pytest.mark.ci
 def test_a_whole_unit_of_newcomers_waits_too():
     with punctual_cluster(JobSpec(ETCD3, 2, 4, conf={"node_unit": "2"})) as cluster:
         join_during_save(cluster, "CD")
@@ -70,6 +71,7 @@ def test_a_newcomer_that_arrives_between_two_files_cuts_no_save():
         assert worker.record.is_running
 
 
+@pytest.mark.ci
 def test_what_a_member_has_said_to_an_earlier_newcomer_does_not_count():
     with punctual_cluster(JobSpec(ETCD3, 2, 3)) as cluster:
         join_during_save(cluster)
@@ -82,6 +84,7 @@ def test_what_a_member_has_said_to_an_earlier_newcomer_does_not_count():
         assert (cluster.training_nodes(), round_sizes(cluster)) == (["A", "B"], [2])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("kind", "nodes"), [(FaultKind.KILL, "BC"), (FaultKind.FAIL_WORKER, "ABC")])
 def test_a_restart_after_a_fault_waits_for_no_save(kind, nodes):
     with punctual_cluster(JobSpec(ETCD3, 2, 3, 1, collectives_hang=True)) as cluster:

@@ -69,6 +69,7 @@ def test_all_workers_save_at_one_moment_and_no_restart_is_used(backend, kind, no
             assert words.get(kind, "an operator has stopped the job") in log_of(cluster, name), cluster.timeline()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("kind", "node"), [("drain", "B"), ("restart", ""), ("stop", "")])
 def test_a_checkpoint_that_is_being_written_is_not_cut_short(kind, node):
     with job(ETCD3, 1, 2) as cluster:
@@ -79,6 +80,7 @@ def test_a_checkpoint_that_is_being_written_is_not_cut_short(kind, node):
         assert began + 15 <= saver.ended_at < began + 20, cluster.timeline()
 
 
+@pytest.mark.ci
 def test_a_save_that_never_ends_holds_a_command_up_for_half_its_time():
     with job(ETCD3, 1, 2) as cluster:
         start(cluster, "AB")

@@ -274,6 +274,7 @@ def test_a_node_is_not_killed_again_and_again_unless_kill_is_among_the_faults():
     assert [incident.fault for incident in machine.run.history.incidents] == [Fault(FaultKind.TERMINATE, "B")]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "text",
     [

@@ -79,6 +79,7 @@ def test_a_node_that_stays_alone_gives_up_at_its_join_timeout(backend):
         assert cluster.exit_codes() == {"A": 1}
 
 
+@pytest.mark.ci
 @every_backend
 def test_a_standby_outlasts_the_join_timeout(backend):
     with punctual_cluster(JobSpec(backend, 1, 2, conf={"join_timeout": "10"})) as cluster:
@@ -88,6 +89,7 @@ def test_a_standby_outlasts_the_join_timeout(backend):
         seconds_until_training(cluster, "AS")
 
 
+@pytest.mark.ci
 @every_backend
 def test_healthy_workers_go_on_for_the_grace_period_while_too_few_nodes_remain(backend):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
@@ -233,6 +235,7 @@ def test_a_node_with_failed_workers_and_no_restart_waits_10_s_for_the_store(back
         assert cluster.exit_codes()["B"] == 1
 
 
+@pytest.mark.ci
 def test_members_and_standbys_give_up_a_host_that_stays_away_after_the_join_timeout():
     with punctual_cluster(JobSpec(C10D, 2, 2, max_restarts=1, conf={"join_timeout": "40"})) as cluster:
         start(cluster, "AB", standbys="S")

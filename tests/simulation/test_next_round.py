@@ -232,6 +232,7 @@ def test_each_loss_of_the_store_starts_a_new_last_call():
         assert 3 <= seconds_until_training(cluster, "BE") <= 3 + 2
 
 
+@pytest.mark.ci
 def test_a_member_of_a_round_that_was_lost_with_the_store_does_not_move_the_members_of_the_next():
     with SimulatedCluster(JobSpec(C10D, 2, 2, max_restarts=1, collectives_hang=True)) as cluster:
         start(cluster, "AB", B=NodeSpec(stop_s=5))

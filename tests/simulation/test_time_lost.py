@@ -52,6 +52,7 @@ def test_the_time_lost_runs_from_the_fault_to_the_next_progress(backend, kind):
             assert noticing_s >= 20 - ERROR_S
 
 
+@pytest.mark.ci
 def test_a_newcomer_knows_the_total_of_the_job():
     with punctual_cluster(JobSpec(C10D, 2, 2, 2)) as cluster:
         start(cluster, "AB", "S", A=SLOW_START)
@@ -63,6 +64,7 @@ def test_a_newcomer_knows_the_total_of_the_job():
             assert float(logged_total(cluster, node)) == pytest.approx(lost_s, abs=2 * ERROR_S)
 
 
+@pytest.mark.ci
 def test_a_round_that_fails_while_it_starts_belongs_to_the_interruption():
     with punctual_cluster(JobSpec(ETCD3, 2, 2, 2)) as cluster:
         start(cluster, "AB", A=SLOW_START, B=SLOW_START)
@@ -75,6 +77,7 @@ def test_a_round_that_fails_while_it_starts_belongs_to_the_interruption():
         assert total_s == pytest.approx(lost_s, abs=ERROR_S)
 
 
+@pytest.mark.ci
 def test_the_absence_of_a_node_is_no_loss_while_the_others_train():
     with punctual_cluster(JobSpec(ETCD3, 1, 2, conf={"outage_timeout": "10"})) as cluster:
         start(cluster, "AB")

@@ -139,6 +139,7 @@ if "RANK" not in os.environ:
 """
 
 
+@pytest.mark.ci
 def test_a_script_that_has_left_its_folder_starts_anew_in_that_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()

@@ -49,6 +49,7 @@ def twin(moves: Moves = moves, start: tuple[int, int] = START) -> Graph:
     return Graph.from_edges([state(*start)], edges)
 
 
+@pytest.mark.ci
 def test_the_dump_equals_the_expected_graph(dumped: Callable[[str], Graph]) -> None:
     tlc, python = dumped(""), twin()
     assert (len(tlc.states), tlc.edges.total(), len(tlc.initial)) == (9, 27, 1)

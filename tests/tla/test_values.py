@@ -34,6 +34,7 @@ values: st.SearchStrategy[Hashable] = st.recursive(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=max(100, settings().max_examples))
 @given(values)
 def test_a_printed_value_is_read_back(value: Hashable) -> None:

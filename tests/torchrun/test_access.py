@@ -86,6 +86,7 @@ def tls_options(files: Path) -> dict[str, Any]:
     return {"protocol": "https", **{option: str(files / name) for option, name in names}}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", ON_ETCD)
 def test_nodes_form_a_round_over_https(backend: str, tls_etcd: EtcdServer, tls_files: Path, prefix: str) -> None:
     meets(backend, tls_etcd.get_endpoint(), prefix[6:], **tls_options(tls_files))
@@ -106,6 +107,7 @@ def test_the_error_says_what_is_wrong_with_a_certificate(
     assert "certificate" in said(cert=str(expired / "cert.pem"), key=str(expired / "key.pem"))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", ON_ETCD)
 def test_the_error_says_that_the_servers_certificate_has_expired(backend: str, api: str, expired: Path) -> None:
     cert, key, authority = (str(expired / name) for name in ("cert.pem", "key.pem", "ca.pem"))

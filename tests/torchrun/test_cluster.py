@@ -128,6 +128,7 @@ def followers_first(cluster: EtcdCluster) -> tuple[int, tuple[tuple[str, int], .
     return number, (*cluster.endpoints[number:], *cluster.endpoints[:number])
 
 
+@pytest.mark.ci
 @on_either
 def test_a_node_that_waits_at_a_hung_etcd_member_turns_to_another(
     cluster: EtcdCluster, create: Callable[[RendezvousParameters], EtcdRendezvousHandler]

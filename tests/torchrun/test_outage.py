@@ -30,6 +30,7 @@ def wait_out_memory(backend: str) -> None:
         time.sleep(1.1)
 
 
+@pytest.mark.ci
 @pytest.mark.covers("D-I")
 @pytest.mark.parametrize("backend", ON_ETCD)
 def test_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str, own_etcd: EtcdServer) -> None:
@@ -43,6 +44,7 @@ def test_a_member_is_not_kept_from_its_workers_while_etcd_hangs(backend: str, ow
     assert wait_until(handler.is_closed, 30)
 
 
+@pytest.mark.ci
 @pytest.mark.covers("G-A", "P-A")
 @pytest.mark.parametrize("backend", ON_ETCD)
 def test_the_configured_address_is_tried_again_after_an_outage(backend: str, api: str) -> None:

@@ -49,6 +49,7 @@ def test_foreign_keys_hide_no_run_on_the_v3_api(
     assert {run for run in told if told[run]["broken"]} == versions, "other keys of somebody else do not matter"
 
 
+@pytest.mark.ci
 def test_foreign_keys_hide_no_run_on_the_v2_api(
     etcd_server: EtcdServer, http: EtcdHttp, prefix: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -179,6 +179,7 @@ def test_doctor_checks_a_tcpstore():
     assert told["conditions"][-1]["found"] == "1; broken or with a missing node: 1"
 
 
+@pytest.mark.ci
 def test_keys_of_an_old_job_hide_no_run_and_no_torch_hides_only_this_one(own_etcd, monkeypatch):
     client, at = own_etcd.get_client(), own_etcd.get_endpoint()
     client.write("/torchelastic/p2p/run_job/rdzv/version_counter", "1")

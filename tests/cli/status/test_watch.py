@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
@@ -18,6 +19,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 COMMAND = str(Path(sys.executable).with_name("rallypoint"))
 
 
+@pytest.mark.ci
 def test_watch_follows_a_run_and_ctrl_c_ends_it(own_etcd: EtcdServer) -> None:
     """The watch starts before the run exists, and continues through its changes and an outage of etcd."""
     endpoint = own_etcd.get_endpoint()

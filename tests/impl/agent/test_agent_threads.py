@@ -140,6 +140,7 @@ def test_a_silent_store_delays_the_announcement_of_a_signal_but_not_the_workers(
 EVENTS = (Sent(Record(), Record(round=1)), Written(Record(), Record(round=1)), Written(Record(), Record(round=2)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("events", [EVENTS, (EVENTS[1], EVENTS[1], EVENTS[0])])
 @pytest.mark.parametrize("folder", ["", "traces", "file"])
 @in_own_process

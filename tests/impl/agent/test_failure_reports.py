@@ -55,6 +55,7 @@ def test_the_exceptions_of_a_traceback_are_found_last_first(first, second):
 RECORDED = json.dumps({"message": {"message": "E", "extraInfo": {"py_callstack": "stack", "timestamp": "2000000000"}}})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("text", [None, RECORDED, RECORDED[:20], "{}"])
 @pytest.mark.parametrize("notes", [(), ("a note",)])
 @pytest.mark.parametrize("root", [4, 5])

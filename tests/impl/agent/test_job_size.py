@@ -53,6 +53,7 @@ def rendezvous_on(server, create, run_id, low=1, high=1):
         rendezvous.leave()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("create", "host"),
     [

@@ -40,6 +40,7 @@ def _call_under_torchrun(function: Callable[[], _T], args: object, module: str =
     return result
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("style", ["--{} {}", "--{}={}", "PET"])
 @pytest.mark.parametrize(
     ("host", "port", "rank", "endpoint", "expected"),
@@ -84,6 +85,7 @@ def test_a_relaunch_may_differ_only_in_its_time(name, is_dated):
     assert is_other == (name != "stage1")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("job_id", ["", "17"])
 @pytest.mark.parametrize("restart", ["0", "1"])
 @pytest.mark.parametrize("step", ["0", "4"])
@@ -131,6 +133,7 @@ def test_hang_timeout_turns_on_the_recorders_that_the_user_has_left_alone(versio
     assert ("TORCH_NCCL_TRACE_BUFFER_SIZE" in variables) == (is_on and is_off_by_default)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("level", ["", "DEBUG"])
 @pytest.mark.parametrize("cause", [None, "the store is gone", "refused"])
 @pytest.mark.parametrize("is_torchrun", [False, True])
@@ -158,6 +161,7 @@ def _show(error: Exception) -> list[str]:
     return text.getvalue().splitlines()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("variable", ["", "ERROR"])
 @pytest.mark.parametrize("configured", [0, logging.DEBUG])
 @pytest.mark.parametrize("has_handler", [False, True])

@@ -87,6 +87,7 @@ class _Node:
         return lambda *_: ()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "situation", ["stands", "computes", "peer computes", "peer advances", "no hook", "unreadable", "ends", "is off"]
 )
@@ -113,6 +114,7 @@ def test_a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen(sit
         assert bool(read_log()) == (situation != "is off"), "the log says whether hangs are watched"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("exit_code", [1, -6, -9])
 @pytest.mark.parametrize("known_from", ["", "hook", "error file"])
 @pytest.mark.parametrize("has_expired", [False, True])
@@ -154,6 +156,7 @@ CAUSES = {
 """The root cause, and the ranks of this node whose stacks help to understand it."""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("cause", list(CAUSES))
 @pytest.mark.parametrize("number", [SIGINT, SIGTERM])
 @pytest.mark.parametrize("error", ["", "ConnectionResetError"])

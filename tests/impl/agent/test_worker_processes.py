@@ -135,6 +135,7 @@ def test_a_process_that_a_handler_starts_gets_no_signal_of_its_own(is_signalled)
 FLAGS = {"written": os.O_RDWR, "appended": os.O_WRONLY | os.O_APPEND, "read": os.O_RDONLY, "deleted": os.O_RDWR}
 
 
+@pytest.mark.ci
 @settings(max_examples=20)
 @given(uses=st.lists(st.sampled_from([*FLAGS, "device"]), max_size=9))
 @in_own_process

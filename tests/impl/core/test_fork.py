@@ -163,6 +163,7 @@ def test_after_stop_a_childs_etcd_is_another_one(own_etcd: EtcdServer) -> None:
     assert os.path.isdir(directory)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("state", ["new", "killed", "stopped"])
 def test_an_etcd_that_a_child_starts_is_its_own(state: str) -> None:
     """It has another name and another port, even if the parent's etcd was not running at the fork."""

@@ -181,6 +181,7 @@ def test_members_that_join_again_do_not_wait_for_a_ttl(make: Make) -> None:
         assert sorted(info.rank for info in meet(*handlers)) == [0, 1, 2, 3]
 
 
+@pytest.mark.ci
 @on_both
 def test_the_others_learn_of_a_lost_member_within_its_ttl(make: Make) -> None:
     handlers = [make(2, 2), make(2, 2, keep_alive_ttl=2)]
@@ -271,6 +272,7 @@ def test_a_long_run_id_is_accepted(make: Make) -> None:
     assert make(1, 1, run_id="n" * 1000).next_rendezvous().rank == 0
 
 
+@pytest.mark.ci
 @on_both
 @pytest.mark.parametrize("run_id", ["job?1", "job#3", "../other", "a/b", "..", "%2e", "zwölf", "a b", "{}"])
 def test_any_run_id_is_a_run_of_its_own(make: Make, run_id: str) -> None:
@@ -356,6 +358,7 @@ def test_endpoints_that_hang_leave_time_for_the_last(
         assert create(params(endpoints, "job", 1, 1, etcd_prefix=prefix)).shutdown()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "create",
     [

@@ -362,6 +362,7 @@ def test_a_refused_connection_is_known_not_to_have_been_carried_out(through: Etc
     assert through.perform(Put("/k", "v"), soon()) == Done("v")
 
 
+@pytest.mark.ci
 @pytest.mark.covers("D-I")
 @pytest.mark.parametrize("request_", [Get("/k"), Put("/k", "v"), Await("/k", "v")], ids=lambda one: type(one).__name__)
 def test_a_hung_etcd_costs_one_attempt(own_etcd: EtcdServer, request_: Request) -> None:

@@ -405,6 +405,7 @@ def store_at(port: int, prefix: str) -> EtcdStore:
     return EtcdStore(Etcd3Http(Access((("127.0.0.1", port),))), prefix)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("count", "size", "requests"), [(127, 10, 1), (300, 10, 3), (6, 500_000, 3)])
 def test_many_keys_are_written_and_deleted_with_few_requests(
     proxy: FaultProxy, prefix: str, count: int, size: int, requests: int

@@ -79,6 +79,7 @@ def test_the_files_are_followed_through_the_links_of_kubernetes(connect, tmp_pat
     reconnect(client)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("length", [None, 0, 100], ids=["missing", "empty", "half"])
 def test_the_last_usable_files_stand_in_for_a_broken_one(connect, tmp_path, caplog, name, length):
