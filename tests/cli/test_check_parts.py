@@ -54,9 +54,9 @@ def test_the_etcd_model_comes_first_then_tlc_and_then_the_state_machine(monkeypa
 @pytest.mark.parametrize(
     ("part", "how"),
     [
-        (partial(signal.raise_signal, signal.SIGKILL), "killed by SIGKILL"),
+        pytest.param(partial(signal.raise_signal, signal.SIGKILL), "killed by SIGKILL", marks=pytest.mark.slow),
         (partial(os._exit, 0), "exit code 0"),
-        (partial(divmod, 1, 0), "exit code 1"),
+        pytest.param(partial(divmod, 1, 0), "exit code 1", marks=pytest.mark.slow),
     ],
 )
 def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tmp_path, part, how):

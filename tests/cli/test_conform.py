@@ -294,7 +294,7 @@ def test_a_child_that_hangs_is_ended_with_what_it_started(tmp_path: Path) -> Non
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
 def test_a_command_that_is_killed_leaves_nothing(number: int, folder: Path, tmp_path: Path) -> None:
     """All processes and folders go at once, including those of an etcd that PyTorch's server has started."""
     started = folder / "started"

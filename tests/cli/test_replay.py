@@ -28,9 +28,7 @@ def _file(folder: Path, text: str) -> str:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    "text", slow_except([JOB, JOB.replace("v2", "v3"), STEPS], JOB, STEPS), ids=["v2", "v3", "steps"]
-)
+@pytest.mark.parametrize("text", slow_except([JOB, JOB.replace("v2", "v3"), STEPS], JOB), ids=["v2", "v3", "steps"])
 def test_a_saved_schedule_holds(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = tmp_path / "report.json"
     assert main(["replay", _file(tmp_path, text), "--json", str(report)]) == 0

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from isolated_tests import in_own_process
+from samples import sized
 
 from rallypoint.impl.core.options import parse_options
 from rallypoint.impl.workers.hooks import WorkerHooks, startup_path
@@ -128,7 +129,7 @@ def compare_starts(program):
     return warm.preloaded
 
 
-@settings(max_examples=min(40, settings().max_examples))
+@settings(max_examples=min(sized(ci=10, slow=40), settings().max_examples))
 @given(programs())
 @example(Program([["reads the rank", "patches torch"], ["looks at torch"], []], plainly(*NAMES)))
 @example(Program([["reads a variable natively"], [], []], plainly("sets a variable natively", *NAMES)))

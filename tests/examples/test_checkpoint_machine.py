@@ -352,7 +352,7 @@ def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
 
 
 def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
-    size = settings(max_examples=sized(ci=15, slow=300), stateful_step_count=25)
+    size = settings(max_examples=sized(ci=8, slow=300), stateful_step_count=25)
     run_state_machine_as_test(CheckpointMachine, settings=size)
 
 

@@ -5,6 +5,7 @@ import socket
 import time
 
 import pytest
+from samples import slow_except
 from separate_hosts import BRIDGE, ETCD, create_hosts, on_hosts, shell, start_etcd
 from whole_jobs import Job
 
@@ -28,7 +29,7 @@ def master(job):
     return address
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, "rallypoint-c10d", "rallypoint-etcd3", "rallypoint-etcd"))
 @on_hosts
 def test_hosts_that_know_only_their_own_name_get_natural_ranks_and_a_working_address(backend):
     hosts = create_hosts("gpu7", "gpu10", "gpu2")
@@ -67,7 +68,7 @@ def test_a_firewall_is_passed_with_fixed_ports_and_named_without(ports):
         assert "b" not in {event.node for event in job.events()}
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, "rallypoint-c10d", "rallypoint-etcd3"))
 @on_hosts
 def test_a_name_that_comes_late_and_whose_first_address_is_dead(backend):
     hosts = create_hosts("a", "b")

@@ -13,7 +13,7 @@ from contract import Contract, Plant
 from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
 from running import run_contract
-from samples import sized, slow_except
+from samples import sized
 
 from rallypoint.model.workers import hangs
 from rallypoint.testing.contracts import workers
@@ -45,9 +45,9 @@ def test_the_contract_holds(contract: Contract) -> None:
     assert verdict.tried > 1
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @needs_crosshair
-@pytest.mark.parametrize("protocol", slow_except(CONTRACTS, "etcd"))
+@pytest.mark.parametrize("protocol", CONTRACTS)
 def test_crosshair_finds_nothing_within_its_budget(protocol: str) -> None:
     """Every contract on numbers and lists gets a few symbolic examples; text and JSON are beyond the solver."""
     symbolic = [contract for contract in CONTRACTS[protocol] if contract.symbolic]

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule, run_state_machine_as_test
+from samples import slow_except
 
 from rallypoint import testing
 from rallypoint.testing import Fault, FaultKind, Finish, JobMachine, NodeSpec, Opening, Settle, Violation, Wait
@@ -147,7 +148,9 @@ class StartsWithoutData(WithOwnConf):
         super().start_job()
 
 
-@pytest.mark.parametrize("machine", [WithOwnConf, StartsWithData, StartsWithoutData])
+@pytest.mark.parametrize(
+    "machine", slow_except([WithOwnConf, StartsWithData, StartsWithoutData], StartsWithData, StartsWithoutData)
+)
 def test_hypothesis_draws_the_job_and_the_users_options(machine):
     jobs = [schedule.job for schedule in play(machine, examples=12, steps=2)]
     assert {job.conf["join_timeout"] for job in jobs} == {"401", "402"}

@@ -1,7 +1,7 @@
 """A node is held up at each of its requests in turn, while the job goes on without it. It starts no stale workers."""
 
 import pytest
-from samples import sized
+from samples import sized, slow_except
 from scripted_jobs import C10D, ETCD3, ETCD_V2, log_of, punctual_cluster, start
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -26,7 +26,14 @@ def violations(job, steps_for):
     return found
 
 
-@pytest.mark.parametrize(("backend", "node"), [(C10D, "A"), (ETCD_V2, "A"), (ETCD_V2, "H")])
+@pytest.mark.parametrize(
+    ("backend", "node"),
+    [
+        (C10D, "A"),
+        pytest.param(ETCD_V2, "A", marks=pytest.mark.slow),
+        pytest.param(ETCD_V2, "H", marks=pytest.mark.slow),
+    ],
+)
 def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
     def steps(number):
         hold = Fault(FaultKind.PAUSE, node, 14, at_request=number)
@@ -35,7 +42,7 @@ def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
     assert violations(JobSpec(backend, 2, 3, 1, {"last_call_timeout": "1", "ports": "29500-29503"}), steps) == {}
 
 
-@pytest.mark.parametrize("node", "AB")
+@pytest.mark.parametrize("node", slow_except("AB", "A"))
 @pytest.mark.parametrize(
     ("backend", "kind", "seconds"),
     [
@@ -68,7 +75,7 @@ def test_a_member_that_regroups_does_not_wait_for_a_lost_store_with_failed_worke
     ("kind", "loss", "newcomers"),
     [
         (FaultKind.PAUSE, FaultKind.POWER_OFF, "C"),
-        (FaultKind.DELAY_REPLY, FaultKind.KILL, "C"),
+        pytest.param(FaultKind.DELAY_REPLY, FaultKind.KILL, "C", marks=pytest.mark.slow),
         (FaultKind.DELAY_REPLY, FaultKind.KILL, ""),
     ],
 )

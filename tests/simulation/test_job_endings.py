@@ -159,7 +159,10 @@ def test_a_node_of_the_next_job_waits_for_the_last_store_to_end_although_a_reply
         assert (len(cluster.struck), cluster.exit_codes()) == (2, dict.fromkeys("HAB", 0))
 
 
-@pytest.mark.parametrize("fault", [Fault(FaultKind.LOSE_REPLY, "H"), Fault(FaultKind.CUT_STORE, "A", 12)])
+@pytest.mark.parametrize(
+    "fault",
+    [pytest.param(Fault(FaultKind.LOSE_REPLY, "H"), marks=pytest.mark.slow), Fault(FaultKind.CUT_STORE, "A", 12)],
+)
 def test_a_host_that_has_left_keeps_the_store_through_a_fault_that_passes(job_whose_host_has_left, fault):
     cluster = job_whose_host_has_left
     cluster.advance(70)

@@ -6,6 +6,7 @@ from hypothesis import settings
 from rallypoint.testing import JobMachine
 
 pytestmark = pytest.mark.ci  # The quick run has the jobs of test_campaign.py.
+EXAMPLES = 15 if settings.get_current_profile_name() == "ci" else settings().max_examples
 
 
 class C10d(JobMachine):
@@ -32,7 +33,8 @@ TestOneNode = OneNode.TestCase
 TestOneNode.settings = settings(TestOneNode.settings, max_examples=max(1, settings().max_examples // 10))
 TestC10d = C10d.TestCase
 TestEtcd3 = Etcd3.TestCase
+TestC10d.settings = TestEtcd3.settings = settings(TestC10d.settings, max_examples=EXAMPLES)
 TestEtcd = Etcd.TestCase
 TestEtcdV2 = pytest.mark.slow(EtcdV2.TestCase)
 # Agents poll etcd's v2 API, so that a job on it takes five times as long.
-TestEtcd.settings = TestEtcdV2.settings = settings(TestEtcd.settings, max_examples=max(1, settings().max_examples // 5))
+TestEtcd.settings = TestEtcdV2.settings = settings(TestEtcd.settings, max_examples=max(1, EXAMPLES // 5))

@@ -1,6 +1,7 @@
 """Who keeps a place in the job, who loses it, and how such a node ends. All times are simulated."""
 
 import pytest
+from samples import slow_except
 from watched_job import C10D, ETCD3, LIFETIME_S, SHORT, Job, both
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -62,7 +63,7 @@ def test_a_standby_that_is_cut_off_as_it_reads_the_outcome_waits_while_the_store
         assert len(job.struck) == 2
 
 
-@pytest.mark.parametrize("stall_s", [7.5, 8.3, 9, 9.7, 15])
+@pytest.mark.parametrize("stall_s", slow_except([7.5, 8.3, 9, 9.7, 15], 9, 15))
 def test_a_stall_of_etcd_restarts_nobody(stall_s):
     with Job(ETCD3, 1, 4, last_call_timeout="5") as job:
         for name in "ABCD":
@@ -176,7 +177,7 @@ def test_a_standby_that_has_only_just_come_leaves_the_members_their_places_after
         job.trains("RB", 20)
 
 
-@pytest.mark.parametrize("seconds", [7, 12, 19])
+@pytest.mark.parametrize("seconds", slow_except([7, 12, 19], 12))
 def test_nodes_that_are_cut_off_together_are_not_lost_one_by_one(seconds):
     with Job(C10D, 3, 4) as job:
         for name in "ABCD":

@@ -1,6 +1,7 @@
 """The search measures what jobs reach, aims at the gaps, and leaves every job repeatable."""
 
 import pytest
+from samples import sized
 from scripted_jobs import C10D
 
 from rallypoint.testing.campaign import Batch, play_batch
@@ -56,7 +57,7 @@ def test_follow_ups_bring_a_signal_into_phases_that_last_for_milliseconds():
 
 
 def test_a_seed_repeats_its_jobs_and_a_schedule_repeats_its_job_without_probes():
-    batch, first, second = Batch(C10D, 8, 1, "simple"), [], []
+    batch, first, second = Batch(C10D, sized(ci=3, slow=8), 1, "simple"), [], []
     assert play_batch(batch, on_success=first.append).coverage == play_batch(batch, on_success=second.append).coverage
     assert [run.schedule for run in first] == [run.schedule for run in second]
     assert len(first) == batch.jobs

@@ -73,10 +73,10 @@ def connect(*arguments, connect=connect, **keywords):
     "code",
     [
         "time.process_time()",
-        "from concurrent.futures import ThreadPoolExecutor; ThreadPoolExecutor()",
-        "import _thread; _thread.allocate_lock()",
-        "socket.if_nameindex()",
-        "from random import SystemRandom; SystemRandom()",
+        pytest.param("from concurrent.futures import ThreadPoolExecutor; ThreadPoolExecutor()", marks=pytest.mark.slow),
+        pytest.param("import _thread; _thread.allocate_lock()", marks=pytest.mark.slow),
+        pytest.param("socket.if_nameindex()", marks=pytest.mark.slow),
+        pytest.param("from random import SystemRandom; SystemRandom()", marks=pytest.mark.slow),
     ],
 )
 def test_a_call_that_the_simulation_does_not_control_fails_the_run_even_if_it_is_caught(code):

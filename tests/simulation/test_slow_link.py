@@ -1,6 +1,7 @@
 """Only one node gets its replies late, so the others apply the usual timeout to its heartbeat."""
 
 import pytest
+from samples import slow_except
 from scripted_jobs import C10D, punctual_cluster, round_sizes, start
 
 from rallypoint.testing.cluster import JobSpec
@@ -9,7 +10,7 @@ from rallypoint.testing.simulation.network import Server
 
 @pytest.mark.ci
 @pytest.mark.parametrize("node", "ABC")
-@pytest.mark.parametrize("delay_s", [2, 4])
+@pytest.mark.parametrize("delay_s", slow_except([2, 4], 4))
 def test_a_node_behind_a_slow_link_keeps_its_place(node, delay_s, monkeypatch):
     reply, delayed = Server.reply, []
 

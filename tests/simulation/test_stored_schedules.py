@@ -4,16 +4,19 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from samples import slow_except
 
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.schedule_reader import load_schedule
 
 FILES = sorted(Path(__file__).with_name("schedules").iterdir())
+IN_CI = [file for file in FILES if "-Log" not in file.name or "-c10d-" in file.name]
+"""The invariants of the log protect nobody's work, so one backend is enough for them."""
 KNOWN_VIOLATIONS = sorted(Path(__file__).with_name("known_violations").iterdir())
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", slow_except(FILES, *IN_CI), ids=lambda file: file.stem)
 def test_a_rare_job_keeps_all_invariants(file):
     assert simulate(load_schedule(file.read_text())) is None
 

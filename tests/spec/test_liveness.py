@@ -122,7 +122,7 @@ NOT_LIVE = {
     "other-bounds-early-wake": "as other-bounds",
 }
 FITTING = tuple(
-    pytest.param(config, id=config.name, marks=[pytest.mark.slow] if (config.counts.states or 0) > 1500 else [])
+    pytest.param(config, id=config.name, marks=[pytest.mark.slow] if (config.counts.states or 0) > 700 else [])
     for config in ALL
     if config.time != "long"
     and config.specification == "Spec"

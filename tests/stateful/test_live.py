@@ -74,7 +74,7 @@ def run_machine(target: HandlerTarget, chosen: settings) -> Result:
 @pytest.mark.parametrize(
     "backend",
     [
-        pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3") + [pytest.mark.slow] * it.endswith(("-etcd", "-v2")))
+        pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3") + [pytest.mark.slow] * (it != "rallypoint-c10d"))
         for it in PROTOCOLS
     ],
 )

@@ -52,7 +52,7 @@ def run(machine, pytestconfig, record_property, capfd):
 
 
 def test_simulated(run, pytestconfig):
-    examples = pytestconfig.option.simulated or sized(ci=20 if IN_CI else 50, slow=250)
+    examples = pytestconfig.option.simulated or sized(ci=8 if IN_CI else 50, slow=250)
     assert len(run("simulated", examples)) >= examples
 
 

@@ -95,7 +95,7 @@ def test_a_standby_whose_hand_over_fails_reports_its_error_and_does_not_save():
     job.finishes("AC")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @isolated(400)
 def test_a_standby_does_not_save_when_the_job_fails_during_its_hand_over():
     job = with_standby(SAVES_AT_EXIT, "--max-restarts=0")

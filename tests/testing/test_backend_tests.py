@@ -177,17 +177,28 @@ def run_pytest(folder, *options):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=False)
 
 
-@pytest.mark.ci
-def test_the_example_passes_with_the_users_profile_and_fails_without_its_transaction(tmp_path):
+EXAMPLE_OPTIONS = ["test_sqlite_backend.py", "--hypothesis-profile=m", "--hypothesis-show-statistics"]
+
+
+@pytest.fixture
+def example(tmp_path):
     folder = shutil.copytree(EXAMPLE, tmp_path / "example")
     (folder / "conftest.py").write_text("import hypothesis\nhypothesis.settings.register_profile('m', max_examples=17)")
-    options = ["test_sqlite_backend.py", "--hypothesis-profile=m", "--hypothesis-show-statistics"]
-    passed = run_pytest(folder, *options)
+    return folder
+
+
+@pytest.mark.ci
+def test_the_example_passes_with_the_users_profile(example):
+    passed = run_pytest(example, *EXAMPLE_OPTIONS)
     assert passed.returncode == 0, passed.stdout
     assert "17 passing" in passed.stdout
-    source = folder / "sqlite_backend.py"
+
+
+@pytest.mark.slow
+def test_the_example_fails_without_its_transaction(example):
+    source = example / "sqlite_backend.py"
     source.write_text(source.read_text().replace("BEGIN IMMEDIATE", "SELECT 1"))
-    assert "not linearizable" in run_pytest(folder, *options).stdout
+    assert "not linearizable" in run_pytest(example, *EXAMPLE_OPTIONS).stdout
 
 
 def test_a_race_in_pure_python_is_found():

@@ -56,7 +56,7 @@ def test_a_configuration_runs_in_plain_tlc(module: str, folder: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", ["lost-reply", "v3-lost-reply"])
+@pytest.mark.parametrize("name", ["lost-reply", pytest.param("v3-lost-reply", marks=pytest.mark.slow)])
 def test_impossible_bounds_are_refused(name: str, folder: Path) -> None:
     [config] = [config for config in CONFIGS.values() if config.name == name]
     for file, text in files(replace(config, constants={**config.constants, "Min": 3})).items():

@@ -74,7 +74,7 @@ def test_a_released_manifest_keeps_its_counts(tmp_path):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("release", ["ee20036", "22373ea"])
+@pytest.mark.parametrize("release", slow_except(["ee20036", "22373ea"], "ee20036"))
 def test_a_released_cfg_file_needs_no_new_constant(release):
     result = tlc.run(tlc.Job(SPEC_DIR, "MCJobCrash", released("tla/MCJobCrash.cfg", release), coverage=False))
     assert (result.verdict, result.states) == ("holds", 2204)

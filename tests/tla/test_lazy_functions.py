@@ -105,7 +105,10 @@ def test_our_modules_have_no_hazard(module):
     assert list(map(str, find_hazards(SPEC_DIR / f"{module}.tla", "".join(cfgs)))) == []
 
 
-@pytest.mark.parametrize(("has_bug", "is_warned"), [(lazy_functions.has_bug, True), (lambda: False, False)])
+@pytest.mark.parametrize(
+    ("has_bug", "is_warned"),
+    [(lazy_functions.has_bug, True), pytest.param(lambda: False, False, marks=pytest.mark.slow)],
+)
 def test_the_command_warns_if_its_tlc_has_the_bug(has_bug, is_warned, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(lazy_functions, "has_bug", has_bug)
     write(tmp_path, LAZY["subsets"])

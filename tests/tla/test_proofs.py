@@ -260,8 +260,13 @@ def test_running_out_of_resources_is_not_checked(tmp_path: Path, monkeypatch: py
     ("old", "new", "message"),
     [
         ("rank |-> k - 1", "rank |-> k \\div 1", "does not support \\div (Meeting.tla, line"),
-        ("rank |-> k - 1", "rank |-> nothing", "SANY rejects MeetingProof.tla"),
-        ("TRUE /\\ UNCHANGED <<version, held, last>>", "TRUE", "Close and the types disagree about held"),
+        pytest.param("rank |-> k - 1", "rank |-> nothing", "SANY rejects MeetingProof.tla", marks=pytest.mark.slow),
+        pytest.param(
+            "TRUE /\\ UNCHANGED <<version, held, last>>",
+            "TRUE",
+            "Close and the types disagree about held",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_a_module_that_cannot_be_translated_is_an_error(tmp_path: Path, capsys, old, new, message) -> None:

@@ -234,6 +234,7 @@ def test_the_laws_of_sums_and_numberings_admit_what_TLC_evaluates(tmp_path: Path
     assert compare(translated(tmp_path, drawn), len(drawn), None)[0] == []
 
 
+@pytest.mark.slow
 def test_a_wrong_translation_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = [("Cardinality(S \\cup T)", {"S": "{1}", "T": "{2}"}), ("Len(q)", {"q": "<<1>>"})]
     module = translated(tmp_path, drawn)

@@ -6,6 +6,7 @@ from dataclasses import fields, replace
 from functools import cache
 
 import pytest
+from samples import slow_except
 
 from rallypoint.model.explorer import Explorer
 from rallypoint.model.register.operation import HARDENED, UPSTREAM, Rules
@@ -44,7 +45,7 @@ def tlc_graph(name: str) -> tuple[TlcResult, Graph]:
 
 @pytest.mark.parametrize(
     "config",
-    HOLDING,
+    slow_except(HOLDING, CONFIGS["register-lost-reply"], CONFIGS["register-delayed"], CONFIGS["register-vanished"]),
     ids=lambda config: config.name,
 )
 def test_tlc_and_the_model_have_the_same_graph(config: Config) -> None:

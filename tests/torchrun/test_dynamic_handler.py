@@ -28,6 +28,7 @@ from dynamic_stage import (
     stage,
     wait_for_another,
 )
+from samples import slow_except
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
@@ -184,7 +185,7 @@ for _ in range(16):
 
 @pytest.mark.covers("D-H")
 @pytest.mark.ci
-@both
+@pytest.mark.parametrize("backend", slow_except(["rallypoint-c10d", "rallypoint-etcd-v2"], "rallypoint-c10d"))
 @isolated(200)
 def test_clock_skew_does_not_cause_a_new_round(backend: str) -> None:
     """Each of the two nodes sees the other's clock differ by three heartbeat timeouts, one ahead and one behind."""

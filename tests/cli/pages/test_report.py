@@ -119,7 +119,7 @@ def test_the_report_is_self_contained_and_names_no_host_or_folder(
 
 
 @pytest.mark.parametrize("dark", slow_except([False, True], False))
-@pytest.mark.parametrize("width", [360, 1600])
+@pytest.mark.parametrize("width", slow_except([360, 1600], 360))
 def test_the_report_fits_the_screen_and_has_enough_contrast(
     shown: Callable[[str], Browser], width: int, dark: bool
 ) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from samples import slow_except
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.cli.main import main
@@ -93,7 +94,7 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("grants_too", [False, True])
+@pytest.mark.parametrize("grants_too", slow_except([False, True], True))
 def test_a_run_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server, tmp_path, monkeypatch) -> None:
     """A repeated revoke or grant gets no revision, so TLC has to find its place."""
     perform, sent = EtcdV3.perform, set()
