@@ -3,6 +3,7 @@
 import os
 import signal
 import textwrap
+import time
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -149,6 +150,7 @@ class SurvivingJob(ScriptJob):
         found = []
 
         def has_stepped():
+            time.sleep(0.1)  # Each look reads all steps so far, which takes the processor from the workers.
             number = self.last_round()
             found[:] = self.said("begins", round=number)
             is_wanted = number > after and sorted(line["node"] for line in found) == sorted(nodes)
