@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import glob
+import importlib
 import inspect
 import os
 import re
@@ -137,6 +138,13 @@ def pytest_configure_node(node: Any) -> None:
 def pytest_collection() -> Generator[None, object, object]:
     with lasting_objects():
         return (yield)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Let ``inspect`` learn the module of each file once, and not in every fork or at every call of ``stack``."""
+    if hasattr(session.config, "workerinput"):
+        importlib.import_module("xdist.remote")  # This process runs that file without having imported it.
+        inspect.stack()
 
 
 def has_named_tests(config: pytest.Config) -> bool:
