@@ -23,6 +23,7 @@ def prove(folder, *arguments):
     return code, json.loads((folder / "proof.json").read_text())["proofs"][0]
 
 
+@pytest.mark.slow
 def test_both_solvers_prove_all_of_meeting(tmp_path, capsys):
     code, found = prove(tmp_path, "meeting")
     assert (code, found["verdict"], found["not_proved_by_cvc5"]) == (0, "holds", [])
