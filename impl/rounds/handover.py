@@ -188,17 +188,31 @@ class Handover:
         state, values = self.state, copy.unpack()
         loaders = {name: transfer.take_snapshot(values[name]).copy() for name in state.loaders & values.keys()}
         tensors = list_tensors(values) if self.is_checked else {}
-        own = state.find_trained(tensors) | state.find_originals(tensors)
-        digests = {path: digest_leaf(take_window(tensors[path])) for path in own}
+        trained = state.find_trained(tensors)
+        digests = self._digest_own(tensors, trained)
         if settings:
             state.apply_settings(settings)
             state.drop_values(but=values)
         if self.attendance.are_all_current or self.meeting.rank in self.plan.receivers:
             state.load(values)
-        for path, digest in digests.items():
-            if digest_leaf(take_window(tensors[path])) != digest:  # All ranks do the same, so no comparison shows it.
-                raise StateError(SPOILED.format(name=path[0], key=list(path[1:])))
+        for path, digest in self._digest_own(tensors, trained).items():
+            if digest != digests[path]:
+                error = ValueError if is_fault_of_receivers([self.meeting.rank], self.plan) else StateError
+                raise error(SPOILED.format(name=path[0], key=list(path[1:])))
         return loaders
+
+    def _digest_own(self, tensors: Mapping[Path, torch.Tensor], trained: set[Path]) -> dict[Path, int]:
+        """Digest the tensors that an entry both owns and loads, and so could spoil.
+
+        The comparison would not do: either all ranks spoil them alike, or it blames the receiver that has not.
+        """
+        digests = {}
+        for path, each in tensors.items():
+            if path in trained:
+                digests[path] = digest_leaf(take_window(each))
+            elif self.state.is_surveyed(each) and path[0] not in self.state.may_differ:
+                digests[path] = digest_leaves(enumerate(split_tensor(each, PIECE_BYTES)))
+        return digests
 
     def _list_compared(self, legacy: Legacy | None) -> dict[Path, Any]:
         """A single rank could not know which of its numbers differ from rank to rank, so then only tensors count."""

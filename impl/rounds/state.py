@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 from typing import Any, NamedTuple
@@ -13,7 +13,6 @@ import torch
 from rallypoint.impl.rounds.census import Census
 from rallypoint.impl.rounds.digests import (
     SCALARS,
-    WINDOW,
     Path,
     is_array,
     is_comparable,
@@ -22,6 +21,8 @@ from rallypoint.impl.rounds.digests import (
     list_leaves,
     list_tensors,
 )
+
+MAX_SMALL_BYTES = 1 << 20
 
 
 class StateError(RuntimeError):
@@ -64,7 +65,10 @@ class State:
         self._roots: dict[Path, torch.nn.Module] = {(name,): model for name, model in self.models.items()}
         self._buffer_names: set[str] = set()
         self._never_finite: set[Path] | None = None
-        self._originals: dict[Path, weakref.ref[torch.UntypedStorage]] = {}
+        self._originals: dict[Path, tuple[weakref.ref[torch.UntypedStorage], int]] = {}
+        """Where the tensors of all entries but the modules were before the first round."""
+        self._writable: set[Path] = set()
+        self._surveyed: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
     def read(self, name: str) -> Any:
         return self.objects[name].state_dict() if name in self.objects else self.entries[name]
@@ -81,17 +85,32 @@ class State:
         self._wrapped_weights = {path: weights[address] for path, address in addresses.items() if address in weights}
         modules = [*self.census.find(torch.nn.Module), *self.list_modules().values()]
         self._buffer_names = {"_extra_state", *(name for each in modules for name in vars(each).get("_buffers", ()))}
+        self._surveyed = weakref.WeakSet(each.untyped_storage() for each in tensors.values())
         if self._never_finite is None:
             self._never_finite = self._find_not_finite()  # A mask can hold infinities.
             self._roots |= self._find_wrapped_models()
-            storages = {path: each.untyped_storage() for path, each in tensors.items() if each.numel() > WINDOW}
             # Memory that PyTorch has not allocated, such as that of a file, may be read-only.
-            self._originals = {path: weakref.ref(each) for path, each in storages.items() if each.resizable()}
+            self._writable = {path for path, each in tensors.items() if each.untyped_storage().resizable()}
+            tensors |= list_tensors({name: self.read(name) for name in self.optimizers})
+            self._originals = {path: _locate(each) for path, each in tensors.items()}
 
-    def find_originals(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
-        """Return those that are still in the memory that the script has given them before its first round."""
-        paths = tensors.keys() & self._originals.keys()
-        return {path for path in paths if self._originals[path]() is tensors[path].untyped_storage()}
+    def find_overwritable(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
+        """Return those that may be copied in place, if the source and the receiver both find them.
+
+        A tensor that the training has replaced may have begun as a constant or a weight, which is still needed.
+        Small entries are left to their ``load_state_dict``.
+        """
+        sizes = Counter[str | int]()
+        for path, each in tensors.items():
+            sizes[path[0]] += each.nbytes
+        known = tensors.keys() & self._originals.keys()
+        moved = {path for path in known if self._originals[path] != _locate(tensors[path])}
+        large = {path for path in known & self._writable if sizes[path[0]] > MAX_SMALL_BYTES}
+        return (self.find_trained(tensors) | large) - moved
+
+    def is_surveyed(self, tensor: torch.Tensor) -> bool:
+        """Did a plain value or one of the script's own classes hold this memory when the round began?"""
+        return tensor.untyped_storage() in self._surveyed
 
     def find_trained(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
         """Return those that are the weights and buffers of the state's modules, or the moments of an optimizer."""
@@ -230,6 +249,11 @@ class State:
 
 def name_roots(paths: Iterable[Path]) -> frozenset[str]:
     return frozenset(str(path[0]) for path in paths)
+
+
+def _locate(tensor: torch.Tensor) -> tuple[weakref.ref[torch.UntypedStorage], int]:
+    """An address alone would not do, because it can be used again."""
+    return weakref.ref(tensor.untyped_storage()), tensor.data_ptr()
 
 
 def _is_loader(each: object) -> bool:

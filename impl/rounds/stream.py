@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import pickle
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -23,8 +24,8 @@ class _Item(NamedTuple):
     """What the header says about one tensor. It is sent as a plain tuple."""
 
     path: Path
-    is_original: bool
-    """Whether it is in ``State.find_originals`` of the source."""
+    is_overwritable: bool
+    """Whether it is in ``State.find_overwritable`` of the source."""
     shape: tuple[int, ...]
     strides: tuple[int, ...]
     dtype: torch.dtype
@@ -43,9 +44,9 @@ class _Item(NamedTuple):
 def send(chain: Chain, snapshot: Snapshot, values: Mapping[str, Any], state: State) -> None:
     """Send the ``snapshot`` of these entries."""
     tensors = list_tensors(values)
-    paths, originals = {identify(each): path for path, each in tensors.items()}, state.find_originals(tensors)
+    paths, lasting = {identify(each): path for path, each in tensors.items()}, state.find_overwritable(tensors)
     items = [
-        (path := paths.get(identify(each), ()), path in originals, *describe_layout(each)) for each in snapshot.tensors
+        (path := paths.get(identify(each), ()), path in lasting, *describe_layout(each)) for each in snapshot.tensors
     ]
     header = pickle.dumps((snapshot.pickled, items))
     chain.pass_on(memoryview(len(header).to_bytes(LENGTH_BYTES, "big")))
@@ -61,8 +62,7 @@ class Receiver:
     def __init__(self, chain: Chain, state: State, names: Collection[str]) -> None:
         self._chain = chain
         own = list_tensors({name: state.read(name) for name in names if name not in state.loaders})
-        self._trained, originals = state.find_trained(own), state.find_originals(own)
-        self._own = {path: own[path].detach() for path in self._trained | originals}
+        self._own = {path: own[path].detach() for path in state.find_overwritable(own)}
         self._tensors: list[torch.Tensor] = []
         self._overwritten: dict[Path, torch.Tensor] = {}
         """The tensors of this worker's state that take the new values."""
@@ -73,9 +73,9 @@ class Receiver:
         self._chain.pass_on(header := memoryview(bytearray(int.from_bytes(length, "big"))))
         self._pickled, items = pickle.loads(header)
         self._items = list(map(_Item._make, items))
-        # Tensors that are tied here and not on the source cannot both be overwritten.
-        paths = {self._own[item.path].data_ptr(): item.path for item in self._items if self._may_overwrite(item)}
-        self._overwritten = {path: self._own[path].detach() for path in paths.values()}
+        places = {item.path: self._own[item.path] for item in self._items if self._may_overwrite(item)}
+        users = Counter(each.data_ptr() for each in places.values())  # They may be tied here and not on the source.
+        self._overwritten = {path: each for path, each in places.items() if users[each.data_ptr()] == 1}
         return sum(torch.Size(item.shape).numel() * item.dtype.itemsize for item in self._items)
 
     def receive_tensors(self, *, is_in_place: bool) -> None:
@@ -99,9 +99,7 @@ class Receiver:
         return dict(Snapshot(self._pickled, self._tensors).unpack())
 
     def _may_overwrite(self, item: _Item) -> bool:
-        """A tensor that the source's training has replaced may serve another purpose here, such as a constant."""
-        is_meant = item.path in self._trained or (item.is_original and item.path in self._own)
-        return is_meant and item.fits(self._own[item.path])
+        return item.is_overwritable and item.path in self._own and item.fits(self._own[item.path])
 
     def _find_place(self, item: _Item) -> torch.Tensor:
         return self._overwritten[item.path] if item.path in self._overwritten else item.allocate(item.device_type)

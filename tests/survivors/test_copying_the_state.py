@@ -16,6 +16,7 @@ from composed_training import Values, note
 from forked_workers import ForkedJob
 
 from rallypoint.impl.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
+from rallypoint.impl.rounds.digests import list_tensors
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds
 
@@ -223,23 +224,94 @@ def test_a_stranger_who_connects_first_gets_nothing():
     assert (begins, Path("stranger").read_text()) == ({2}, "0\n"), log
 
 
-def test_a_constant_with_which_an_entry_began_is_not_overwritten():
+def build_total_from_constant():
+    box = Values(total=(ones := torch.ones(MIB)))
+    return {"box": box}, lambda _: box.update(total=box["total"] + ones)
+
+
+def build_moment_from_constant():
+    head = torch.nn.ParameterList([torch.zeros(8)])
+    optimizer = torch.optim.SGD(head.parameters())
+    optimizer.state[head[0]]["total"] = ones = torch.ones(8)
+
+    def change(_):
+        optimizer.state[head[0]]["total"] = optimizer.state[head[0]]["total"] + ones
+
+    return {"head": head, "optimizer": optimizer}, change
+
+
+def build_average_from_weight():
+    head = torch.nn.ParameterList([torch.zeros(MIB)])
+    box = Values(average=head[0].detach())
+    return {"head": head, "box": box}, lambda _: box.update(average=(box["average"] + head[0].data.add_(1)) / 2)
+
+
+def build_ring():
+    class Ring:
+        rows, first = torch.zeros(3, MIB), 0
+
+        def state_dict(self):
+            return self.first, [self.rows[(self.first + index) % 3] for index in range(3)]
+
+        def load_state_dict(self, saved):
+            self.first = saved[0]
+            list(map(torch.Tensor.copy_, self.state_dict()[1], saved[1]))
+
+        def turn(self, _):
+            self.first += 1
+            self.rows[self.first % 3] += self.first
+
+    return {"ring": (ring := Ring())}, ring.turn
+
+
+@pytest.mark.parametrize(
+    "build", [build_total_from_constant, build_moment_from_constant, build_average_from_weight, build_ring]
+)
+def test_memory_that_an_entry_has_left_on_the_source_is_not_overwritten(build):
     def worker():
-        box = Values(total=(ones := torch.ones(1000)))
-        train({"box": box}, lambda _: box.update(total=box["total"] + ones))
-        assert (box["total"] == 5).all()
+        expected, change = build()
+        list(map(change, range(4)))
+        state = train(*build(), check=False)
+        for name, each in expected.items():
+            torch.testing.assert_close(list_tensors(state[name].state_dict()), list_tensors(each.state_dict()))
 
     begins, log = run(worker)
     assert begins == {2}, log
 
 
-def test_an_entry_that_resets_itself_before_it_loads_ends_the_job():
-    class Total(Values):
+def test_a_small_entry_decides_itself_what_it_loads():
+    class Cursor(Values):
         def load_state_dict(self, saved):
-            self["total"].zero_().add_(saved["total"])
+            self["position"] = saved["position"]
 
-    begins, log = run(lambda: train({"box": Total(total=torch.ones(MIB))}))
+    def worker():
+        rows = torch.arange(int(os.environ["RANK"]), 1000, 2)
+        state = train({"cursor": Cursor(position=0, rows=rows.clone())}, lost=[0], may_differ=["cursor"])
+        assert state["cursor"]["rows"].equal(rows)
+
+    begins, log = run(worker)
+    assert begins == {2}, log
+
+
+class Total(Values):
+    def load_state_dict(self, saved):
+        self["total"].zero_().add_(saved["total"])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda state: state["box"]["total"][0].add_(1), lambda state: state["box"].update(total=torch.ones(MIB))],
+    ids=["one value", "replaced"],
+)
+def test_an_entry_that_resets_itself_before_it_loads_ends_the_job(change):
+    begins, log = run(lambda: train({"box": Total(total=torch.zeros(MIB))}, change))
     assert begins is None
+    assert "'box' has changed the tensor ['total']" in log
+
+
+def test_the_only_holder_outlives_a_receiver_that_spoils_its_copy():
+    begins, log = run(lambda: train({"box": (Total if is_at(2, 1) else Values)(total=torch.ones(MIB))}))
+    assert begins == {2}, log
     assert "'box' has changed the tensor ['total']" in log
 
 
