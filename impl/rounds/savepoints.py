@@ -16,10 +16,9 @@ from typing import Any
 import torch
 
 from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves, take_window
-from rallypoint.impl.rounds.state import State
+from rallypoint.impl.rounds.state import MAX_SMALL_BYTES, State
 from rallypoint.impl.rounds.transfer import Snapshot, take_snapshot
 
-MAX_COPIED_BYTES = 1 << 20
 MAX_COPIED_TENSORS = 100
 WATCHED_TENSORS = 8
 Modes = dict[tuple[int, str], tuple[object, bool]]
@@ -168,7 +167,7 @@ class Sampler:
 
     def _copy_buffers(self) -> list[Any]:
         buffers = [(getattr(module, name, None), module, name) for module, name in self._buffers]
-        small = [(each, *place) for each, *place in buffers if is_dense(each) and each.nbytes <= MAX_COPIED_BYTES]
+        small = [(each, *place) for each, *place in buffers if is_dense(each) and each.nbytes <= MAX_SMALL_BYTES]
         with torch.no_grad():
             return [
                 ([(*place, each.shape) for each, *place in kind], torch.cat([each.flatten() for each, *_ in kind]))
@@ -190,7 +189,7 @@ def find_changes(before: Mapping[str, int], after: Mapping[str, int]) -> frozens
 
 def _is_small(snapshot: Snapshot) -> bool:
     size = len(snapshot.pickled) + sum(tensor.nbytes for tensor in snapshot.tensors)
-    return size <= MAX_COPIED_BYTES and len(snapshot.tensors) <= MAX_COPIED_TENSORS
+    return size <= MAX_SMALL_BYTES and len(snapshot.tensors) <= MAX_COPIED_TENSORS
 
 
 def _sort_by_kind(rows: Iterable[tuple[Any, ...]]) -> list[list[Any]]:

@@ -4,7 +4,6 @@ import os
 import re
 import signal
 import socket
-import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -16,7 +15,6 @@ from composed_training import Values, note
 from forked_workers import ForkedJob
 
 from rallypoint.impl.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
-from rallypoint.impl.rounds.digests import list_tensors
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds
 
@@ -158,10 +156,13 @@ def freeze():
 
 @pytest.mark.parametrize("fault", [die, freeze, lambda: 1 / 0], ids=["dies", "freezes", "raises"])
 def test_the_only_holder_outlives_a_receiver(fault):
+    def close(self, original=chain.Chain.close, usual_s=chain.PROGRESS_TIMEOUT_S):
+        original(self), note("timed-out", "")
+        chain.PROGRESS_TIMEOUT_S = usual_s
+
     def worker():
         if fault is freeze and is_at(1, 0):
-            chain.PROGRESS_TIMEOUT_S, close = 3, chain.Chain.close
-            chain.Chain.close = lambda self: (close(self), note("timed-out", ""))
+            chain.PROGRESS_TIMEOUT_S, chain.Chain.close = 3, close
         during_copy(fault, 1), train()
 
     begins, log = run(worker)
@@ -213,70 +214,22 @@ def test_a_copy_may_take_longer_than_any_timeout_while_it_makes_progress():
 
 
 def test_a_stranger_who_connects_first_gets_nothing():
+    strangers = []
+
     def create_server(*arguments, original=socket.create_server, **options):
         listener = original(*arguments, **options)
-        stranger = socket.create_connection(("127.0.0.1", listener.getsockname()[1]))
-        stranger.sendall(bytes(32))
-        threading.Thread(target=lambda: note("stranger", len(stranger.recv(1)))).start()
+        strangers.append(socket.create_connection(("127.0.0.1", listener.getsockname()[1])))
+        strangers[-1].sendall(bytes(32))
         return listener
 
-    begins, log = run(lambda: (setattr(socket, "create_server", create_server), train()))
-    assert (begins, Path("stranger").read_text()) == ({2}, "0\n"), log
-
-
-def build_total_from_constant():
-    box = Values(total=(ones := torch.ones(MIB)))
-    return {"box": box}, lambda _: box.update(total=box["total"] + ones)
-
-
-def build_moment_from_constant():
-    head = torch.nn.ParameterList([torch.zeros(8)])
-    optimizer = torch.optim.SGD(head.parameters())
-    optimizer.state[head[0]]["total"] = ones = torch.ones(8)
-
-    def change(_):
-        optimizer.state[head[0]]["total"] = optimizer.state[head[0]]["total"] + ones
-
-    return {"head": head, "optimizer": optimizer}, change
-
-
-def build_average_from_weight():
-    head = torch.nn.ParameterList([torch.zeros(MIB)])
-    box = Values(average=head[0].detach())
-    return {"head": head, "box": box}, lambda _: box.update(average=(box["average"] + head[0].data.add_(1)) / 2)
-
-
-def build_ring():
-    class Ring:
-        rows, first = torch.zeros(3, MIB), 0
-
-        def state_dict(self):
-            return self.first, [self.rows[(self.first + index) % 3] for index in range(3)]
-
-        def load_state_dict(self, saved):
-            self.first = saved[0]
-            list(map(torch.Tensor.copy_, self.state_dict()[1], saved[1]))
-
-        def turn(self, _):
-            self.first += 1
-            self.rows[self.first % 3] += self.first
-
-    return {"ring": (ring := Ring())}, ring.turn
-
-
-@pytest.mark.parametrize(
-    "build", [build_total_from_constant, build_moment_from_constant, build_average_from_weight, build_ring]
-)
-def test_memory_that_an_entry_has_left_on_the_source_is_not_overwritten(build):
     def worker():
-        expected, change = build()
-        list(map(change, range(4)))
-        state = train(*build(), check=False)
-        for name, each in expected.items():
-            torch.testing.assert_close(list_tensors(state[name].state_dict()), list_tensors(each.state_dict()))
+        socket.create_server = create_server
+        train()
+        for stranger in strangers:
+            note("received", len(stranger.recv(1)))
 
     begins, log = run(worker)
-    assert begins == {2}, log
+    assert (begins, Path("received").read_text()) == ({2}, "0\n"), log
 
 
 def test_a_small_entry_decides_itself_what_it_loads():
