@@ -1,6 +1,6 @@
 """``python -m tools.diagrams`` updates what the manual shows of the models' tables.
 
-These are the diagram of the etcd v2 document in docs/verification/specification.md, the tables of the nodes in
+These are the diagram of the etcd v2 document in docs/verification/protocol.md, the tables of the nodes in
 model/README.md, and a node's phases and time limits. A test fails when one of them is out of date.
 """
 
@@ -94,7 +94,7 @@ def update(page: Path, block: str) -> None:
 
 def main() -> None:
     clone = Path(__file__).resolve().parents[1]
-    update(clone / "docs/verification/specification.md", mermaid())
+    update(clone / "docs/verification/protocol.md", mermaid())
     update(clone / "model/README.md", worker_table())
     update(clone / "model/README.md", worker3_table())
     update(clone / "docs/architecture.md", phase_diagram())

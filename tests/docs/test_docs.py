@@ -27,7 +27,6 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.defects.scenarios import DEFECTS
-from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.impl.etcd_options import settings_of
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
@@ -355,8 +354,8 @@ def test_the_track_record_gives_the_steps_that_the_manifest_expects() -> None:
 
 
 def test_the_table_of_assumptions_gives_true_verdicts_and_tests_that_exist() -> None:
-    page = (ROOT / "docs/verification/specification.md").read_text()
-    table = page.partition("### What the proofs assume")[2].partition("###")[0]
+    page = (ROOT / "docs/verification/proofs.md").read_text()
+    table = page.partition("## What the proofs assume")[2].partition("##")[0]
     claims = re.findall(r"`([a-z-]+)`(?: and `([a-z-]+)`)? (?:is |are )?(holds|violated)", table)
     verdicts = {name: verdict for *names, verdict in claims for name in names if name}
     assert len(verdicts) >= 9
@@ -365,34 +364,15 @@ def test_the_table_of_assumptions_gives_true_verdicts_and_tests_that_exist() -> 
     assert [name for name in re.findall(r"`(test_\w+)`", table) if f"def {name}(" not in sources] == []
 
 
-SETTABLE_LIMITS = {
-    "`join_timeout`": DEFAULT_LIMITS.join_s,
-    "`last_call_timeout`": DEFAULT_LIMITS.last_call_s,
-    "the heartbeat timeout": DEFAULT_LIMITS.heartbeat_s,
-    "`outage_timeout`": DEFAULT_LIMITS.outage_s,
-    "`--shutdown-timeout`": DEFAULT_LIMITS.stop_s,
-    "`health_timeout`": DEFAULTS.health_timeout,
-}
-
-
-def test_the_reference_gives_the_default_time_limits() -> None:
+def test_the_reference_gives_the_derived_time_limits() -> None:
+    """The defaults themselves are in the table of options, which is generated."""
     page = (ROOT / "docs/reference/time_limits.md").read_text()
-    assert {
-        name: int(seconds) for name, seconds in re.findall(r"^\| ([^|]+) \| (\d+) \|", page, re.M)
-    } == SETTABLE_LIMITS
     derived = [int(seconds) for seconds in re.findall(r"\| (\d+) \|$", page, re.M)]
     assert derived == [DEFAULT_LIMITS.lifetime_s, DEFAULT_LIMITS.save_s, DEFAULT_LIMITS.blocked_s]
 
 
-@pytest.mark.parametrize("guide", ["jobs.md", "workers.md"])
-def test_the_table_of_a_guide_gives_the_defaults_of_its_options(guide: str) -> None:
-    quoted = re.findall(r"(`[\w-]+`) \((\d+) s\)", (ROOT / "docs/guides" / guide).read_text())
-    assert quoted
-    defaults = {**SETTABLE_LIMITS, "`keep_alive_ttl`": DEFAULTS.keep_alive_ttl}
-    assert [name for name, seconds in quoted if int(seconds) != defaults[name]] == []
-
-
 QUOTED_LIMITS = {
+    "stop_s": "`--shutdown-timeout`, which is {} s",
     "grace_s": "grace period is {} s",
     "survivors_s": "fails within {} s",
     "store_grace_s": "code, gives up after {} s",
@@ -444,6 +424,12 @@ def test_the_readme_counts_the_defects() -> None:
         assert list(map(int, re.findall(r"\b\d+\b", sentence))) == [count, only_c10d, both, count - only_c10d - both]
 
 
-def test_every_page_is_in_the_index() -> None:
-    index = (ROOT / "README.md").read_text()
-    assert [page.name for page in (ROOT / "docs").rglob("*.md") if f"({page.relative_to(ROOT)}" not in index] == []
+def pages_linked_from(page: Path) -> set[Path]:
+    return {(page.parent / path).resolve() for path in re.findall(r"\]\(([\w./]+\.md)", page.read_text())}
+
+
+@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
+def test_every_page_is_two_clicks_from_the_readme(readme: str) -> None:
+    index = ROOT / "docs/README.md"
+    assert index in pages_linked_from(ROOT / readme)
+    assert set(ROOT.glob("docs/**/*.md")) - pages_linked_from(index) == {index}

@@ -49,5 +49,5 @@ def test_the_message_of_a_phase_names_the_steps_of_its_row():
 
 def test_the_example_prints_what_the_page_shows():
     output = subprocess.check_output([sys.executable, ROOT / "examples/two_nodes.py"], text=True, timeout=60)
-    assert f"```text\n{output}```" in PAGE
+    assert f"```text\n{output}```" in (ROOT / "docs/verification/protocol.md").read_text()
     assert set() < set(re.findall(r"^[AB]  +(\w+)", output, re.M)) <= OPERATORS
