@@ -49,9 +49,18 @@ class DynamicRendezvousHandler(Handler[DynamicRendezvous]):
 
 
 def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:
-    """Create a handler on a TCPStore. With ``agent_store``, this process serves the workers' store.
+    """Create a handler of ``rallypoint-c10d``, which keeps its state in a TCPStore.
 
-    Raises ValueError for unusable options, RendezvousConnectionError if something else listens at the endpoint.
+    Args:
+        params: The endpoint, the run id, MIN and MAX, and the options.
+        agent_store: Whether this process serves the workers' store, as torchrun expects with ``use_agent_store``.
+
+    Returns:
+        A handler that has not joined a round yet.
+
+    Raises:
+        ValueError: The endpoint or an option is unusable.
+        RendezvousConnectionError: Another program listens at the endpoint.
     """
     with record_creation_failure(params, "create_c10d_handler", "dynamic_rendezvous"):
         options = parse_options(params.config, "c10d")
@@ -104,9 +113,19 @@ def _host_exit_timeout(store: TcpStoreBackend, run_id: str) -> float:
 
 
 def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = False) -> DynamicRendezvousHandler:
-    """Create a handler on the keys of PyTorch's ``etcd-v2``. ``create_backend`` lists its options.
+    """Create a handler of ``rallypoint-etcd-v2``, which uses the keys of PyTorch's ``etcd-v2``.
 
-    Raises ValueError for unusable options, RendezvousConnectionError if etcd cannot be reached or used.
+    Args:
+        params: The endpoint, the run id, MIN and MAX, and the options. The endpoint is HOST[:PORT], or several of them
+            with commas.
+        agent_store: Whether this process serves the workers' store, as torchrun expects with ``use_agent_store``.
+
+    Returns:
+        A handler that has not joined a round yet.
+
+    Raises:
+        ValueError: An option is unknown or unusable.
+        RendezvousConnectionError: etcd cannot be reached or used.
     """
     from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, open_backend
     from rallypoint.impl.transport.etcd_access import check_password

@@ -42,7 +42,17 @@ def parse_etcd_options(config: Mapping[str, Any], backend: str = "etcd") -> Opti
 
 
 def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the value or the default of each of ``OPTIONS``. Raises ValueError as ``parse_options`` does."""
+    """Parse the options of an etcd handler.
+
+    Args:
+        config: The given options by name, as text or as values.
+
+    Returns:
+        The value or the default of each of ``OPTIONS``.
+
+    Raises:
+        ValueError: An option is unknown or unusable.
+    """
     options = parse_etcd_options(config)
     return {name: getattr(options, name) for name in OPTIONS}
 
@@ -53,11 +63,18 @@ def directory_of(prefix: str, run_id: str) -> str:
 
 
 def rendezvous_parameters(url: str) -> RendezvousParameters:
-    """torch's parameters from the URL form, ``etcd://HOST:PORT/JOB?min_workers=1&max_workers=3``.
+    """Parse a URL such as ``etcd://HOST:PORT/JOB?min_workers=1&max_workers=3``.
 
-    Every option may follow, and ``local_addr``; max_workers is min_workers by default. Several endpoints are separated
-    by commas, IPv6 addresses stand in brackets, and what has another meaning in a URL is written as ``%XX``, in the
-    user's name and password, too. Raises ValueError for anything else; no message holds the password.
+    Args:
+        url: Its query may also have ``local_addr`` and any option, and ``max_workers`` defaults to ``min_workers``.
+            Separate endpoints by commas, put IPv6 addresses in brackets, and write special characters as ``%XX``, also
+            in a user's name and password.
+
+    Returns:
+        PyTorch's parameters for a handler.
+
+    Raises:
+        ValueError: The URL has another form. The message never contains the password.
     """
     scheme, _, rest = url.partition("://")
     place, _, tail = rest.partition("/")

@@ -103,11 +103,19 @@ class Etcd3RendezvousHandler(Handler[Etcd3Rendezvous]):
 
 @pytorch_errors()
 def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool = False) -> EtcdRendezvousHandler:
-    """Create a handler from PyTorch's parameters, or from the URL form of ``rendezvous_parameters``.
+    """Create a handler of ``rallypoint-etcd``, which uses the keys of PyTorch's ``etcd`` on the v2 API.
 
-    ``OPTIONS`` lists the options. ``endpoint``: HOST[:PORT], or several, separated by commas. ``agent_store``: this
-    process serves the workers' store, as torchrun expects it of a handler with ``use_agent_store``.
-    Raises ValueError for an unknown or unusable option, RendezvousConnectionError if etcd cannot be used.
+    Args:
+        params: The endpoint, the run id, MIN and MAX, and the options. The endpoint is HOST[:PORT], or several of them
+            with commas. A string is a URL, as for ``rendezvous_parameters``.
+        agent_store: Whether this process serves the workers' store, as torchrun expects with ``use_agent_store``.
+
+    Returns:
+        A handler that has not joined a round yet.
+
+    Raises:
+        ValueError: An option is unknown or unusable.
+        RendezvousConnectionError: etcd cannot be reached or used.
     """
     params = rendezvous_parameters(params) if isinstance(params, str) else params
     with record_creation_failure(params, "create_rdzv_handler"):
@@ -115,7 +123,20 @@ def create_rdzv_handler(params: RendezvousParameters | str, *, agent_store: bool
 
 
 def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = False) -> Etcd3RendezvousHandler:
-    """Create a handler on etcd's v3 API. PyTorch's nodes cannot join its runs."""
+    """Create a handler on etcd's v3 API. PyTorch's nodes cannot join its runs.
+
+    Args:
+        params: The endpoint, the run id, MIN and MAX, and the options. The endpoint is HOST[:PORT], or several of them
+            with commas.
+        agent_store: Whether this process serves the workers' store, as torchrun expects with ``use_agent_store``.
+
+    Returns:
+        A handler that has not joined a round yet.
+
+    Raises:
+        ValueError: An option is unknown or unusable.
+        RendezvousConnectionError: etcd cannot be reached or used.
+    """
     with record_creation_failure(params, "create_etcd3_handler"):
         return _v3_handler(params, _parse_options(params, "etcd3"), agent_store)
 
@@ -123,10 +144,22 @@ def create_etcd3_handler(params: RendezvousParameters, *, agent_store: bool = Fa
 def create_handler(
     params: RendezvousParameters, *, agent_store: bool = False
 ) -> EtcdRendezvousHandler | Etcd3RendezvousHandler:
-    """Create a handler on the v2 API if etcd offers it, and else on v3. Raises as ``create_rdzv_handler``.
+    """Create a handler on the v2 API if etcd offers it, and otherwise on the v3 API.
 
-    All workers of a run must choose alike. So what counts is how etcd was started, not what answers first or faster.
-    And where there is v2, workers of PyTorch's own class may be in the run, which know nothing else.
+    All nodes of a run must choose the same API, so the choice depends only on how etcd was started. The v2 API comes
+    first because the run may include PyTorch's nodes, which know no other.
+
+    Args:
+        params: The endpoint, the run id, MIN and MAX, and the options. The endpoint is HOST[:PORT], or several of them
+            with commas.
+        agent_store: Whether this process serves the workers' store, as torchrun expects with ``use_agent_store``.
+
+    Returns:
+        A handler that has not joined a round yet.
+
+    Raises:
+        ValueError: An option is unknown or unusable.
+        RendezvousConnectionError: etcd cannot be reached or used.
     """
     with record_creation_failure(params, "create_handler"):
         options = _parse_options(params)

@@ -50,13 +50,18 @@ Current = tuple[bytes, int]
 
 
 class EtcdRendezvousBackend(RendezvousBackend):
-    """One run's state below ``key_prefix``.
+    """Keeps the state of one run of PyTorch's dynamic handler in etcd.
 
-    ``client``: an ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``. ``run_id``: any
-    non-empty text; each has a key of its own (``/ ? # %`` in it are escaped, defects B-E, B-G). ``ttl``: seconds after
-    the last write until the state is forgotten, default 7200.
-    Every call is over within the client's read timeout (60 s by default) and rides out any outage that is shorter.
-    Raises ValueError if ``run_id`` is empty, has no UTF-8 form, or is too long for a key.
+    Every call ends within the client's read timeout, and survives a shorter outage.
+
+    Args:
+        client: An ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``.
+        run_id: Any text. The characters ``/?#%`` are escaped, so that each id has its own key (defects B-E, B-G).
+        key_prefix: The folder of that key.
+        ttl: The seconds for which the state is kept after its last write. None means the default of the option ``ttl``.
+
+    Raises:
+        ValueError: ``run_id`` is empty, has no UTF-8 form, or is too long for a key.
     """
 
     _DEFAULT_TTL = 7200
@@ -79,7 +84,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
     @property
     def name(self) -> str:
-        """ "etcd-v2"."""
+        """The name of the backend, which is "etcd-v2"."""
         return "etcd-v2"
 
     def check_access(self, deadline: float = math.inf) -> None:
@@ -91,17 +96,34 @@ class EtcdRendezvousBackend(RendezvousBackend):
         self._timeout = min(seconds, self._timeout)
 
     def get_state(self) -> Current | None:
-        """The state and its token; None if there is none. Raises RendezvousConnectionError, RendezvousStateError."""
+        """Read the state.
+
+        Returns:
+            The state and its token, or None if there is no state.
+
+        Raises:
+            RendezvousConnectionError: etcd cannot be reached or used.
+            RendezvousStateError: The stored state is corrupt.
+        """
         with _rendezvous_errors():
             return self._read(self._deadline())
 
     @pytorch_errors()
     def set_state(self, state: bytes, token: Any = None) -> tuple[bytes, int, bool] | None:
-        """Write ``state`` if ``token`` is that of the current one, or if there is none and no token is given.
+        """Write the state, unless another client has changed it.
 
-        Returns (state, its token, True) if it was written, also when that is only found out afterwards because the
-        reply was lost (defect B-A); (current state, its token, False) if not; None if not and there is no state.
-        Raises RendezvousConnectionError, RendezvousStateError.
+        If the reply is lost, the backend finds out whether its write has taken effect (defect B-A).
+
+        Args:
+            state: The new state.
+            token: The token of the state to replace, or None to create the first state.
+
+        Returns:
+            The current state, its token, and whether this call has written it. None if there is no state afterwards.
+
+        Raises:
+            RendezvousConnectionError: etcd cannot be reached or used.
+            RendezvousStateError: The stored state is corrupt.
         """
         with _rendezvous_errors():
             deadline = self._deadline()
@@ -144,23 +166,21 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
 @pytorch_errors()
 def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend, EtcdStore]:
-    """A backend and a store from torchrun's parameters; both are used by upstream's agents under the same names.
+    """Create a backend and a store for PyTorch's dynamic handler, on the keys that PyTorch's own nodes use.
 
-    ``endpoint``: HOST[:PORT] or several, separated by commas; default localhost:2379.
+    It reads the options ``read_timeout``, ``ttl``, ``protocol``, ``ca_cert``, ``ssl_cert``, ``ssl_cert_key``,
+    ``username``, ``password`` and ``password_file``, which docs/reference/options.md explains.
 
-    ============================ ==========================================================================
-    option                       meaning and default
-    ============================ ==========================================================================
-    read_timeout                 seconds for one operation, retries included; 60
-    protocol                     "http" or "https"; "http"
-    ssl_cert, ssl_cert_key       client certificate and its key (also: cert, key); none
-    ca_cert                      CA to check the server against (also: cacert); with https, the system's
-    username, password           etcd user; none. torchrun logs all options, so better:
-    password_file                file with the password
-    ttl                          seconds after its last write until the state is forgotten; 7200
-    ============================ ==========================================================================
+    Args:
+        params: The endpoint, the run id and the options. The endpoint is HOST[:PORT], or several of them with commas.
+            Its default is localhost:2379.
 
-    Raises ValueError for unusable options, RendezvousConnectionError if etcd cannot be reached or used.
+    Returns:
+        The backend for the state of the rendezvous, and the store for its rounds.
+
+    Raises:
+        ValueError: An option is unusable.
+        RendezvousConnectionError: etcd cannot be reached or used.
     """
     backend, store = open_backend(params)
     with _rendezvous_errors():

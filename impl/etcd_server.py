@@ -126,9 +126,13 @@ def _checked_binary(path: str, rule: str) -> EtcdBinary:
 
 
 def find_free_port() -> socket.socket:
-    """A socket that is bound to a free port of this machine; close it right before the port is used.
+    """Reserve a free port on the first address of "localhost" that can be bound.
 
-    The first address of "localhost" that can be bound wins. Raises RuntimeError, with the cause, if none can.
+    Returns:
+        A bound socket. Close it right before you use its port.
+
+    Raises:
+        RuntimeError: No address can be bound.
     """
     problem: OSError | None = None
     addresses = socket.getaddrinfo("localhost", None, socket.AF_UNSPEC, socket.SOCK_STREAM)
@@ -147,7 +151,12 @@ def find_free_port() -> socket.socket:
 
 
 def stop_etcd(subprocess: subprocess.Popen[Any] | None, data_dir: str | None = None) -> None:
-    """End a process that the caller started, in at most twice 5 s; then remove ``data_dir`` if one is given."""
+    """End an etcd that the caller has started, within 10 s.
+
+    Args:
+        subprocess: Its process, or None.
+        data_dir: A folder to remove afterwards.
+    """
     if subprocess and subprocess.poll() is None:
         subprocess.terminate()
         try:
@@ -216,12 +225,16 @@ def temporary_directory() -> str:
 
 
 class EtcdServer:
-    """One etcd on a free port of this machine.
+    """Runs one etcd on a free port of this machine.
 
-    ``data_dir``: where its data lives and stays (in the sub-directory "0"); None: a temporary directory that goes with
-    the server. ``enable_v2``: serve the v2 API, if this etcd has one (3.6 has none). ``tls``: serve https.
-    ``extra_args``: further arguments for etcd.
-    Method names and defaults are those of torch's class; ``kill``, ``pause``, ``resume`` and ``pid`` are for tests.
+    It has the methods and defaults of PyTorch's class, and adds ``kill``, ``pause``, ``resume`` and ``pid`` for tests.
+
+    Args:
+        data_dir: The folder in whose subfolder "0" the data is kept. None means a temporary folder, which ``stop``
+            removes.
+        enable_v2: Whether to serve the v2 API, if this etcd has it.
+        tls: The certificates with which to serve https.
+        extra_args: Further arguments for etcd.
     """
 
     @pytorch_errors()
@@ -245,15 +258,15 @@ class EtcdServer:
         self._pid = os.getpid()
 
     def get_host(self) -> str:
-        """The name of this machine's loopback address."""
+        """Return the name of this machine's loopback address."""
         return "localhost"
 
     def get_port(self) -> int:
-        """The client port; -1 before the first start."""
+        """Return the port for clients, or -1 before the first start."""
         return self._port
 
     def get_endpoint(self) -> str:
-        """HOST:PORT for clients."""
+        """Return HOST:PORT for clients."""
         return f"{self.get_host()}:{self._port}"
 
     @property
@@ -264,7 +277,11 @@ class EtcdServer:
         return self._process.pid
 
     def get_client(self) -> etcd.Client:
-        """A new python-etcd client for this server, with a read timeout of 10 s. UnusableError if that is missing."""
+        """Return a new python-etcd client for this server, with a read timeout of 10 s.
+
+        Raises:
+            UnusableError: python-etcd is not installed.
+        """
         address: dict[str, Any] = {"host": self.get_host(), "port": self._port, "read_timeout": 10}
         if self._tls is not None:
             address.update(protocol="https", ca_cert=self._tls.ca)
@@ -279,13 +296,18 @@ class EtcdServer:
 
     @pytorch_errors()
     def start(self, timeout: float = 60, num_retries: int = 3, stderr: int | IO[str] | None = None) -> None:
-        """Start etcd and wait until it answers; after ``kill`` or ``stop`` on the same port again.
+        """Start etcd, and wait until it answers. After ``kill`` or ``stop``, it gets the same port again.
 
-        ``timeout``: seconds in all. ``num_retries``: attempts, each on another port, while the chosen port turns out to
-        be taken; nothing else is tried again. ``stderr``: where etcd's log goes (as for subprocess); None: its end is
-        kept, to be quoted if the start fails.
-        Raises UnusableError with the reason, EtcdStartTimeout (a TimeoutError) if it was not ready in time. The error
-        is also the OSError or RuntimeError that PyTorch's server raises in its place.
+        Each error is also the ``OSError`` or ``RuntimeError`` that PyTorch's server raises in its place.
+
+        Args:
+            timeout: The seconds for all attempts together.
+            num_retries: How many ports to try if they turn out to be taken. No other failure is retried.
+            stderr: Where etcd's log goes, as for ``subprocess``. With None, the error of a failed start quotes its end.
+
+        Raises:
+            UnusableError: etcd is already running, or cannot start.
+            EtcdStartTimeout: etcd was not ready in time. This is a ``TimeoutError``.
         """
         if self._process is not None and self._process.ended() is None:
             raise UnusableError("this etcd is running", self.get_endpoint(), "call stop() before start()")
@@ -351,7 +373,7 @@ class EtcdServer:
         logger.info("etcd serves on %s", self.get_endpoint())
 
     def kill(self) -> ProcessExit | None:
-        """End etcd at once (SIGKILL), as a crash does; its data stays for ``start``. What it printed last.
+        """Kill etcd as a crash would, and return its exit with its last output. Its data stays for ``start``.
 
         A single etcd before 3.5.5 can lose the write that it has answered last (etcd issue 14370).
         """
@@ -361,7 +383,11 @@ class EtcdServer:
         return self._process.ended()
 
     def pause(self) -> None:
-        """Stop etcd in its tracks (SIGSTOP), as a machine that hangs does; returns when it has stopped."""
+        """Suspend etcd with SIGSTOP, as if its machine hung, and wait until it has stopped.
+
+        Raises:
+            TimeoutError: The process has not stopped.
+        """
         os.kill(self.pid, signal.SIGSTOP)
         deadline = time.monotonic() + STOP_BOUND
         while sys.platform == "linux" and ") T " not in Path(f"/proc/{self.pid}/stat").read_text():
@@ -374,9 +400,9 @@ class EtcdServer:
         os.kill(self.pid, signal.SIGCONT)
 
     def stop(self) -> None:
-        """End etcd (bounded: SIGTERM, after 5 s SIGKILL) and remove what we made. A second call does nothing.
+        """End etcd with SIGTERM, or after 5 s with SIGKILL, and remove its temporary data.
 
-        In a fork of the process that started it, etcd goes on.
+        A second call does nothing. A call in a fork of the process that started etcd leaves it running.
         """
         process, self._process = self._process, None
         if process is not None:

@@ -70,20 +70,27 @@ def cas_delay() -> None:
 
 
 class EtcdStore(Store):
-    """A store below ``etcd_store_prefix`` (with or without slashes at its ends, defect S-A).
+    """A ``torch.distributed.Store`` that keeps its keys in etcd.
 
-    ``etcd_client``: an ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``; an
-    ``Etcd3Http`` for etcd's v3 API, whose keys v2 clients do not see; or the space that another store uses.
-    ``timeout``: how long a call may take, waiting or not; None: torch's default of 300 s. While etcd answers slowly,
-    a call gets up to 20 s more. Keys and values are str, bytes or bytearray. ``add``, ``append``, ``compare_set``,
-    ``delete_key`` and the queues take effect once, even when a reply is lost. ``check`` and ``wait`` see keys, not
-    queues. Under a PrefixStore, torch forwards all calls to a store that is written in Python but ``list_keys`` and
-    those of queues.
+    Keys and values are str, bytes or bytearray. ``add``, ``append``, ``compare_set``, ``delete_key`` and the queues
+    take effect once, even if a reply is lost. ``check`` and ``wait`` do not see queues, and a ``PrefixStore`` forwards
+    neither the queues nor ``list_keys``.
 
-    Raises, in all methods: StoreTimeoutError (a DistStoreError and a LookupError); DistNetworkError if etcd cannot be
-    used (no v2 API, TLS, user refused); DistStoreError if a value is not base64, or if nobody can tell any more whether
-    a write took effect; TypeError for keys and values of other types; ValueError for an ``add`` on no number.
-    Each error is also an instance of the class that PyTorch's store raises in its place.
+    All methods can raise the errors below. Each is also an instance of the class that PyTorch's store raises.
+
+    Args:
+        etcd_client: An ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``. An
+            ``Etcd3Http`` selects the v3 API, whose keys v2 clients do not see. The key space of another store is
+            accepted, too.
+        etcd_store_prefix: The folder of the keys, with or without slashes at its ends (defect S-A).
+        timeout: How long a call may take. None means torch's 300 s. While etcd is slow, a call gets up to 20 s more.
+
+    Raises:
+        StoreTimeoutError: The call has timed out. This is a ``DistStoreError`` and a ``LookupError``.
+        DistNetworkError: etcd lacks the API, TLS has failed, or the user was refused.
+        DistStoreError: A stored value is not base64, or it is unknown whether a write has taken effect.
+        TypeError: A key or a value has another type.
+        ValueError: ``add`` has found a value that is not a number.
     """
 
     timeout: datetime.timedelta  # torch's, set by set_timeout
@@ -116,7 +123,7 @@ class EtcdStore(Store):
 
     @pytorch_errors()
     def get(self, key: Text) -> bytes:
-        """The value of the key, waiting for it if need be."""
+        """Wait until the key exists, and return its value."""
         return self._wait_for_values("get", [key], self._seconds())[0]
 
     @pytorch_errors()
@@ -137,9 +144,15 @@ class EtcdStore(Store):
 
     @pytorch_errors()
     def compare_set(self, key: Text, expected_value: Text, desired_value: Text) -> bytes:
-        """Write ``desired_value`` if the key holds ``expected_value``; absent keys match the empty one.
+        """Write a value if the key holds the expected one.
 
-        Returns what the key holds then; if it is absent, ``expected_value``.
+        Args:
+            key: The key to write.
+            expected_value: The value to replace. An absent key matches the empty value.
+            desired_value: The new value.
+
+        Returns:
+            The key's value afterwards, or ``expected_value`` if the key is still absent.
         """
         expected, desired = _bytes(expected_value), _bytes(desired_value)
         value = self._update("compare_set", key, lambda old: desired if (old or b"") == expected else None)
@@ -147,7 +160,12 @@ class EtcdStore(Store):
 
     @pytorch_errors()
     def wait(self, keys: Iterable[Text], override_timeout: datetime.timedelta | None = None) -> None:
-        """Wait until all keys are there."""
+        """Wait until all keys exist.
+
+        Args:
+            keys: The keys to wait for.
+            override_timeout: How long to wait, in place of the store's timeout.
+        """
         if not isinstance(override_timeout, datetime.timedelta | None):
             raise TypeError(f"a timeout must be a timedelta, not {override_timeout!r}")
         seconds = self._seconds() if override_timeout is None else override_timeout.total_seconds()
@@ -155,21 +173,21 @@ class EtcdStore(Store):
 
     @pytorch_errors()
     def check(self, keys: Iterable[Text]) -> bool:
-        """Are all keys there now?"""
+        """Return whether all keys exist, without waiting for them."""
         wanted = _as_key_list(keys)
         with self._translated_errors("check", *wanted):
             deadline = self._deadline()
             return all(value is not None for value in self._read_values(wanted, lambda: deadline))
 
     def read_many(self, keys: Iterable[Text]) -> list[bytes | None]:
-        """The values that the keys have now, with None for each that is absent."""
+        """Return the current values of the keys, with None for each absent one."""
         wanted = _as_key_list(keys)
         with self._translated_errors("read", *wanted):
             return list(self._read_values(wanted, self._deadline))
 
     @pytorch_errors()
     def delete_key(self, key: Text) -> bool:
-        """Delete the key. True if it was there."""
+        """Delete the key, and return whether it existed."""
         with self._translated_errors("delete_key", key):
             return self._kv.remove(self._names(key), self._deadline())
 
@@ -181,18 +199,18 @@ class EtcdStore(Store):
                 self.delete_key(key)
 
     def num_keys(self) -> int:
-        """How many keys there are, queues not counted. Reads the whole store."""
+        """Return the number of keys, without the queues. This reads the whole store."""
         with self._translated_errors("num_keys"):
             return len(self._kv.keys(self._deadline()))
 
     def list_keys(self) -> list[str]:
-        """The names of all keys, queues not counted. Reads the whole store."""
+        """Return the names of all keys, without the queues. This reads the whole store."""
         with self._translated_errors("list_keys"):
             return [key.decode() for key in self._kv.keys(self._deadline())]
 
     @pytorch_errors()
     def multi_get(self, keys: Iterable[Text]) -> list[bytes]:
-        """The values of several keys, waiting for all of them."""
+        """Wait until all keys exist, and return their values."""
         return self._wait_for_values("multi_get", keys, self._seconds())
 
     @pytorch_errors()
@@ -213,7 +231,18 @@ class EtcdStore(Store):
             self._kv.update(self._kv.queue_names(_bytes(key)), lambda old: (old or b"") + item, self._deadline())
 
     def queue_pop(self, key: Text, block: bool = True) -> bytes:
-        """Take the oldest item, waiting for one if need be; without ``block`` an empty queue is a QueueEmptyError."""
+        """Remove the oldest item from a queue.
+
+        Args:
+            key: The name of the queue.
+            block: Whether to wait for an item.
+
+        Returns:
+            The item.
+
+        Raises:
+            QueueEmptyError: The queue is empty, and ``block`` is false.
+        """
         names = self._kv.queue_names(_bytes(key))
         taken: list[bytes] = []
 
@@ -233,16 +262,16 @@ class EtcdStore(Store):
                 self._wait_on(slot, wait, key)
 
     def queue_len(self, key: Text) -> int:
-        """How many items a queue holds."""
+        """Return the number of items in a queue."""
         with self._translated_errors("queue_len", key):
             return (self._kv.read(self._kv.queue_names(_bytes(key)), self._deadline()).value or b"").count(b",")
 
     def has_extended_api(self) -> bool:
-        """``append``, ``multi_get`` and ``multi_set`` are there."""
+        """Return True, because the store has ``append``, ``multi_get`` and ``multi_set``."""
         return True
 
     def clone(self) -> EtcdStore:
-        """Another store on the same keys and connections, with a timeout of its own."""
+        """Return another store on the same keys and connections, with a timeout of its own."""
         twin = EtcdStore(self._kv, self.prefix, self.timeout)
         twin.client = self.client
         twin.should_abort = self.should_abort

@@ -156,7 +156,11 @@ class _Part(NamedTuple):
 
 
 class Explorer:
-    """The state space of one configuration of any model."""
+    """Searches the state space of one configuration.
+
+    Args:
+        config: The ``Config`` of any model.
+    """
 
     def __init__(self, config: Any) -> None:
         self.config = config
@@ -278,8 +282,16 @@ class Explorer:
     ) -> Exploration:
         """Visit every reachable state, breadth first, and check the invariants in each.
 
-        ``on_edge(source, action, target)`` is called for every transition, and ``on_progress(states)`` now and then.
-        The search ends early, with ``complete`` set to False, if it exceeds ``max_states`` or runs out of memory.
+        Args:
+            invariants: Functions by name, which take the configuration and a state, and return False for a bad state.
+            stop_at_first: Whether the first violation ends the search.
+            max_states: The number of states above which the search ends.
+            on_edge: A function that gets the source, the action and the target of every transition.
+            on_progress: A function that gets the number of states from time to time.
+
+        Returns:
+            The counts and the violations. ``complete`` is False if the search has exceeded ``max_states`` or the
+                memory.
         """
         started = time.perf_counter()
         result = Exploration(complete=True)

@@ -119,7 +119,12 @@ def held_keys(config: Any, workers: Iterable[Any]) -> frozenset[str]:
 
 
 def steps(config: Any, state: Any) -> Iterator[Step]:
-    """Yield all transitions from a state. This is the definition; the explorer computes the same with caches."""
+    """Yield all transitions from a state. This is the definition; the explorer computes the same with caches.
+
+    Args:
+        config: The ``Config`` of any model.
+        state: A state of that model, such as the result of its ``initial``.
+    """
     system = relation(config)
 
     def after(store: Any, workers: tuple[Any, ...], left: Any) -> Any:

@@ -131,7 +131,19 @@ class RallypointAgent(_AgentSelector):
     """What the machine has last asked of this agent."""
 
     def run(self, role: str = "default") -> RunResult:
-        """Run this node's part of the job. A standby of a job that has succeeded returns a success without values."""
+        """Run this node's part of the job, through all its rounds.
+
+        Args:
+            role: The role of the workers, as for PyTorch's agent.
+
+        Returns:
+            The workers' results or failures. A standby of a job that has succeeded gets a success without values.
+
+        Raises:
+            TypeError: The handler is not one of rallypoint's.
+            RendezvousError: The node cannot go on with the job, for example after a timeout or in a closed run.
+            SignalException: The agent has received a signal.
+        """
         spec = self.get_worker_group().spec
         if not isinstance(spec.rdzv_handler, Handler):
             raise TypeError("RallypointAgent needs the handler of a rallypoint backend")

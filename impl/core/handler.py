@@ -88,9 +88,17 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self.rendezvous.policy = policy
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
-        """Join the next round, and agree on the address of rank 0. ``timeout`` replaces ``join_timeout``.
+        """Join the next round, and agree on the address of rank 0. A member leaves its round first.
 
-        Raises as ``Rendezvous.rendezvous_barrier`` does. If a job has succeeded, that error is a JobSucceededError.
+        Args:
+            timeout: The seconds to wait, in place of ``join_timeout``.
+
+        Returns:
+            This node's rank, the number of nodes, the round's store, and the address of rank 0.
+
+        Raises:
+            RendezvousTimeoutError: No round has admitted this node in time.
+            RendezvousClosedError: The run is closed. If its job has succeeded, this is a ``JobSucceededError``.
         """
         self.rendezvous.prepare_worker_store(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
         return self._join(timeout)
@@ -110,7 +118,14 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self.end_job("")
 
     def end_job(self, outcome: str) -> bool:
-        """Close the run as "succeeded" or "failed". Return False if the job goes on without this member."""
+        """Close the run, and record how its job has ended.
+
+        Args:
+            outcome: Either "succeeded" or "failed".
+
+        Returns:
+            Whether the run was closed. It is not if the job goes on without this member.
+        """
         with self._failures_recorded("set_closed"):
             if outcome == SUCCEEDED:
                 self._mark_success()

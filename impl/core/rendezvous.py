@@ -192,10 +192,18 @@ class Rendezvous(ABC, Generic[W]):
         return store
 
     def rendezvous_barrier(self, timeout: float | None = None) -> tuple[str, int, int]:
-        """Block until this node is a member of a round, and return the round's number as text, rank and world size.
+        """Block until this node is a member of a round. A member that calls again leaves its round first.
 
-        A member that calls again leaves its round first. ``timeout`` replaces the usual one, and binds a standby, too.
-        Raises RendezvousTimeoutError and RendezvousClosedError, and NoPlaceError if the ``policy`` says so.
+        Args:
+            timeout: The seconds to wait, in place of the usual timeout. It also applies to a standby.
+
+        Returns:
+            The round's number as text, this node's rank, and the number of nodes.
+
+        Raises:
+            RendezvousTimeoutError: No round has admitted this node in time.
+            RendezvousClosedError: The run is closed.
+            NoPlaceError: The ``policy`` has ended the wait.
         """
         self._deadline = time.monotonic() + (timeout or self._timeout)
         self._own_timeout = timeout

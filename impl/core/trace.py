@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 TRACE_VARIABLE = "RALLYPOINT_TRACE"
 MEET = "meet"  # the worker's machine
-ASK = "ask"  # a question or a farewell outside the machine
+ASK = "ask"  # a poll or a lease revocation, outside the machine
 LEASE = "lease"  # the keeper
 
 

@@ -116,10 +116,19 @@ class Driver(ProtocolDriver[Rules, Worker]):
 class EtcdRendezvous(PyTorchMethods):
     """The rendezvous of one run id, on the keys of PyTorch's ``etcd``.
 
-    ``client``: an ``etcd.Client`` (its address, certificates and user are taken) or an ``EtcdHttp``. ``prefix``: with
-    or without leading slash (L-H). ``timeout`` and ``last_call_timeout`` in seconds. ``ttls``: whole seconds for those
-    of the options that end in ``_ttl``.
-    Raises ValueError for unusable arguments, RendezvousConnectionError if etcd cannot be used.
+    Args:
+        client: An ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``.
+        prefix: The folder of all runs, with or without a leading slash (defect L-H).
+        run_id: The id that all nodes of the job share.
+        num_min_workers: The fewest nodes in a round.
+        num_max_workers: The most nodes in a round.
+        timeout: The seconds for which a node waits for a round.
+        last_call_timeout: The seconds to wait for further nodes once the minimum has joined.
+        ttls: Whole seconds for the options whose names end in ``_ttl``.
+
+    Raises:
+        ValueError: An argument is unusable.
+        RendezvousConnectionError: etcd cannot be reached or used.
     """
 
     _driver: Driver
