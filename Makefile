@@ -19,6 +19,8 @@ EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
 FRAMEWORKS := $(VENV)/frameworks/ready
 ARCHIVE := $(VENV)/archive-ready
+SITE := build/site
+SITE_TOOLS := build/site-tools
 # Written last, so a set-up that was cut short is never taken for a finished one.
 READY := $(VENV)/ready
 # What a set-up depends on; it holds the folder's name because a moved .venv still points to the old place.
@@ -33,12 +35,13 @@ unexport PYTHONPATH PYTHONHOME
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup environment check test lint matrix figures frameworks clean $(RESULTS) $(EXPLORED)
+.PHONY: help setup environment check test lint docs matrix figures frameworks clean $(RESULTS) $(EXPLORED)
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
 	@echo 'make test    the quick tests   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=PART a part of the slow suite, SLOW=1 all'
 	@echo 'make lint    ruff, and mypy --strict on the package'
+	@echo 'make docs    build the manual as a searchable site in $(SITE)'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
 	@echo 'make frameworks  install Trainer, accelerate, Lightning and torchx for the tests of examples/; CI=1 does so, too'
@@ -82,6 +85,14 @@ lint: environment
 	$(BIN)/python -m ruff check .
 	$(BIN)/python -m ruff format --check .
 	$(BIN)/python -m mypy --strict -p rallypoint -p tools
+
+# MkDocs reads the docstrings without importing the package, so it needs neither .venv nor torch.
+docs:
+	@cmp -s docs/requirements.txt $(SITE_TOOLS)/ready || { '$(PYTHON)' -m venv --clear $(SITE_TOOLS) && \
+	    $(SITE_TOOLS)/bin/python -m pip install -q --no-deps --no-compile -r docs/requirements.txt && \
+	    cp docs/requirements.txt $(SITE_TOOLS)/ready; }
+	@NO_MKDOCS_2_WARNING=1 $(SITE_TOOLS)/bin/python -m mkdocs build --strict --site-dir $(SITE)
+	@echo 'To read and search it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory $(SITE)'
 
 # Not in CI: an environment of its own for each version, in .matrix (see docs/reference/versions.md).
 matrix: environment
