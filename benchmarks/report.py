@@ -28,7 +28,7 @@ README_BLOCK = re.compile(r"(?<=<!-- figures: python benchmarks/report.py -->\n)
 DEFAULT_TIMEOUT_S = HEARTBEAT_INTERVAL_S * MAX_MISSED_HEARTBEATS
 COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d`", "with `preload`")
 REAL_MODEL_COLUMNS = (*COLUMNS[:2], "`rallypoint-c10d` with `preload`", "`rallypoint-c10d` with `keep_workers`")
-REAL_MODEL_ROWS = {"lost_s": "seconds lost", "repeated_steps": "steps repeated", "step_s": "seconds for a step"}
+REAL_MODEL_ROWS = {"lost_s": "seconds of delay", "repeated_steps": "steps repeated", "step_s": "seconds for a step"}
 HEADLINES = {
     TRAINER: "Trainer: a node is killed",
     KILL: "a node is killed",
@@ -41,40 +41,22 @@ ENGLISH = {
     "That time includes the repeated steps. Only `keep_workers` saves them, and it needs "
     "[a few changed lines in the script](docs/guides/survivors.md). "
     "The time for a step varies from run to run under every launcher, so a few seconds of difference mean nothing.",
-    "head": "These are the seconds from a fault to the next step, for "
-    "[Hugging Face's Trainer](examples/train_trainer.py) and [a plain script](examples/train.py) on 2 nodes with a "
-    "standby (median of {faults} faults; `make figures` on {cores} cores of {cpu}). "
-    "Both networks are tiny, with one layer of width 16, so the table shows only what the launcher costs.",
-    "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. In the last two rows rallypoint is tuned, too, "
-    "and all timeouts are {timeout_s} s. By default, it waits {default_timeout_s} s for a silent node and does not "
-    "look for hangs. `preload` costs {mib} MiB per Trainer worker. "
-    "[The benchmarks](docs/reference/benchmarks.md) have the settings, the ranges, and up to 1,024 nodes.",
+    "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. [The benchmarks](docs/reference/benchmarks.md) "
+    "have the settings, other faults and frameworks, and up to 1,024 nodes.",
 }
 CHINESE = {
-    "real model": "下表是一个节点被杀死使 distilgpt2 的训练损失的时间。每 {steps} 步保存一次 checkpoint，"
+    "real model": "下表是一个节点被杀死使 distilgpt2 的训练延误的时间。每 {steps} 步保存一次 checkpoint，"
     "故障发生在两次保存的正中间。作业有 2 个节点，另有一个备用节点（1 次故障；在 {cores} 核的 {cpu} 上运行 "
     "`make figures`）。该时间包含重复的步骤。只有 `keep_workers` 能省去这些步骤，"
     "它需要[修改脚本中的几行](docs/guides/survivors.md)。"
     "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此几秒的差异没有意义。",
-    "head": "下表是从故障发生到完成下一步训练所需的秒数，分别使用 [Hugging Face Trainer](examples/train_trainer.py) 和"
-    "[普通脚本](examples/train.py)，共 2 个节点，另有一个备用节点（{faults} 次故障的中位数；"
-    "在 {cores} 核的 {cpu} 上运行 `make figures`）。"
-    "两个模型都极小，只有一层，宽度为 16，因此表中只反映启动器本身的开销。",
-    "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。最后两行中 rallypoint 也已调优，"
-    "超时均为 {timeout_s} 秒。默认情况下，它对无响应的节点等待 {default_timeout_s} 秒，且不检测 worker 是否卡住。"
-    "`preload` 为每个 Trainer worker 多占用 {mib} MiB 内存。"
-    "设置、波动范围以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
-    HEADLINES[TRAINER]: "Trainer：节点被杀死",
-    HEADLINES[KILL]: "节点被杀死",
-    HEADLINES[SILENT]: "节点无响应",
-    HEADLINES[HANG]: "worker 卡住",
-    "with `preload`": "使用 `preload`",
+    "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。"
+    "设置、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
     "`rallypoint-c10d` with `preload`": "`rallypoint-c10d`，使用 `preload`",
     "`rallypoint-c10d` with `keep_workers`": "`rallypoint-c10d`，使用 `keep_workers`",
-    "seconds lost": "损失的秒数",
+    "seconds of delay": "延误的秒数",
     "steps repeated": "重复的步数",
     "seconds for a step": "每步的秒数",
-    "not noticed": "无法察觉",
     "not measured": "未测量",
     "the job fails": "作业失败",
     f"not in {RECOVERY_TIMEOUT_S} s": f"{RECOVERY_TIMEOUT_S} 秒内未恢复",
@@ -199,7 +181,7 @@ def page(results: Results) -> str:
         real_model=_real_model_table(real_model, ENGLISH),
         commit_ms=digits(1000 * kept["commit_s"]),
         commit_percent=digits(100 * kept["commit_s"] / kept["step_s"]),
-        killed=_training_table(results, KILL, lost_s="time lost"),
+        killed=_training_table(results, KILL, lost_s="delay"),
         silent=_training_table(results, SILENT),
         hung=_training_table(results, HANG),
         recipes=table(["seconds until the next step", *scripts], recipes),
@@ -215,20 +197,11 @@ def page(results: Results) -> str:
 
 def summary(results: Results, words: dict[str, str]) -> str:
     """Return the block of a README. ``words`` translates from English."""
-    cells = {part: [cell(results, planned(part, one), brief=True) for one in TRAININGS[part]] for part in HEADLINES}
-    cells[HANG][0] = "not noticed"
-    lines = [["", *COLUMNS], *([title, *cells[part]] for part, title in HEADLINES.items())]
     real = Results.load(TIME_LOST_RESULTS)
     top = words["real model"].format(steps=plan.CHECKPOINT_STEPS, cores=real.machine["cores"], cpu=real.origin().cpu)
-    head = words["head"].format(faults=plan.FAULTS, cores=results.machine["cores"], cpu=results.origin().cpu)
-    foot = words["foot"].format(
-        torch=str(results.versions.get("torch")).partition("+")[0],
-        ft=results.versions.get(FT.name, ""),
-        timeout_s=TIMEOUT_S,
-        default_timeout_s=DEFAULT_TIMEOUT_S,
-        mib=cell(results, planned(TRAINER, OUR_PRELOAD), "warm_mib", brief=True),
-    )
-    return "\n\n".join([top, _real_model_table(real, words), head, _translated_table(lines, words), foot]) + "\n"
+    torch = str(results.versions.get("torch")).partition("+")[0]
+    foot = words["foot"].format(torch=torch, ft=results.versions.get(FT.name, ""))
+    return "\n\n".join([top, _real_model_table(real, words), foot]) + "\n"
 
 
 def _median(results: Results, run: Run | None, name: str) -> float:

@@ -38,14 +38,14 @@ def test_the_generated_files_agree_with_the_manifests() -> None:
     assert outdated == [], "run python -m tools.tla_configurations"
 
 
-def test_the_specification_in_an_hour_begins_with_the_definition() -> None:
+def test_the_tutorial_begins_with_the_definition() -> None:
     page = (ROOT / "docs/verification/specification.md").read_text(encoding="utf-8")
     first_excerpt = page.split("```tla\n")[1].partition("```")[0]
     assert first_excerpt in (SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")
 
 
 def test_the_sizes_in_the_manual_are_those_of_the_manifests() -> None:
-    page = (ROOT / "docs/verification/specification.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/verification/proofs.md").read_text(encoding="utf-8")
     configs = {config.name: config for config in load_manifest()}
     rows = re.findall(r"^\| [^|]+ \| (\d+) \| [^|]+ \| `(\S+)` \|$", page, re.M)
     assert len(rows) >= 6

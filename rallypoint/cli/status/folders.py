@@ -66,7 +66,7 @@ def _render_job(job: Job) -> Group:
     facts.add_column(overflow="fold")
     duration = wording.describe_duration(job.ended - job.began)
     facts.add_row("run", printable(f"{job.run_id} (job {job.job_id})"))
-    facts.add_row("state", Text(printable(wording.describe_state(job)), "bold"))
+    facts.add_row("state", Text(printable(wording.describe_state_without_total(job)), "bold"))
     facts.add_row("time", f"{clock(int(job.began))} to {clock(int(job.ended))} ({duration})")
     facts.add_row("last progress", wording.describe_progress(job))
     facts.add_row("training", f"{wording.describe_share(job)} of that time")

@@ -66,7 +66,7 @@ def draw_page(job: Job) -> str:
     headline = f"Run “{job.run_id}” {HEADLINES.get(job.ending, f'has {job.ending}') if job.ending else activity}"
     mood = {SUCCEEDED: ".good", FAILED: ".bad", UNKNOWN: ".bad"}.get(job.ending, "")
     dates = f"{_date(job.began)} to {_date(job.ended)} {time.strftime('%Z', time.localtime(job.ended))}"
-    state = wording.describe_state(job)
+    state = wording.describe_state_without_total(job)
     header = _tag(
         f"header{mood}",
         _tag("p.soft", f"rallypoint · job {job.job_id} · {dates}"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -45,6 +46,11 @@ def describe_state(job: Job) -> str:
     if job.state == EXITED:
         return f"the agents have exited without recording an outcome{reason}"
     return job.summary
+
+
+def describe_state_without_total(job: Job) -> str:
+    """Describe the state without one node's estimate of the time lost, which can differ from the history's total."""
+    return re.sub(r"; down [^()]* in total\)", ")", describe_state(job), count=1)
 
 
 def describe_progress(job: Job) -> str:

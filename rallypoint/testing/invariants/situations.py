@@ -167,7 +167,7 @@ def job_has_one_port(history: History, situation: Any) -> bool:
     return history.has_one_port
 
 
-@excuse("reference/rare_cases.md#hangs-that-are-not-noticed")
+@excuse("guides/workers.md#hangs-that-are-not-noticed")
 def workers_were_starting(history: History, hang: Reaction) -> bool:
     """A hang may go unnoticed within the first ten collectives, because ``hang_timeout`` does not limit a script's
     start-up.

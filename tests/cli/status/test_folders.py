@@ -60,6 +60,17 @@ def test_a_standby_that_was_drained_in_the_last_round_is_in_the_text_and_on_the_
         assert ("gpu2 left at" in text, "has drained this node" in text, "gpu3 left" in text) == (True, True, False)
 
 
+def test_a_nodes_own_total_of_the_time_lost_is_only_in_the_json(tmp_path, show):
+    write_short_job([tmp_path / "a"])
+    summary = "the job has succeeded in round 2 (restarts: 0; down 26.5 s in total)"
+    for file in tmp_path.glob("a/*/*.jsonl"):
+        file.write_text(file.read_text().replace("the job has succeeded", summary))
+    [job], printed = show(tmp_path, "--html", tmp_path / "job.html")
+    assert job["text"] == summary
+    for text in printed, (tmp_path / "job.html").read_text():
+        assert ("30.0 s" in text, "26.5 s" in text) == (True, False)
+
+
 def test_broken_repeated_and_unknown_lines_do_no_harm(tmp_path, show):
     write_short_job([tmp_path / "a"])
     shutil.copytree(tmp_path / "a", tmp_path / "copy")

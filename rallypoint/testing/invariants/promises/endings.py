@@ -53,7 +53,7 @@ def restarts_were_used_up(history: History, name: str) -> bool:
     return history.count_failures() > history.cluster.job.max_restarts
 
 
-@excuse("reference/rare_cases.md#failures-that-no-restart-can-cure")
+@excuse("reference/exit_codes.md#a-worker")
 def exit_code_was_fatal(history: History, name: str) -> bool:
     """A healthy node may fail after a worker has exited with one of ``fatal_exit_codes``, because that fails the whole
     job.
