@@ -92,7 +92,9 @@ def positive(text: str) -> int:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store-durations", action="store_true", help="write tests/durations.json after a whole run")
     group = parser.getgroup("rendezvous", "the state machine in tests/stateful/test_rendezvous.py")
-    group.addoption("--device", choices=("cpu", "npu"), default="cpu", help="the workers use gloo, or hccl")
+    group.addoption(
+        "--device", choices=("cpu", "cuda", "npu"), default="cpu", help="the workers use gloo, nccl or hccl"
+    )
     group.addoption("--endpoint", default="", metavar="HOST:PORT", help="use this running etcd, and never restart it")
     group.addoption("--examples", type=positive, metavar="N", help="real examples for each backend (default: 2)")
     group.addoption("--simulated", type=positive, metavar="N", help="simulated examples for each backend (default: 50)")

@@ -84,11 +84,13 @@ TESTS = (
     "tests/impl/transport/test_tcpstore.py::test_both_clients_agree",
     "tests/benchmarks/test_benchmarks.py::test_the_training_goes_on_after_a_fault[kill_nodes-launcher0]",
     "tests/simulation/test_fatal_exits.py::test_a_fatal_exit_fails_the_job_on_all_nodes",
+    "tests/survivors/test_aborting_nccl.py",
     "tests/survivors/test_children.py::test_a_kept_workers_fork_server_gives_new_children_the_present_round",
 )
 NPU_TESTS = (
     "tests/conformance/test_handler_contract.py",
     "tests/impl/agent/test_private_names.py::test_all_changes_are_named_together",
+    "tests/npu/test_kept_npu_workers.py::test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them",
     "tests/npu/test_warm_workers.py",
     "tests/npu/test_workers.py::test_a_whole_job_with_hccl_survives_a_killed_node",
 )

@@ -72,9 +72,9 @@ PRIVATE_NAMES = (
     PrivateName("torch.distributed.elastic.multiprocessing.api:MultiprocessContext", "_pc", is_field=True),
     PrivateName(DYNAMIC, "_NodeDesc"),
     PrivateName(DYNAMIC, "_RendezvousState"),
-    PrivateName("torch.distributed.distributed_c10d:_world", "pg_names", option="hook"),
-    PrivateName("torch.distributed:ProcessGroup", "_get_backend", option="hook"),
-    PrivateName("torch.distributed:ProcessGroup", "_device_types", option="hook"),
+    PrivateName("torch.distributed.distributed_c10d:_world", "pg_names", option="hook keep_workers"),
+    PrivateName("torch.distributed:ProcessGroup", "_get_backend", option="hook keep_workers"),
+    PrivateName("torch.distributed:ProcessGroup", "_device_types", option="hook keep_workers"),
     PrivateName("torch._C._distributed_c10d:Backend", "_get_sequence_number_for_group", option="hook"),
     PrivateName("torch.cuda", "_initialized", option="hook"),
     PrivateName(SUBPROCESS, "_popen", 2, option="preload keep_workers"),
@@ -84,7 +84,6 @@ PRIVATE_NAMES = (
     PrivateName(SUBPROCESS, "proc", is_field=True, option="keep_workers"),
     PrivateName(CONTEXT, "subprocess_handlers", is_field=True, option="keep_workers"),
     PrivateName("torch.distributed.distributed_c10d:_world", "group_count", option="keep_workers"),
-    PrivateName("torch.distributed.distributed_c10d", "_abort_process_group", option="keep_workers"),
 )
 
 

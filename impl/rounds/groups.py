@@ -10,6 +10,7 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from operator import attrgetter
 from typing import Any
 from weakref import WeakValueDictionary
@@ -19,33 +20,47 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.constants import default_pg_timeout
 
-from rallypoint.impl.rounds import libraries
+from rallypoint.impl.rounds import libraries, link
+from rallypoint.impl.rounds.nccl import NcclGuard
 from rallypoint.impl.rounds.sockets import RoundSockets
 
 SAVING_FILES = ("/torch/distributed/checkpoint/",)
 COMMUNICATING_FILES = (*SAVING_FILES, "/torch/distributed/distributed_c10d.py")
 THREAD_POLL_S = 0.05
 RELEASE_TIMEOUT_S = 5
+INTERRUPTIBLE_DEVICES = ("cpu", "cuda")
 
 
 class Groups:
-    """``interrupt`` may be called from another thread, at any time."""
+    """``interrupt`` may be called from another thread, at any time. Only a kept worker has an ``agent``."""
 
-    def __init__(self) -> None:
+    def __init__(self, agent: link.AgentLink | None = None) -> None:
         self.device = torch.device("cpu")
         """Where the tensors of this module's collectives are."""
+        self.nccl = NcclGuard()
+        self._agent = agent
         self._sockets = RoundSockets(int(os.environ.get("MASTER_PORT", "0")))
         self._excepthook = sys.excepthook
         self._is_interrupted = False
-        self._abort_lock = threading.Lock()
         self._finished_group: object = None
         self._held_votes: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
     def create(self, options: Mapping[str, Any]) -> None:
+        if self._agent is not None and dist.is_nccl_available():
+            self.nccl.disarm_watchdog()
         dist.init_process_group(**options)
         backends = dict(pair.split(":") for pair in dist.get_backend_config().split(","))
         if kind := next((kind for kind, backend in backends.items() if kind != "cpu" and backend != "gloo"), ""):
             self.device = torch.device(kind, torch.get_device_module(kind).current_device())
+        if self._agent is None:
+            return
+        if kind == "cuda":
+            self.nccl.watch(self.interrupt)
+        else:
+            self.nccl.close()
+        self._agent.say_if_uninterruptible(self.device.type not in INTERRUPTIBLE_DEVICES)
+        if kind and dist.get_rank() == 0:
+            _warn_once_of_device(kind)
 
     def gather(self, numbers: Sequence[int]) -> list[list[int]]:
         """Return the numbers of each rank."""
@@ -79,6 +94,8 @@ class Groups:
         dist.all_reduce(votes)
         present, *counts = votes.cpu().tolist()
         self._check(is_complete=present == dist.get_world_size())
+        if counts[0] and self._agent is not None:  # All ranks are about to leave by themselves.
+            self._agent.say_if_uninterruptible(False)
         return counts
 
     def finish(self) -> None:
@@ -91,21 +108,19 @@ class Groups:
         deadline = time.monotonic() + RELEASE_TIMEOUT_S
         while self.device.type == "cpu" and self._held_votes and time.monotonic() < deadline:
             time.sleep(THREAD_POLL_S)
-        dist.destroy_process_group()
+        self._destroy_groups()
 
     def interrupt(self) -> None:
-        """Make every collective of this round fail, here and so on the peers."""
+        """Make every collective of this round fail, here and so on the peers. One of HCCL goes on waiting."""
         self._is_interrupted = True  # This comes first, so that no result of an aborted collective is believed.
         self._sockets.shut_down()
-        with self._abort_lock:
-            if self.device.type == "cuda" and dist.is_initialized():
-                distributed_c10d._abort_process_group()
+        if self.device.type == "cuda":
+            self.nccl.abort()
 
     def destroy(self) -> None:
         """Leave nothing that could communicate, or disturb the next round. Raises if the device is broken."""
         _await_other_threads(COMMUNICATING_FILES)
-        if dist.is_initialized():
-            dist.destroy_process_group()
+        self._destroy_groups()
         self._sockets.shut_down()  # The script may still refer to a group, as its DistributedDataParallel does.
         # Groups find each other by this count, which a failed start has raised.
         distributed_c10d._world.group_count = 0
@@ -115,8 +130,19 @@ class Groups:
         if self.device.type != "cpu":
             torch.ones(1, device=self.device).cpu()
 
+    def _destroy_groups(self) -> None:
+        """HCCL refuses a name that is in use, and torch_npu before 2.10 frees it only with a group's last reference."""
+        self.nccl.await_aborts()
+        if backends := _list_hccl_backends():
+            torch.get_device_module("npu").synchronize()
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        for backend in backends:
+            backend.abort_hccl_comm("the round is over")
+        self.nccl.close()
+
     def _check(self, *, is_complete: bool = True) -> None:
-        if self._is_interrupted or not is_complete:
+        if self._is_interrupted or not is_complete or (self.device.type == "cuda" and self.nccl.has_failed()):
             raise dist.DistNetworkError("a collective was aborted, so its result is void")
 
 
@@ -130,6 +156,17 @@ def count_collectives() -> int:
 def await_saves() -> None:
     """An asynchronous save ends with collectives, so its checkpoint would stay incomplete without the groups."""
     _await_other_threads(SAVING_FILES)
+
+
+@cache
+def _warn_once_of_device(kind: str) -> None:
+    link.tell(f"keep_workers is experimental on {kind} devices: docs/guides/survivors.md says how to test it on yours")
+
+
+def _list_hccl_backends() -> list[Any]:
+    groups = list(distributed_c10d._world.pg_names) if "torch_npu" in sys.modules else []
+    backends = [group._get_backend(each) for group in groups for each in group._device_types if each.type == "npu"]
+    return [backend for backend in backends if hasattr(backend, "abort_hccl_comm")]
 
 
 def _await_other_threads(files: Sequence[str]) -> None:

@@ -138,6 +138,11 @@ class AgentLink:
         self._offer, self._interrupt = word, interrupt
         self._say(word)
 
+    def say_if_uninterruptible(self, is_uninterruptible: bool) -> None:
+        if is_uninterruptible != self._offer.is_uninterruptible:
+            self._offer = self._offer._replace(is_uninterruptible=is_uninterruptible)
+            self._say(self._offer)
+
     def park(self, word: Word) -> bool:
         """Wait for the next round, and take its variables. Return False if the agent dismisses this worker."""
         self._has_trained |= self.has_begun

@@ -2,7 +2,7 @@
 
 Each message is one packet of JSON. The agent sends the value of a ``Fate``, or the next round's command and variables
 together with the descriptors for standard output and standard error. The worker sends its ``Word`` when its script
-calls ``rounds``, when it has a round's state, and when it parks.
+calls ``rounds``, when it has a round's state, when it parks, and when ``is_uninterruptible`` changes.
 """
 
 from __future__ import annotations

@@ -146,16 +146,9 @@ class LocalWorkers:
         return is_saving
 
     def holding(self) -> Holding:
-        """Until the hand-over, a script's handlers are suspended, and only the kernel shows them."""
         self._note_leaving()
-        words = {local_rank: channel.word for local_rank, channel in self._running_channels().items()}
-        catching = [local_rank for local_rank in words if self.processes.catches(local_rank, signal.SIGTERM)]
-        statuses = self.processes.read_status() if catching else {}
-        has_handler = any(
-            not words[rank].has_begun or self._has_handler(rank, statuses.get(rank, WorkerStatus()), signal.SIGTERM)
-            for rank in catching
-        )
-        return sum_up_holding(words.values(), has_handler=has_handler)
+        words = [channel.word for channel in self._running_channels().values()]
+        return sum_up_holding(words, has_handler=bool(self._find_handlers(signal.SIGTERM)))
 
     def ask_to_finish_step(self) -> None:
         for channel in self._running_channels().values():
@@ -228,10 +221,12 @@ class LocalWorkers:
 
     def _park(self, state: StopState, root_cause: Failure | None) -> set[int]:
         """Give each worker its order or keep it, and return those that may still park."""
-        parking = set()
+        for channel in self._running_channels().values():
+            channel.receive()
+        parking, handlers = set(), self._find_handlers(state.stop.number)
         for local_rank, channel in self._running_channels().items():
             channel.receive()
-            has_handler = self.processes.catches(local_rank, state.stop.number)
+            has_handler = local_rank in handlers
             worker = Candidate(self._first_rank + local_rank, channel.word, local_rank in self._signalled, has_handler)
             elapsed_s = time.monotonic() - state.began_at
             fate = choose_fate(worker, state.stop, root_cause, elapsed_s)
@@ -260,6 +255,15 @@ class LocalWorkers:
             workers.append(worker._replace(is_writing=local_rank in writing, may_still_park=local_rank in parking))
         are_heeded = heeds_leftovers(self.processes.running, self.processes.awaits_child)
         return Survey(tuple(workers), self.processes.list_leftovers() if are_heeded else (), signals)
+
+    def _find_handlers(self, number: int) -> set[int]:
+        """Return the workers whose script catches this signal. Until the hand-over, only the kernel shows that."""
+        catching = {rank for rank in self._running_channels() if self.processes.catches(rank, number)}
+        begun = {rank for rank in catching if self._channels[rank].word.has_begun}
+        statuses = self.processes.read_status() if begun else {}
+        return catching - {
+            rank for rank in begun if not self._has_handler(rank, statuses.get(rank, WorkerStatus()), number)
+        }
 
     def _has_handler(self, local_rank: int, status: WorkerStatus, number: int) -> bool:
         return outcome.has_script_handler(status, number, lambda: self.processes.catches(local_rank, number))

@@ -20,6 +20,7 @@ from rallypoint.model.workers.stopping import Stop
 
 STEP_SHARE = 1 / 3  # Of --shutdown-timeout, a worker gets this much to finish its step.
 PARKING_SHARE = 2 / 3  # The rest is left for the signal.
+WAKING_S = 0.25  # An interrupted worker that has only waited for the store says within this time that it is leaving.
 
 
 class Word(NamedTuple):
@@ -40,6 +41,8 @@ class Word(NamedTuple):
     """Whether its process has left a round, this one or an earlier one, after the hand-over."""
     fatal_error: str = ""
     """Why the training is wrong. A restart might resume from a checkpoint that is wrong, too, so the job ends."""
+    is_uninterruptible: bool = False
+    """Whether nothing can abort its collectives, as with HCCL. It takes this back when it begins to leave its round."""
 
 
 class Candidate(NamedTuple):
@@ -49,7 +52,7 @@ class Candidate(NamedTuple):
     word: Word
     was_signalled: bool = False
     has_handler: bool = False
-    """Whether it catches the stop's signal."""
+    """Whether its script catches the stop's signal."""
 
 
 class Fate(Enum):
@@ -70,14 +73,23 @@ class Fate(Enum):
         return self in (Fate.FINISH_STEP, Fate.INTERRUPT)
 
 
-def may_park(symptom: Symptom, *, was_told_to_leave: bool, is_state_torn: bool, is_error_old: bool) -> bool:
+def may_park(
+    symptom: Symptom,
+    *,
+    was_told_to_leave: bool,
+    is_state_torn: bool,
+    is_error_old: bool,
+    were_groups_aborted: bool = False,
+) -> bool:
     """The worker's own decision, when an exception ends its round. Any failure of its own ends its process.
 
     The state is torn if the exception has interrupted a commit. No version describes it then, not even that of a new
     process. An old error shows that the script still uses something of an earlier round, so it would come back.
+
+    A device goes on with garbage after an abort, so any error may follow from that, whatever its text says.
     """
     is_victim = symptom in (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
-    has_obeyed = was_told_to_leave and symptom is not Symptom.OTHER
+    has_obeyed = were_groups_aborted or (was_told_to_leave and symptom is not Symptom.OTHER)
     return (is_victim or has_obeyed) and not (is_state_torn or is_error_old)
 
 
@@ -127,4 +139,7 @@ def choose_fate(worker: Candidate, stop: Stop, root_cause: Failure | None, elaps
         return Fate.FINISH_STEP if can_finish_step and not worker.has_handler else Fate.STOP
     if can_finish_step:
         return Fate.FINISH_STEP
+    waits_for_lost_peer = stop.has_anything_failed and worker.word.has_begun and worker.word.is_uninterruptible
+    if waits_for_lost_peer and elapsed_s >= WAKING_S:
+        return Fate.STOP
     return Fate.INTERRUPT if elapsed_s < PARKING_SHARE * stop.timeout_s else Fate.STOP

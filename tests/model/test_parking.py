@@ -75,3 +75,17 @@ def test_a_worker_parks_by_itself_only_after_a_peers_failure_and_with_an_intact_
 
 def test_an_error_of_its_own_ends_a_worker_also_while_it_is_told_to_leave():
     assert not may_park(Symptom.OTHER, was_told_to_leave=True, is_state_torn=False, is_error_old=False)
+
+
+@pytest.mark.parametrize("symptom", Symptom)
+def test_after_an_abort_only_the_state_decides_whether_a_worker_parks(symptom):
+    for was_told, is_torn in product(FLAGS, FLAGS):
+        facts = {"was_told_to_leave": was_told, "is_state_torn": is_torn, "is_error_old": False}
+        assert may_park(symptom, were_groups_aborted=True, **facts) != is_torn
+
+
+def test_a_worker_that_nothing_can_interrupt_is_waited_for_only_in_a_planned_change():
+    training = LISTENING._replace(has_begun=True)
+    worker = Candidate(1, training._replace(is_uninterruptible=True))
+    assert set(fates(worker, PLANNED._replace(has_anything_failed=True))[1:]) == {Fate.STOP}
+    assert fates(worker, PLANNED) == fates(Candidate(1, training), PLANNED)

@@ -120,6 +120,18 @@ def after_another_process(release_s, device=0, exits_cleanly=False, waits=False)
         return alone(partial(second, f"{folder}/second"), **variables)
 
 
+def form_group_again(*, frees_name):
+    """The first group is still referred to. Like torch_npu before 2.10, its shutdown leaves the communicator alone."""
+    dist.ProcessGroup.shutdown = lambda _: None
+    with tempfile.TemporaryDirectory() as folder:
+        all_reduce(0, 0, 1, f"{folder}/first")
+        backend = dist.group.WORLD._get_backend(torch.device("npu"))
+        dist.destroy_process_group()
+        if frees_name:
+            backend.abort_hccl_comm("a test")
+        return all_reduce(0, 0, 1, f"{folder}/second")
+
+
 def fork_after_use():
     tensor = torch.ones(1).to("npu")
     reading, writing = FORK.Pipe()
@@ -161,6 +173,8 @@ CASES = {
     "a shared device with too few ports": Case(partial(groups, [0, 1], [0, 1], **{NPU_PORTS: "7000"}), "every port"),
     "a shared device with the lease's ports": Case(partial(groups, [0, 1], [1, 2]), "the sum is 2 | the sum is 2"),
     "a shared device with any port": Case(partial(groups, [0, 1], [0, 1], **{NPU_PORTS: "auto"}), "the sum is 2"),
+    "a taken name": Case(partial(alone, partial(form_group_again, frees_name=False)), "group_name_0 is taken"),
+    "a freed name": Case(partial(alone, partial(form_group_again, frees_name=True)), "the sum is 1"),
     "a bad range": Case(partial(groups, [0], **{HOST_PORTS: "9-1"}), "no list of ports"),
     "a taken host port": Case(partial(beside_another_root, **{HOST_PORTS: None}), f"{HOST_PORTS} is not set"),
     "a taken host port with the lease's ports": Case(beside_another_root, "the sum is 1"),

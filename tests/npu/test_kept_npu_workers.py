@@ -7,8 +7,10 @@ from functools import partial
 
 import pytest
 import whole_jobs
+from samples import slow_except
 from surviving_jobs import SurvivingJob
 
+from rallypoint.cli.main import main
 from rallypoint.live.jobs.cluster import C10D
 from rallypoint.live.processes.network import isolated
 from rallypoint.npu.pool import LOCKS, VISIBLE
@@ -22,15 +24,20 @@ import torch, torch_npu, torch.distributed as dist
 def say(what, **details):
     known = dict(os.environ)  # Asking for RANK would wait for the first round.
     place = dict(rank=int(known.get("RANK", -1)), round=int(known.get("RALLYPOINT_ROUND", 0)))
+    details.update(agent=os.getppid())
     with open("said", "a") as file:
         file.write(json.dumps(dict(what=what, node=os.environ["JOB_NODE"], **place, **details)) + "\\n")
 
 torch.npu.set_device(0)
+groups = []  # A DistributedDataParallel keeps its group alive in the same way.
+if os.environ["JOB_NODE"] == "A":
+    dist.ProcessGroup.shutdown = lambda _: None  # It does nothing in torch_npu before 2.10.
 model = torch.nn.Module()
 model.register_buffer("total", torch.zeros(4, device="npu"))
 say("built")
 for round in rounds(dict(model=model), backend="hccl"):
     with round:
+        groups.append(dist.group.WORLD)
         say("begins", step=round.step, total=model.total.cpu().tolist())
         for step in round.steps(10**9):
             dist.all_reduce(gradient := torch.full((4,), float(round.rank == 0), device="npu"))
@@ -63,17 +70,27 @@ def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_wa
     assert "a warning of the test" in job.log("B")
 
 
+@pytest.mark.parametrize("change", slow_except(["pre-emption", "drain", "kill", "silence"], "pre-emption", "silence"))
 @isolated(900)
-def test_workers_are_kept_when_a_node_joins_and_a_broken_device_is_never_used_again(cann, monkeypatch):
-    """A failed collective makes an emulated device useless to its process."""
+def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change, cann, monkeypatch):
+    """A failed collective makes an emulated device useless to its process. A wait for it would outlast the test."""
     if not cann.emulated:
         pytest.skip("not checked: faults of emulated devices: there is a real NPU")
     job, start = create_job(cann, monkeypatch, "1:2", SCRIPT)
+    os.environ.update(HCCL_EXEC_TIMEOUT="3000", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="3000")
     start("A")
     job.trains("A")
     workers = job.goes_on("AB", partial(start, "B"))
     assert workers[0]["step"] == workers[1]["step"] >= 3
     assert job.processes("A") == 1
-    job.goes_on("A", partial(job.signal_node, "B", signal.SIGKILL))
-    assert job.processes("A") == 2
+    changes = {
+        "pre-emption": lambda: os.kill(job.said("built", node="B")[0]["agent"], signal.SIGTERM),
+        "drain": partial(main, ["drain", "127.0.0.2", "--endpoint", job.endpoint]),
+        "kill": partial(job.signal_node, "B", signal.SIGKILL),
+        "silence": partial(job.signal_node, "B", signal.SIGSTOP),
+    }
+    [worker] = job.goes_on("A", changes[change])
+    is_kept = change in ("pre-emption", "drain")
+    assert (job.processes("A"), worker["step"] > 0) == (1 if is_kept else 2, is_kept), job.logs()
     assert all(line["total"] == [line["step"]] * 4 for line in job.said("begins"))
+    assert "experimental" in job.logs()

@@ -58,6 +58,8 @@ def test_simulated(run, pytestconfig):
 
 def test_rendezvous(run, pytestconfig, record_property):
     option = pytestconfig.option
+    if option.device == "cuda":
+        pytest.fail("this test has no workers for GPUs: pass --device cpu or --device npu", pytrace=False)
     try:
         is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
         devices = find_devices(option.device, MAX_DEVICES * len(MACHINES) if is_emulated else None)  # No backend waits.

@@ -5,6 +5,7 @@ import math
 import os
 import signal
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ from forked_workers import ask_for
 from torch import nn
 from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel
+from training_devices import CPUS
 
 from rallypoint.worker import rounds
 
@@ -103,8 +105,8 @@ class Event(NamedTuple):
 class PlainRound:
     """Gives the script a plain loop and a plain process group."""
 
-    def __init__(self):
-        dist.init_process_group("gloo")
+    def __init__(self, backend):
+        dist.init_process_group(backend)
         self.rank, self.world_size, self.step, self.is_stopped = dist.get_rank(), dist.get_world_size(), 0, False
 
     def steps(self, total, after_step=id):
@@ -168,21 +170,23 @@ def note(file, line):
 class Training:
     """Each rank writes result-RANK.pt, and rank 0 also best.pt and last.pt."""
 
-    def __init__(self, script, events=()):
+    def __init__(self, script, events=(), devices=CPUS):
         self.script, self.events, self.rank = script, events, int(os.environ["RANK"])
         self.has = (script.parts | {script.mistake}).__contains__
         self.round = None
+        self.device, self.backend = devices.select(self.rank), devices.backend
         self.dtype = getattr(torch, script.precision, torch.float32)
         self.build_model()
         self.build_optimizer()
-        self.scaler = torch.amp.GradScaler("cpu", growth_interval=2, enabled="scaler" in script.precision)
+        scaler = torch.npu.amp.GradScaler if devices.kind == "npu" else partial(torch.amp.GradScaler, devices.kind)
+        self.scaler = scaler(growth_interval=2, enabled="scaler" in script.precision)
         self.state = {"model": self.model, "optimizer": self.optimizer, "scaler": self.scaler}
         if self.has("wrapped model"):
             self.state["model"] = SimpleNamespace(
                 state_dict=self.model.state_dict, load_state_dict=self.model.load_state_dict
             )
         if self.has("large entry changed in a validation"):
-            self.state["table"] = self.shadow = torch.zeros(300_000)
+            self.state["table"] = self.shadow = torch.zeros(300_000, device=self.device)
         self.loader = self.build_loader()
         optional = {"scheduler": self.scheduler, "average": self.average, "loader": self.loader}
         self.state |= {name: each for name, each in optional.items() if each is not None}
@@ -196,7 +200,8 @@ class Training:
     def build_model(self):
         torch.manual_seed(self.rank * self.has("unseeded weights"))
         norm = nn.BatchNorm1d(6) if self.has("batch norm") else nn.Identity()
-        self.model = nn.Sequential(nn.Linear(4, 6), norm, nn.Tanh(), nn.Dropout(0.2), nn.Linear(6, 4)).to(self.dtype)
+        self.model = nn.Sequential(nn.Linear(4, 6), norm, nn.Tanh(), nn.Dropout(0.2), nn.Linear(6, 4))
+        self.model.to(self.device, self.dtype)
         self.average = AveragedModel(self.model) if self.has("average") or self.has("forgotten average") else None
         self.shadow = torch.zeros_like(self.model[0].weight)
 
@@ -214,11 +219,11 @@ class Training:
         return None
 
     def run_plainly(self):
-        self.train(PlainRound())
+        self.train(PlainRound(self.backend))
         dist.barrier()
 
     def run_in_rounds(self):
-        for round in rounds(self.state, backend="gloo"):
+        for round in rounds(self.state, backend=self.backend):
             with round:
                 self.train(round)
 
@@ -279,8 +284,8 @@ class Training:
 
     def compute_loss(self, model, batch):
         rows = torch.randn(12, 4, generator=torch.Generator().manual_seed(batch)).to(self.dtype)
-        rows = rows[self.rank :: self.script.size]
-        with torch.autocast("cpu") if "autocast" in self.script.precision else nullcontext():
+        rows = rows[self.rank :: self.script.size].to(self.device)
+        with torch.autocast(self.device.type) if "autocast" in self.script.precision else nullcontext():
             return (model(rows) - rows.sin()).square().mean()
 
     def update(self, step):
@@ -346,8 +351,8 @@ class Training:
             self.shadow += 1
         self.reach("validation")
         with torch.no_grad():
-            score = self.compute_loss(lambda rows: self.model[2:](self.model[0](rows)), 9999).double()
-        dist.all_reduce(score)
+            score = self.compute_loss(lambda rows: self.model[2:](self.model[0](rows)), 9999)
+        dist.all_reduce(score := score.to(torch.promote_types(self.dtype, torch.float32)))
         self.model[0].load_state_dict(weights)
         for each, mode in zip(self.model, modes, strict=True):
             each.train(mode)
@@ -355,6 +360,7 @@ class Training:
 
     def save(self, name):
         weights = [*self.model.parameters(), *(self.average.parameters() if self.average else ()), self.shadow]
+        assert {each.device for each in weights} == {self.device}
         batches = getattr(self.model[1], "num_batches_tracked", 0)
         torch.save({"weights": weights, "batches": batches, "scores": self.values["scores"]}, name)
 
@@ -363,7 +369,7 @@ class Training:
         torch.save((self.round.step, saved), "checkpoint.pt")
 
     def resume(self):
-        step, saved = torch.load("checkpoint.pt") if os.path.exists("checkpoint.pt") else (0, {})
+        step, saved = torch.load("checkpoint.pt", "cpu") if os.path.exists("checkpoint.pt") else (0, {})
         if step > self.round.step:
             with self.round.commit(step=step):
                 self.begin_second_phase()

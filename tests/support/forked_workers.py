@@ -1,4 +1,4 @@
-"""Runs the workers of a job as forks, which start in milliseconds. They use the real ``rounds``, channel and gloo.
+"""Runs the workers of a job as forks, which start in milliseconds. They use the real ``rounds``, channel and groups.
 
 This takes the agent's place, as far as a worker can tell. The other tests of ``keep_workers`` have real agents.
 """
@@ -16,11 +16,13 @@ import torch
 import torch.distributed as dist
 
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
-from rallypoint.model.workers.parking import Fate
+from rallypoint.model.workers.parking import Candidate, Fate, choose_fate
+from rallypoint.model.workers.stopping import Stop
 
 STARTS_ANEW = 75
 """A worker that starts anew becomes a program that exits with this code, and a new fork gets its round."""
 MAX_ROUNDS = 8
+AFTER_FAILURE = Stop(signal.SIGKILL, timeout_s=180, has_anything_failed=True)
 
 
 def ask_for(command):
@@ -37,7 +39,8 @@ def start_store():
         address = listener.getsockname()
         if not os.fork():
             try:
-                _store = dist.TCPStore(*address, is_master=True, master_listen_fd=listener.detach())
+                libuv = torch.__version__ >= "2.13"  # Its server takes no socket in torch 2.7.
+                _store = dist.TCPStore(*address, is_master=True, master_listen_fd=listener.detach(), use_libuv=libuv)
                 signal.pause()
             finally:
                 os._exit(1)
@@ -105,7 +108,7 @@ class ForkedJob:
                 os._exit(1)
 
     def _await_end_of_round(self):
-        leaving = set()
+        leaving, failed_at = set(), None
         while any(not self.channels[rank].word.is_parked for rank in self.pids):
             time.sleep(0.005)
             for rank in list(self.pids):
@@ -117,9 +120,17 @@ class ForkedJob:
                 request.unlink()
             if any(self.codes.values()) or any(channel.word.error for channel in self.channels):
                 self._tell(Fate.INTERRUPT)
+                failed_at = failed_at or time.monotonic()
+                self._kill_stuck_workers(time.monotonic() - failed_at)
         for rank in leaving & self.pids.keys():
             os.kill(self.pids[rank], signal.SIGKILL)
             os.waitpid(self.pids.pop(rank), 0)
+
+    def _kill_stuck_workers(self, elapsed_s):
+        for rank, pid in self.pids.items():
+            word = self.channels[rank].word
+            if word.is_listening and choose_fate(Candidate(rank, word), AFTER_FAILURE, None, elapsed_s) is Fate.STOP:
+                os.kill(pid, AFTER_FAILURE.number)
 
     def _look_at(self, rank):
         has_ended, status = os.waitpid(self.pids[rank], os.WNOHANG)

@@ -1,6 +1,7 @@
 """At one world size, a job with faults ends with the weights and the saved results of plain DDP without faults.
 
 Only a script with a mistake may fail instead, with an error that names the cause.
+With ``--device cuda`` or ``--device npu``, the first test trains on this machine's devices.
 """
 
 import os
@@ -14,9 +15,10 @@ import torch
 import torch._dynamo  # Each fork would import it for its optimizer.
 from composed_training import Event, Script, Training
 from forked_workers import ForkedJob
-from hypothesis import event, given, settings
+from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
 from samples import sized
+from training_devices import CPUS, find_devices
 
 import rallypoint.impl.rounds.member  # noqa: F401  Each fork would import it, too.
 from rallypoint.live.processes.network import isolated
@@ -51,15 +53,15 @@ def run_job(worker, size):
     os.chdir(tempfile.mkdtemp())
     if not ForkedJob(worker, size).run():
         return None
-    return {path.name: torch.load(path) for path in Path().glob("*.pt") if path.name != "checkpoint.pt"}
+    return {path.name: torch.load(path, "cpu") for path in Path().glob("*.pt") if path.name != "checkpoint.pt"}
 
 
 @isolated(300)
-def check(script, events):
+def check(script, events, devices=CPUS):
     """Check the promise, and return how the job has kept it."""
-    expected = run_job(lambda: Training(script).run_plainly(), script.size)
+    expected = run_job(lambda: Training(script, (), devices).run_plainly(), script.size)
     assert expected, Path("log").read_text()
-    results = run_job(lambda: Training(script, events).run_in_rounds(), script.size)
+    results = run_job(lambda: Training(script, events, devices).run_in_rounds(), script.size)
     log = Path("log").read_text()
     if results is None:
         assert script.mistake, log
@@ -69,21 +71,32 @@ def check(script, events):
     torch.testing.assert_close(results, expected, rtol=0, atol=tolerance, msg=lambda problem: f"{problem}\n{log}")
     steps = [line.split()[1] for line in set(Path("steps").read_text().splitlines())]
     if len(steps) > len(set(steps)):
-        assert may_lose_steps(script, events), log
+        assert may_lose_steps(script, events, devices), log
         return "went back"
     return "went on" if any(Path().glob("event-*")) else "had no event"
 
 
-def may_lose_steps(script, events):
+def may_lose_steps(script, events, devices):
     """Going back to the checkpoint is always safe, so without this the promise would hold for doing nothing else."""
     loses_all = len(events) > 1 or any(each.action in ("restart", "nan", "spike") for each in events)
+    loses_all |= devices.kind == "npu" and any(each.action in ("kill", "raise") for each in events)
     return script.mistake or script.validation != "in after_step" or loses_all
+
+
+@pytest.fixture(scope="module")
+def devices(request):
+    found = find_devices(request.config.option.device)
+    for item in request.session.items if found != CPUS else ():
+        if item.path == request.path and "devices" in item.fixturenames:
+            item.user_properties.append(("devices", f"the property of keep_workers ran on {found}"))
+    return found
 
 
 @settings(max_examples=sized(ci=30, slow=500))
 @given(scripts(), st.lists(EVENTS, min_size=1, max_size=2))
-def test_the_training_is_right_or_the_job_says_that_it_is_not(script, events):
-    event(f"the job {check(script, events)}")
+def test_the_training_is_right_or_the_job_says_that_it_is_not(devices, script, events):
+    assume(devices.can_run(script))
+    event(f"the job {check(script, events, devices)}")
 
 
 @pytest.mark.parametrize("mistake", parts.MISTAKES)

@@ -13,6 +13,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -173,13 +174,48 @@ int HcclCommInitRootInfo(uint32_t ranks, const root_info *root, uint32_t rank, v
   else *made = it;
   return error;
 }
-int HcclCommInitRootInfoConfig(uint32_t ranks, const root_info *root, uint32_t rank, const void *configuration,
+
+/* The beginning of HcclCommConfig. torch_npu fills in the name only if HCCL says that it knows three fields. */
+typedef struct {
+  char header[24];
+  uint32_t buffer_size, is_deterministic;
+  char name[NAME_BYTES];
+} configuration;
+uint32_t HcclGetCommConfigCapability(void) { return 3; }
+
+static communicator *named;
+static pthread_mutex_t names_lock = PTHREAD_MUTEX_INITIALIZER;
+
+static int is_name_taken(const char *name) {
+  pthread_mutex_lock(&names_lock);
+  communicator *it = named;
+  while (it && strcmp(it->name, name)) it = it->next_named;
+  pthread_mutex_unlock(&names_lock);
+  return it != NULL;
+}
+
+int HcclCommInitRootInfoConfig(uint32_t ranks, const root_info *root, uint32_t rank, const configuration *wanted,
                                void **made) {
-  return HcclCommInitRootInfo(ranks, root, rank, made);
+  if (is_name_taken(wanted->name)) return lose(H_PARAMETER, "the name %s is taken by a communicator", wanted->name);
+  int error = HcclCommInitRootInfo(ranks, root, rank, made);
+  if (error || !wanted->name[0]) return error;
+  communicator *it = *made;
+  memcpy(it->name, wanted->name, NAME_BYTES - 1);
+  pthread_mutex_lock(&names_lock);
+  it->next_named = named;
+  named = it;
+  pthread_mutex_unlock(&names_lock);
+  return H_OK;
 }
 
 int HcclCommDestroy(communicator *old) {
-  if (old) release_communicator(old);
+  if (!old) return H_OK;
+  pthread_mutex_lock(&names_lock);
+  communicator **link = &named;
+  while (*link && *link != old) link = &(*link)->next_named;
+  if (*link) *link = old->next_named;
+  pthread_mutex_unlock(&names_lock);
+  release_communicator(old);
   return H_OK;
 }
 

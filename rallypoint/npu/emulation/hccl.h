@@ -18,6 +18,7 @@ enum {
 };
 
 #define MOST_RANKS 64
+#define NAME_BYTES 128
 #define SLOT ((size_t)1 << 18)
 #define LETTER ((size_t)1 << 14)
 
@@ -45,11 +46,12 @@ typedef struct {
   letter letters[MOST_RANKS][MOST_RANKS];
 } shared;
 
-typedef struct {
+typedef struct communicator {
+  struct communicator *next_named;
   shared *all;
   int file;
   uint32_t rank, ranks;
-  char name[64];
+  char name[NAME_BYTES];
   int has_formed;
   _Atomic int error;      /* what this rank has noticed, for torch_npu's watchdog */
   _Atomic int references; /* its owner, and each queued collective */

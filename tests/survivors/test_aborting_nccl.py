@@ -1,0 +1,121 @@
+"""A worker whose NCCL groups are aborted keeps its process and its committed steps. No GPU is used."""
+
+import faulthandler
+import os
+import resource
+import threading
+import time
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from forked_workers import ForkedJob
+from nccl_stand_in import ABORT_S, NcclStandIn
+
+import rallypoint.impl.rounds.member  # noqa: F401  Each fork would import it.
+from rallypoint.impl.rounds import nccl
+from rallypoint.live.processes.network import isolated
+from rallypoint.model.workers.parking import Fate
+from rallypoint.worker import rounds
+
+pytestmark = pytest.mark.ci
+STEPS, FAULT_STEP = 4, 2
+
+
+class Job(ForkedJob):
+    """Its agent learns of the fault only once the survivor has made the file "known"."""
+
+    timeouts = 0
+
+    def _tell(self, fate):
+        self.timeouts += fate is Fate.KEEP and self.channels[0].word.has_timed_out
+        if fate is not Fate.INTERRUPT or Path("known").exists():
+            super()._tell(fate)
+
+
+def wait_in_commit(device, subgroup):
+    Path("known").touch()
+
+
+def wait_for_two_groups(device, subgroup):
+    dist.all_reduce(torch.ones(1), group=subgroup)
+    Path("known").touch()
+
+
+def evaluate(device, subgroup):
+    Path("known").touch()
+    device.wait_for(lambda: device.aborted)
+    time.sleep(3 * ABORT_S)
+    Path(f"score-{dist.get_rank()}").touch()
+    dist.all_reduce(torch.ones(1))
+
+
+def fail_on_garbage(device, subgroup):
+    dist.all_reduce(index := torch.tensor(0))
+    Path("known").touch()
+    return ["only"][index.item()]
+
+
+def run_job(survive, finding="SUCCESS"):
+    """Rank 1 dies, and rank 0 calls ``survive``. Return the job, and the step with which its second round began."""
+
+    def train():
+        os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"  # torchrun does this.
+        device, total = NcclStandIn(finding), torch.zeros(1)
+        for round in rounds({"total": total}, backend="gloo"):
+            with round:
+                number, subgroup = os.environ["RALLYPOINT_ROUND"], dist.new_group()
+                Path(f"round-{number}-{round.rank}").write_text(str(round.step))
+                for step in round.steps(STEPS):
+                    if is_faulty := (number, step) == ("1", FAULT_STEP):
+                        lose_rank_1(round.rank)
+                        device.broken_round = number
+                    dist.all_reduce(gradient := torch.tensor([5.0]))
+                    if is_faulty:
+                        survive(device, subgroup)
+                    with round.commit():
+                        total += gradient
+        assert total.item() == 10 * STEPS
+        assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "1", "nothing would watch a later group"
+
+    job = Job(train, 2)
+    assert job.run(), Path("log").read_text()
+    return job, int(Path("round-2-0").read_text())
+
+
+def lose_rank_1(rank):
+    if rank == 0:
+        Path("committed").touch()
+        return
+    while not Path("committed").exists():
+        time.sleep(0.005)
+    os._exit(1)
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("survive", [wait_in_commit, wait_for_two_groups, evaluate, fail_on_garbage])
+@isolated(120)
+def test_a_survivor_keeps_its_steps_wherever_the_abort_finds_it(survive):
+    assert run_job(survive)[1] == FAULT_STEP, Path("log").read_text()
+    assert Path("score-0").exists() == (survive is evaluate)
+    assert Path("log").read_text().count("experimental") == 1
+
+
+@pytest.mark.parametrize("finding", ["COMM_ERROR", "TIMEOUT"])
+@isolated(120)
+def test_a_survivor_keeps_its_steps_if_the_watchdog_notices_the_fault_before_the_agent(finding):
+    job, step = run_job(lambda *_: None, finding)
+    assert (step, job.timeouts) == (FAULT_STEP, finding == "TIMEOUT"), Path("log").read_text()
+
+
+@isolated(120)
+def test_a_timeout_ends_a_worker_that_does_not_leave_its_round():
+    faulthandler.disable()
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    nccl.LEAVE_TIMEOUT_S = 0.1
+    assert run_job(lambda *_: threading.Event().wait(), "TIMEOUT")[1] == 0
