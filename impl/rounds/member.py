@@ -116,13 +116,20 @@ class Member:
             outdated.exit_without_saving(error)
         self._discards_state |= isinstance(error, StateDiscardedError)
         texts = [] if is_agreed else _describe_causes(error)
-        symptom = read_symptom(texts)
+        symptom = groups.nccl.symptom or read_symptom(texts)
         line = texts[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if texts else ""
         was_told, is_old = is_agreed or agent.is_interrupted, line == self._last_error and bool(PEER_PORT.search(line))
-        is_fit = may_park(symptom, was_told_to_leave=was_told, is_state_torn=self.held.is_torn, is_error_old=is_old)
+        is_fit = may_park(
+            symptom,
+            was_told_to_leave=was_told,
+            is_state_torn=self.held.is_torn,
+            is_error_old=is_old,
+            were_groups_aborted=groups.nccl.has_aborted,
+        )
         if not (is_fit or isinstance(error, StateDiscardedError)):
             return False
         self._last_error = line
+        agent.say_if_uninterruptible(False)
         if not is_agreed:
             groups.interrupt()
         if self._discards_state:
@@ -176,7 +183,7 @@ class Member:
 
     def _try_round(self) -> bool:
         """Return False if this round has broken, and the worker has got another one."""
-        self._owes_round, self._groups = False, Groups()
+        self._owes_round, self._groups = False, Groups(self._agent)
         try:
             self._meet_peers()
             self._groups.create(self._options)
