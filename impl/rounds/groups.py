@@ -42,7 +42,8 @@ class Groups:
         self._sockets = RoundSockets(int(os.environ.get("MASTER_PORT", "0")))
         self._excepthook = sys.excepthook
         self._is_interrupted = False
-        self._finished_group: object = None
+        self._destroyed: list[dist.ProcessGroup] = []
+        """Freeing a group of gloo holds the GIL and waits for its threads, which may still need it for a moment."""
         self._held_votes: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
     def create(self, options: Mapping[str, Any]) -> None:
@@ -102,9 +103,7 @@ class Groups:
         """Destroy the groups after the last vote, once gloo's threads have freed the tensors of the votes.
 
         They need the GIL for that. A DistributedDataParallel that is freed meanwhile holds it, and waits for them.
-        They need it again when a tensor already counts as freed, so that wrapper must not be the group's last owner.
         """
-        self._finished_group = dist.group.WORLD if self.device.type == "cpu" else None
         deadline = time.monotonic() + RELEASE_TIMEOUT_S
         while self.device.type == "cpu" and self._held_votes and time.monotonic() < deadline:
             time.sleep(THREAD_POLL_S)
@@ -133,6 +132,8 @@ class Groups:
     def _destroy_groups(self) -> None:
         """HCCL refuses a name that is in use, and torch_npu before 2.10 frees it only with a group's last reference."""
         self.nccl.await_aborts()
+        if self.device.type == "cpu":
+            self._destroyed = list(distributed_c10d._world.pg_names)
         if backends := _list_hccl_backends():
             torch.get_device_module("npu").synchronize()
         if dist.is_initialized():

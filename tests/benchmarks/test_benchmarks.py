@@ -43,7 +43,7 @@ def record(repetition: int = 0, problem: str = "", **values: float) -> Record:
     return Record(KILL, OUR_C10D.name, 2, repetition, 1.0, values, problem=problem, commit="new")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_measurement_is_stored_and_resumed(tmp_path: Path) -> None:
     file = tmp_path / "results.json"
     options = ["--parts=rendezvous", "--sizes=16", f"--out={file}", "--resume"]

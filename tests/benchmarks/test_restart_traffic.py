@@ -52,6 +52,7 @@ def test_on_etcd3_a_node_gets_the_frozen_and_the_final_members_and_nobody_writes
             assert max(writes.values()) < statistics.median(writes.values()) + NODES / 2
 
 
+@pytest.mark.ci
 def test_a_result_replaces_only_that_of_the_same_restart(tmp_path, monkeypatch):
     file = tmp_path / "traffic.json"
     for sizes in (["2", "3"], ["2"]):

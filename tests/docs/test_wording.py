@@ -75,6 +75,7 @@ def wording_faults(source: str) -> list[str]:
     return [word for word in UNWANTED.findall(prose) if not word.isupper()] + TERSE.findall("\n".join(texts))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("pattern", SOURCES)
 def test_docstrings_and_comments_have_the_standard_terms(pattern: str) -> None:
     faults = {file.name: wording_faults(file.read_text(encoding="utf-8")) for file in ROOT.glob(pattern)}

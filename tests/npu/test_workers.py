@@ -27,7 +27,7 @@ HERE = Path(__file__).parent
 DEVICES = 4  # The fixture has so many.
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_members_all_gather_while_nodes_die_and_join(script: Script, etcd_server: EtcdServer) -> None:
     """Each all-gather returns the right ranks and world size, while nodes are killed and others join."""
     told = script("members.py", etcd_server.get_endpoint(), uuid.uuid4().hex)

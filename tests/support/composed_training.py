@@ -1,6 +1,7 @@
 """A training script that is composed of ordinary parts and usual mistakes. It runs in ``rounds``, or in plain DDP."""
 
 import copy
+import itertools
 import math
 import os
 import signal
@@ -17,6 +18,7 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel
 from training_devices import CPUS
 
+from rallypoint.impl.rounds.chain import Chain
 from rallypoint.worker import rounds
 
 STEPS, EPOCH = 9, 3
@@ -72,6 +74,7 @@ PLACES = [
     "validation",
     "save",
     "start",
+    "copy",
     "load",
     "end",
 ]
@@ -223,6 +226,12 @@ class Training:
         dist.barrier()
 
     def run_in_rounds(self):
+        def pass_on(chain, buffer, original=Chain.pass_on):
+            original(chain, buffer)
+            if next(pieces) == 3:  # The header and two tensors have passed.
+                self.reach("copy")
+
+        Chain.pass_on, pieces = pass_on, itertools.count()
         for round in rounds(self.state, backend=self.backend):
             with round:
                 self.train(round)
@@ -381,7 +390,7 @@ class Training:
                 self.group = self.optimizer.param_groups[0]
 
     def reach(self, place):
-        step = self.round.step if self.round and place not in ("load", "end") else STEPS
+        step = self.round.step if self.round and place not in ("copy", "load", "end") else STEPS
         for index, event in enumerate(self.events):
             is_here = place == ("forward" if event.action in ("nan", "spike") else event.place)
             is_due = is_here and event.rank % self.script.size == self.rank and step >= event.step

@@ -27,7 +27,7 @@ class NcclStandIn(TorchFunctionMode):
         self.broken_round = ""
         """The test sets it when a peer dies, so that nothing depends on when gloo notices that."""
         self.used = set()
-        """Freeing a group of gloo can deadlock, and ``Groups.finish`` prevents that only if it knows of gloo."""
+        """Freeing a group of gloo can deadlock, and ``Groups`` prevents that only if it knows of gloo."""
         self.changed = threading.Condition()
         for name in "allreduce", "allreduce_coalesced":
             setattr(dist.ProcessGroup, name, self._enqueuing(getattr(dist.ProcessGroup, name)))

@@ -125,3 +125,8 @@ def test_no_usual_mistake_goes_unnoticed(mistake):
 )
 def test_a_job_goes_back_only_where_its_state_cannot_be_trusted(script, fault, result):
     assert check(script, [Event(*fault)]) == f"went {result}"
+
+
+@pytest.mark.parametrize(("victim", "result"), [(0, "went back"), (1, "went on")], ids=["source", "receiver"])
+def test_a_second_fault_during_the_copy(victim, result):
+    assert check(Script(), [Event("kill", "backward", 4, 1), Event("kill", "copy", 0, victim)]) == result
