@@ -10,7 +10,6 @@ Importing this module imports no framework, not even torch.
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -25,7 +24,6 @@ from rallypoint.model.checkpoints.choice import choose_checkpoint
 
 __all__ = ["find_checkpoint", "new_checkpoint", "newest_checkpoint", "prepare_trainer", "roll_back", "step_of"]
 
-_URL = re.compile(r"([A-Za-z][\w+.-]*::)*[A-Za-z][\w+.-]+:/")  # Path turns the two slashes into one.
 _starts: dict[Path, Start] = {}  # The keys are the resolved folders.
 
 
@@ -34,11 +32,17 @@ def find_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
 
     Every rank must call this, after the process group is set up. All of them get the same checkpoint.
 
+    Args:
+        folder: The folder of the training, which all nodes share.
+
+    Returns:
+        The folder of the newest complete checkpoint, or None.
+
     Raises:
         ValueError: ``folder`` is a URL.
         RuntimeError: The process group is missing, or this rank does not share ``folder`` with rank 0.
     """
-    start = Start.begin(_as_path(folder))
+    start = Start.begin(files.as_path(folder))
     if start.group.rank == 0 and not start.resumed and (unmarked := files.list_checkpoints(start.folder)):
         logger.warning(
             "not resuming from %s, because nothing says that it is complete. If it is, create the file "
@@ -52,7 +56,13 @@ def find_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
 def new_checkpoint(folder: str | os.PathLike[str], step: int, *, keep: int | None = 2) -> Iterator[Path]:
     """Yield the folder of a new checkpoint. Every rank must enter the block, and finish writing its part inside it.
 
-    Afterwards, what is older than the newest ``keep`` complete checkpoints is deleted. None keeps them all.
+    Args:
+        folder: The folder of the training, which all nodes share.
+        step: How many steps the saved state has been through.
+        keep: What is older than so many complete checkpoints is deleted afterwards. None keeps them all.
+
+    Yields:
+        The folder to write into.
 
     Raises:
         ValueError: ``folder`` is a URL, or ``step`` or ``keep`` is not a whole number in its range.
@@ -60,7 +70,7 @@ def new_checkpoint(folder: str | os.PathLike[str], step: int, *, keep: int | Non
             the unfinished save.
         OSError: The files could not be stored.
     """
-    path = _as_path(folder)
+    path = files.as_path(folder)
     if not files.CHECKPOINT.fullmatch(f"checkpoint-{step}"):
         raise ValueError(f"step={step!r}: it must be a whole number from 0 on")
     if keep is not None and (not isinstance(keep, int) or keep < 1):
@@ -80,14 +90,33 @@ def new_checkpoint(folder: str | os.PathLike[str], step: int, *, keep: int | Non
 def newest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
     """Return the checkpoint that the training in ``folder`` would resume from, or None.
 
-    This changes nothing, so an evaluation may call it beside the training. A URL raises ``ValueError``.
+    This changes nothing, so an evaluation may call it beside the training.
+
+    Args:
+        folder: The folder of the training, which all nodes share.
+
+    Returns:
+        The folder of the newest complete checkpoint, or None.
+
+    Raises:
+        ValueError: ``folder`` is a URL.
     """
-    newest = choose_checkpoint(read_checkpoints(_as_path(folder)))
+    newest = choose_checkpoint(read_checkpoints(files.as_path(folder)))
     return Path(folder, newest.path) if newest else None
 
 
 def step_of(checkpoint: str | os.PathLike[str]) -> int:
-    """Return the step at which this checkpoint was saved. Any other name than its own raises ``ValueError``."""
+    """Return the step at which this checkpoint was saved.
+
+    Args:
+        checkpoint: The folder of a checkpoint.
+
+    Returns:
+        The step in its name.
+
+    Raises:
+        ValueError: It is not named ``checkpoint-STEP``.
+    """
     if (step := files.parse_step(checkpoint)) is None:
         raise ValueError(f"{checkpoint} is not a checkpoint, whose folder is named checkpoint-STEP")
     return step
@@ -98,16 +127,26 @@ def roll_back(folder: str | os.PathLike[str], checkpoint: str | os.PathLike[str]
 
     Call this once, while the job is stopped. The later checkpoints move to ``_abandoned`` in ``folder``.
 
+    Args:
+        folder: The folder of the training, which all nodes share.
+        checkpoint: The folder of a complete checkpoint.
+
     Raises:
         ValueError: ``folder`` is missing or not a training's, or ``checkpoint`` is not a complete checkpoint.
     """
-    rollback.roll_back(_as_path(folder), _as_path(checkpoint), step_of(checkpoint))
+    rollback.roll_back(files.as_path(folder), files.as_path(checkpoint), step_of(checkpoint))
 
 
 def prepare_trainer(trainer: Any) -> str | None:
     """Let a Trainer of Hugging Face save safely into its ``output_dir``, and return its ``resume_from_checkpoint``.
 
     Every rank must call this. The Trainer then also keeps its position in the data if the job changes its size.
+
+    Args:
+        trainer: The Trainer, before its call of ``train``.
+
+    Returns:
+        The folder of the newest complete checkpoint, or None.
 
     Raises:
         TypeError: ``trainer`` is not a Trainer.
@@ -119,17 +158,8 @@ def prepare_trainer(trainer: Any) -> str | None:
             f"{type(trainer).__name__} has no method _save_checkpoint: pass a transformers.Trainer, "
             "of a version that rallypoint's manual names"
         )
-    checkpoint = _register(SafeTrainer(trainer, _as_path(trainer.args.output_dir)).start)
+    checkpoint = _register(SafeTrainer(trainer, files.as_path(trainer.args.output_dir)).start)
     return str(checkpoint) if checkpoint else None
-
-
-def _as_path(folder: str | os.PathLike[str]) -> Path:
-    if _URL.match(str(folder)):
-        raise ValueError(
-            f"{folder} is a URL, but rallypoint.checkpoints needs a folder that all nodes have mounted. "
-            "Name such a folder, or save with your framework alone"
-        )
-    return Path(folder)
 
 
 def _register(start: Start) -> Path | None:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from rallypoint.impl.rounds.member import Member
     from rallypoint.model.workers.handover import Version
 
-__all__ = ["Round", "long_phase", "rounds", "saving"]
+__all__ = ["Round", "long_phase", "rounds", "saving", "trainer_state"]
 
 _open_phases: list[str] = []  # The agent's hook reads this from its own thread.
 _members: list[Member] = []
@@ -34,6 +34,9 @@ def rounds(
         may_differ: The names of entries that are not compared, such as a timer.
         options: The arguments of ``init_process_group``.
 
+    Yields:
+        Each round. The body of the loop must be one block ``with round:``.
+
     Raises:
         TypeError: An argument is wrong, or the state is sharded.
         RuntimeError: The ranks' states differ, or the script has broken a rule of the loop.
@@ -49,7 +52,7 @@ def rounds(
                 if state:  # hang_timeout would take the collectives of the hand-over for the first steps.
                     start_up.enter_context(long_phase())
                 member.enter_round()
-                yield (round := Round(member, start_up.close))
+                yield (round := Round(member, start_up.close, state))
             if not round._is_over:
                 raise RuntimeError("the body of `for round in rounds(...)` must be a block `with round:`")
             if member.finish():
@@ -58,13 +61,34 @@ def rounds(
         member.close()
 
 
+def trainer_state(model: Any) -> dict[str, Any]:
+    """Build the state that ``rounds`` needs for ``Round.train``.
+
+    Args:
+        model: The model that each round's Trainer gets.
+
+    Returns:
+        The entries "model", "optimizer" and "trainer". A script can add others before it calls ``rounds``.
+
+    Raises:
+        TypeError: ``model`` is not a module.
+    """
+    import torch
+
+    from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
+
+    if not isinstance(model, torch.nn.Module):
+        raise TypeError(f"trainer_state takes the model, and not a {type(model).__name__}")
+    return {"model": model, "optimizer": KeptOptimizer(), "trainer": KeptProgress()}
+
+
 class Round:
     """One set of workers. As a context manager, it ends its block when a peer is lost or the job's nodes change."""
 
-    def __init__(self, member: Member, end_start_up: Callable[[], None]) -> None:
-        self._member, self._loop = member, member.loop
+    def __init__(self, member: Member, end_start_up: Callable[[], None], state: Mapping[str, Any] | None = None) -> None:
+        self._member, self._loop, self._state = member, member.loop, state or {}
         self._end_start_up = end_start_up
-        self._is_entered = self._is_over = self._is_after_step = False
+        self._is_entered = self._is_over = self._is_after_step = self._has_trained = False
         self._version_before_step: Version | None = None
         self._rank, self._world_size = member.place
 
@@ -91,6 +115,16 @@ class Round:
 
         All ranks call ``after_step`` with this round after each step, to validate, to save or to ``stop``. If a fault
         interrupts that on any rank, its changes of the state are undone, and the next round calls it again.
+
+        Args:
+            total: The number of steps of the whole training.
+            after_step: The work that follows each step.
+
+        Yields:
+            The number of steps that are committed so far.
+
+        Raises:
+            RuntimeError: A step has not committed, or the call is outside ``with round:``.
         """
 
         def call_after_step() -> None:
@@ -114,8 +148,40 @@ class Round:
                 )
             self._check_is_open()
 
+    def train(self, trainer: Any, *, ignore_keys_for_eval: list[str] | None = None) -> Any:
+        """Run a Trainer of Hugging Face from the kept state, or else from the newest checkpoint in its ``output_dir``.
+
+        It saves as after ``prepare_trainer``. The next round repeats an evaluation or a save that a fault interrupts.
+
+        Args:
+            trainer: A Trainer that was built in this round, as were its ``TrainingArguments``.
+            ignore_keys_for_eval: As for ``Trainer.train``.
+
+        Returns:
+            The result of ``Trainer.train``.
+
+        Raises:
+            TypeError: ``trainer`` is not a Trainer, or the state is not from ``trainer_state``.
+            ValueError: The Trainer has another model than the state, or a setting that cannot be kept.
+            RuntimeError: This round has trained before, or the ranks do not share ``output_dir``.
+        """
+        from rallypoint.impl.checkpoints.files import as_path
+        from rallypoint.impl.checkpoints.trainer import SafeTrainer
+        from rallypoint.impl.trainer.training import Training
+
+        self._check_is_open()
+        if self._has_trained:
+            raise RuntimeError("a round can call train only once, because the state holds one training")
+        training = Training(trainer, self, self._state, self._loop.groups, ignore_keys_for_eval)
+        self._has_trained = True
+        return training.run(SafeTrainer(trainer, as_path(trainer.args.output_dir)))
+
     def stop(self) -> None:
-        """End ``steps`` on all ranks, in this round and in any later one. Any rank can call this in ``after_step``."""
+        """End ``steps`` on all ranks, in this round and in any later one. Any rank can call this in ``after_step``.
+
+        Raises:
+            RuntimeError: The call is outside ``after_step``.
+        """
         if not self._is_after_step:
             raise RuntimeError("call round.stop() in the function that is passed to round.steps as after_step")
         self._loop.wants_to_stop = True
@@ -123,7 +189,13 @@ class Round:
     def discard_state(self, reason: str) -> NoReturn:
         """End this round, and let all workers start anew from the checkpoint. Any rank can call this.
 
-        It counts as a failure of the workers, so it uses up a restart. The log shows ``reason``.
+        It counts as a failure of the workers, so it uses up a restart.
+
+        Args:
+            reason: What the log shows.
+
+        Raises:
+            RuntimeError: Always. Let it reach ``with round:``.
         """
         from rallypoint.impl.rounds.tracker import StateDiscardedError
 
@@ -134,7 +206,12 @@ class Round:
     def commit(self, *, step: int | None = None) -> Iterator[None]:
         """Change the weights in this block. It runs once all ranks have come here without a failure.
 
-        It counts as one step, or else makes ``step`` the given one, as after loading a checkpoint.
+        Args:
+            step: The step that the state then has, as after loading a checkpoint. By default, it is the next one.
+
+        Raises:
+            ValueError: ``step`` is not a whole number from 0 on.
+            RuntimeError: This step has committed before, or the call is in ``after_step`` or outside ``with round:``.
         """
         self._check_is_open()
         if step is not None and (not isinstance(step, int) or step < 0):

@@ -12,6 +12,16 @@ from pathlib import Path
 CHECKPOINT = re.compile("checkpoint-([0-9]+)")
 MARK = re.compile("(saved|failed)-by-[0-9]+-of-([0-9]+)")
 SOLE_MARK = "saved-by-0-of-1"
+_URL = re.compile(r"([A-Za-z][\w+.-]*::)*[A-Za-z][\w+.-]+:/")  # Path turns the two slashes into one.
+
+
+def as_path(folder: str | os.PathLike[str]) -> Path:
+    if _URL.match(str(folder)):
+        raise ValueError(
+            f"{folder} is a URL, but rallypoint.checkpoints needs a folder that all nodes have mounted. "
+            "Name such a folder, or save with your framework alone"
+        )
+    return Path(folder)
 
 
 def parse_step(checkpoint: str | os.PathLike[str]) -> int | None:

@@ -140,7 +140,11 @@ class Resizing:
         return self._position.epoch, 0 if settings.ignore_data_skip else batches
 
     def write_note(self, checkpoint: Path) -> None:
-        note = {
+        (checkpoint / NOTE).write_text(json.dumps(self.note))
+
+    @property
+    def note(self) -> dict[str, Any]:
+        return {
             "world_size": self._group.size,
             "first_world_size": self._first_size,
             "global_batch": self._global_batch,
@@ -149,4 +153,3 @@ class Resizing:
             "batches_per_epoch": self._batches_per_epoch,
             "is_converted": self._is_converted,
         }
-        (checkpoint / NOTE).write_text(json.dumps(note))

@@ -32,7 +32,7 @@ _REGULAR_SAVE_TIMEOUT_S, _SIGNALLED_SAVE_TIMEOUT_S = 60.0, 3.0
 
 
 @contextmanager
-def _replacing(target: Any, **values: Any) -> Iterator[None]:
+def replacing(target: Any, **values: Any) -> Iterator[None]:
     """Give an object these attributes during the block."""
     before = {name: vars(target)[name] for name in values if name in vars(target)}
     vars(target).update(values)
@@ -51,7 +51,8 @@ class SafeTrainer:
         self._trainer, self._folder = trainer, folder
         self._limit: int | None = trainer.args.save_total_limit
         self._places: dict[int, Path] = {}  # Where the steps of this history were found or saved.
-        self._resizing: Resizing | None = None
+        self.resizing: Resizing | None = None
+        self.is_state_kept = False  # Such a state continues the history in the folder, so it is no rollback.
         self.start = Start.begin(folder, self._prepare_folder)
         # It is too late to replace train, which trainer.train(prepare_trainer(trainer)) has looked up already.
         for name, replacement in (("_inner_training_loop", self._train), ("_save_checkpoint", self._save_checkpoint)):
@@ -70,7 +71,7 @@ class SafeTrainer:
         if self.start.saves:  # A second training may go back behind the checkpoints of the first.
             self.start = Start.begin(self._folder, self._prepare_folder)
         checkpoint = Path(given) if (given := kwargs.get("resume_from_checkpoint")) else None
-        self._resizing = resizing = Resizing(trainer, self.start.group, checkpoint)
+        self.resizing = resizing = Resizing(trainer, self.start.group, checkpoint)
         self._follow(checkpoint)
         methods: dict[str, Callable[..., Any]] = {}
         if checkpoint and hasattr(trainer, "_load_callback_state"):
@@ -85,8 +86,8 @@ class SafeTrainer:
         else:  # Older versions of transformers have the whole training in one method.
             plain = partial(self._without_limit, plain)
         with (
-            _replacing(trainer, **methods),
-            _replacing(trainer.args, gradient_accumulation_steps=resizing.accumulation),
+            replacing(trainer, **methods),
+            replacing(trainer.args, gradient_accumulation_steps=resizing.accumulation),
         ):
             return plain(*args, **kwargs)
 
@@ -98,9 +99,10 @@ class SafeTrainer:
         is_chosen = checkpoint and self.start.resumed and checkpoint.resolve() == self.start.resumed.resolve()
         if checkpoint and (best := read_best_step(checkpoint)) is not None:
             place = checkpoint if best == step else checkpoint.parent / f"checkpoint-{best}"
-            if place.is_dir() and not (is_chosen and best in self._places):  # A copy may bring its own best one.
+            is_known = self.is_state_kept or (is_chosen and best in self._places)
+            if place.is_dir() and not is_known:  # A copy may bring its own best one.
                 self._places[best] = place
-        if self.start.resumed and not is_chosen:
+        if self.start.resumed and not is_chosen and not self.is_state_kept:
             self.start.propose_rollback(step + 1, is_inferred=checkpoint is None)
 
     def _locate(self, step: int | None) -> str | None:
@@ -120,7 +122,7 @@ class SafeTrainer:
 
     def _without_limit(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Keep Trainer from deleting. It counts unfinished saves, and at its end it may delete the last checkpoint."""
-        with _replacing(self._trainer.args, save_total_limit=None):
+        with replacing(self._trainer.args, save_total_limit=None):
             return plain(*args, **kwargs)
 
     def _save_checkpoint(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
@@ -136,7 +138,7 @@ class SafeTrainer:
         with self.start.writing(checkpoint):
             best = self._locate(getattr(trainer.state, "best_global_step", None)) or trainer.state.best_model_checkpoint
             parent = str(checkpoint.parent)
-            with _replacing(trainer, _get_output_dir=lambda trial=None: parent, _push_from_checkpoint=uploads.append):
+            with replacing(trainer, _get_output_dir=lambda trial=None: parent, _push_from_checkpoint=uploads.append):
                 self._without_limit(plain, *args, **kwargs)
             if is_best := files.parse_step(trainer.state.best_model_checkpoint or "") == step:
                 best = str(checkpoint if group.has_earlier_release() else self._folder / checkpoint.name)
@@ -160,8 +162,8 @@ class SafeTrainer:
         if self.start.group.rank == 0:
             if not files.list_data(checkpoint):  # A subclass may have built its path from output_dir.
                 files.copy_missing_data(published, checkpoint)
-            if self._resizing and files.list_data(checkpoint):
-                self._resizing.write_note(checkpoint)
+            if self.resizing and files.list_data(checkpoint):
+                self.resizing.write_note(checkpoint)
 
     def _publish(self, step: int, point: str) -> None:
         """Move the checkpoint to its final place, while the other ranks wait if they take part in this save."""

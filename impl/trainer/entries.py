@@ -1,0 +1,49 @@
+"""The entries of the state that outlast a Trainer, which works in only one round."""
+
+from __future__ import annotations
+
+import pickle
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+
+class KeptOptimizer(torch.optim.Optimizer):
+    """Holds the moments and the groups of Trainer's optimizer, which a new worker builds only after the hand-over."""
+
+    def __init__(self) -> None:
+        super().__init__([{"params": []}], {})
+        self.param_groups.clear()
+
+    def follow(self, optimizer: torch.optim.Optimizer) -> None:
+        """Share its moments, and copy its rates, which an interrupted evaluation may change."""
+        self.state, self.param_groups = optimizer.state, [dict(group) for group in optimizer.param_groups]
+
+
+class KeptProgress:
+    """Holds pickled copies of all else that a Trainer needs to go on.
+
+    They are tensors, which a savepoint does not copy once they are large. They lie in a namespace, which the ranks do
+    not compare, because each has its own timings in its log.
+    """
+
+    def __init__(self) -> None:
+        self._parts: dict[str, torch.Tensor] = {}
+        self._schedulers: list[object] = []  # State.list_identities counts these as a part of the state.
+
+    def state_dict(self) -> SimpleNamespace:
+        return SimpleNamespace(**self._parts)
+
+    def load_state_dict(self, parts: SimpleNamespace) -> None:
+        self._parts = dict(vars(parts))
+
+    def stand_for(self, scheduler: object) -> None:
+        self._schedulers = [scheduler]
+
+    def write(self, **values: object) -> None:
+        for name, value in values.items():
+            self._parts[name] = torch.frombuffer(bytearray(pickle.dumps(value)), dtype=torch.uint8)
+
+    def read(self, name: str) -> Any:
+        return pickle.loads(self._parts[name].cpu().numpy().tobytes())

@@ -1,0 +1,56 @@
+"""Refuses a Trainer that could not go on rightly after a fault, before it takes its first step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from rallypoint.impl.trainer.entries import KeptProgress
+
+WITHOUT_ROUNDS = "Train without rounds, and resume with rallypoint.checkpoints.prepare_trainer"
+
+
+def check_trainer(trainer: Any, state: Mapping[str, Any], methods: Iterable[str]) -> None:
+    if not isinstance(state.get("trainer"), KeptProgress):
+        raise TypeError("round.train needs a state of its own: call rounds(trainer_state(model), ...)")
+    if missing := [name for name in methods if not hasattr(trainer, name)]:
+        raise TypeError(
+            f"{type(trainer).__name__} has no method {missing[0]}: pass a transformers.Trainer, "
+            "of a version that rallypoint's manual names"
+        )
+    args = trainer.args
+    unsupported = {
+        "DeepSpeed": trainer.is_deepspeed_enabled,
+        "FSDP": trainer.is_fsdp_enabled,
+        "model_init": trainer.model_init,
+        "auto_find_batch_size": args.auto_find_batch_size,
+        "enable_jit_checkpoint": args.enable_jit_checkpoint,
+        "ignore_data_skip": args.ignore_data_skip,
+    }
+    for name, is_used in unsupported.items():
+        if is_used:
+            raise ValueError(f"round.train does not support {name}. {WITHOUT_ROUNDS}")
+    if trainer.model is not state["model"]:
+        raise ValueError(
+            "the Trainer has another model than the one that was passed to trainer_state. "
+            "Build the model and its adapters before rounds"
+        )
+    if (args.process_index, args.world_size) != (dist.get_rank(), dist.get_world_size()):
+        raise ValueError(
+            f"the Trainer takes itself for rank {args.process_index} of {args.world_size}, and not for rank "
+            f"{dist.get_rank()} of {dist.get_world_size()}. Build its TrainingArguments inside `with round:`, "
+            "and on CPUs with use_cpu=True"
+        )
+
+
+def check_optimizer(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
+    weights = set(map(id, model.parameters()))
+    if any(id(weight) not in weights for group in optimizer.param_groups for weight in group["params"]):
+        raise ValueError(f"round.train cannot keep an optimizer with weights outside the model. {WITHOUT_ROUNDS}")
+    if type(optimizer).state_dict is not torch.optim.Optimizer.state_dict:
+        raise ValueError(
+            f"round.train cannot keep {type(optimizer).__name__}, which has a state_dict of its own. {WITHOUT_ROUNDS}"
+        )

@@ -1,0 +1,229 @@
+"""Makes the loop of a Trainer a loop of ``round.steps``.
+
+A commit reaches from the optimizer's step to the end of ``on_step_end``. Trainer then logs, evaluates and saves, and
+``after_step`` follows when it asks for its next batches. Its progress is copied into the state at these two points. If
+the next round finds the first copy, it repeats the work between them.
+
+That round's Trainer resumes from a checkpoint without weights, and so finds its position in the data as always.
+Each replacement of a method gets the plain method as its first argument.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rallypoint.impl.checkpoints.resizing import NOTE
+from rallypoint.impl.checkpoints.trainer import SafeTrainer, replacing
+from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
+from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.libraries import unprepare_model
+from rallypoint.impl.trainer import ranks, refusals
+from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
+
+Method = Callable[..., Any]
+LOSS_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+
+
+class Training:
+    """One call of ``Trainer.train`` in one round."""
+
+    _saver: SafeTrainer
+
+    def __init__(
+        self, trainer: Any, round: Any, state: Mapping[str, Any], groups: Groups, ignored_keys: list[str] | None
+    ) -> None:
+        self._methods: dict[str, Method] = {
+            "_run_epoch": self._run_epoch,
+            "get_batch_samples": self._begin_step,
+            "_get_grad_norm": self._note_norm,
+            "_finalize_training": self._finish,
+        }
+        refusals.check_trainer(trainer, state, self._methods)
+        self._trainer, self._round, self._groups, self._ignored_keys = trainer, round, groups, ignored_keys
+        self._optimizer: KeptOptimizer = state["optimizer"]
+        self._progress: KeptProgress = state["trainer"]
+        self._commit = ExitStack()
+        self._steps: Iterator[int] | None = None
+        self._is_in_step = False
+        self._logged: dict[str, float | None] = {}
+        """The norm and the rate of the last step, which Trainer holds only in local variables."""
+        self._log_length = -1
+        self._generators: dict[str, bytes] = {}
+
+    def run(self, saver: SafeTrainer) -> Any:
+        trainer, self._saver, checkpoint = self._trainer, saver, saver.start.resumed
+        events: dict[str, Method] = {
+            "on_train_begin": self._begin_training,
+            "on_pre_optimizer_step": self._begin_commit,
+            "on_step_end": self._end_commit,
+        }
+        unprepare_model(trainer.model)
+        with ExitStack() as stack, self._commit:
+            if self._round.step:
+                if (saver.start.resumed_step or 0) > self._round.step:
+                    self._round.discard_state(f"it is older than {checkpoint}")
+                checkpoint = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                self._prepare_resumption(checkpoint)
+            elif checkpoint and self._round.rank == 0:
+                print(f"resuming from {checkpoint}", flush=True)
+            if checkpoint:
+                stack.enter_context(replacing(trainer.args, eval_on_start=False))
+            for target, methods in ((trainer, self._methods), (trainer.callback_handler, events)):
+                bound = {name: partial(method, getattr(target, name)) for name, method in methods.items()}
+                stack.enter_context(replacing(target, **bound))
+            stack.callback(self._remove_noise)
+            resumed = str(checkpoint) if checkpoint else None
+            return trainer.train(resume_from_checkpoint=resumed, ignore_keys_for_eval=self._ignored_keys)
+
+    def _remove_noise(self) -> None:
+        """An interrupted Trainer leaves NEFTune's hook on the model, and the next one would add a second."""
+        if hook := getattr(self._trainer, "neftune_hook_handle", None):
+            hook.remove()
+
+    def _prepare_resumption(self, folder: Path) -> None:
+        read = self._progress.read
+        (folder / STATE).write_text(json.dumps(read("state") | {"log_history": read("log")}, default=_as_plain))
+        (folder / NOTE).write_text(json.dumps(read("batching")))
+        self._saver.is_state_kept = True
+        self._methods |= {
+            "_load_from_checkpoint": lambda *_: None,
+            "_load_optimizer_and_scheduler": self._load_optimizer,
+            "_load_rng_state": lambda *_: ranks.set_generators(self._generators, self._trainer.args.device),
+        }
+
+    def _load_optimizer(self, *_: object) -> None:
+        trainer = self._trainer
+        trainer.optimizer.load_state_dict(self._optimizer.state_dict())
+        self._optimizer.state = trainer.optimizer.state
+        trainer.lr_scheduler.load_state_dict(self._progress.read("scheduler"))
+        if scaler := trainer.accelerator.scaler:
+            scaler.load_state_dict(self._progress.read("scaler"))
+
+    def _begin_training(self, plain: Method, *args: Any) -> Any:
+        trainer = self._trainer
+        refusals.check_optimizer(trainer.optimizer.optimizer, trainer.model)
+        self._progress.stand_for(trainer.lr_scheduler)
+        trainer.control = plain(*args)
+        if self._round.step:
+            self._resume_kept()
+        elif checkpoint := self._saver.start.resumed:
+            self._resume_saved(read_json(checkpoint / STATE))
+        trainer.control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
+        return trainer.control
+
+    def _resume_saved(self, saved: Mapping[str, Any]) -> None:
+        """A plain Trainer would forget its patience, and train on after an early stop."""
+        callbacks = saved.get("stateful_callbacks") or {}
+        self._restore_callbacks(callbacks)
+        has_stopped = callbacks.get("TrainerControl", {}).get("args", {}).get("should_training_stop", False)
+        self._trainer.control.should_training_stop |= has_stopped and saved["global_step"] < saved["max_steps"]
+
+    def _resume_kept(self) -> None:
+        trainer, read = self._trainer, self._progress.read
+        vars(trainer).update(read("counters"))
+        vars(trainer.control).update(read("control"))
+        self._restore_callbacks(read("callbacks"))
+        ranks.restore_rank(trainer, read("ranks"))
+        if logged := read("unfinished"):
+            self._repeat_work_after_commit(read("state")["epoch"], logged)
+        self._generators = ranks.read_generators(trainer.args.device)
+
+    def _repeat_work_after_commit(self, epoch: float, logged: Mapping[str, Any]) -> None:
+        trainer = self._trainer
+        arguments = trainer._tr_loss, logged["norm"], trainer.model_wrapped, None, epoch, self._ignored_keys, None
+        trainer._maybe_log_save_evaluate(*arguments, learning_rate=logged["rate"])
+        if epoch % 1 == 0 or trainer.control.should_epoch_stop or trainer.control.should_training_stop:
+            trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
+            trainer._maybe_log_save_evaluate(*arguments, learning_rate=logged["rate"])
+
+    def _list_callbacks(self) -> dict[str, list[Any]]:
+        """Return those that export their state, by the name of their class."""
+        found: dict[str, list[Any]] = {}
+        for each in self._trainer.callback_handler.callbacks:
+            if isinstance(each, sys.modules["transformers.trainer_callback"].ExportableState):
+                found.setdefault(type(each).__name__, []).append(each)
+        return found
+
+    def _restore_callbacks(self, saved: Mapping[str, Any]) -> None:
+        """For several callbacks of one class, a checkpoint lists the states of all saves so far."""
+        for name, callbacks in self._list_callbacks().items():
+            states = found if isinstance(found := saved.get(name, []), list) else [found]
+            for callback, state in zip(reversed(callbacks), reversed(states), strict=False):
+                for attribute, value in state.get("attributes", {}).items():
+                    setattr(callback, attribute, value)
+
+    def _run_epoch(self, plain: Method, *args: Any, **kwargs: Any) -> None:
+        """Trainer takes one step before it looks whether it has to stop."""
+        if not self._trainer.control.should_training_stop:
+            plain(*args, **kwargs)
+
+    def _begin_step(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        self._advance(sys.maxsize)
+        return plain(*args, **kwargs)
+
+    def _finish(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        self._trainer.control.should_training_stop = True
+        self._advance(self._round.step)
+        return plain(*args, **kwargs)
+
+    def _advance(self, total: int) -> None:
+        """A step stays open if the data had no batch left for it."""
+        self._steps = self._steps or self._round.steps(total, after_step=self._after_step)
+        if not self._is_in_step:
+            self._is_in_step = next(self._steps, None) is not None
+
+    def _note_norm(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        norm = plain(*args, **kwargs)
+        self._logged["norm"] = None if norm is None else float(norm)
+        return norm
+
+    def _begin_commit(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        control, step = plain(*args, **kwargs), self._trainer.state.global_step
+        self._logged["rate"] = self._trainer._get_learning_rate()
+        gathered = ranks.gather_ranks(self._trainer, self._groups)
+        self._commit.enter_context(self._round.commit(step=None if step == self._round.step else step + 1))
+        self._progress.write(ranks=gathered, unfinished=self._logged)
+        return control
+
+    def _end_commit(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        self._trainer.control = plain(*args, **kwargs)
+        self._copy_progress()
+        self._commit.close()
+        self._is_in_step = False
+        return self._trainer.control
+
+    def _after_step(self, round: Any) -> None:
+        self._progress.write(ranks=ranks.gather_ranks(self._trainer, self._groups), unfinished=None)
+        self._copy_progress()
+        if self._trainer.control.should_training_stop:
+            round.stop()
+
+    def _copy_progress(self) -> None:
+        trainer, scaler = self._trainer, self._trainer.accelerator.scaler
+        assert self._saver.resizing is not None
+        self._optimizer.follow(trainer.optimizer)
+        self._progress.write(
+            state={name: getattr(trainer.state, name) for name in trainer.state.__dataclass_fields__}
+            | {"log_history": []},
+            control=vars(trainer.control),
+            counters={name: getattr(trainer, name) for name in LOSS_COUNTERS},
+            callbacks={name: [each.state() for each in found] for name, found in self._list_callbacks().items()},
+            scheduler=trainer.lr_scheduler.state_dict(),
+            scaler=scaler and scaler.state_dict(),
+            batching=self._saver.resizing.note,
+        )
+        if self._log_length != len(log := trainer.state.log_history):
+            self._log_length = len(log)
+            self._progress.write(log=log)
+
+
+def _as_plain(value: Any) -> object:
+    """A Trainer that never saves can log arrays and other objects."""
+    return value.tolist() if hasattr(value, "tolist") else str(value)

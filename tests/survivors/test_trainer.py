@@ -1,0 +1,220 @@
+"""Whatever a fault interrupts, ``round.train`` ends with the weights, the log and the saves of a plain Trainer."""
+
+import importlib
+import json
+import os
+import random
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+import forked_workers
+import pytest
+import torch
+from forked_workers import ForkedJob, ask_for
+from frameworks import FRAMEWORKS, needs_frameworks
+
+from rallypoint.live.processes.network import isolated
+from rallypoint.worker import rounds, trainer_state
+
+pytestmark = [pytest.mark.ci, needs_frameworks]
+DATA = [{"inputs": row, "labels": row.sum()} for row in torch.randn(40, 4, generator=torch.Generator().manual_seed(0))]
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 3, "max_steps": 30}
+"""An epoch has 5 steps. The best evaluation is that of step 6, and the patience ends at step 18."""
+BY_EPOCHS = {
+    "eval_strategy": "epoch",
+    "save_strategy": "epoch",
+    "num_train_epochs": 4,
+    "eval_on_start": True,
+    "lr_scheduler_type": "reduce_lr_on_plateau",
+    "lr_scheduler_kwargs": {"patience": 0},
+}
+
+
+class Model(torch.nn.Module):
+    def __init__(self, noise):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = torch.nn.Sequential(torch.nn.Linear(4, 7), torch.nn.Dropout(noise), torch.nn.Linear(7, 1))
+        self.noise = noise
+
+    def forward(self, inputs, labels):
+        torch.rand(int(os.environ["RANK"]))  # Batches of different lengths move the ranks' generators apart like this.
+        outputs = self.layers(inputs + self.noise * random.random()).squeeze(1)
+        return {"loss": (outputs - labels).square().mean(), "outputs": outputs}
+
+
+def import_trainer():
+    sys.path.append(str(FRAMEWORKS))
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
+    importlib.import_module("transformers.trainer")
+    forked_workers.MAX_ROUNDS = 16
+
+
+def inject(faults, point, trainer):
+    """A fault is a point, a step, and the ranks that are killed there once, or a command."""
+    rank, step = trainer.args.process_index, trainer.state.global_step
+    victims, done = faults.get((point, step), ()), Path(f"fault-{point}-{step}")
+    if not victims or (done.is_symlink() and os.readlink(done) != os.environ["RALLYPOINT_ROUND"]):
+        return
+    if rank in ([0] if victims == "join" else victims):
+        Path(f"link-{rank}").symlink_to(os.environ["RALLYPOINT_ROUND"])
+        Path(f"link-{rank}").replace(done)
+        ask_for("join") if victims == "join" else os.kill(os.getpid(), signal.SIGKILL)
+
+
+def build_trainer(model, settings, faults):
+    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+
+    class Faults(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            with open("steps", "a") as file:
+                file.write(f"{state.global_step}:{os.environ['RALLYPOINT_ROUND']}\n")
+            inject(faults, "commit", trainer)
+
+    class FaultyTrainer(Trainer):
+        def save_model(self, *args, **kwargs):
+            super().save_model(*args, **kwargs)
+            inject(faults, "saving", self)
+
+    callback = Faults()
+    for point in ("substep_end", "prediction_step", "save", "epoch_end", "train_begin", "train_end"):
+        setattr(callback, f"on_{point}", lambda *_, point=point, **__: inject(faults, point, trainer))
+    arguments = TrainingArguments(
+        "output",
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        learning_rate=0.01,
+        logging_steps=2,
+        load_best_model_at_end=True,
+        metric_for_best_model="distance",
+        greater_is_better=False,
+        save_total_limit=2,
+        use_cpu=True,
+        ddp_backend="gloo",
+        ddp_find_unused_parameters=False,
+        disable_tqdm=True,
+        **settings,
+    )
+    trainer = FaultyTrainer(
+        model,
+        arguments,
+        train_dataset=DATA,
+        eval_dataset=DATA[:32],
+        compute_metrics=lambda _: {"distance": abs(trainer.state.global_step - 6)},
+        callbacks=[EarlyStoppingCallback(4), callback],
+    )
+    return trainer
+
+
+def train_plainly(settings, noise):
+    trainer = build_trainer(Model(noise), settings, {})
+    trainer.train()
+    trainer.save_model("output/result")
+    torch.distributed.barrier()
+
+
+def train_in_rounds(settings, noise, faults):
+    model = Model(noise)
+    for round in rounds(trainer_state(model), backend="gloo"):
+        with round:
+            trainer = build_trainer(model, settings, faults)
+            round.train(trainer)
+            trainer.save_model("output/result")
+
+
+class ResizedJob(ForkedJob):
+    """It has only its first worker in every second round."""
+
+    def _await_end_of_round(self):
+        super()._await_end_of_round()
+        if list(self.codes.values()) != [0] * self.size:
+            self.size, self.codes = 3 - self.size, {}
+
+
+def run(folder, script, create_job=partial(ForkedJob, rotates_ranks=True)):  # noqa: B008
+    """Return the saved weights, the last checkpoint's log, and how many steps were repeated."""
+    from safetensors.torch import load_file
+
+    folder.mkdir()
+    os.chdir(folder)
+    assert create_job(script, 2).run(), Path("log").read_text()
+    weights = {file.parent.name: load_file(file) for file in Path("output").glob("*/model.safetensors")}
+    log = max((json.loads(file.read_text())["log_history"] for file in Path().glob("output/*/trainer_s*")), key=len)
+    log = [{key: value for key, value in line.items() if not key.endswith(("runtime", "second"))} for line in log]
+    steps = [line.partition(":")[0] for line in set(Path("steps").read_text().split())]
+    return weights, log, len(steps) - len(set(steps))
+
+
+def compare_with_plain_run(folder, settings, faults, *, repeated=0, is_resized=False):
+    noise, options = (0, [ResizedJob]) if is_resized else (0.2, [])
+    weights, log, _ = run(folder.with_suffix(".plain"), partial(train_plainly, settings, noise))
+    found = run(folder, partial(train_in_rounds, settings, noise, faults), *options)
+    assert (len(list(folder.glob("fault-*"))), found[2]) == (len(faults), repeated), Path("log").read_text()
+    assert len(weights) == 3
+    torch.testing.assert_close(found[0], weights, rtol=0, atol=1e-5 if is_resized else 0)
+    assert found[1] == [pytest.approx(line, rel=1e-4) for line in log]
+
+
+@isolated(600)
+def test_faults_leave_no_trace_in_the_results(tmp_path):
+    """The jobs share one import of transformers, which takes longer than they do."""
+    import_trainer()
+    anywhere = {
+        ("substep_end", 1): [0],
+        ("commit", 4): [1],
+        ("saving", 6): [0],
+        ("train_begin", 6): [0],
+        ("substep_end", 7): [1],
+        ("prediction_step", 9): [1],
+        ("substep_end", 10): [0],
+        ("save", 12): [0],
+        ("commit", 13): "join",
+        ("saving", 18): [0],
+    }
+    compare_with_plain_run(tmp_path / "steps", BY_STEPS, anywhere)
+    at_epochs = {("epoch_end", 5): [0], ("saving", 10): [0], ("substep_end", 15): [1], ("prediction_step", 20): [0]}
+    compare_with_plain_run(tmp_path / "epochs", BY_EPOCHS, at_epochs)
+    going_back = {("substep_end", 14): [0, 1], ("substep_end", 16): [0], ("train_end", 18): [0]}
+    compare_with_plain_run(tmp_path / "back", BY_STEPS, going_back, repeated=2)
+    resizes = {("prediction_step", 3): [1], ("commit", 7): "join"}
+    compare_with_plain_run(tmp_path / "resized", BY_STEPS, resizes, is_resized=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+@isolated(600)
+def test_random_faults_leave_no_trace_in_the_results(tmp_path, seed):
+    import_trainer()
+    choices = random.Random(seed)
+    points = [(point, step) for point in ("substep_end", "commit") for step in range(1, 14)]
+    points += [(point, step) for point in ("prediction_step", "saving", "save") for step in (3, 6, 9, 12, 14)]
+    faults = dict.fromkeys(choices.sample(points, 12), (seed % 2,))
+    compare_with_plain_run(tmp_path / "job", BY_STEPS | {"max_steps": 14, "bf16": seed > 1}, faults)
+
+
+@isolated(300)
+def test_what_cannot_be_kept_is_refused_before_the_first_step(tmp_path):
+    def worker():
+        model = Model(0)
+        for round in rounds(trainer_state(model), backend="gloo"):
+            with round:
+                with pytest.raises(TypeError, match=r"pass a transformers\.Trainer"):
+                    round.train(model)
+                with pytest.raises(ValueError, match="another model"):
+                    round.train(build_trainer(Model(0), BY_STEPS, {}))
+                for setting in ("auto_find_batch_size", "ignore_data_skip"):
+                    with pytest.raises(ValueError, match=setting):
+                        round.train(build_trainer(model, BY_STEPS | {setting: True}, {}))
+                trainer = build_trainer(model, BY_STEPS, {})
+                trainer.optimizer = torch.optim.SGD(Model(0).parameters())
+                with pytest.raises(ValueError, match="outside the model"):
+                    round.train(trainer)
+                with pytest.raises(RuntimeError, match="only once"):
+                    round.train(trainer)
+
+    import_trainer()
+    os.chdir(tmp_path)
+    assert ForkedJob(worker, 1).run(), Path("log").read_text()
+    assert not Path("steps").exists()
