@@ -85,7 +85,9 @@ def trainer_state(model: Any) -> dict[str, Any]:
 class Round:
     """One set of workers. As a context manager, it ends its block when a peer is lost or the job's nodes change."""
 
-    def __init__(self, member: Member, end_start_up: Callable[[], None], state: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, member: Member, end_start_up: Callable[[], None], state: Mapping[str, Any] | None = None
+    ) -> None:
         self._member, self._loop, self._state = member, member.loop, state or {}
         self._end_start_up = end_start_up
         self._is_entered = self._is_over = self._is_after_step = self._has_trained = False

@@ -45,9 +45,13 @@ def gather_ranks(trainer: Any, groups: Groups) -> dict[str, Any]:
     return {"generators": generators, "loss": sum(losses) / len(losses), "operations": sum(operations)}
 
 
-def restore_rank(trainer: Any, ranks: dict[str, Any]) -> None:
+def restore_generators(trainer: Any, ranks: dict[str, Any]) -> None:
     """A rank that the last round did not have takes the generators of another, as Trainer seeds all ranks alike."""
     args, generators = trainer.args, ranks["generators"]
     set_generators(generators[args.process_index % len(generators)], args.device)
+
+
+def restore_rank(trainer: Any, ranks: dict[str, Any]) -> None:
+    restore_generators(trainer, ranks)
     trainer._tr_loss.fill_(ranks["loss"])
-    trainer.current_flos = ranks["operations"] / args.world_size
+    trainer.current_flos = ranks["operations"] / trainer.args.world_size

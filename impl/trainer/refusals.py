@@ -29,6 +29,7 @@ def check_trainer(trainer: Any, state: Mapping[str, Any], methods: Iterable[str]
         "auto_find_batch_size": args.auto_find_batch_size,
         "enable_jit_checkpoint": args.enable_jit_checkpoint,
         "ignore_data_skip": args.ignore_data_skip,
+        "use_seedable_sampler=False": not args.accelerator_config.use_seedable_sampler,
     }
     for name, is_used in unsupported.items():
         if is_used:

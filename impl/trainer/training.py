@@ -56,6 +56,9 @@ class Training:
         """The norm and the rate of the last step, which Trainer holds only in local variables."""
         self._log_length = -1
         self._generators: dict[str, bytes] = {}
+        self._at_first_batch: dict[str, Any] | None = None
+        """The ranks' generators when this epoch began. A sampler may have drawn its order from them."""
+        self._resumes_epoch = False
 
     def run(self, saver: SafeTrainer) -> Any:
         trainer, self._saver, checkpoint = self._trainer, saver, saver.start.resumed
@@ -162,10 +165,16 @@ class Training:
     def _run_epoch(self, plain: Method, *args: Any, **kwargs: Any) -> None:
         """Trainer takes one step before it looks whether it has to stop."""
         if not self._trainer.control.should_training_stop:
+            is_first = self._steps is None and self._round.step > 0
+            self._resumes_epoch, self._at_first_batch = is_first and kwargs["steps_trained_in_current_epoch"] > 0, None
             plain(*args, **kwargs)
 
     def _begin_step(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
         self._advance(sys.maxsize)
+        if self._at_first_batch is None:
+            if self._resumes_epoch:  # Trainer loads the step's own generators once it has the batches.
+                ranks.restore_generators(self._trainer, self._progress.read("first_batch"))
+            self._at_first_batch = ranks.gather_ranks(self._trainer, self._groups)
         return plain(*args, **kwargs)
 
     def _finish(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
@@ -189,7 +198,7 @@ class Training:
         self._logged["rate"] = self._trainer._get_learning_rate()
         gathered = ranks.gather_ranks(self._trainer, self._groups)
         self._commit.enter_context(self._round.commit(step=None if step == self._round.step else step + 1))
-        self._progress.write(ranks=gathered, unfinished=self._logged)
+        self._progress.write(ranks=gathered, first_batch=self._at_first_batch, unfinished=self._logged)
         return control
 
     def _end_commit(self, plain: Method, *args: Any, **kwargs: Any) -> Any:

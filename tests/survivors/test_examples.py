@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from frameworks import needs_frameworks, use_frameworks
 from scripts import ScriptJob
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
@@ -73,6 +74,28 @@ def test_an_example_survives_two_kills_with_the_same_weights(example, repeated):
     assert len({line["pid"] for line in steps}) == 1
     assert {line["rank"] for line in steps} == {0, 1}
     assert len(steps) <= STEPS + repeated
+
+
+@pytest.mark.slow
+@needs_frameworks
+@isolated(600)
+def test_the_example_of_trainer_survives_a_kill_with_the_same_weights():
+    use_frameworks()
+    undisturbed = create_job("train_survivors_trainer.py", "c10d", "1", "--nproc-per-node=2")
+    undisturbed.start("A")
+    undisturbed.ends(A=0)
+
+    job = create_job("train_survivors_trainer.py", "rallypoint-etcd3", "2", "--max-restarts=1", conf="keep_workers=on")
+    job.touch("kill-A-at-30")
+    job.start("A", conf="node_rank=0"), job.start("B")
+    job.ends(A=-9)
+    job.start("C")
+    job.ends(B=0, C=0)
+    for name in ("best", f"checkpoint-{STEPS}"):
+        file = Path("checkpoints", name, "model.safetensors")
+        assert (job.path / file).read_bytes() == (undisturbed.path / file).read_bytes()
+    steps = job.said("step", node="B")
+    assert (len({line["pid"] for line in steps}), len(steps)) == (1, STEPS)
 
 
 @pytest.mark.slow

@@ -5,18 +5,21 @@ import os
 import signal
 import sys
 import weakref
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from composed_training import note
-from forked_workers import ForkedJob
+from forked_workers import ForkedJob, ask_for
 from frameworks import FRAMEWORKS, needs_frameworks
+from resized_job import ResizedJob
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds
 
@@ -50,6 +53,37 @@ def test_an_accelerator_has_the_rank_of_its_round(tmp_path):
         return Accelerator(cpu=True).process_index == round.rank
 
     assert run_in_two_rounds(tmp_path, work) == ["True"] * 4
+
+
+@needs_frameworks
+@isolated(240)
+def test_accelerate_reduces_the_gradients_in_a_job_that_shrinks_to_one_worker_and_grows(tmp_path):
+    sys.path.append(str(FRAMEWORKS))
+    from accelerate import Accelerator
+
+    def worker():
+        model = torch.nn.Linear(1, 1, bias=False)
+        for round in rounds({"model": model}, backend="gloo", timeout=timedelta(seconds=60)):
+            with round:
+                accelerator = Accelerator(cpu=True)
+                parallel = accelerator.prepare(model)
+                share = torch.tensor([[1.0], [3.0]])[accelerator.process_index :: accelerator.num_processes]
+                for step in round.steps(3):
+                    if (step, round.rank) == (1, 1):
+                        os.kill(os.getpid(), signal.SIGKILL)
+                    if round.world_size == 1:
+                        ask_for("join")
+                        assert wait_until(lambda agent=round._loop.agent: agent.is_asked_to_leave, 60)
+                    parallel(share).mean().backward()
+                    with round.commit():
+                        note("results", model.weight.grad.item())
+                        model.weight.detach().sub_(model.weight.grad)
+                        model.zero_grad()
+
+    os.chdir(tmp_path)
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+    assert ResizedJob(worker, 2).run(), Path("log").read_text()
+    assert Path("results").read_text().split() == ["2.0"] * 5
 
 
 def test_the_last_sharded_model_is_gone_when_the_next_one_is_built(tmp_path):

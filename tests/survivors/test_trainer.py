@@ -14,6 +14,7 @@ import pytest
 import torch
 from forked_workers import ForkedJob, ask_for
 from frameworks import FRAMEWORKS, needs_frameworks
+from resized_job import ResizedJob
 
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds, trainer_state
@@ -43,6 +44,16 @@ class Model(torch.nn.Module):
         torch.rand(int(os.environ["RANK"]))  # Batches of different lengths move the ranks' generators apart like this.
         outputs = self.layers(inputs + self.noise * random.random()).squeeze(1)
         return {"loss": (outputs - labels).square().mean(), "outputs": outputs}
+
+
+class UnseededSampler(torch.utils.data.SequentialSampler):
+    def __iter__(self):
+        return iter(random.sample(range(len(self)), len(self)))
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(DATA * 4)
 
 
 def import_trainer():
@@ -78,7 +89,8 @@ def build_trainer(model, settings, faults):
             super().save_model(*args, **kwargs)
             inject(faults, "saving", self)
 
-    callback = Faults()
+    callback, settings = Faults(), dict(settings)
+    data, sampler = settings.pop("data", DATA), settings.pop("sampler", None)
     for point in ("substep_end", "prediction_step", "save", "epoch_end", "train_begin", "train_end"):
         setattr(callback, f"on_{point}", lambda *_, point=point, **__: inject(faults, point, trainer))
     arguments = TrainingArguments(
@@ -100,11 +112,13 @@ def build_trainer(model, settings, faults):
     trainer = FaultyTrainer(
         model,
         arguments,
-        train_dataset=DATA,
+        train_dataset=data,
         eval_dataset=DATA[:32],
         compute_metrics=lambda _: {"distance": abs(trainer.state.global_step - 6)},
         callbacks=[EarlyStoppingCallback(4), callback],
     )
+    if sampler:
+        trainer._get_train_sampler = sampler
     return trainer
 
 
@@ -124,22 +138,14 @@ def train_in_rounds(settings, noise, faults):
             trainer.save_model("output/result")
 
 
-class ResizedJob(ForkedJob):
-    """It has only its first worker in every second round."""
-
-    def _await_end_of_round(self):
-        super()._await_end_of_round()
-        if list(self.codes.values()) != [0] * self.size:
-            self.size, self.codes = 3 - self.size, {}
-
-
-def run(folder, script, create_job=partial(ForkedJob, rotates_ranks=True)):  # noqa: B008
+def run(folder, script, *, is_resized=False):
     """Return the saved weights, the last checkpoint's log, and how many steps were repeated."""
     from safetensors.torch import load_file
 
     folder.mkdir()
     os.chdir(folder)
-    assert create_job(script, 2).run(), Path("log").read_text()
+    job = ResizedJob(script, 2) if is_resized else ForkedJob(script, 2, rotates_ranks=True)
+    assert job.run(), Path("log").read_text()
     weights = {file.parent.name: load_file(file) for file in Path("output").glob("*/model.safetensors")}
     log = max((json.loads(file.read_text())["log_history"] for file in Path().glob("output/*/trainer_s*")), key=len)
     log = [{key: value for key, value in line.items() if not key.endswith(("runtime", "second"))} for line in log]
@@ -148,9 +154,9 @@ def run(folder, script, create_job=partial(ForkedJob, rotates_ranks=True)):  # n
 
 
 def compare_with_plain_run(folder, settings, faults, *, repeated=0, is_resized=False):
-    noise, options = (0, [ResizedJob]) if is_resized else (0.2, [])
+    noise = 0 if is_resized else 0.2
     weights, log, _ = run(folder.with_suffix(".plain"), partial(train_plainly, settings, noise))
-    found = run(folder, partial(train_in_rounds, settings, noise, faults), *options)
+    found = run(folder, partial(train_in_rounds, settings, noise, faults), is_resized=is_resized)
     assert (len(list(folder.glob("fault-*"))), found[2]) == (len(faults), repeated), Path("log").read_text()
     assert len(weights) == 3
     torch.testing.assert_close(found[0], weights, rtol=0, atol=1e-5 if is_resized else 0)
@@ -173,7 +179,7 @@ def test_faults_leave_no_trace_in_the_results(tmp_path):
         ("commit", 13): "join",
         ("saving", 18): [0],
     }
-    compare_with_plain_run(tmp_path / "steps", BY_STEPS, anywhere)
+    compare_with_plain_run(tmp_path / "steps", BY_STEPS | {"sampler": UnseededSampler}, anywhere)
     at_epochs = {("epoch_end", 5): [0], ("saving", 10): [0], ("substep_end", 15): [1], ("prediction_step", 20): [0]}
     compare_with_plain_run(tmp_path / "epochs", BY_EPOCHS, at_epochs)
     going_back = {("substep_end", 14): [0, 1], ("substep_end", 16): [0], ("train_end", 18): [0]}
@@ -183,15 +189,15 @@ def test_faults_leave_no_trace_in_the_results(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("seed", "settings"), list(enumerate([{}, {"bf16": True}, {"data": Stream()}])))
 @isolated(600)
-def test_random_faults_leave_no_trace_in_the_results(tmp_path, seed):
+def test_random_faults_leave_no_trace_in_the_results(tmp_path, seed, settings):
     import_trainer()
     choices = random.Random(seed)
     points = [(point, step) for point in ("substep_end", "commit") for step in range(1, 14)]
     points += [(point, step) for point in ("prediction_step", "saving", "save") for step in (3, 6, 9, 12, 14)]
     faults = dict.fromkeys(choices.sample(points, 12), (seed % 2,))
-    compare_with_plain_run(tmp_path / "job", BY_STEPS | {"max_steps": 14, "bf16": seed > 1}, faults)
+    compare_with_plain_run(tmp_path / "job", BY_STEPS | {"max_steps": 14} | settings, faults)
 
 
 @isolated(300)
