@@ -38,7 +38,8 @@ class Launcher:
 
     @property
     def is_installed(self) -> bool:
-        return not self.is_ft or importlib.util.find_spec(FT_PACKAGE) is not None
+        package = FT_PACKAGE if self.is_ft else "torchft" if self == TORCHFT else "torch"
+        return importlib.util.find_spec(package) is not None
 
     @property
     def settings(self) -> list[str]:
@@ -108,6 +109,7 @@ OUR_ETCD3 = Launcher("rallypoint-etcd3", "rallypoint-etcd3")
 OURS = (OUR_C10D, OUR_ETCD3)
 OUR_PRELOAD = replace(OUR_C10D, name="rallypoint-c10d, preload", conf="preload=true")
 OUR_KEEP_WORKERS = replace(OUR_C10D, name="rallypoint-c10d, keep_workers", conf="keep_workers=true")
+TORCHFT = Launcher("torchft", "static")  # Its workers need no agent.
 
 # These notice a silent node or a hung worker after the same time as C10D_TUNED notices a silent node.
 TIMEOUT_S = 3

@@ -15,6 +15,7 @@ from launchers import (
     OUR_KEEP_WORKERS,
     OUR_PRELOAD,
     OURS,
+    TORCHFT,
     Launcher,
 )
 
@@ -33,8 +34,8 @@ TRAININGS: dict[str, tuple[Launcher | None, ...]] = {
 }
 """The launchers of each training, in the order of the README's columns."""
 AT_SCALE = (C10D, FT, *OURS)
-REAL_MODEL, MODEL_NAME, CHECKPOINT_STEPS = "real-model", "distilbert/distilgpt2", 20
-ON_REAL_MODEL = (C10D_TUNED, FT, OUR_PRELOAD, OUR_KEEP_WORKERS)
+REAL_MODEL, REAL_TRAINER = "real-model", "real-trainer"
+MODEL_NAME, CHECKPOINT_STEPS = "distilbert/distilgpt2", 10
 
 
 class Run(NamedTuple):
@@ -49,6 +50,18 @@ class Run(NamedTuple):
         return self.part, self.launcher.name, self.size
 
 
+ON_REAL_MODEL = {
+    name: Run(part, launcher, TRAINING_NODES, FAULTS)
+    for name, part, launcher in (
+        ("c10d", REAL_MODEL, C10D_TUNED),
+        ("ft", REAL_MODEL, FT),
+        ("torchft", REAL_MODEL, TORCHFT),
+        ("preload", REAL_MODEL, OUR_PRELOAD),
+        ("kept", REAL_MODEL, OUR_KEEP_WORKERS),
+        ("trainer-ft", REAL_TRAINER, FT),
+        ("trainer-kept", REAL_TRAINER, OUR_KEEP_WORKERS),
+    )
+}
 PLAN = (
     *(
         Run(part, launcher, TRAINING_NODES, RECIPES.get(part, FAULTS))

@@ -2,11 +2,13 @@
 
 Arguments: MODEL CHECKPOINT-STEPS FORM. The form "plain" is an ordinary loop, and "rounds" is the same in ``rounds``.
 That form also notes in the file ``commits`` how long each step has waited for its commit.
+The form "torchft" makes each node a replica of torchft. A node joins once the file ``join-NODE`` exists.
 """
 
 import os
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -33,7 +35,7 @@ def load():
 
 
 def compute_gradients(parallel, step):
-    seed = step * dist.get_world_size() + dist.get_rank()
+    seed = 2 * step + int(os.environ["RANK"])
     tokens = torch.randint(model.config.vocab_size, (1, 32), generator=torch.Generator().manual_seed(seed))
     optimizer.zero_grad()
     parallel(input_ids=tokens, labels=tokens).loss.backward()
@@ -41,15 +43,51 @@ def compute_gradients(parallel, step):
 
 def finish_step(done):
     with open("steps", "a") as file:
-        file.write(f"{os.environ['JOB_NODE']} {os.getpid()} {time.monotonic()} {done}\n")
+        file.write(f"{os.environ['JOB_NODE']} {os.getpid()} {time.monotonic()} {done} {os.environ['RANK']}\n")
     if done % CHECKPOINT_STEPS == 0:
-        if dist.get_rank() == 0:
+        if os.environ["RANK"] == "0":
             torch.save({"step": done, **{name: each.state_dict() for name, each in state.items()}}, "new.pt")
             Path("new.pt").replace(CHECKPOINT)
-        dist.barrier()
+        if dist.is_initialized():
+            dist.barrier()
 
 
-if FORM == "plain":
+def train_with_torchft():
+    """Each step waits for two healthy replicas, so that it has the same batch as in the other forms."""
+    import torchft
+    from torchft.checkpointing.pg_transport import PGTransport
+
+    Path(f"ready-{os.environ['JOB_NODE']}").touch()
+    while not Path(f"join-{os.environ['JOB_NODE']}").exists():
+        time.sleep(0.02)
+    store, group = dist.TCPStore("127.0.0.1", 0, is_master=True), torchft.ProcessGroupGloo()
+    manager = torchft.Manager(
+        group,
+        load_state_dict=lambda saved: [each.load_state_dict(saved[name]) for name, each in state.items()],
+        state_dict=lambda: {name: each.state_dict() for name, each in state.items()},
+        min_replica_size=2,
+        use_async_quorum=False,
+        rank=0,
+        world_size=1,
+        store_addr="127.0.0.1",
+        store_port=store.port,
+        hostname="127.0.0.1",
+        checkpoint_transport=PGTransport(group, timedelta(seconds=60), torch.device("cpu")),
+    )
+    while True:
+        manager.start_quorum()
+        compute_gradients(model, manager.current_step())
+        # With the DistributedDataParallel of torchft 0.2.0, a lost peer ends the survivor with an AssertionError.
+        for work in [manager.allreduce(weight.grad) for weight in model.parameters()]:
+            work.wait()
+        if manager.should_commit():
+            optimizer.step()
+            finish_step(manager.current_step())
+
+
+if FORM == "torchft":
+    train_with_torchft()
+elif FORM == "plain":
     dist.init_process_group("gloo")
     first_step = load()
     parallel = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)

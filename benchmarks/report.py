@@ -15,7 +15,7 @@ import machine
 import plan
 import restart_traffic
 from agents import RECOVERY_TIMEOUT_S
-from launchers import FT, OUR_KEEP_WORKERS, OUR_PRELOAD, TIMEOUT_S, Launcher
+from launchers import FT, OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
 from results import RESULTS, ROOT, TIME_LOST_RESULTS, Results, Values
 
@@ -27,8 +27,13 @@ TEMPLATE = Path(__file__).with_name("page.md.in")
 README_BLOCK = re.compile(r"(?<=<!-- figures: python benchmarks/report.py -->\n).*?(?=<!-- end of figures -->)", re.S)
 DEFAULT_TIMEOUT_S = HEARTBEAT_INTERVAL_S * MAX_MISSED_HEARTBEATS
 COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d`", "with `preload`")
-REAL_MODEL_COLUMNS = (*COLUMNS[:2], "`rallypoint-c10d` with `preload`", "`rallypoint-c10d` with `keep_workers`")
-REAL_MODEL_ROWS = {"lost_s": "seconds of delay", "repeated_steps": "steps repeated", "step_s": "seconds for a step"}
+REAL_MODEL_SCRIPTS = {plan.REAL_MODEL: "DDP", plan.REAL_TRAINER: "Trainer"}
+REAL_MODEL_COLUMNS = {
+    "lost_s": "seconds of delay",
+    "lost_steps": "in steps",
+    "repeated_steps": "steps repeated",
+    "step_s": "seconds for a step",
+}
 HEADLINES = {
     TRAINER: "Trainer: a node is killed",
     KILL: "a node is killed",
@@ -37,8 +42,9 @@ HEADLINES = {
 }
 ENGLISH = {
     "real model": "This is the time that a killed node costs distilgpt2, halfway between two checkpoints that are "
-    "{steps} steps apart. The job has 2 nodes and a standby (one fault; `make figures` on {cores} cores of {cpu}). "
-    "That time includes the repeated steps. Only `keep_workers` saves them, and it needs "
+    "{steps} steps apart. The job has 2 nodes and standbys (median and range; "
+    "`make figures` on {cores} cores of {cpu}). "
+    "That time includes the repeated steps. `keep_workers` saves them, and needs "
     "[a few changed lines in the script](docs/guides/survivors.md). "
     "The time for a step varies from run to run under every launcher, so a few seconds of difference mean nothing.",
     "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. [The benchmarks](docs/reference/benchmarks.md) "
@@ -46,15 +52,15 @@ ENGLISH = {
 }
 CHINESE = {
     "real model": "下表是一个节点被杀死使 distilgpt2 的训练延误的时间。每 {steps} 步保存一次 checkpoint，"
-    "故障发生在两次保存的正中间。作业有 2 个节点，另有一个备用节点（1 次故障；在 {cores} 核的 {cpu} 上运行 "
-    "`make figures`）。该时间包含重复的步骤。只有 `keep_workers` 能省去这些步骤，"
+    "故障发生在两次保存的正中间。作业有 2 个节点，另有备用节点（中位数及范围；在 {cores} 核的 {cpu} 上运行 "
+    "`make figures`）。该时间包含重复的步骤。`keep_workers` 能省去这些步骤，"
     "它需要[修改脚本中的几行](docs/guides/survivors.md)。"
     "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此几秒的差异没有意义。",
     "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。"
     "设置、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
-    "`rallypoint-c10d` with `preload`": "`rallypoint-c10d`，使用 `preload`",
-    "`rallypoint-c10d` with `keep_workers`": "`rallypoint-c10d`，使用 `keep_workers`",
     "seconds of delay": "延误的秒数",
+    "in steps": "折合步数",
+    "faults": "故障次数",
     "steps repeated": "重复的步数",
     "seconds for a step": "每步的秒数",
     "not measured": "未测量",
@@ -137,23 +143,28 @@ def _translated_table(lines: Iterable[Sequence[str]], words: dict[str, str]) -> 
     return table(titles, rows)
 
 
-def _real_model_values(results: Results, launcher: Launcher) -> Values:
-    records = results.runs(plan.REAL_MODEL, launcher.name, TRAINING_NODES)
-    return records[0].values if records else {}
+def _checkpoint_steps(results: Results) -> float:
+    return results.records[0].values.get("checkpoint_steps", 20)  # Earlier releases did not store it.
 
 
 def _real_model_table(results: Results, words: dict[str, str]) -> str:
-    def show(name: str, launcher: Launcher) -> str:
-        value = _real_model_values(results, launcher).get(name)
-        return "not measured" if value is None else str(value) if isinstance(value, int) else digits(value)
+    def show(faults: Sequence[Values], name: str) -> str:
+        values = [each["lost_s"] / each["step_s"] if name == "lost_steps" else each[name] for each in faults]
+        return re.sub(r"\.0+\b", "", spread(values)) if name == "repeated_steps" else spread(values)
 
-    rows = [[title, *(show(name, one) for one in plan.ON_REAL_MODEL)] for name, title in REAL_MODEL_ROWS.items()]
-    return _translated_table([["", *REAL_MODEL_COLUMNS], *rows], words)
+    rows = [["", *REAL_MODEL_COLUMNS.values(), "faults"]]
+    for run in plan.ON_REAL_MODEL.values():
+        if faults := [record.values for record in results.runs(*run.key)]:
+            title = f"{REAL_MODEL_SCRIPTS[run.part]}: {label(run.launcher)}"
+            rows.append([title, *(show(faults, name) for name in REAL_MODEL_COLUMNS), str(len(faults))])
+    return _translated_table(rows, words)
 
 
 def page(results: Results) -> str:
     real_model = Results.load(TIME_LOST_RESULTS)
-    kept = _real_model_values(real_model, OUR_KEEP_WORKERS)
+    if not (records := real_model.runs(*plan.ON_REAL_MODEL["kept"].key)):
+        raise ValueError(f"{TIME_LOST_RESULTS} lacks the row of keep_workers")
+    kept = records[0].values
     scripts = [f"`train_{recipe}.py`" for recipe in RECIPES]
     recipes = [
         [label(one), *(cell(results, planned(part, one)) for part in RECIPES)] for one in TRAININGS[TRAINER] if one
@@ -162,7 +173,7 @@ def page(results: Results) -> str:
         [title, *(cell(results, planned(part, OUR_PRELOAD), name, brief=True) for part in RECIPES)]
         for name, title in {"worker_mib": "a worker", "warm_mib": "a warm interpreter"}.items()
     ]
-    launchers = [*(run.launcher for run in PLAN), *plan.ON_REAL_MODEL]
+    launchers = [run.launcher for run in (*PLAN, *plan.ON_REAL_MODEL.values())]
     settings = {label(one): " ".join(f"`{word}`" for word in one.settings) for one in launchers}
     return TEMPLATE.read_text(encoding="utf-8").format(
         date=results.date,
@@ -175,7 +186,7 @@ def page(results: Results) -> str:
         idle_s=machine.IDLE_S,
         timeout_s=TIMEOUT_S,
         default_timeout_s=DEFAULT_TIMEOUT_S,
-        checkpoint_steps=plan.CHECKPOINT_STEPS,
+        checkpoint_steps=_checkpoint_steps(real_model),
         real_model_date=real_model.date,
         real_model_cpu=real_model.origin().cpu,
         real_model=_real_model_table(real_model, ENGLISH),
@@ -198,7 +209,7 @@ def page(results: Results) -> str:
 def summary(results: Results, words: dict[str, str]) -> str:
     """Return the block of a README. ``words`` translates from English."""
     real = Results.load(TIME_LOST_RESULTS)
-    top = words["real model"].format(steps=plan.CHECKPOINT_STEPS, cores=real.machine["cores"], cpu=real.origin().cpu)
+    top = words["real model"].format(steps=_checkpoint_steps(real), cores=real.machine["cores"], cpu=real.origin().cpu)
     torch = str(results.versions.get("torch")).partition("+")[0]
     foot = words["foot"].format(torch=torch, ft=results.versions.get(FT.name, ""))
     return "\n\n".join([top, _real_model_table(real, words), foot]) + "\n"

@@ -77,7 +77,7 @@ def surroundings() -> dict[str, dict[str, str | int]]:
     """Return what a figure depends on, besides the code."""
     packages = ("torch", "python-etcd", "urllib3")
     ours = re.findall(r'(?m)^version = "(.*)"', (ROOT / "pyproject.toml").read_text(encoding="utf-8"))[0]
-    peer = next(iter(distributions(name="nvidia-resiliency-ext")), None)
+    peers = {"ft_launcher": "nvidia-resiliency-ext", "torchft": "torchft"}
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return {
         "machine": {"cores": cores, "architecture": platform.machine(), "system": platform.system()},
@@ -86,7 +86,7 @@ def surroundings() -> dict[str, dict[str, str | int]]:
             "etcd": find_etcd().version,
             **{package: version(package) for package in packages},
             "rallypoint": ours,  # An editable installation keeps the number that it was made with.
-            **({"ft_launcher": peer.version} if peer else {}),
+            **{name: found.version for name, package in peers.items() for found in distributions(name=package)},
         },
     }
 
