@@ -8,8 +8,6 @@ from operator import attrgetter
 
 import torch
 
-from rallypoint.impl.rounds.census import Census
-
 DTENSOR_CACHES = (
     "_C._clear_DTensor_sharding_propagator_cache",
     "distributed.tensor.DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear",
@@ -24,11 +22,6 @@ def forget_round() -> None:
     _forget_device_meshes()
     _end_saving_process()
     _reset_accelerate()
-
-
-def unprepare_model(model: torch.nn.Module) -> None:
-    """accelerate marks a model that it has prepared without a wrapper, and would never reduce its gradients later."""
-    vars(model).pop("_is_accelerate_prepared", None)
 
 
 def _forget_device_meshes() -> None:
@@ -49,8 +42,5 @@ def _end_saving_process() -> None:
 def _reset_accelerate() -> None:
     """The next Accelerator would have the old rank and world size, and so read the wrong share of the data."""
     if state := sys.modules.get("accelerate.state"):
-        if state.PartialState._shared_state.get("num_processes") == 1:
-            for model in Census().find(torch.nn.Module):
-                unprepare_model(model)
         state.AcceleratorState._reset_state(reset_partial_state=True)
         state.GradientState._reset_state()

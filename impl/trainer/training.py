@@ -23,7 +23,6 @@ from rallypoint.impl.checkpoints.resizing import NOTE
 from rallypoint.impl.checkpoints.trainer import SafeTrainer, replacing
 from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
 from rallypoint.impl.rounds.groups import Groups
-from rallypoint.impl.rounds.libraries import unprepare_model
 from rallypoint.impl.trainer import ranks, refusals
 from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
 
@@ -67,7 +66,6 @@ class Training:
             "on_pre_optimizer_step": self._begin_commit,
             "on_step_end": self._end_commit,
         }
-        unprepare_model(trainer.model)
         with ExitStack() as stack, self._commit:
             if self._round.step:
                 if (saver.start.resumed_step or 0) > self._round.step:
