@@ -168,7 +168,7 @@ class Handover:
 
     def _receive(self, receiver: stream.Receiver) -> None:
         size = receiver.receive_header()
-        if not (loads_in_place(self.held.version) or has_room_for_copy(size, memory.find_spare_bytes())):
+        if not (loads_in_place(self.held.version) or has_room_for_copy(size, memory.find_free_bytes())):
             link.tell(NO_ROOM.format(self.meeting.rank))
             self.held.version = FRESH
         receiver.receive_tensors(is_in_place=loads_in_place(self.held.version))

@@ -18,17 +18,17 @@ CGROUP_FILES = {"": ("memory.max", "anon", "shmem"), "memory": ("memory.limit_in
 """For cgroups of versions 2 and 1: the file with the limit, and the counts of what the kernel cannot reclaim."""
 
 
-def find_spare_bytes() -> int:
+def find_free_bytes() -> int:
     """Return this worker's share of what its host, its container and its batch job have left."""
-    spare = [1024 * _read_count(Path("/proc/meminfo"), "MemAvailable:")]
+    free = [1024 * _read_count(Path("/proc/meminfo"), "MemAvailable:")]
     with suppress(OSError):
         for controller, name in re.findall(r"(?m)^\d+:(memory|):/(.*)", Path("/proc/self/cgroup").read_text()):
             limit, *counts = CGROUP_FILES[controller]
             for folder in (CGROUPS / controller / each for each in (Path(name), *Path(name).parents)):
                 with suppress(OSError, ValueError):  # Without a limit, the file says "max".
                     used = sum(_read_count(folder / "memory.stat", each) for each in counts)
-                    spare.append(int((folder / limit).read_text()) - used)
-    return min(spare) // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+                    free.append(int((folder / limit).read_text()) - used)
+    return min(free) // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
 
 def prefer_huge_pages(tensor: torch.Tensor) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 LOADING_COMMITS = 2  # A round may first load pretrained weights, and then a checkpoint.
-COPY_SHARE = 1 / 2  # Of the spare memory of its host, a receiver may take this much.
+COPY_SHARE = 1 / 2  # Of the free memory of its host, a receiver may take this much.
 
 
 class Version(NamedTuple):
@@ -65,9 +65,9 @@ def loads_in_place(version: Version) -> bool:
     return version == FRESH
 
 
-def has_room_for_copy(copy_bytes: int, spare_bytes: int) -> bool:
+def has_room_for_copy(copy_bytes: int, free_bytes: int) -> bool:
     """Return whether a receiver may keep its older state. A host that runs out of memory might kill a holder."""
-    return copy_bytes <= COPY_SHARE * spare_bytes
+    return copy_bytes <= COPY_SHARE * free_bytes
 
 
 def is_fault_of_receivers(differing_ranks: Sequence[int], handover: HandoverPlan) -> bool:

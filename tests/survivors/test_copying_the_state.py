@@ -189,7 +189,7 @@ def test_the_only_holder_outlives_a_receiver_with_another_script(other):
 def test_half_a_copy_is_never_trained_with(who, has_room, step):
     def worker():
         if not has_room:
-            memory.find_spare_bytes = lambda: MIB
+            memory.find_free_bytes = lambda: MIB
         during_copy(die, 0, piece=5), train(**who)
 
     begins, log = run(worker)
@@ -268,11 +268,11 @@ def test_the_only_holder_outlives_a_receiver_that_spoils_its_copy():
     assert "'box' has changed the tensor ['total']" in log
 
 
-def test_the_spare_memory_respects_the_limit_of_a_container(tmp_path, monkeypatch):
+def test_the_free_memory_respects_the_limit_of_a_container(tmp_path, monkeypatch):
     for folder, limit, prefix in (tmp_path, "max", "anon"), (tmp_path / "memory", "limit_in_bytes", "total_rss"):
         folder.mkdir(exist_ok=True)
         (folder / f"memory.{limit}").write_text("9000\n")
         (folder / "memory.stat").write_text(f"{prefix} 1000\nfile 5000\n")
     monkeypatch.setattr(memory, "CGROUPS", tmp_path)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
-    assert memory.find_spare_bytes() == 1000
+    assert memory.find_free_bytes() == 1000
