@@ -1,6 +1,7 @@
 """Measures the time and the memory that the copy of a state takes, beside a plain broadcast of the same bytes.
 
-    torchrun --standalone --nproc-per-node=2 benchmarks/handover.py GIGABYTES
+    torchrun --nproc-per-node=2 --rdzv-backend=rallypoint-c10d --rdzv-endpoint=localhost:29400 \
+        benchmarks/handover.py GIGABYTES
 
 The ranks begin with different weights, so ``rounds`` copies those of rank 0. Its time includes the start of the process
 group and a checksum of the whole state. A quarter of the state is one tensor.

@@ -34,11 +34,12 @@ if os.environ["JOB_NODE"] == "A":
     dist.ProcessGroup.shutdown = lambda _: None  # It does nothing in torch_npu before 2.10.
 model = torch.nn.Module()
 model.register_buffer("total", torch.zeros(4, device="npu"))
+model.register_buffer("table", (torch.arange(3 << 19) + os.getpid()).float().npu())  # It has two pieces.
 say("built")
 for round in rounds(dict(model=model), backend="hccl"):
     with round:
         groups.append(dist.group.WORLD)
-        say("begins", step=round.step, total=model.total.cpu().tolist())
+        say("begins", step=round.step, total=model.total.cpu().tolist(), table=model.table.cpu().sum().item())
         for step in round.steps(10**9):
             dist.all_reduce(gradient := torch.full((4,), float(round.rank == 0), device="npu"))
             with round.commit():
@@ -82,6 +83,7 @@ def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change
     job.trains("A")
     workers = job.goes_on("AB", partial(start, "B"))
     assert workers[0]["step"] == workers[1]["step"] >= 3
+    assert workers[0]["table"] == workers[1]["table"]
     assert job.processes("A") == 1
     changes = {
         "pre-emption": lambda: os.kill(job.said("built", node="B")[0]["agent"], signal.SIGTERM),
