@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Sized
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +37,13 @@ class Resizing:
         is_same_request = self._note.get("requested") == self._requested
         self._first_size: int = self._note["first_world_size"] if is_same_request else group.size
         self._batches_per_epoch: int | None = None
+        self._steps_per_epoch: int | None = None
+        self.is_stream = False
         self._position: Position | None = None
+        self._noted = Position(**self._note["position"]) if is_same_request and "position" in self._note else None
+        self.first_position = Position(0, 0)
+        self.locate: Callable[[], Position] | None = None
+        """Returns the position for the note. The step does not tell it once a stream or a callback has cut an epoch."""
         self.accumulation = self._choose_accumulation()
         self._global_batch = args.per_device_train_batch_size * self.accumulation * group.size
         has_new_batch = self._saved_size != group.size and self._note.get("global_batch") != self._global_batch
@@ -98,17 +104,18 @@ class Resizing:
     def plan_training(self, plain: Callable[..., Any], args: Any, loader: Any) -> Any:
         """Replace ``set_initial_training_values``, which counts the steps and the epochs."""
         values = plain(args, loader)
-        _, _, examples, samples, global_batch, batches, max_steps = values
-        self._batches_per_epoch = batches
+        _, steps, examples, samples, global_batch, batches, max_steps = values
+        self.is_stream = is_stream = not isinstance(getattr(loader, "dataset", loader), Sized)
+        self._batches_per_epoch, self._steps_per_epoch = batches, None if is_stream else steps
         if not self._is_converted:
             return values
         now = Batching(global_batch // args.gradient_accumulation_steps, batches, args.gradient_accumulation_steps)
-        is_stream = not isinstance(getattr(loader, "dataset", loader), Sized)
         if not is_stream and abs(batches * now.batch_size - examples) >= now.batch_size:
             self._give_up("its DataLoader does not divide the data set into batches of one size")
             return values
         before = self._recall_batching(now, None if is_stream else examples)
-        self._position = position.convert_position(self._state["epoch"] or 0, before, now)
+        epoch = self._noted.epoch if self._noted and not self._noted.steps_in_epoch else self._state["epoch"]
+        self._position = position.convert_position(epoch or 0, before, now)
         step = self._state["global_step"]
         if args.max_steps <= 0:
             max_steps = step + position.count_remaining_steps(self._position, now, args.num_train_epochs)
@@ -132,19 +139,21 @@ class Resizing:
 
     def find_position(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Replace ``_init_training_state``, which returns the epochs and the batches to skip."""
-        unconverted, settings = plain(*args, **kwargs), self._trainer.args
-        if self._position is None:
-            return unconverted
-        batches = self._position.steps_in_epoch * settings.gradient_accumulation_steps
-        self._trainer.state.epoch = self._position.epoch + batches / self._batches_per_epoch
-        return self._position.epoch, 0 if settings.ignore_data_skip else batches
+        (epoch, batches), settings = plain(*args, **kwargs), self._trainer.args
+        noted = self._noted if self._note.get("steps_per_epoch") == self._steps_per_epoch else None
+        first = self._position or noted or Position(epoch, batches // settings.gradient_accumulation_steps)
+        self.first_position, batches = first, first.steps_in_epoch * settings.gradient_accumulation_steps
+        if self._position:
+            self._trainer.state.epoch = first.epoch + batches / self._batches_per_epoch
+        return first.epoch, 0 if settings.ignore_data_skip else batches
 
     def write_note(self, checkpoint: Path) -> None:
         (checkpoint / NOTE).write_text(json.dumps(self.note))
 
     @property
     def note(self) -> dict[str, Any]:
-        return {
+        place = {"position": asdict(self.locate()), "steps_per_epoch": self._steps_per_epoch} if self.locate else {}
+        return place | {
             "world_size": self._group.size,
             "first_world_size": self._first_size,
             "global_batch": self._global_batch,

@@ -4,7 +4,7 @@ A commit reaches from the optimizer's step to the end of ``on_step_end``. Traine
 ``after_step`` follows when it asks for its next batches. Its progress is copied into the state at these two points. If
 the next round finds the first copy, it repeats the work between them.
 
-That round's Trainer resumes from a checkpoint without weights, and so finds its position in the data as always.
+That round's Trainer resumes from a checkpoint without weights, whose note has its position in the data.
 Each replacement of a method gets the plain method as its first argument.
 """
 
@@ -19,12 +19,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rallypoint.impl.checkpoints.resizing import NOTE
+from rallypoint.impl.checkpoints.resizing import NOTE, Resizing
 from rallypoint.impl.checkpoints.trainer import SafeTrainer, replacing
 from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
 from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.state import _undo_casts
 from rallypoint.impl.trainer import ranks, refusals
 from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
+from rallypoint.model.checkpoints.position import Position
 
 Method = Callable[..., Any]
 LOSS_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
@@ -34,6 +36,7 @@ class Training:
     """One call of ``Trainer.train`` in one round."""
 
     _saver: SafeTrainer
+    _position: Position
 
     def __init__(
         self, trainer: Any, round: Any, state: Mapping[str, Any], groups: Groups, ignored_keys: list[str] | None
@@ -65,6 +68,7 @@ class Training:
             "on_train_begin": self._begin_training,
             "on_pre_optimizer_step": self._begin_commit,
             "on_step_end": self._end_commit,
+            "on_epoch_end": self._end_epoch,
         }
         with ExitStack() as stack, self._commit:
             if self._round.step:
@@ -72,6 +76,9 @@ class Training:
                     self._round.discard_state(f"it is older than {checkpoint}")
                 checkpoint = Path(stack.enter_context(tempfile.TemporaryDirectory()))
                 self._prepare_resumption(checkpoint)
+                if handler := trainer.accelerator.ddp_handler:  # A fault in DDP's first broadcast can hang a survivor.
+                    options = handler.to_kwargs() | {"init_sync": False}
+                    stack.enter_context(replacing(handler, to_kwargs=options.copy))
             elif checkpoint and self._round.rank == 0:
                 print(f"resuming from {checkpoint}", flush=True)
             if checkpoint:
@@ -82,6 +89,11 @@ class Training:
             stack.callback(self._remove_noise)
             resumed = str(checkpoint) if checkpoint else None
             return trainer.train(resume_from_checkpoint=resumed, ignore_keys_for_eval=self._ignored_keys)
+
+    @property
+    def _resizing(self) -> Resizing:
+        assert self._saver.resizing is not None
+        return self._saver.resizing
 
     def _remove_noise(self) -> None:
         """An interrupted Trainer leaves NEFTune's hook on the model, and the next one would add a second."""
@@ -101,7 +113,8 @@ class Training:
 
     def _load_optimizer(self, *_: object) -> None:
         trainer = self._trainer
-        trainer.optimizer.load_state_dict(self._optimizer.state_dict())
+        trainer.optimizer.load_state_dict(saved := self._optimizer.state_dict())
+        _undo_casts(trainer.optimizer, saved)
         self._optimizer.state = trainer.optimizer.state
         trainer.lr_scheduler.load_state_dict(self._progress.read("scheduler"))
         if scaler := trainer.accelerator.scaler:
@@ -110,6 +123,7 @@ class Training:
     def _begin_training(self, plain: Method, *args: Any) -> Any:
         trainer = self._trainer
         refusals.check_optimizer(trainer.optimizer.optimizer, trainer.model)
+        self._position, self._resizing.locate = self._resizing.first_position, self._locate
         self._progress.stand_for(trainer.lr_scheduler)
         trainer.control = plain(*args)
         if self._round.step:
@@ -161,11 +175,26 @@ class Training:
                     setattr(callback, attribute, value)
 
     def _run_epoch(self, plain: Method, *args: Any, **kwargs: Any) -> None:
-        """Trainer takes one step before it looks whether it has to stop."""
-        if not self._trainer.control.should_training_stop:
-            is_first = self._steps is None and self._round.step > 0
-            self._resumes_epoch, self._at_first_batch = is_first and kwargs["steps_trained_in_current_epoch"] > 0, None
-            plain(*args, **kwargs)
+        """Trainer takes one step before it looks whether it has to stop. A repeated evaluation can end an epoch."""
+        if self._trainer.control.should_training_stop or kwargs["epoch"] < self._position.epoch:
+            return
+        if kwargs["epoch"] > self._position.epoch:
+            self._position = Position(kwargs["epoch"], 0)
+        self._resumes_epoch, self._at_first_batch = self._round.step > 0 and self._position.steps_in_epoch > 0, None
+        self._advance(sys.maxsize)  # A loader may draw a seed as soon as Trainer asks for its iterator.
+        plain(*args, **kwargs)
+
+    def _locate(self, *, has_epoch_ended: bool = False) -> Position:
+        """Return the position of the next step. Trainer counts ``max_steps`` of a stream as an epoch."""
+        trainer, position = self._trainer, self._position
+        is_used_up = not self._resizing.is_stream and trainer.state.epoch >= position.epoch + 1
+        is_over = has_epoch_ended or is_used_up or trainer.control.should_epoch_stop
+        return Position(position.epoch + 1, 0) if is_over and position.steps_in_epoch else position
+
+    def _end_epoch(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        """A training that stops within an epoch goes on there if it is extended."""
+        self._position = self._locate(has_epoch_ended=not self._trainer.control.should_training_stop)
+        return plain(*args, **kwargs)
 
     def _begin_step(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
         self._advance(sys.maxsize)
@@ -200,6 +229,7 @@ class Training:
         return control
 
     def _end_commit(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
+        self._position = Position(self._position.epoch, self._position.steps_in_epoch + 1)
         self._trainer.control = plain(*args, **kwargs)
         self._copy_progress()
         self._commit.close()
@@ -214,7 +244,6 @@ class Training:
 
     def _copy_progress(self) -> None:
         trainer, scaler = self._trainer, self._trainer.accelerator.scaler
-        assert self._saver.resizing is not None
         self._optimizer.follow(trainer.optimizer)
         self._progress.write(
             state={name: getattr(trainer.state, name) for name in trainer.state.__dataclass_fields__}
@@ -224,7 +253,7 @@ class Training:
             callbacks={name: [each.state() for each in found] for name, found in self._list_callbacks().items()},
             scheduler=trainer.lr_scheduler.state_dict(),
             scaler=scaler and scaler.state_dict(),
-            batching=self._saver.resizing.note,
+            batching=self._resizing.note,
         )
         if self._log_length != len(log := trainer.state.log_history):
             self._log_length = len(log)

@@ -34,15 +34,16 @@ BY_EPOCHS = {
 
 
 class Model(torch.nn.Module):
-    def __init__(self, noise):
+    def __init__(self, noise, dtype=None):
         super().__init__()
         torch.manual_seed(0)
         self.layers = torch.nn.Sequential(torch.nn.Linear(4, 7), torch.nn.Dropout(noise), torch.nn.Linear(7, 1))
         self.noise = noise
+        self.to(dtype=dtype)
 
     def forward(self, inputs, labels):
         torch.rand(int(os.environ["RANK"]))  # Batches of different lengths move the ranks' generators apart like this.
-        outputs = self.layers(inputs + self.noise * random.random()).squeeze(1)
+        outputs = self.layers((inputs + self.noise * random.random()).to(self.layers[0].weight)).squeeze(1)
         return {"loss": (outputs - labels).square().mean(), "outputs": outputs}
 
 
@@ -53,7 +54,25 @@ class UnseededSampler(torch.utils.data.SequentialSampler):
 
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return iter(DATA * 4)
+        return iter(DATA)
+
+
+def end_epochs_early(trainer):
+    from transformers import TrainerCallback
+
+    class Impatient(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_epoch_stop |= state.global_step == 2
+
+        def on_evaluate(self, args, state, control, **_):
+            control.should_epoch_stop |= state.global_step in (6, 9)
+
+    trainer.add_callback(Impatient())
+
+
+def use_own_loader(trainer):
+    share = DATA[trainer.args.process_index :: 2]
+    trainer.get_train_dataloader = lambda: torch.utils.data.DataLoader(share, batch_size=2)
 
 
 def import_trainer():
@@ -91,6 +110,8 @@ def build_trainer(model, settings, faults):
 
     callback, settings = Faults(), dict(settings)
     data, sampler = settings.pop("data", DATA), settings.pop("sampler", None)
+    changes = settings.pop("changes", ())
+    settings.pop("dtype", None)
     for point in ("substep_end", "prediction_step", "save", "epoch_end", "train_begin", "train_end"):
         setattr(callback, f"on_{point}", lambda *_, point=point, **__: inject(faults, point, trainer))
     arguments = TrainingArguments(
@@ -119,21 +140,25 @@ def build_trainer(model, settings, faults):
     )
     if sampler:
         trainer._get_train_sampler = sampler
+    for change in changes:
+        change(trainer)
     return trainer
 
 
 def train_plainly(settings, noise):
-    trainer = build_trainer(Model(noise), settings, {})
+    trainer = build_trainer(Model(noise, settings.get("dtype")), settings, {})
     trainer.train()
     trainer.save_model("output/result")
     torch.distributed.barrier()
 
 
 def train_in_rounds(settings, noise, faults):
-    model = Model(noise)
+    model = Model(noise, settings.get("dtype"))
     for round in rounds(trainer_state(model), backend="gloo"):
         with round:
             trainer = build_trainer(model, settings, faults)
+            if round.step:  # A fault during this broadcast could hang a worker that has a state to lose.
+                torch.nn.parallel.distributed._sync_module_states = None
             round.train(trainer)
             trainer.save_model("output/result")
 
@@ -186,6 +211,12 @@ def test_faults_leave_no_trace_in_the_results(tmp_path):
     compare_with_plain_run(tmp_path / "back", BY_STEPS, going_back, repeated=2)
     resizes = {("prediction_step", 3): [1], ("commit", 7): "join"}
     compare_with_plain_run(tmp_path / "resized", BY_STEPS, resizes, is_resized=True)
+    in_passes = {("epoch_end", 5): [0], ("substep_end", 7): [1], ("substep_end", 11): [0, 1]}
+    compare_with_plain_run(tmp_path / "stream", BY_EPOCHS | {"data": Stream(), "max_steps": 13}, in_passes, repeated=1)
+    cut = BY_STEPS | {"changes": [end_epochs_early, use_own_loader], "max_steps": 16}
+    cut |= {"dtype": torch.bfloat16, "optim": "adafactor"}  # Its moments are more precise than the weights.
+    at_cuts = {("substep_end", 2): [0], ("prediction_step", 6): [1], ("substep_end", 10): [1]}
+    compare_with_plain_run(tmp_path / "cut", cut, at_cuts)
 
 
 @pytest.mark.slow
