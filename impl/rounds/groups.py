@@ -62,6 +62,7 @@ class Groups:
         self._agent.say_if_uninterruptible(self.device.type not in INTERRUPTIBLE_DEVICES)
         if kind and dist.get_rank() == 0:
             _warn_once_of_device(kind)
+        self._check()  # An earlier interruption has found no group to abort.
 
     def gather(self, numbers: Sequence[int]) -> list[list[int]]:
         """Return the numbers of each rank."""

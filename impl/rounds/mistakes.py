@@ -32,7 +32,8 @@ class ScriptCheck:
         """Call this in the first commit, when the script has built everything."""
         transfer.take_snapshot([each.state_dict() for each in self._state.values()])
         groups = (group for each in self._state.values() for group in getattr(each, "param_groups", ()))
-        has_scheduler = any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in self._state.values())
+        parts = (part for each in self._state.values() for part in (each, *getattr(each, "_schedulers", ())))
+        has_scheduler = any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in parts)
         if any("initial_lr" in group for group in groups) and not has_scheduler and dist.get_rank() == 0:
             link.tell(NO_SCHEDULER)
         variables = _read_variables(self._script)

@@ -191,7 +191,7 @@ class State:
             else:
                 self.entries[name] = self._fill(self.entries.get(name), value)
         for name in self.optimizers.keys() & values.keys():
-            _undo_casts(self.optimizers[name], values[name])
+            undo_casts(self.optimizers[name], values[name])
         for optimizer, old in groups.values():
             if optimizer.param_groups is not old and len(optimizer.param_groups) == len(old):
                 for group, new in zip(old, optimizer.param_groups, strict=True):
@@ -260,7 +260,7 @@ def _is_loader(each: object) -> bool:
     return isinstance(each, Iterable) and not isinstance(each, torch.nn.Module | Mapping | list)
 
 
-def _undo_casts(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any]) -> None:
+def undo_casts(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any]) -> None:
     """PyTorch gives the moments that it loads the type of their weights, which may be less precise."""
     for index, weight in enumerate(weight for group in optimizer.param_groups for weight in group["params"]):
         for key, value in saved.get("state", {}).get(index, {}).items():

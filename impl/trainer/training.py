@@ -23,7 +23,7 @@ from rallypoint.impl.checkpoints.resizing import NOTE, Resizing
 from rallypoint.impl.checkpoints.trainer import SafeTrainer, replacing
 from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
 from rallypoint.impl.rounds.groups import Groups
-from rallypoint.impl.rounds.state import _undo_casts
+from rallypoint.impl.rounds.state import undo_casts
 from rallypoint.impl.trainer import ranks, refusals
 from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
 from rallypoint.model.checkpoints.position import Position
@@ -114,7 +114,7 @@ class Training:
     def _load_optimizer(self, *_: object) -> None:
         trainer = self._trainer
         trainer.optimizer.load_state_dict(saved := self._optimizer.state_dict())
-        _undo_casts(trainer.optimizer, saved)
+        undo_casts(trainer.optimizer, saved)
         self._optimizer.state = trainer.optimizer.state
         trainer.lr_scheduler.load_state_dict(self._progress.read("scheduler"))
         if scaler := trainer.accelerator.scaler:

@@ -91,7 +91,10 @@ class Findings(NamedTuple):
 
 class Doubt(Enum):
     NOT_FINITE = "{} has values that are not finite"
-    CHANGED = "{} has changed outside a commit, which cannot be undone. Change it inside `with round.commit():`"
+    CHANGED = (
+        "{} has changed outside a commit, which cannot be undone. "
+        "If your own code has changed it, do that inside `with round.commit():`"
+    )
     ACCUMULATING = "{} had accumulated gradients, which are lost. Make all micro-batches of an update one step"
     DIFFERING = (
         "{} differs between the ranks, so no rank can stand in for another. Derive such values from the step and the "

@@ -16,6 +16,7 @@ from forked_workers import ForkedJob, ask_for
 from frameworks import FRAMEWORKS, needs_frameworks
 from resized_job import ResizedJob
 
+from rallypoint.impl.rounds.mistakes import NO_SCHEDULER
 from rallypoint.live.processes.network import isolated
 from rallypoint.worker import rounds, trainer_state
 
@@ -183,6 +184,7 @@ def compare_with_plain_run(folder, settings, faults, *, repeated=0, is_resized=F
     weights, log, _ = run(folder.with_suffix(".plain"), partial(train_plainly, settings, noise))
     found = run(folder, partial(train_in_rounds, settings, noise, faults), is_resized=is_resized)
     assert (len(list(folder.glob("fault-*"))), found[2]) == (len(faults), repeated), Path("log").read_text()
+    assert NO_SCHEDULER not in Path("log").read_text()
     assert len(weights) == 3
     torch.testing.assert_close(found[0], weights, rtol=0, atol=1e-5 if is_resized else 0)
     assert found[1] == [pytest.approx(line, rel=1e-4) for line in log]
