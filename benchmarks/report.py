@@ -46,18 +46,18 @@ ENGLISH = {
     "`make figures` on {cores} cores of {cpu}). "
     "That time includes the repeated steps. `keep_workers` saves them, and needs "
     "[a few changed lines in the script](docs/guides/survivors.md). "
-    "The time for a step varies from run to run under every launcher, so a few seconds of difference mean nothing.",
-    "foot": "`c10d` of torch {torch} and ft_launcher {ft} are tuned. [The benchmarks](docs/reference/benchmarks.md) "
-    "have the settings, other faults and frameworks, and up to 1,024 nodes.",
+    "The time for a step varies from run to run under every launcher, so compare the delays in steps.",
+    "foot": "torch is {torch}, and ft_launcher {ft} is tuned. [The benchmarks](docs/reference/benchmarks.md) "
+    "have the settings, PyTorch's `c10d`, other faults and frameworks, and up to 1,024 nodes.",
 }
 CHINESE = {
     "real model": "下表是一个节点被杀死使 distilgpt2 的训练延误的时间。每 {steps} 步保存一次 checkpoint，"
     "故障发生在两次保存的正中间。作业有 2 个节点，另有备用节点（中位数及范围；在 {cores} 核的 {cpu} 上运行 "
     "`make figures`）。该时间包含重复的步骤。`keep_workers` 能省去这些步骤，"
     "它需要[修改脚本中的几行](docs/guides/survivors.md)。"
-    "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此几秒的差异没有意义。",
-    "foot": "torch {torch} 的 `c10d` 和 ft_launcher {ft} 已调优。"
-    "设置、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
+    "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此请比较折合步数。",
+    "foot": "torch 版本为 {torch}，ft_launcher {ft} 已调优。"
+    "设置、PyTorch 的 `c10d`、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
     "seconds of delay": "延误的秒数",
     "in steps": "折合步数",
     "faults": "故障次数",
