@@ -51,7 +51,8 @@ class Run(NamedTuple):
 
 
 ON_REAL_MODEL = {
-    name: Run(part, launcher, TRAINING_NODES, FAULTS)
+    # Each fault needs a standby, and with several of them c10d restarts its workers again and again.
+    name: Run(part, launcher, TRAINING_NODES, 1 if launcher == C10D_TUNED else FAULTS)
     for name, part, launcher in (
         ("c10d", REAL_MODEL, C10D_TUNED),
         ("ft", REAL_MODEL, FT),

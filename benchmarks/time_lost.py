@@ -2,7 +2,7 @@
 
 Two nodes train while standbys wait, and one is killed halfway between two checkpoints. The time lost is how much
 longer the training has taken to get a few steps beyond that point than its usual pace would have needed.
-Each row is one job with three faults, and needs a few minutes and 10 GB. The exit code is 1 if the harness failed.
+Each row is one job with up to three faults, and takes a few minutes. The exit code is 1 if the harness failed.
 """
 
 from __future__ import annotations
