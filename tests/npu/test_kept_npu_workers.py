@@ -49,6 +49,10 @@ for round in rounds(dict(model=model), backend="hccl"):
 """
 
 
+def drain(job, host):
+    assert main(["drain", host, "--endpoint", job.endpoint, "--run-id", "job"]) == 0, job.logs()
+
+
 def create_job(cann, monkeypatch, nodes, script):
     """Return the job, and a function that starts a node on a device of its own."""
     monkeypatch.setattr(whole_jobs, "PATIENCE_S", 300)
@@ -87,7 +91,7 @@ def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change
     assert job.processes("A") == 1
     changes = {
         "pre-emption": lambda: os.kill(job.said("built", node="B")[0]["agent"], signal.SIGTERM),
-        "drain": partial(main, ["drain", "127.0.0.2", "--endpoint", job.endpoint]),
+        "drain": partial(drain, job, "127.0.0.2"),
         "kill": partial(job.signal_node, "B", signal.SIGKILL),
         "silence": partial(job.signal_node, "B", signal.SIGSTOP),
     }
