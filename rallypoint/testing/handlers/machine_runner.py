@@ -62,6 +62,8 @@ def run_machine(
             resources.callback(gc.set_threshold, *gc.get_threshold())
             gc.set_threshold(100_000)  # An example creates so many objects that frequent collections would slow it.
         resources.enter_context(mock.patch.object(engine, "MAX_SHRINKING_SECONDS", SHRINKING_S[cluster]))
+        # Otherwise, up to six of seven examples would be copies of another one, with a single choice changed.
+        resources.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from", lambda *_: None))
         chosen = settings(
             max_examples=examples,
             stateful_step_count=1 + (len(machine.rules_with_effect(session)) if cluster == "real" else SIMULATED_STEPS),
