@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -126,7 +126,8 @@ class Handover:
         if not (self.attendance.can_all_stream and is_fault_of_receivers(ranks, self.plan)):
             raise error
         self.held.is_torn = self.meeting.rank in ranks
-        self.meeting.await_all("refused")
+        with suppress(RuntimeError):  # The first worker that gets past this point ends the round for the others.
+            self.meeting.await_all("refused")
         if self.held.is_torn:
             raise ValueError(*error.args)
         raise dist.DistNetworkError(f"rank {ranks[0]} cannot take the state: {error}")

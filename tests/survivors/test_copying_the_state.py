@@ -171,7 +171,13 @@ def test_the_only_holder_outlives_a_receiver(fault):
 
 @pytest.mark.parametrize("other", ["name", "shape", "type"])
 def test_the_only_holder_outlives_a_receiver_with_another_script(other):
+    def await_all(self, name, original=meeting.Meeting.await_all):
+        """The holder is quicker, so the round ends before the receiver has said what is wrong."""
+        self.pass_point(name)
+        original(self, "never" if name == "refused" and is_at(2, 0) else name)
+
     def worker():
+        meeting.Meeting.await_all = await_all
         odd = other if is_at(2, 0) else ""
         head = torch.nn.Linear(2, 3 if odd == "shape" else 2, dtype=torch.half if odd == "type" else None)
         train({"tail" if odd == "name" else "head": head}, lost=[0])
