@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import upstream_scenes
+from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
+from rallypoint.defects.stage import CONSTANTS
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.live.traces.record import MEET, History, Met, Record
 from rallypoint.live.traces.replay import RejectedError, replay
@@ -26,7 +29,8 @@ Recorded = tuple[Rules, list[History]]
 @pytest.fixture(scope="module")
 def recorded(etcd_server: EtcdServer) -> list[Recorded]:
     """Run both jobs side by side, because they wait most of the time."""
-    with ThreadPoolExecutor(2) as pool:
+    usual_ttls = {name: getattr(pytorch, name) for name in CONSTANTS.values()}  # The jobs overwrite them.
+    with mock.patch.multiple(pytorch, **usual_ttls), ThreadPoolExecutor(2) as pool:
         played = [pool.submit(job, etcd_server, f"/upstream-{number}") for number, job in enumerate(JOBS)]
         return [one.result() for one in played]
 
