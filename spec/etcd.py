@@ -228,7 +228,7 @@ def min_are_members(config: Config, state: State) -> bool:
 
 
 def somebody_untold(config: Config, state: State) -> bool:
-    """Some member's round is superseded or has lost a member, and it is not told to join again."""
+    """Some member's round is superseded, has lost a member or has room for a waiting node, and it is not told."""
     if _closed(config, state):
         return False
     document = system.document(config.rules, state.store)
@@ -238,7 +238,9 @@ def somebody_untold(config: Config, state: State) -> bool:
     for worker in members:
         is_superseded = (worker.version or 0) < state.history.published and worker.version != current_version
         has_lost_member = round_sizes[worker.version] < (worker.world or 0)
-        if (is_superseded or has_lost_member) and not system.told(config, state, worker):
+        has_waiter = any(other.pc == "monitor" and other.version == worker.version for other in state.workers)
+        can_grow = has_waiter and (worker.world or 0) < system.rules_of(config, worker).max_workers
+        if (is_superseded or has_lost_member or can_grow) and not system.told(config, state, worker):
             return True
     return False
 
@@ -275,7 +277,7 @@ EVENTUALLY_FINAL = Liveness("EventuallyFinal", enough_try, min_are_members)
 """If the minimum number of nodes keeps trying, they become members, even if those of an old round never ask."""
 
 EVENTUALLY_TOLD = Liveness("EventuallyTold", somebody_untold)
-"""A member eventually learns that its round is over, or has lost a member."""
+"""A member eventually learns that its round is over, has lost a member, or has room for a node that waits."""
 
 EVENTUALLY_FREE = Liveness("EventuallyFree", dead_entry)
 """While any node is available, the entries of dead nodes are eventually removed."""

@@ -265,9 +265,9 @@ KeepAliveKey(x, v) == AliveKey(v, x.id)
 Vouched(x, d) == [k \in DOMAIN Owned(d) |-> AliveKey(d.version, Owned(d)[k])]
 
 \* The keep-alives whose loss node x notices. Until the version is final, only the leader watches all of them, and the
-\* others watch the leader's and their own.
+\* others watch the leader's and their own. A waiter watches its own key, too, because it is not counted without it.
 Watched(x, d) ==
-    IF d.status = "final" THEN Elements(d.keeps)
+    IF d.status = "final" THEN Elements(d.keeps) \cup (IF x.pc = "monitor" THEN {x.lease} \ {None} ELSE {})
     ELSE IF Leader(d) \notin {None, x.id} THEN {AliveKey(d.version, Leader(d)), x.lease} \ {None}
     ELSE {AliveKey(d.version, id) : id \in Elements(Owned(d))} \cup Elements(d.keeps)
 
@@ -681,17 +681,24 @@ ToWait(x, d) ==
 \* A node that cannot join the version checks whether all of its participants are alive.
 CheckAlive(i) == w[i].pc = "alive" /\ Get(i, [w[i] EXCEPT !.pc = ToWait(w[i], w[i].seen)])
 
-\* A node behind a final version writes its waiter's key.
-Queue(i) == w[i].pc = "queue" /\ Put(i, [w[i] EXCEPT !.pc = "announce", !.lease = WaiterKey(w[i].version, w[i].id)])
+\* A node behind a final version writes its waiter's key. If that had expired, the document lists the node already.
+Queue(i) ==
+    /\ w[i].pc = "queue"
+    /\ Put(i, [w[i] EXCEPT !.pc = IF w[i].id \in Elements(w[i].seen.waiters) THEN "monitor" ELSE "announce",
+                           !.lease = WaiterKey(w[i].version, w[i].id)])
 
 \* The node tries to add itself to the document's waiters.
 Announce(i) == w[i].pc = "announce" /\ Write(i, Seeing(w[i], "monitor", store'.doc), Swapped(w[i]))
 
-\* A waiter deletes a version that has lost a member, and checks the keep-alives again after any other change to it.
+\* A waiter deletes a version that has lost a member, and writes its own key again if that has expired. After any other
+\* change to the version, it checks the keep-alives again.
 OnMonitor(x, d) ==
-    IF Expected(x, d, "final") THEN Seeing(x, IF Missing(x) # {} THEN "destroy" ELSE "alive", d) ELSE Dispatch(x, d, {})
+    IF ~Expected(x, d, "final") THEN Dispatch(x, d, {})
+    ELSE IF Missing(x) = {} THEN Seeing(x, "alive", d)
+    ELSE IF Missing(x) \subseteq {x.lease} THEN [Seeing(x, "queue", d) EXCEPT !.lease = None]
+    ELSE Seeing(x, "destroy", d)
 
-\* A waiter sees the document change, or a member's keep-alive expire.
+\* A waiter sees the document change, or a member's keep-alive or its own key expire.
 Monitor(i) == w[i].pc = "monitor" /\ Await(i, OnMonitor(w[i], store.doc))
 
 \* A version with another --nnodes is deleted if it has lost a participant.
@@ -1095,13 +1102,14 @@ MinAreMembers ==
 \* If enough nodes keep trying, they form a group.
 EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 
-\* Some member's version is over or lacks a member, and that member would not be told to rejoin.
+\* Some member's version is over, lacks a member or has room for a waiter, and that member would not be told to rejoin.
 SomebodyUntold ==
     /\ ~IsClosed
     /\ \E i \in Members :
           /\ MembershipStatus(w[i]) = 0
           /\ \/ w[i].version < hist.published /\ w[i].version # store.doc.version
              \/ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
+             \/ w[i].world < MaxOf(w[i]) /\ \E k \in Slots : w[k].pc = "monitor" /\ w[k].version = w[i].version
 
 \* Such a member is eventually told to rejoin.
 EventuallyTold == SomebodyUntold ~> ~SomebodyUntold

@@ -75,13 +75,16 @@ WrongWrite(x, e) ==
     IN  Unless(done = e.ok, "outcome")
         \cup Unless(e.ok \/ e.ask.on # "doc" \/ e.ask.op = "create" \/ (store.doc = NoDoc) = e.none, "refusal")
 
+\* A waiter of an earlier release does not watch its own key.
+Unnoticed(x, e) == IF x.pc = "monitor" THEN {x.lease} \ e.keys ELSE {}
+
 \* An unchanged document wakes PyTorch's workers, too: they do not look at the leases.
 WrongWait(x, e) ==
     WrongLook(e)
     \cup IF e.crowd # {}
          THEN Unless(Gathered(x) /\ Crowd(x) = e.crowd /\ Len(Lead(x).guests) = Len(e.guests)
                      /\ Elements(e.guests) \subseteq Guests(x), "crowd")
-         ELSE Unless(IsTheirs(x) \/ Changed(x) \/ (Missing(x) = e.keys /\ e.keys # {}), "missing keys")
+         ELSE Unless(IsTheirs(x) \/ Changed(x) \/ (Missing(x) \ Unnoticed(x, e) = e.keys /\ e.keys # {}), "missing keys")
 
 Wrong(e) ==
     LET x == w[e.slot]

@@ -207,13 +207,16 @@ def owned_keys(rules: Rules, document: Document) -> tuple[str, ...]:
 
 
 def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str, ...]:
-    """Return the keep-alives that this node watches. If one of them is gone, it cannot go on with this round.
+    """Return the keys that this node watches. If one of them is gone, it cannot go on as before.
 
-    While a round forms, only the leader watches all of them. The others watch the leader's and their own.
+    While a round forms, only the leader watches all of them. The others watch the leader's and their own. A node
+    that waits behind a final round watches its own key, too, because the members do not count it without that key.
     """
     confirmed = document.keep_alives or ()
     if document.status == FINAL:
         keys = set(confirmed)
+        if worker.pc == "monitor" and worker.lease is not None:
+            keys.add(worker.lease)
     elif docs.leader(document) in (None, worker.id):
         keys = {*owned_keys(rules, document), *confirmed}
     else:

@@ -363,11 +363,16 @@ def _on_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 
 def _on_monitor(rules: Rules, worker: Worker, reply: Reply) -> Worker:
-    """React to a change in the round that the node waits behind: delete it if it has lost a member, or check again."""
-    text = document_text(reply)
-    if is_expected(worker, parse_optional(text), FINAL):
-        return at(worker, "destroy" if _missing_keys(reply) else "alive", seen=text, version=worker.version)
-    return _dispatch(rules, worker, text)
+    """React to a change in the round that the node waits behind: delete it if it has lost a member, or check again.
+
+    If only the node's own key has expired, as in an outage, the node writes it again.
+    """
+    text, missing = document_text(reply), _missing_keys(reply)
+    if not is_expected(worker, parse_optional(text), FINAL):
+        return _dispatch(rules, worker, text)
+    if missing == (worker.lease,):
+        return at(replace(worker, lease=None), "queue", seen=text, version=worker.version)
+    return at(worker, "destroy" if missing else "alive", seen=text, version=worker.version)
 
 
 def _on_foreign(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -379,7 +384,8 @@ def _on_foreign(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 def _on_queue(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     leased = replace(worker, lease=waiter_key(rules, worker))
-    return at(leased, "announce", seen=worker.seen, version=worker.version)
+    is_listed = worker.id in (seen_document(worker).waiters or ())
+    return at(leased, "monitor" if is_listed else "announce", seen=worker.seen, version=worker.version)
 
 
 def _on_announce(rules: Rules, worker: Worker, reply: Reply) -> Worker:

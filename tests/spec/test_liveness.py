@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from earlier_waiters import watched_keys_of_earlier_releases
 
-from rallypoint.model.etcd import fair, system
+from rallypoint.model.etcd import fair, requests, system
 from rallypoint.model.etcd.rules import HARDENING, Rules
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.explorer import Explorer
@@ -113,6 +114,13 @@ def test_the_search_gives_the_manifests_verdict(config: manifest.Config) -> None
 def test_with_the_switch_on_the_property_holds(config: manifest.Config) -> None:
     on = replace(config, constants={**config.constants, "Rules": list(HARDENING)})
     assert [it.violation for it in check(on, config.properties).values()] == [None]
+
+
+@pytest.mark.slow
+def test_a_waiter_that_does_not_watch_its_own_key_can_stay_uncounted(monkeypatch) -> None:
+    monkeypatch.setattr(requests, "watched_keys", watched_keys_of_earlier_releases)
+    (config,) = manifest.select(ALL, ["lost-waiter-key"])
+    assert check(config, config.properties)["EventuallyTold"].violation
 
 
 NOT_LIVE = {

@@ -11,26 +11,20 @@ from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
 from rallypoint.cli import replay
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
-from rallypoint.model.dynamic.store import Find
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import membership
 from rallypoint.testing import (
     CreateBackendMachine,
     Etcd3Machine,
     EtcdMachine,
-    EtcdV2Machine,
-    Fault,
-    FaultKind,
     PyTorchEtcdMachine,
     RendezvousMachine,
     Violation,
-    Wait,
     run_machine,
 )
 from rallypoint.testing.handlers.machine import MACHINES, ROUND
 from rallypoint.testing.handlers.machine_runner import find_rules_without_effect
 from rallypoint.testing.handlers.pytorch_defects import defect_of
-from rallypoint.testing.schedule import Call, Idle, Method, Recover
 
 pytestmark = pytest.mark.ci
 
@@ -181,40 +175,3 @@ def test_a_fault_that_strikes_a_lone_node_has_no_effect():
     without_effect = find_rules_without_effect(state.session.results)
     assert "etcd_restarts" in without_effect
     assert "reply_is_lost" not in without_effect
-
-
-def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_that_has_not():
-    state = EtcdV2Machine()
-    state.run_begins((2, 2), 0, 1, "simulated", timing=4)
-    state.run.perform(Wait(0.5))
-    state.nothing_happens(0, 0)
-    state.run.perform(Call(state.node_joins(0), Method.JOIN))
-    state.run.perform(Idle(25))
-    state.teardown()
-
-
-@pytest.mark.parametrize("timing", range(4))
-def test_a_join_that_times_out_beside_a_node_of_pytorch_follows_the_model(timing):
-    state = EtcdV2Machine()
-    (first,) = state.run_begins((1, 4), 0, ROUND, "simulated", timing=timing)
-    state.pytorch_node_joins(5)
-    (second,) = state.node_leaves(first, 1)
-    state.join_times_out(second, timeout=2, turns=3, then=2)
-    state.teardown()
-
-
-@pytest.mark.parametrize(
-    "fault", [Fault(FaultKind.CUT_STORE, "N1"), Fault(FaultKind.PAUSE, "N1")], ids=["cut", "pause"]
-)
-def test_a_node_that_is_away_while_it_awaits_the_address_of_pytorchs_node_goes_on(fault):
-    state = EtcdV2Machine()
-    (first,) = state.run_begins((1, 2), 0, ROUND, "simulated")
-    state.pytorch_node_joins(0)
-    state.node_leaves(first, 0)
-    for _ in range(10):
-        if not isinstance(state.cluster.nodes["N1"].request, Find):
-            state.run.take_turns()
-    assert isinstance(state.cluster.nodes["N1"].request, Find)
-    for step in (fault, Wait(6), Recover("N1", fault.kind)):
-        state.run.perform(step)
-    state.teardown()

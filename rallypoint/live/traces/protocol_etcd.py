@@ -142,9 +142,11 @@ class Etcd(Protocol):
     def wants(self, rules: Rules, worker: Worker, request: Request) -> bool:
         """Ignore the watched keys in a wait of PyTorch's node, which checks them with a separate request.
 
-        Earlier releases register with a plain write.
+        Earlier releases register with a plain write, and their waiting nodes do not watch their own keys.
         """
         wanted = machine.want(rules, worker)
+        if worker.pc == "monitor" and request == machine.want(rules, replace(worker, lease=None)):
+            return True
         if worker.pc == "register" and isinstance(request, etcd.Put):
             return wanted == etcd.Create(request.key, request.value, request.ttl)
         if rules.reread and isinstance(wanted, etcd.Await) and isinstance(request, etcd.Await):

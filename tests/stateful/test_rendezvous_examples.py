@@ -1,0 +1,89 @@
+"""Examples of the state machine that are too rare for its default run."""
+
+import pytest
+from earlier_waiters import watched_keys_of_earlier_releases
+
+from rallypoint.live.traces.replay import replay
+from rallypoint.live.traces.timeline import timeline
+from rallypoint.model.dynamic.store import Find
+from rallypoint.model.etcd import requests
+from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
+from rallypoint.testing.handlers.machine import ROUND
+from rallypoint.testing.schedule import Call, Idle, Method, Recover
+from rallypoint.tla.tools.trace import validate
+from rallypoint.tla.tools.trace_etcd import ETCD
+
+pytestmark = pytest.mark.ci
+
+
+def lose_key_of_waiting_node(machine, nnodes, cluster="simulated"):
+    state = machine()
+    state.run_begins(nnodes, 0, ROUND, cluster)
+    newcomer = state.node_joins(0)
+    state.run.perform(Call(newcomer, Method.JOIN))
+    state.run.perform(Idle(0.3))
+    state.node_is_cut_off(newcomer, 0, 0)
+    return state
+
+
+@pytest.mark.parametrize(
+    ("machine", "cluster"), [(EtcdMachine, "real"), (Etcd3Machine, "simulated"), (EtcdV2Machine, "simulated")]
+)
+def test_a_waiting_node_that_was_cut_off_beyond_its_lease_is_admitted(machine, cluster):
+    state = lose_key_of_waiting_node(machine, (1, 2), cluster)
+    state.teardown()
+    assert state.session.results[0].counts["a round of size 2"]
+
+
+def test_the_trace_of_such_a_node_is_valid_whether_or_not_its_release_writes_the_key_again(monkeypatch):
+    def record():
+        state = lose_key_of_waiting_node(EtcdMachine, (1, 1))
+        state.nothing_happens(3, 0)
+        state.node_is_killed("N0", ROUND)
+        state.teardown()
+        return state.cluster.recording.run
+
+    runs = [record()]
+    with monkeypatch.context() as patch:
+        patch.setattr(requests, "watched_keys", watched_keys_of_earlier_releases)
+        runs.append(record())
+    assert all(replay(run.rules, run.histories).expiries == 2 for run in runs)
+    validated = validate([timeline(run.rules, run.histories).trace for run in runs], ETCD)
+    assert [verdict.accepted for verdict in validated.verdicts] == [True, True], validated.verdicts
+
+
+def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_that_has_not():
+    state = EtcdV2Machine()
+    state.run_begins((2, 2), 0, 1, "simulated", timing=4)
+    state.run.perform(Wait(0.5))
+    state.nothing_happens(0, 0)
+    state.run.perform(Call(state.node_joins(0), Method.JOIN))
+    state.run.perform(Idle(25))
+    state.teardown()
+
+
+@pytest.mark.parametrize("timing", range(4))
+def test_a_join_that_times_out_beside_a_node_of_pytorch_follows_the_model(timing):
+    state = EtcdV2Machine()
+    (first,) = state.run_begins((1, 4), 0, ROUND, "simulated", timing=timing)
+    state.pytorch_node_joins(5)
+    (second,) = state.node_leaves(first, 1)
+    state.join_times_out(second, timeout=2, turns=3, then=2)
+    state.teardown()
+
+
+@pytest.mark.parametrize(
+    "fault", [Fault(FaultKind.CUT_STORE, "N1"), Fault(FaultKind.PAUSE, "N1")], ids=["cut", "pause"]
+)
+def test_a_node_that_is_away_while_it_awaits_the_address_of_pytorchs_node_goes_on(fault):
+    state = EtcdV2Machine()
+    (first,) = state.run_begins((1, 2), 0, ROUND, "simulated")
+    state.pytorch_node_joins(0)
+    state.node_leaves(first, 0)
+    for _ in range(10):
+        if not isinstance(state.cluster.nodes["N1"].request, Find):
+            state.run.take_turns()
+    assert isinstance(state.cluster.nodes["N1"].request, Find)
+    for step in (fault, Wait(6), Recover("N1", fault.kind)):
+        state.run.perform(step)
+    state.teardown()
