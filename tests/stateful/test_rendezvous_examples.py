@@ -49,7 +49,7 @@ def test_the_trace_of_such_a_node_is_valid_whether_or_not_its_release_writes_the
         runs.append(record())
     assert all(replay(run.rules, run.histories).expiries == 2 for run in runs)
     validated = validate([timeline(run.rules, run.histories).trace for run in runs], ETCD)
-    assert [verdict.accepted for verdict in validated.verdicts] == [True, True], validated.verdicts
+    assert (validated.failure, validated.refusals) == ("", (None, None))
 
 
 def test_members_that_have_had_a_slow_reply_keep_their_heartbeats_beside_a_node_that_has_not():
