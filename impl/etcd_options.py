@@ -20,7 +20,7 @@ URL_FORM = "etcd://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...]/JOB?min_workers=
 
 
 def prefix_of(name: str, value: object) -> str:
-    """An etcd directory, with or without slashes at its ends (L-H)."""
+    """Parse an option that names an etcd directory, with or without slashes at its ends (defect L-H)."""
     text = parse_text(name, value)
     try:
         return checked_key(joined_key(text))
@@ -58,7 +58,7 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def directory_of(prefix: str, run_id: str) -> str:
-    """Where a run has its keys in etcd."""
+    """Return the directory in which a run has its keys in etcd."""
     return joined_key(prefix_of("prefix", prefix), f"run_{key_segment(run_id)}")
 
 

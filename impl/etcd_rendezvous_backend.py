@@ -88,7 +88,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
         return "etcd-v2"
 
     def check_access(self, deadline: float = math.inf) -> None:
-        """Raises EtcdUnavailable or UnusableError unless etcd lets this client read the state."""
+        """Raise EtcdUnavailable or UnusableError unless etcd lets this client read the state."""
         self._http.check(self._key, min(deadline, self._deadline()))
 
     def limit_timeout(self, seconds: float) -> None:
@@ -134,7 +134,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
             return None if current is None else (*current, False)
 
     def _find_absence(self, deadline: float) -> tuple[int, int] | None:
-        """The absence of a state, as ``write_once`` takes it; None: there is one."""
+        """Return the condition with which ``write_once`` creates the state, or None if a state exists."""
         before = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
         if not is_absent(before):
             return None
@@ -218,17 +218,17 @@ def _open(params: RendezvousParameters) -> EtcdHttp:
 
 
 def _old_key_remover(space: KeyValue, run_id: str) -> Callable[[int, float], None]:
-    """Removes what an earlier run of this id left in the store, as upstream's handler names it (defect S-C).
+    """Return a function that removes the keys that PyTorch's handler has left in an earlier run of this id.
 
-    Called while there is no state, so no round of this run is open: only keys that are older than that are removed, and
-    nobody can still want them.
+    It mends defect S-C, and is called while there is no state, so no round of this run is open. It removes only keys
+    that are older than that moment, which nobody can still want.
     """
     of_this_run = re.compile(rb"torch\.rendezvous\." + re.escape(run_id.encode()) + rb"\.[0-9]+/")
     return partial(space.remove_older, lambda key: of_this_run.match(key) is not None)
 
 
 def _parse_token(token: object) -> tuple[int, int] | None:
-    """The state that a token stands for, as ``write_once`` takes it; None for what cannot be a modifiedIndex."""
+    """Return the condition for ``write_once`` that a token stands for, or None if it cannot be a modifiedIndex."""
     if isinstance(token, int | str | bytes) and not isinstance(token, bool):
         with suppress(ValueError):
             if 0 < (index := int(token)) < 1 << 63:
@@ -246,7 +246,7 @@ def _encoded(state: bytes) -> str:
 
 
 def _decoded(text: str) -> bytes:
-    """Strict: raises RendezvousStateError for what ``_encoded`` cannot have written."""
+    """Decode a stored state. Raise RendezvousStateError for a text that ``_encoded`` cannot have written."""
     if text == EMPTY:
         return b""
     try:
@@ -260,7 +260,7 @@ def _decoded(text: str) -> bytes:
 
 @contextmanager
 def _rendezvous_errors() -> Iterator[None]:
-    """Nothing but RendezvousErrors leaves (and what is a programming error)."""
+    """Turn the errors of etcd's client into RendezvousConnectionError. Programming errors pass unchanged."""
     try:
         yield
     except (UnusableError, EtcdUnavailable, OutOfTimeError, HistoryLostError) as error:

@@ -299,7 +299,10 @@ class EtcdStore(Store):
             return self._kv.write_in_batches(values, self._deadline)
 
     def _wait_for_values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
-        """While this waits for one key, most of the others come as well. So those are read together again."""
+        """Wait for these keys, and return their values.
+
+        While this waits for one key, most of the others come as well. So those are read together again.
+        """
         wanted, wait = _as_key_list(keys), _Wait(seconds, self._kv.http)
         values: dict[int, bytes] = {}
         with self._translated_errors(what, *wanted):

@@ -194,7 +194,10 @@ class RallypointAgent(_AgentSelector):
 
     @contextmanager
     def _choosing_exit_code(self) -> Iterator[None]:
-        """A failure is an error of this agent, or a result that PyTorch's launcher raises as a ChildFailedError."""
+        """Let the agent exit with ``no_retry_exit_code`` if the block fails and a retry is pointless.
+
+        A failure is an error of this agent, or a result that PyTorch's launcher raises as a ChildFailedError.
+        """
         try:
             yield
         except Exception as error:
@@ -247,7 +250,10 @@ class RallypointAgent(_AgentSelector):
         return self._result
 
     def _run_rounds(self) -> None:
-        """The machine runs inside PyTorch's methods, so that these record their usual events and metrics."""
+        """Run the workers round after round, until the machine has a result or an error.
+
+        The machine runs inside PyTorch's methods, so that these record their usual events and metrics.
+        """
         group, self._handover = self.get_worker_group(), None
         if self._keeper.is_enabled:
             select_device = getattr(self, "_set_local_rank_env", None)
@@ -335,7 +341,10 @@ class RallypointAgent(_AgentSelector):
         return None if self._workers is None else self._workers.find_exit(self._handler.options.fatal_exit_codes)
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
-        """PyTorch's own method runs, with its events, metrics and log, but it is the machine that joins."""
+        """Join the next round.
+
+        PyTorch's own method runs, with its events, metrics and log, but it is the machine that joins.
+        """
         self._release_workers()
         with replaced(worker_group.spec, "rdzv_handler", _HandlerThatJoinsBy(self._join, self._handler)):
             super()._rendezvous(worker_group)
@@ -404,7 +413,10 @@ class RallypointAgent(_AgentSelector):
         return pids
 
     def _setup_local_watchdog(self, envs: dict[int, dict[str, str]]) -> None:
-        """This is the one method to which PyTorch hands the workers' environments before it starts them."""
+        """Add our variables to the workers' environments, and then set up PyTorch's watchdog.
+
+        This is the one method to which PyTorch hands the environments before it starts the workers.
+        """
         assert self._workers is not None
         self._environments = envs
         self._log_folders.make_room(self._round.attempt, self._round.number)
@@ -457,7 +469,7 @@ class RallypointAgent(_AgentSelector):
             put_metric(f"workers.{group.spec.role}.{group.state.name.lower()}", 1)
 
     def _shutdown(self, *args: Any, **kwargs: Any) -> None:
-        """PyTorch finds the workers ended, and closes their logs and its own servers."""
+        """Stop the workers. PyTorch then finds them ended, and closes their logs and its own servers."""
         try:
             self._stop(self._stop_order)
         finally:

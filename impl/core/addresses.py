@@ -159,7 +159,10 @@ def _source_address(address: str) -> str:
 
 
 def _is_own_address(address: str) -> bool:
-    """Binding alone proves nothing where ``ip_nonlocal_bind`` is set, but no route starts at a foreign IPv4 address."""
+    """Return whether this address belongs to this machine.
+
+    Binding alone proves nothing where ``ip_nonlocal_bind`` is set, but no route starts at a foreign IPv4 address.
+    """
     if ":" in address:
         return _source_address(address) == address
     with suppress(OSError), _datagram_socket(address) as probe:

@@ -251,7 +251,10 @@ class ProtocolDriver(Generic[R, W]):
         return None
 
     def _perform_watched(self, worker: W, until: float) -> Any:
-        """While the keeper renews its leases, a node waits in short turns, so that the watchdog sees it act."""
+        """Perform the node's next request, and feed the agent's watchdog.
+
+        While the keeper renews its leases, a node waits in short turns, so that the watchdog sees it act.
+        """
         if self.policy is None:
             return self._perform(worker, until)
         if self._tickets:

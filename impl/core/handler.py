@@ -84,7 +84,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return self.run_id
 
     def attach_agent(self, policy: JoinPolicy) -> None:
-        """From now on an agent ends the job and leaves the run by itself, and ``shutdown`` does nothing."""
+        """Let an agent end the job and leave the run by itself. From now on, ``shutdown`` does nothing."""
         self.rendezvous.policy = policy
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
@@ -175,7 +175,10 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return self.rendezvous.policy is not None
 
     def _mark_success(self) -> None:
-        """Without our agent the job has no record, so a standby believes its success only if it finds this key."""
+        """Create the key of PyTorch's exit barrier, as a sign that the job has succeeded.
+
+        Without our agent the job has no record, so a standby believes its success only if it finds this key.
+        """
         if self._round_store is not None and not self.rendezvous.is_closed():
             try:
                 self._round_store.add(EXIT_COUNT_KEY, 0)
@@ -224,7 +227,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return self.rendezvous.policy.must_abort_wait(is_stale=self._ask_as_agent().stale)
 
     def _ask_as_agent(self) -> MembershipStatus:
-        """An agent that asks about its round is not blocked."""
+        """Return the membership status, and feed the watchdog: an agent that asks about its round is not blocked."""
         if self.rendezvous.policy is not None:
             self.rendezvous.policy.watchdog.feed()
         return self.rendezvous.membership_status()

@@ -54,10 +54,11 @@ def rendezvous_errors(where: str) -> Iterator[None]:
 
 
 class ChangeBell(Protocol):
-    """Call ``listen``, then read a value: until ``has_rung``, no writer that rings has changed it.
+    """Notifies a reader of the changes of a value.
 
-    ``has_rung`` waits for a ring for ``timeout`` seconds at most. To wait for other things as well, wait until the
-    ``descriptor`` is readable, and then ask ``has_rung``. It is None while the bell does not listen.
+    Call ``listen``, and then read the value. Until ``has_rung``, no writer that sends notifications has changed it.
+    ``has_rung`` waits for ``timeout`` seconds at most. To wait for other things as well, wait until the ``descriptor``
+    is readable, and then ask ``has_rung``. The descriptor is None while the bell does not listen.
     """
 
     def listen(self) -> None: ...
@@ -67,7 +68,9 @@ class ChangeBell(Protocol):
 
 
 class Rendezvous(ABC, Generic[W]):
-    """Only ``membership_status``, ``is_closed`` and ``living_nodes`` may be called from several threads at once.
+    """One node's side of the rendezvous of a run.
+
+    Only ``membership_status``, ``is_closed`` and ``living_nodes`` may be called from several threads at once.
 
     Timeouts are in seconds. Raises ValueError for invalid arguments.
     All requests raise RendezvousConnectionError and RendezvousStateError.
@@ -373,7 +376,10 @@ class Rendezvous(ABC, Generic[W]):
 
     @property
     def _standby_waits(self) -> bool:
-        """A handler without our agent times out as PyTorch's handler of its protocol does."""
+        """Whether a standby waits beyond the join timeout.
+
+        A handler without our agent times out as PyTorch's handler of its protocol does.
+        """
         return self.policy is not None
 
     @property

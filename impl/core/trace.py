@@ -208,12 +208,18 @@ class Trace:
         return reply
 
     def _request(self, request: Callable[[Any, float], Any], question: Any, deadline: float) -> Any:
-        """The agent also asks between two steps of the machine, when the driver calls its ``JoinPolicy``."""
+        """Send a request, and record it as one from outside the machine.
+
+        The agent also asks between two steps of the machine, when the driver calls its ``JoinPolicy``.
+        """
         with self.outside_machine(ASK):
             return request(question, deadline)
 
     def _resign(self, driver: Any, resign: Callable[[], Any]) -> Any:
-        """If the node leaves in the middle of an attempt, ``record_end`` writes the line."""
+        """Let the node resign, and record that it has left.
+
+        If the node leaves in the middle of an attempt, ``record_end`` writes the line.
+        """
         worker = driver.worker
         if worker.pc in self._form.machine.ENDED and (os.getpid(), worker.id) in self._attempts:
             self.line("left", by=worker.id, at=worker.pc)

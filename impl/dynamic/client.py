@@ -238,7 +238,10 @@ class StateClient:
                     self._written.append((number, key))
 
     def _set_round_keys(self, number: int, values: dict[str, str]) -> Done:
-        """A write is not repeated into a store that has come back empty: it counts as lost with the old one."""
+        """Write these keys of a round.
+
+        A write is not repeated into a store that has come back empty: it counts as lost with the old one.
+        """
         life = now = self.incarnation
         if self._unanswered == (values, life):
             found = self._backend.get_state()

@@ -97,7 +97,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
         return self.client.heartbeat_scale()
 
     def _max_lease_ttl(self) -> float:
-        """A rank 0 of PyTorch that has died is lost before this node gives up on its address."""
+        """Return for how many seconds a node that has died may still count as alive.
+
+        A rank 0 of PyTorch that has died must count as lost before this node gives up on its address.
+        """
         if self.worker.pc != "find":
             return super()._max_lease_ttl()
         return self.client.pytorch_ttl() + max(0.0, self.client.in_contact_since - self._entered_state_at)
@@ -141,7 +144,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
         return self.client.incarnation, "wait"
 
     def _judge_last_call(self, worker: Worker) -> LastCall | None:
-        """Every participant owns the last call, so each asks only when it is about to complete the round."""
+        """Decide what becomes of the last call.
+
+        Every participant owns the last call, so each asks only when it is about to complete the round.
+        """
         if worker.pc != "complete":
             return None
         if self.policy is not None:
@@ -361,7 +367,10 @@ class DynamicRendezvous(Rendezvous[Worker]):
         return super().is_round_over()
 
     def _status_in(self, view: View) -> MembershipStatus:
-        """The answer is kept, because it takes a look at every member, and agents ask many times a second."""
+        """Return this node's membership status in a view.
+
+        The answer is kept, because it takes a look at every member, and agents ask many times a second.
+        """
         driver, last = self._driver, self._last_status
         if last is None or last[:2] != (driver.worker, view):
             driver.worker = worker = machine.notice(self.rules, driver.worker, view)

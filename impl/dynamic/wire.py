@@ -21,7 +21,8 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.refusal import NOTICE
 
 FIRST_RALLYPOINT_ID = 1_000_000
-FIRST_FOLLOWER_ID = 1 << 49  # From here on, a node has a key for its heartbeat, and rings when it changes the document.
+# From this id on, a node has a key for its heartbeat, and notifies the others when it changes the document.
+FIRST_FOLLOWER_ID = 1 << 49
 SIZE = "rallypoint/size"  # with the size of a round in the place of the process, and its number
 BOUNDS = "rallypoint/nnodes"  # with the lowest and the highest number of nodes
 INDEX = "rallypoint/index"  # counts the changes of the document: it orders the records of all nodes

@@ -126,7 +126,11 @@ class EtcdV2:
                 return self.http.call("GET", key, {}, deadline)
 
     def _await(self, request: model.Await, deadline: float) -> model.Reply | None:
-        """Watches the key alone, and looks at the others in between; who waits for others to come watches them, too."""
+        """Wait for the change that the request names, and return None at the deadline.
+
+        Only its own key is watched, and the others are read in between. A node that waits for others to come watches
+        their keys, too.
+        """
         since, patience, slowest = self._known_index(request), FIRST, PATIENCE
         while time.monotonic() < deadline:
             try:
@@ -229,7 +233,7 @@ class EtcdV2:
             _pause_watch((request.crowd.most - before) * BATCH_WAIT_S, deadline)
 
     def _keys(self, request: model.Await, deadline: float) -> tuple[dict[str, str | None], int]:
-        """The keys next to those that an Await is about, with their values, and etcd's index."""
+        """Return the keys next to those that an Await is about, with their values, and etcd's index."""
         names = [*request.alive, *([] if request.crowd is None else [request.crowd.prefix])]
         places = names if len(names) == 1 and request.crowd is None else {name.rpartition("/")[0] for name in names}
         found: dict[str, str | None] = {}
@@ -243,7 +247,7 @@ class EtcdV2:
         return found, index
 
     def _read(self, key: str, deadline: float) -> tuple[str | None, int]:
-        """The key's value (None: absent), and etcd's index."""
+        """Return the key's value, or None if it is absent, and etcd's index."""
         answer = self.http.call("GET", self._absolute_key(key), {}, deadline)
         return (None if isinstance(answer, Refusal) else answer.node.value), answer.index
 
@@ -282,14 +286,14 @@ def _pause_watch(seconds: float, deadline: float) -> None:
 
 
 def _crowd(crowd: model.Crowd, keys: dict[str, str | None]) -> tuple[str, ...]:
-    """As ``model.etcd`` has it, but for how many."""
+    """Return the keys that belong to the crowd, as ``model.etcd`` does, but however many they are."""
     return tuple(
         sorted(key for key, value in keys.items() if key.startswith(crowd.prefix) and crowd.value in (None, value))
     )
 
 
 def _ttl(seconds: float | None) -> dict[str, str]:
-    """Etcd counts whole seconds; rounded up, so that a lease is never shorter than asked for."""
+    """Return a request's TTL field. etcd counts whole seconds, so it is rounded up: no lease may be too short."""
     if seconds is None:
         return {}
     if seconds <= 0:

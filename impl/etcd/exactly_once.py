@@ -93,7 +93,10 @@ def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline
 
 
 def find_value(http: EtcdHttp, key: str, value: str, since: int, deadline: float) -> Answer | None:
-    """When the key was given this value after index ``since``: what it holds now, or the event. Raises as above."""
+    """Return the read or the event that shows that the key got this value after index ``since``, or None.
+
+    Raises as ``write_once`` does.
+    """
     now = retry_until_answered(http, "GET", key, {}, deadline).reply
     if isinstance(now, Answer) and now.node.modified > since and now.node.value == value:
         return now
@@ -133,7 +136,7 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
 
 
 def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool) -> Answer | None:
-    """The first event from ``index`` on. Unless it is known to exist, None after a while without one."""
+    """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while."""
     end = deadline if exists else min(deadline, time.monotonic() + HISTORY_WAIT_S)
     while time.monotonic() < end:
         try:

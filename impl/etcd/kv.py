@@ -53,15 +53,15 @@ class KeyValue(KeySpace[EtcdHttp]):
     """The key of the last wait, if its watch has reported nothing."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
-        """The possible names of a key; the first one is always possible."""
+        """Return the possible names of a key; the first one is always possible."""
         return tuple(f"{self.root}/{name}" for name in _names(key))
 
     def queue_names(self, key: bytes) -> tuple[str, ...]:
-        """The name of a queue, for ``read`` and ``update``."""
+        """Return the name of a queue, for ``read`` and ``update``."""
         return (f"{self.root}/{QUEUE}{urlsafe_b64encode(key).decode()}",)
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
-        """One linearizable read of this key alone (two if it has two possible names)."""
+        """Read this key alone, with one linearizable read, or two if it has two possible names."""
         quiet, slot = self._quiet_slot, self._read_slot(names, deadline)
         if quiet is not None and quiet.names == names:
             self._quiet_slot = None
@@ -84,7 +84,10 @@ class KeyValue(KeySpace[EtcdHttp]):
         self._put(names, value, 0, deadline)
 
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
-        """The v2 API has no transactions. But each write tells etcd's index, which saves the next one a read."""
+        """Write the values one by one, because the v2 API has no transactions.
+
+        Each write tells etcd's index, which saves the next one a read.
+        """
         since = 0
         for key, value in values.items():
             if value is None:
@@ -118,7 +121,10 @@ class KeyValue(KeySpace[EtcdHttp]):
         return reply.node.modified
 
     def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
-        """Raises HistoryLostError if a reply was lost and, more than 1000 events later, nobody can tell its effect."""
+        """Write or delete the key unless it has changed since it was read, and return whether that was done.
+
+        Raises HistoryLostError if a reply was lost and, more than 1000 events later, nobody can tell its effect.
+        """
         if value is None:
             return delete_once(self.http, slot.name, slot.modified, deadline)
         text = b64encode(value).decode() + os.urandom(8).hex().translate(_TO_MARKS)
@@ -143,7 +149,7 @@ class KeyValue(KeySpace[EtcdHttp]):
             index = event.node.modified + 1
 
     def keys(self, deadline: float) -> list[bytes]:
-        """All keys, in no particular order; queues are not keys."""
+        """Return all keys, in no particular order; queues are not keys."""
         return [key for key, _ in self._all(deadline)]
 
     def remove_older(self, wanted: Callable[[bytes], bool], index: int, deadline: float) -> None:
@@ -180,12 +186,12 @@ def _names(key: bytes) -> tuple[str, ...]:
 
 
 def _padded(path: str) -> str:
-    """The one base64 text that owns this path: slashes at its end were lost."""
+    """Return the only base64 text that gives this path, by restoring the slashes that were lost at its end."""
     return path + "/" * (-len(path) % 4)
 
 
 def _key_of(name: str) -> bytes | None:
-    """The key that a name stands for; None for queues and for what is no store's."""
+    """Return the key that a name stands for, or None for a queue or a name that no store has written."""
     text = name[1:].replace("-", "+").replace("_", "/") if name.startswith("~") else _padded(name)
     try:
         return b64decode(text, validate=True)

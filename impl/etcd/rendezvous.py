@@ -81,7 +81,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
         self.client.http.close()
 
     def _joined_nodes(self, worker: Worker) -> frozenset[str]:
-        """PyTorch's nodes have no id, so their ranks name them."""
+        """Return the ids of the participants. PyTorch's nodes have no id, so their ranks name them."""
         if worker.seen is None:
             return frozenset()
         document = docs.parse(worker.seen)
@@ -350,7 +350,7 @@ class EtcdRendezvous(PyTorchMethods):
 
     @pytorch_errors()
     def load_extra_data(self, rdzv_version: str | int, key: str, timeout: timedelta | float | None = None) -> str:
-        """The value under ``key``, waiting for it at most ``timeout`` (default: the rendezvous timeout; L-T).
+        """Return the value under ``key``. Wait at most ``timeout``, by default the rendezvous timeout (defect L-T).
 
         Raises RendezvousTimeoutError, RendezvousConnectionError, RendezvousStateError.
         """
@@ -375,7 +375,7 @@ class EtcdRendezvous(PyTorchMethods):
         return f"{machine.version_directory(self.rules, int(rdzv_version))}/extra_data"
 
     def bootstrap(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
-        """The address of this version's rank 0, as the final document told it.
+        """Return the address of this version's rank 0, as the final document told it.
 
         If it did not, rank 0 is PyTorch's: then it is awaited in the store, within the barrier's timeout.
         Raises SupersededError if the version ends first (L-S), RendezvousClosedError, RendezvousTimeoutError,
@@ -407,7 +407,7 @@ class EtcdRendezvous(PyTorchMethods):
 
     @contextmanager
     def _address_exchange_errors(self, version: str, store: EtcdStore) -> Iterator[None]:
-        """The store is used for the address of rank 0, with a timeout of its own."""
+        """Translate the store's errors while rank 0's address is exchanged, and then restore the store's timeout."""
         usual, where = store.timeout, f"run {self._run_id!r}, address of rank 0 of version {version}"
         try:
             yield

@@ -16,7 +16,10 @@ MAX_WATCH_AGE_S = 120.0  # A proxy may forget a quiet connection without ending 
 
 
 class WatchBell:
-    """A ``ChangeBell`` that etcd rings. Without a running watch it always rings, so that its listener polls."""
+    """A ``ChangeBell`` on a watch of etcd.
+
+    While no watch runs, it always reports a change, so that its listener polls.
+    """
 
     def __init__(self, http: Etcd3Http, key: str) -> None:
         self._http = http

@@ -78,7 +78,7 @@ class EtcdV3:
         self._mirror: WatchCache | None = None
 
     def _reset_after_fork(self) -> None:
-        """The watch is the parent's; the fork's copy of its connection is closed with the last reference."""
+        """In a fork, forget the parent's watch. The fork's copy of its connection closes with the last reference."""
         if self._pid != os.getpid():
             self._reset()
 
@@ -113,7 +113,7 @@ class EtcdV3:
         return answer.ttl > 0
 
     def _lease(self, what: str, fields: Fields, deadline: float) -> model.Reply:
-        """A lease that is already there when it is granted, or gone when it is revoked, is as wanted."""
+        """Grant or revoke a lease. Granting one that exists, or revoking one that is gone, counts as a success."""
         answer = self.http.call(f"/lease/{what}", fields, deadline)
         if isinstance(answer, Refusal) and answer.code not in (PRECONDITION, NOT_FOUND):
             raise refusal_error(answer, self.http.endpoint)
@@ -203,7 +203,7 @@ class EtcdV3:
         mirror.load(answer.found, answer.revision)
 
     def _read(self, prefix: str, deadline: float, **options: Any) -> Answer:
-        """The keys below the prefix."""
+        """Read the keys below the prefix."""
         answer = self.http.call("/kv/range", {**prefix_range(prefix), **options}, deadline)
         if isinstance(answer, Refusal):
             raise refusal_error(answer, self.http.endpoint)
@@ -313,7 +313,7 @@ class WatchCache:
         return True
 
     def load(self, found: Iterable[Found], revision: int) -> None:
-        """What a read has found at that revision; the watch must have been there before."""
+        """Fill the cache with what a read has found at this revision. The watch must have begun before that read."""
         self._replace_nodes({node.key: node for node in map(node_of, found)}, revision)
 
     def _replace_nodes(self, nodes: dict[str, model.Node], revision: int) -> None:
@@ -366,7 +366,10 @@ class WatchCache:
 
 
 def lease_id(name: str) -> int:
-    """Etcd's number for a lease of the model: the same for everybody, so that a repeated grant is the same lease."""
+    """Return etcd's number for a lease of the model.
+
+    It is the same for all nodes, so that a repeated grant gives the same lease.
+    """
     return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") >> 1 or 1
 
 
@@ -376,8 +379,10 @@ def prefix_range(prefix: str) -> dict[str, str]:
 
 
 def node_of(found: Found) -> model.Node:
-    """A key as the model has it, of which it names the lease by etcd's number. What is no UTF-8 is none of ours: it is
-    shown as text that no worker writes."""
+    """Convert a key to the model's form, with etcd's number as the name of its lease.
+
+    Bytes that are not UTF-8 cannot be ours, so they become a text that no node writes.
+    """
     return model.Node(
         key=found.key.decode(errors="backslashreplace"),
         value=found.value.decode(errors="backslashreplace"),

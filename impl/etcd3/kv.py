@@ -60,15 +60,15 @@ class KeyValue3(KeySpace[Etcd3Http]):
         """By process: the marks that no writer has at this time, and the revision at which each was written last."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
-        """The name of a key, for the other methods."""
+        """Return the name of a key, for the other methods."""
         return (f"{self.root}/k/{_text(key)}",)
 
     def queue_names(self, key: bytes) -> tuple[str, ...]:
-        """The name of a queue, for ``read`` and ``update``."""
+        """Return the name of a queue, for ``read`` and ``update``."""
         return (f"{self.root}/q/{_text(key)}",)
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
-        """One linearizable read."""
+        """Read a key, with one linearizable read."""
         answer, _ = self._retry_until_answered("/kv/range", {"key": as_base64(names[0])}, deadline)
         value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
         return Slot(names, names[0], value, modified, answer.revision)
@@ -88,7 +88,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
         self._overwrite([(names[0], value)], deadline)
 
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
-        """Each batch is one transaction."""
+        """Write the values with one transaction for each batch. If they are too few, write none and return False."""
         if len(values) < MIN_KEYS_AT_ONCE:
             return False
         for batch in _batches([(self.names(key)[0], value) for key, value in values.items()]):
@@ -96,7 +96,10 @@ class KeyValue3(KeySpace[Etcd3Http]):
         return True
 
     def _write_batch(self, batch: Sequence[_Write], deadline: Callable[[], float]) -> None:
-        """An etcd whose limits are lower than the default gets the batch in halves."""
+        """Write a batch in one transaction.
+
+        An etcd whose limits are lower than the default gets the batch in halves.
+        """
         try:
             self._overwrite(batch, deadline())
         except TooLargeError:
@@ -133,7 +136,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
             sleep_within(BACKOFF_PAUSES_S[0], deadline)
 
     def keys(self, deadline: float) -> list[bytes]:
-        """All keys, in no particular order; queues are not keys."""
+        """Return all keys, in no particular order; queues are not keys."""
         first = f"{self.root}/k/"
         answer, _ = self._retry_until_answered("/kv/range", {**prefix_range(first), "keys_only": True}, deadline)
         return [found.key[len(first.encode()) :] for found in answer.found]
@@ -190,7 +193,7 @@ def _batches(writes: Sequence[_Write]) -> Iterator[Sequence[_Write]]:
 
 
 def _text(key: bytes) -> str:
-    """Any key as text, reversibly."""
+    """Convert any key to text, reversibly."""
     return key.decode("utf-8", "surrogateescape")
 
 

@@ -113,7 +113,10 @@ class Agent(Protocol):
 
 
 class Driver:
-    """It is also the ``JoinPolicy`` of its rendezvous, whose questions become events. Raises ValueError."""
+    """Runs the machine of one node.
+
+    It is also the ``JoinPolicy`` of its rendezvous, whose questions become events. Raises ValueError.
+    """
 
     def __init__(self, handler: AnyHandler, spec: NodeSpec, agent: Agent) -> None:
         self._handler = handler
@@ -186,7 +189,10 @@ class Driver:
         return ready.event or answer
 
     def _perform_action(self, phase: Phase, action: Action) -> Event | None:
-        """The simulation aims its faults by the two arguments of this method."""
+        """Perform one action, and return the event that answers it, if any.
+
+        The simulation aims its faults by the two arguments of this method.
+        """
         match action:
             case AwaitNews():
                 return self._await_news(action)
@@ -237,7 +243,10 @@ class Driver:
         return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit)
 
     def _obey_while_waiting(self, record: Record, job: JobStore) -> None:
-        """This runs in the standby's thread, because the machine is blocked in its rendezvous."""
+        """Act on a record while this node waits: start workers in advance, answer an inquiry, or leave.
+
+        This runs in the standby's thread, because the machine is blocked in its rendezvous.
+        """
         if self.ordered_exit is not None:
             return
         last, self._record_while_waiting = self._record_while_waiting, record

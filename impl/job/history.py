@@ -25,7 +25,10 @@ MAX_ERROR_LENGTH = 1000
 
 
 class History:
-    """It sends no request, and waits only for a moment when its ``with`` block ends with the agent."""
+    """Records the history of one agent.
+
+    It sends no request, and waits only for a moment when its ``with`` block ends with the agent.
+    """
 
     def __init__(self, setup: Setup, log_dir: str) -> None:
         self._file = HistoryFile(log_dir, setup.run_id, setup.label, setup.name) if is_users_log_dir(log_dir) else None
@@ -137,18 +140,27 @@ class History:
         )
 
     def _note_mixed_round(self, start: WorkerStart, now: float) -> None:
-        """No coordinator has planned this round, so it has no job id, no causes and no common total."""
+        """Write the line of a round that has PyTorch's agents in it.
+
+        No coordinator has planned this round, so it has no job id, no causes and no common total.
+        """
         self._round = self._round._replace(round=start.number)
         place = {"nodes": start.ranks.group_world_size, "rank": start.ranks.group_rank, "restarts": start.failures}
         ids = {"job": self._round.job_id, "round_id": f"mixed-{start.number}"}
         self._write("round", now, **ids, round=start.number, **place, causes=[], failures=[], members=None)
 
     def _is_own_end(self, record: Record, node: NodeState) -> bool:
-        """A node that finds the run closed may read the end of an earlier job under the same id."""
+        """Return whether the record shows the end of this node's own job.
+
+        A node that finds the run closed may read the end of an earlier job under the same id.
+        """
         return record.phase in ENDED and (record.job_id == node.job_id or record == node.final_record)
 
     def _is_foreign_success(self, record: Record) -> bool:
-        """A node that fails in view of a success in which it had no round belongs to another launch."""
+        """Return whether the record shows a success in which this node had no round.
+
+        A node that fails in view of such a success belongs to another launch.
+        """
         return record.phase == SUCCEEDED and not self._round.round
 
     def _note_end(self, record: Record, summary: str, failures: tuple[HostFailure, ...], now: float) -> None:

@@ -27,7 +27,10 @@ MAX_UNWRITTEN_LINES = 1000
 
 
 def is_users_log_dir(log_dir: str) -> bool:
-    """Without ``--log-dir``, PyTorch makes a temporary folder, in which nobody would look for a history."""
+    """Return whether the user has chosen this folder for logs.
+
+    Without ``--log-dir``, PyTorch makes a temporary folder, in which nobody would look for a history.
+    """
     path = Path(log_dir)
     if log_dir in ("", os.devnull):
         return False
@@ -35,7 +38,10 @@ def is_users_log_dir(log_dir: str) -> bool:
 
 
 class HistoryFile:
-    """Every agent has a file of its own, because appends from several hosts are not atomic on NFS."""
+    """Writes one agent's history.
+
+    Every agent has a file of its own, because appends from several hosts are not atomic on NFS.
+    """
 
     def __init__(self, log_dir: str, run_id: str, host: str, agent: str) -> None:
         self.path = Path(log_dir, FOLDER, f"{re.sub(r'[^A-Za-z0-9.-]', '_', host)[:100]}-{agent}.jsonl").absolute()
@@ -48,12 +54,12 @@ class HistoryFile:
         self._thread.start()
 
     def append(self, event: str, moment: float, fields: Mapping[str, object]) -> None:
-        """``moment`` is on the monotonic clock. This never waits."""
+        """Queue a line, or drop it if the queue is full, so this never waits. ``moment`` is on the monotonic clock."""
         if self._lines.qsize() < MAX_UNWRITTEN_LINES:
             self._lines.put(self._encode(event, moment, fields))
 
     def note_progress(self, moment: float | None) -> None:
-        """Every further line tells of this time of the last progress."""
+        """Set the time of the last progress, which every further line carries."""
         self._progress_s = None if moment is None else round(moment - self._began, 3)
 
     def close(self) -> None:
@@ -82,7 +88,10 @@ class HistoryFile:
                 return
 
     def _try_to_write(self, unwritten: deque[bytes]) -> None:
-        """After an error, the file may end in half a line. The next attempt ends that line, and repeats it."""
+        """Append the lines to the file, and keep those that cannot be written.
+
+        After an error, the file may end in half a line. The next attempt ends that line, and repeats it.
+        """
         try:
             while unwritten:
                 with suppress(FileExistsError):

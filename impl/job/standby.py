@@ -30,7 +30,10 @@ WATCH_INTERVAL_S = 1.0
 
 
 class StandbyWatch:
-    """It works in a thread, because the node is blocked in its rendezvous. ``witness`` is what it has seen."""
+    """Follows the job for a waiting standby.
+
+    It works in a thread, because the node is blocked in its rendezvous. ``witness`` is what it has seen.
+    """
 
     def __init__(self, rendezvous: AnyRendezvous, rules: Rules, name: str, host: str = "") -> None:
         self._rendezvous = rendezvous
@@ -50,7 +53,7 @@ class StandbyWatch:
         threading.Thread(target=self._watch, args=(self._done,), name="rallypoint-standby", daemon=True).start()
 
     def stop(self) -> None:
-        """The thread ends at once, or after the request that is under way."""
+        """Tell the thread to end, which it does at once or after the request that is under way."""
         self._done.set()
 
     def describe_wait(self) -> str:

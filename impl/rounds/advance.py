@@ -49,7 +49,11 @@ def prepare_to_wait() -> None:
 
 
 def _watch_for_early_end() -> None:
-    """No public function runs before Python waits for the script's executors, and calls its ``atexit`` functions."""
+    """Have the script start anew if it ends before it has called ``rounds``.
+
+    This replaces a private function, because no public one runs before Python waits for the script's executors and
+    calls its ``atexit`` functions.
+    """
     join_threads = threading._shutdown  # type: ignore[attr-defined]
 
     def shut_down() -> None:
@@ -60,9 +64,10 @@ def _watch_for_early_end() -> None:
 
 
 def _start_anew_after_early_end() -> None:
-    """The script may have failed only because it ran in advance, so this must not count against the job.
+    """If the script has ended before ``rounds``, replace it by a small program that starts it anew in its round.
 
-    A small program takes its place until the round comes, which ends its threads and frees its memory.
+    The script may have failed only because it ran in advance, so this must not count against the job. Replacing it ends
+    its threads and frees its memory.
     """
     if outdated.is_suspended() and not link.has_reached_rounds():
         try:
@@ -75,7 +80,7 @@ def _start_anew_after_early_end() -> None:
 
 
 def _watch_readers(pid: int, first_round: FirstRound) -> None:
-    """Before the worker ``pid`` or one of its children reads a variable of the round, it waits for that round."""
+    """Make the worker ``pid`` and its children wait for their round before they read one of its variables."""
     plain, names = type(os.environ), variables.NAMES
 
     def read(environment: Any, name: str) -> str:
@@ -101,7 +106,10 @@ def _watch_readers(pid: int, first_round: FirstRound) -> None:
 
 
 def _refuse_early_group(pid: int, first_round: FirstRound) -> None:
-    """With its rank, a child could train with the other nodes on what the script has loaded in advance."""
+    """Raise in a child that creates a process group before ``rounds``, and tell the worker to start anew.
+
+    With its rank, a child could train with the other nodes on what the script has loaded in advance.
+    """
     if FIRST_ROUND_VARIABLE not in os.environ and not first_round.is_set(Flag.WORKER_HAS_ROUND):
         first_round.set(Flag.CHILD_WAS_EARLY)
         os.kill(pid, GROUP_SIGNAL)  # The script might wait for this child forever.
@@ -114,6 +122,6 @@ def _start_anew_for_child(first_round: FirstRound) -> None:
 
 
 def _is_read_by(readers: re.Pattern[str]) -> bool:
-    """``readers`` matches "MODULE:FUNCTION"."""
+    """Return whether ``readers`` matches the "MODULE:FUNCTION" of one of the nearest callers."""
     frames = islice(traceback.walk_stack(sys._getframe(1)), READER_DEPTH)
     return any(readers.fullmatch(f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}") for frame, _ in frames)

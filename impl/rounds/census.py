@@ -37,7 +37,7 @@ class Unlisted(NamedTuple):
 
 
 class Census:
-    """It keeps none of the objects alive."""
+    """Follows the objects that a training may change, without keeping them alive."""
 
     def __init__(self) -> None:
         self._objects: WeakValueDictionary[int, Any] = WeakValueDictionary()
@@ -58,7 +58,10 @@ class Census:
         return frozenset(each for key, each in self._describe_all(listed).items() if self._first.get(key, each) != each)
 
     def _find_new_objects(self) -> None:
-        """A tensor with the shape of a weight may be an average of it."""
+        """Search the process for instances of ``KINDS``, and for tensors with the shape of a weight.
+
+        Such a tensor may be an average of that weight.
+        """
         found = _find_instances((*KINDS, torch.Tensor))
         shapes = {each.shape for each in found if type(each) is torch.nn.Parameter and each.dim() > 1}
         wanted = (each for each in found if isinstance(each, KINDS) or (is_dense(each) and each.shape in shapes))
@@ -71,7 +74,10 @@ class Census:
 
 
 def _find_instances(kinds: tuple[type, ...]) -> list[Any]:
-    """``isinstance`` would wake up lazy modules and dead proxies, and there can be millions of objects."""
+    """Return the instances of these classes and their subclasses that the garbage collector knows.
+
+    ``isinstance`` would wake up lazy modules and dead proxies, and there can be millions of objects.
+    """
     classes = list(kinds)
     for each in classes:
         classes.extend(type.__subclasses__(each))

@@ -32,7 +32,10 @@ Result = TypeVar("Result")
 
 
 class Chain:
-    """``ranks`` are the source and then the receivers. The other ranks of the round only call ``connect``."""
+    """One rank's connections to its neighbours in the chain.
+
+    ``ranks`` are the source and then the receivers. The other ranks of the round only call ``connect``.
+    """
 
     def __init__(self, ranks: Sequence[int], meeting: Meeting) -> None:
         self._meeting, self._sockets = meeting, ExitStack()
@@ -98,7 +101,10 @@ class Chain:
             self._meeting.report_progress()
 
     def _wait_for(self, peer: int | None, attempt: Callable[[], Result]) -> Result:
-        """The attempts are counted instead of the time, because this process may have been paused itself."""
+        """Repeat the attempt while it times out, and raise DistNetworkError if the peer leaves or stalls.
+
+        The attempts are counted instead of the time, because this process may have been paused itself.
+        """
         for _ in range(round(PROGRESS_TIMEOUT_S / POLL_S)):
             self._meeting.raise_if_interrupted()
             try:

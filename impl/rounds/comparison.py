@@ -42,7 +42,10 @@ def list_distant_ranks(leaf: Any, groups: Groups, steps: int, source: int = 0) -
 
 
 def _is_close(mine: Any, reference: Any, steps: int) -> bool:
-    """Processors of different makes round differently, and plain DDP trains well on them."""
+    """Return whether two leaves are equal, up to the rounding errors of so many steps.
+
+    Processors of different makes round differently, and plain DDP trains well on them.
+    """
     if not (is_dense(mine) and is_dense(reference) and mine.dtype == reference.dtype and mine.dtype in FLOATS):
         return digest_leaf(mine) == digest_leaf(reference)
     unit = min(torch.finfo(mine.dtype).eps, torch.finfo(torch.float32).eps)

@@ -61,7 +61,10 @@ def split_tensor(tensor: torch.Tensor, max_bytes: int) -> Iterator[torch.Tensor]
 
 
 def is_comparable(leaf: object) -> bool:
-    """Objects of other classes are handed over, but nothing tells which of their attributes should be equal."""
+    """Return whether this leaf is of a class that the ranks can compare.
+
+    Objects of other classes are handed over, but nothing tells which of their attributes should be equal.
+    """
     return type(leaf) in SCALARS or isinstance(leaf, list | Number | torch.Tensor) or is_array(leaf)
 
 
@@ -88,7 +91,10 @@ def take_window(tensor: torch.Tensor, turn: int = 0) -> torch.Tensor:
 
 
 def is_finite(tensor: torch.Tensor) -> bool:
-    """A sum is fast and needs no memory, but it can overflow."""
+    """Return whether all values are finite.
+
+    Their sum is tried first, because it is fast and needs no memory. But it can overflow.
+    """
     tensor = tensor.detach()
     return tensor.dtype not in FLOATS or math.isfinite(tensor.sum().cpu()) or bool(tensor.cpu().isfinite().all())
 
@@ -98,7 +104,10 @@ def is_array(leaf: Any) -> bool:
 
 
 def _digest_tensor(tensor: torch.Tensor) -> int:
-    """Rows are summed first, because that is several times faster than a checksum."""
+    """Return a checksum of the tensor's bytes.
+
+    Rows are summed first, because that is several times faster than a checksum.
+    """
     digest = 0
     for piece in torch.split(tensor.detach().reshape(-1), PIECE_BYTES // tensor.itemsize):
         content = piece.cpu().resolve_conj().contiguous().as_strided((len(piece),), (1,)).view(torch.uint8).numpy()

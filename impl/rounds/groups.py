@@ -32,7 +32,10 @@ INTERRUPTIBLE_DEVICES = ("cpu", "cuda")
 
 
 class Groups:
-    """``interrupt`` may be called from another thread, at any time. Only a kept worker has an ``agent``."""
+    """The process groups of one round.
+
+    ``interrupt`` may be called from another thread, at any time. Only a kept worker has an ``agent``.
+    """
 
     def __init__(self, agent: link.AgentLink | None = None) -> None:
         self.device = torch.device("cpu")
@@ -131,7 +134,10 @@ class Groups:
             torch.ones(1, device=self.device).cpu()
 
     def _destroy_groups(self) -> None:
-        """HCCL refuses a name that is in use, and torch_npu before 2.10 frees it only with a group's last reference."""
+        """Destroy all process groups, and abort HCCL's communicators to free their names.
+
+        HCCL refuses a name that is in use, and torch_npu before 2.10 frees it only with a group's last reference.
+        """
         self.nccl.await_aborts()
         if self.device.type == "cpu":
             self._destroyed = list(distributed_c10d._world.pg_names)
@@ -156,7 +162,10 @@ def count_collectives() -> int:
 
 
 def await_saves() -> None:
-    """An asynchronous save ends with collectives, so its checkpoint would stay incomplete without the groups."""
+    """Wait until no other thread saves a checkpoint.
+
+    An asynchronous save ends with collectives, so its checkpoint would stay incomplete without the groups.
+    """
     _await_other_threads(SAVING_FILES)
 
 
@@ -172,7 +181,10 @@ def _list_hccl_backends() -> list[Any]:
 
 
 def _await_other_threads(files: Sequence[str]) -> None:
-    """An asynchronous save would otherwise be cut short, or make its next collective in the next round's group."""
+    """Wait until no other thread runs code of these files, or raise TimeoutError.
+
+    An asynchronous save would otherwise be cut short, or make its next collective in the next round's group.
+    """
     deadline = time.monotonic() + default_pg_timeout.total_seconds()
     while any(part in file for file in _list_files_of_other_threads() for part in files):
         if time.monotonic() > deadline:

@@ -25,7 +25,10 @@ def forget_round() -> None:
 
 
 def _forget_device_meshes() -> None:
-    """DTensor takes a mesh of the next round for one of the last, although this worker's rank may have changed."""
+    """Clear DTensor's caches.
+
+    It would take a mesh of the next round for one of the last, although this worker's rank may have changed.
+    """
     if "torch.distributed.tensor" not in sys.modules:
         return
     for name in DTENSOR_CACHES:
@@ -34,13 +37,16 @@ def _forget_device_meshes() -> None:
 
 
 def _end_saving_process() -> None:
-    """PyTorch's process for asynchronous saves has a group with the old ranks. It ends with its last reference."""
+    """End PyTorch's process for asynchronous saves, by dropping its last reference. Its group has the old ranks."""
     if executor := sys.modules.get("torch.distributed.checkpoint._async_process_executor"):
         vars(executor)["_CHECKPOINT_PROCESS"] = None
 
 
 def _reset_accelerate() -> None:
-    """The next Accelerator would have the old rank and world size, and so read the wrong share of the data."""
+    """Reset accelerate's global state.
+
+    The next Accelerator would otherwise have the old rank and world size, and so read the wrong share of the data.
+    """
     if state := sys.modules.get("accelerate.state"):
         state.AcceleratorState._reset_state(reset_partial_state=True)
         state.GradientState._reset_state()

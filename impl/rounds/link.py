@@ -44,7 +44,10 @@ def has_reached_rounds() -> bool:
 
 
 def await_round_outside_rounds(reason: str) -> None:
-    """The script may be about to train on what it has loaded in advance, unless another thread calls ``rounds``."""
+    """Wait for the first round, and start the script anew if it has run in advance.
+
+    The script may be about to train on what it has loaded in advance, unless another thread calls ``rounds``.
+    """
     with outdated.exiting_on_error(), _connecting:
         is_first = not _links and CHANNEL_VARIABLE in os.environ
         if is_first and (agent := _create_link()) and agent.was_started_before_round and not has_reached_rounds():
@@ -84,7 +87,10 @@ class _NextRound(NamedTuple):
 
 
 class AgentLink:
-    """A thread takes the agent's orders, because the script may be blocked in a collective."""
+    """A worker's connection to its agent.
+
+    A thread takes the agent's orders, because the script may be blocked in a collective.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self.is_asked_to_leave = self.is_interrupted = False
@@ -116,7 +122,10 @@ class AgentLink:
         self._say(self._offer)
 
     def await_first_round(self) -> None:
-        """A process that was started in advance may have waited for days. If its code has changed, it starts again."""
+        """Wait for the first round, and start anew if the script's code has changed meanwhile.
+
+        A process that was started in advance may have waited for days.
+        """
         mtimes = {path: _read_mtime(path) for path in _list_module_files()}
         if not self._await_round():
             os._exit(1)
@@ -134,7 +143,10 @@ class AgentLink:
         os.execvpe(command[0], command, environment)
 
     def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
-        """Orders come only after this. The thread calls ``interrupt`` to break the round."""
+        """Tell the agent that this worker can park.
+
+        Orders come only after this. The thread calls ``interrupt`` to break the round.
+        """
         self._offer, self._interrupt = word, interrupt
         self._say(word)
 
@@ -177,7 +189,10 @@ class AgentLink:
             self._socket.send(json.dumps(fields).encode(), socket.MSG_NOSIGNAL)
 
     def _listen(self) -> None:
-        """The connection ends only with the loop of rounds, or with the agent."""
+        """Obey the agent's orders, and kill this process if they end before the link is closed.
+
+        The connection ends only with the loop of rounds, or with the agent.
+        """
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They must interrupt the main thread.
         try:
             while (received := socket.recv_fds(self._socket, MAX_MESSAGE_BYTES, len(OUTPUTS)))[0]:
@@ -189,7 +204,10 @@ class AgentLink:
                 os.kill(os.getpid(), signal.SIGKILL)
 
     def _obey(self, message: str | list[Any], outputs: list[int]) -> None:
-        """Orders of the last round cannot reach the next one, because this thread takes both in turn."""
+        """Pass one message of the agent on to the main thread, and interrupt the round if it must end at once.
+
+        Orders of the last round cannot reach the next one, because this thread takes both in turn.
+        """
         if isinstance(message, list):
             self.is_asked_to_leave = self.is_interrupted = self._has_begun = False
             command, environment, changes = message

@@ -40,7 +40,10 @@ class Attendance(NamedTuple):
 
 
 class Meeting:
-    """``script_timeout`` is that of the process group, and counts only if it is longer than PyTorch's default."""
+    """Lets the workers of one round wait for each other in their store.
+
+    ``script_timeout`` is that of the process group, and counts only if it is longer than PyTorch's default.
+    """
 
     def __init__(self, script_timeout: timedelta | None, must_leave: Callable[[], bool] | None) -> None:
         timeout = max(default_pg_timeout, script_timeout or default_pg_timeout)
@@ -110,7 +113,10 @@ class Meeting:
         self._store.wait([self.pass_point(name)])
 
     def do_all_pass(self, name: str) -> bool:
-        """Wait only briefly, because the others need not come this way."""
+        """Pass this point, and return whether all workers do.
+
+        The wait is brief, because the others need not come this way.
+        """
         key, began = self.pass_point(name), time.monotonic()
         while not self._store.check([key]):
             if (waited_s := time.monotonic() - began) > BRIEF_WAIT_S:
@@ -120,12 +126,15 @@ class Meeting:
 
 
 def serves_store() -> bool:
-    """Rank 0 serves the workers' store, unless its agent does."""
+    """Return whether this worker serves the workers' store. Rank 0 does, unless its agent does."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0"
 
 
 def _await_store(timeout: timedelta, must_leave: Callable[[], bool]) -> None:
-    """PyTorch would try to reach a lost store until its timeout, and nothing could interrupt that."""
+    """Wait until the workers' store accepts a connection. Raise at the timeout, or if this worker must leave.
+
+    PyTorch would try to reach a lost store until its timeout, and nothing could interrupt that.
+    """
     if serves_store():
         return
     address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])

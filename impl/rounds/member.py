@@ -49,7 +49,10 @@ CANNOT_DISCARD = "the state cannot be discarded, because a worker of rallypoint 
 
 
 class Member:
-    """``options`` are the arguments of ``init_process_group``, and ``script`` is the frame that runs the loop."""
+    """Takes one worker through the rounds of a job.
+
+    ``options`` are the arguments of ``init_process_group``, and ``script`` is the frame that runs the loop.
+    """
 
     loop: Loop
     _meeting: Meeting
@@ -144,7 +147,7 @@ class Member:
         return self._owes_round
 
     def close(self) -> None:
-        """From now on, the agent stops this worker like any other."""
+        """Close the link to the agent. From now on, the agent stops this worker like any other."""
         if (agent := self._agent) is not None:
             self._agent = None
             agent.close()
@@ -172,7 +175,10 @@ class Member:
             self.held.version = FRESH
 
     def _fail_if_unfinished(self, pid: int) -> None:
-        """The script would otherwise exit with 0. A generator that is being closed cannot raise."""
+        """Exit with 1 if the script ends without entering the round that this worker has been given.
+
+        It would otherwise exit with 0, because a generator that is being closed cannot raise.
+        """
         if self._owes_round and os.getpid() == pid:
             link.tell(UNFINISHED)
             os._exit(1)
@@ -182,7 +188,7 @@ class Member:
             groups.interrupt()
 
     def _try_round(self) -> bool:
-        """Return False if this round has broken, and the worker has got another one."""
+        """Try to enter a round. Return False if it has broken, and the worker has got another one."""
         self._owes_round, self._groups = False, Groups(self._agent)
         try:
             self._meet_peers()
@@ -267,7 +273,11 @@ def _read_round() -> int:
 
 
 def _describe_causes(error: BaseException) -> list[str]:
-    """An error that only follows a failed collective, in a ``finally`` block, is the worker's own."""
+    """Describe the error and its explicit causes.
+
+    Its context is left out: an error that only follows a failed collective, in a ``finally`` block, is the worker's
+    own.
+    """
     texts: list[str] = []
     cause: BaseException | None = error
     while cause is not None and len(texts) < MAX_CAUSES:

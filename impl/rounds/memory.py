@@ -42,7 +42,10 @@ def prepare_for_writes(tensor: torch.Tensor) -> None:
 
 
 def _advise(tensor: torch.Tensor, advice: int) -> None:
-    """No value changes, and a kernel that does not know the advice ignores it."""
+    """Call ``madvise`` on a large, contiguous tensor in the host's memory.
+
+    No value changes, and a kernel that does not know the advice ignores it.
+    """
     if tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= HUGE_PAGE_BYTES:
         start = ctypes.c_void_p(tensor.data_ptr() - tensor.data_ptr() % mmap.PAGESIZE)
         ctypes.CDLL(None).madvise(start, ctypes.c_size_t(tensor.nbytes), advice)

@@ -21,7 +21,7 @@ NO_SCHEDULER = (
 
 
 class ScriptCheck:
-    """``script`` is the frame that calls ``rounds``."""
+    """Checks a script before its first fault. ``script`` is the frame that calls ``rounds``."""
 
     def __init__(self, state: Mapping[str, transfer.Stateful], script: FrameType) -> None:
         self._state, self._script = state, script
@@ -29,7 +29,10 @@ class ScriptCheck:
         self._names = [name for name, value in variables.items() if any(value is each for each in state.values())]
 
     def run(self) -> None:
-        """Call this in the first commit, when the script has built everything."""
+        """Raise or warn if the script has a mistake.
+
+        Call this in the first commit, when the script has built everything.
+        """
         transfer.take_snapshot([each.state_dict() for each in self._state.values()])
         groups = (group for each in self._state.values() for group in getattr(each, "param_groups", ()))
         parts = (part for each in self._state.values() for part in (each, *getattr(each, "_schedulers", ())))
@@ -46,9 +49,10 @@ class ScriptCheck:
 
 
 def _read_variables(frame: FrameType) -> dict[str, object]:
-    """Before Python 3.13, a function's frame stores a copy of them, which would keep this round's objects alive.
+    """Return the frame's variables, and leave no copy of them in the frame.
 
-    ``locals()`` and ``vars()`` return that very copy, so a function that calls them is not looked at.
+    Before Python 3.13, a function's frame stores such a copy, which would keep this round's objects alive. ``locals()``
+    and ``vars()`` return that very copy, so a function that calls them is not looked at.
     """
     if sys.version_info >= (3, 13) or not frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         return dict(frame.f_locals)

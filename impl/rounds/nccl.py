@@ -32,7 +32,7 @@ LEAVE_TIMEOUT_S = 60  # PyTorch's watchdog gives a process as long.
 
 
 class NcclGuard:
-    """It serves one round."""
+    """Watches and aborts the NCCL groups of one round."""
 
     def __init__(self) -> None:
         self.symptom: Symptom | None = None
@@ -76,7 +76,7 @@ class NcclGuard:
                     self._aborts[name].start()
 
     def await_aborts(self) -> None:
-        """Afterwards, no thread of this class touches a group. Raises if an abort has failed."""
+        """Wait for the aborts, and raise if one has failed. Afterwards, no thread of this class touches a group."""
         with self._lock:
             self._may_abort = False
         for thread in self._aborts.values():

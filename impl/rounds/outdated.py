@@ -45,7 +45,10 @@ class _SuspendedHandler:
 
 
 def is_suspended() -> bool:
-    """The hook asks this, too, so that the agent passes on no signal for a save."""
+    """Return whether this process is suspended.
+
+    The hook asks this, too, so that the agent passes on no signal for a save.
+    """
     return os.getpid() in _suspended
 
 
@@ -57,7 +60,10 @@ def suspend() -> None:
 
 
 def suspend_later_handlers() -> None:
-    """A script that runs in advance installs its handlers while it is suspended."""
+    """Patch ``signal.signal`` so that new handlers are suspended, too.
+
+    A script that runs in advance installs its handlers while it is suspended.
+    """
 
     def install(signalnum: Any, handler: Any) -> Any:
         is_affected = callable(handler) and signalnum in (*ENDING_SIGNALS, *DELAYED_SIGNALS) and is_suspended()
@@ -68,7 +74,10 @@ def suspend_later_handlers() -> None:
 
 
 def suspend_forks() -> None:
-    """Forks inherit the script's handlers, and a pool of ``multiprocessing`` ends its forks with SIGTERM."""
+    """Suspend the forks' handlers of ``ENDING_SIGNALS`` for as long as this process is suspended.
+
+    Forks inherit the script's handlers, and a pool of ``multiprocessing`` ends its forks with SIGTERM.
+    """
 
     def restore_keyboard_interrupt() -> None:
         wrapper = signal.getsignal(signal.SIGINT)
@@ -101,7 +110,10 @@ def raise_delayed_signals() -> None:
 
 @contextmanager
 def exiting_on_error() -> Iterator[None]:
-    """Any exception would lead a suspended script into its ``finally`` blocks, even that of a handler for SIGALRM."""
+    """Exit without saving if the block raises while the script is suspended.
+
+    Any exception would lead a suspended script into its ``finally`` blocks, even that of a handler for SIGALRM.
+    """
     try:
         yield
     except BaseException as error:
@@ -130,7 +142,10 @@ def flush_outputs() -> None:
 
 
 def _replace_handler(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
-    """The kernel's action stays, because a native handler, such as faulthandler's, may come before Python's."""
+    """Replace Python's handler of a signal.
+
+    The kernel's action stays, because a native handler, such as faulthandler's, may come before Python's.
+    """
     sigaction, action = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(SIGACTION_BYTES)
     sigaction(number, None, action)
     with suppress(ValueError):  # Only the main thread can do this.

@@ -53,7 +53,7 @@ class Savepoint:
 
     @cached_property
     def digests(self) -> dict[str, int]:
-        """An entry with nothing to compare is left out."""
+        """A digest of each copied entry. An entry with nothing to compare is left out."""
         leaves = defaultdict(list)
         for name, copy in self.copies.items():
             for path, leaf in self.state.list_compared({name: copy.unpack()}).items():
@@ -136,7 +136,10 @@ class Sampler:
         )
 
     def take_savepoint(self, last: Mapping[str, Snapshot], *, reads_loaders: bool = True) -> Savepoint:
-        """A loader that is not read keeps its ``last`` copy."""
+        """Copy the small entries and the buffers, and sample the large tensors.
+
+        A loader that is not read keeps its ``last`` copy.
+        """
         state, copies, watched = self._state, {}, {}
         for name in (name for name in state.entries if name not in self._unfollowed):
             if name in state.loaders and (state.is_unstarted(name) or not reads_loaders):
@@ -151,7 +154,10 @@ class Sampler:
         return Savepoint(state, copies, watched, self._copy_buffers(), self.read_modes(), self.take_sample())
 
     def _can_follow(self, name: str, snapshot: Snapshot) -> bool:
-        """An object is not read in every step if that copies much data."""
+        """Return whether this large entry can be read in every step.
+
+        An object is not read in every step if that copies much data.
+        """
         if name in self._state.objects and name not in self._large:
             self._large.add(name)
             addresses = {tensor.data_ptr() for tensor in take_snapshot(self._read_small_part(name)).tensors}
@@ -175,7 +181,10 @@ class Sampler:
             ]
 
     def _find_windows(self, name: str) -> list[list[torch.Tensor]]:
-        """Views are expensive, so they are kept until the script gives a weight other memory."""
+        """Return views of the sampled values of this entry's weights, grouped by device and type.
+
+        Views are expensive, so they are kept until the script gives a weight other memory.
+        """
         addresses = [weight.data_ptr() for weight in self._weights[name]]
         if name not in self._windows or self._windows[name][0] != addresses:
             kinds = _sort_by_kind((take_window(each, self._turn),) for each in self._weights[name] if is_dense(each))
@@ -193,7 +202,7 @@ def _is_small(snapshot: Snapshot) -> bool:
 
 
 def _sort_by_kind(rows: Iterable[tuple[Any, ...]]) -> list[list[Any]]:
-    """Each row begins with a tensor. Those of one kind can be copied in one operation."""
+    """Group the rows by the device and type of their first item, a tensor. One operation can copy a group."""
     kinds = defaultdict(list)
     for row in rows:
         kinds[row[0].device, row[0].dtype].append(row)

@@ -18,7 +18,10 @@ EPOLL = "anon_inode:[eventpoll]"
 
 
 class RoundSockets:
-    """Create it before the round's groups. ``store_port`` is that of the workers' store."""
+    """The sockets of one round's groups and store.
+
+    Create it before the round's groups. ``store_port`` is that of the workers' store.
+    """
 
     def __init__(self, store_port: int) -> None:
         self._store_port = store_port

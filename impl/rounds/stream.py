@@ -57,7 +57,10 @@ def send(chain: Chain, snapshot: Snapshot, values: Mapping[str, Any], state: Sta
 
 
 class Receiver:
-    """Create it before the chain connects, because the script's ``state_dict`` may take long."""
+    """Receives a state from the chain.
+
+    Create it before the chain connects, because the script's ``state_dict`` may take long.
+    """
 
     def __init__(self, chain: Chain, state: State, names: Collection[str]) -> None:
         self._chain = chain
@@ -79,7 +82,10 @@ class Receiver:
         return sum(torch.Size(item.shape).numel() * item.dtype.itemsize for item in self._items)
 
     def receive_tensors(self, *, is_in_place: bool) -> None:
-        """Unless ``is_in_place``, they wait in the host's memory, and the worker's own state is not touched."""
+        """Receive the tensors, and pass them on to the next rank.
+
+        Unless ``is_in_place``, they wait in the host's memory, and the worker's own state is not touched.
+        """
         self._is_in_place = is_in_place
         for item in self._items:
             self._tensors.append(tensor := self._find_place(item) if is_in_place else item.allocate("cpu"))

@@ -55,7 +55,7 @@ class Legacy(NamedTuple):
 
 
 class Tracker:
-    """One round has one tracker. ``legacy`` is None if the round begins with no step behind it."""
+    """Follows the script's state through one round. ``legacy`` is None if the round begins with no step behind it."""
 
     def __init__(
         self, state: State, legacy: Legacy | None, loaders: Mapping[str, Snapshot], *, is_checked: bool
@@ -88,7 +88,10 @@ class Tracker:
         return self.progress.uses_after_step and self.progress.position < Position.CONFIRMED
 
     def begin_loop(self, step: int, total: int, *, uses_after_step: bool) -> None:
-        """A call of ``after_step`` stays due, but the next epoch's function cannot stand in for the last one's."""
+        """Note a call of ``round.steps``, and raise if the last loop's ``after_step`` can no longer be repeated.
+
+        A call of ``after_step`` stays due, but the next epoch's function cannot stand in for the last one's.
+        """
         if self._legacy and self.owes_after_step and step == self.progress.total != total:
             raise StateDiscardedError(Doubt.END_LOST.describe())
         self._collectives_at_exit = None
@@ -98,7 +101,7 @@ class Tracker:
         self._collectives_at_exit = count_collectives()
 
     def begin_first_step(self, step: int) -> None:
-        """A call of ``round.steps`` is about to yield its first step."""
+        """Note that ``round.steps`` is about to yield its first step, and raise if the state cannot be trusted."""
         is_after_loop = self.progress.is_between_loops
         self._doubt_first_step()
         if self._legacy and (is_after_loop or self.progress.position is Position.COMMITTED) and dist.get_rank() == 0:
@@ -120,7 +123,7 @@ class Tracker:
         self._legacy, self.progress = None, self.progress._replace(is_between_loops=True)
 
     def confirm_end_of_loop(self) -> None:
-        """All ranks have left the loop. That says nothing about the loop of an earlier round."""
+        """Note that all ranks have left the loop. That says nothing about the loop of an earlier round."""
         if self.progress.is_between_loops and not self._legacy:
             self.confirm(Position.LOOP_ENDED)
 
@@ -130,19 +133,22 @@ class Tracker:
         self.progress = self.progress._replace(has_ended_block=True)
 
     def finish(self, step: int, *, has_saved: bool) -> None:
-        """All ranks have ended the block. Raise if a save may be missing."""
+        """Raise if a save may be missing. Call this when all ranks have ended the block."""
         if doubt := trust.find_doubt_at_end(self.progress, step, has_resumed=not self._legacy, has_saved=has_saved):
             raise StateDiscardedError(doubt)
 
     def keep_result(self) -> None:
-        """The agent wants another round after the finished one. Weights that only some ranks have changed are void."""
+        """Keep the state of the finished round, because the agent wants another one.
+
+        Weights that only some ranks have changed are void.
+        """
         savepoint = self.take_savepoint()
         if not self._has_equal_weights:
             savepoint = replace(savepoint, sample=self.savepoint.sample)
         self.confirm(Position.FINISHED, savepoint)
 
     def confirm(self, position: Position, savepoint: Savepoint | None = None, *, is_stopped: bool = False) -> None:
-        """All ranks are known to have come this far."""
+        """Note that all ranks have reached this position, and adopt the ``savepoint`` if there is one."""
         if savepoint:
             self._unread.append((self.savepoint, savepoint, trust.note_step))
             self._loaded = {name: digest for name, digest in self._loaded.items() if name in self._state.loaders}
@@ -153,7 +159,10 @@ class Tracker:
         )
 
     def note_save(self, step: int) -> None:
-        """Up to its first step, a round also writes the caches of compilers."""
+        """Note that the script has saved at this step.
+
+        Writes up to a round's first step do not count, because compilers write their caches then.
+        """
         if self._steps_taken > 1 and self._is_checked:
             self.progress = self.progress._replace(saves=self.progress.saves.add(step))
 
@@ -262,7 +271,10 @@ class Tracker:
         self.progress = self.progress._replace(position=max(position, self.progress.position))
 
     def _read_changes(self) -> None:
-        """Call this only when the host has waited for the device anyway."""
+        """Note in ``progress`` which entries have changed between the savepoints that are not compared yet.
+
+        Call this only when the host has waited for the device anyway.
+        """
         for earlier, later, note in self._unread if self._is_checked else ():
             changed = find_changes(earlier.digests, later.digests)
             if note is trust.note_work_after_commit:  # A commit can move the windows, so its samples do not compare.

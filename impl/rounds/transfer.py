@@ -70,7 +70,10 @@ class _Pickler(pickle.Pickler):
         return NotImplemented if index is None else (_TensorIndex, (index,))
 
     def find_index(self, value: object) -> int | None:
-        """Tied weights are sent once."""
+        """Return a dense tensor's index in ``tensors``, where it is added if it is new, or None for other values.
+
+        Tied weights get one index, so they are sent once. A sharded tensor raises TypeError.
+        """
         if isinstance(value, torch.Tensor) and type(value).__name__ in ("DTensor", "ShardedTensor"):
             raise TypeError(
                 "the state that was passed to rounds is sharded, so no single rank could hand it over. "
@@ -84,7 +87,7 @@ class _Pickler(pickle.Pickler):
 
 
 class _WirePickler(_Pickler):
-    """Every release reads this format, but it takes a call for each number."""
+    """Pickles a state for other ranks. Every release reads this format, but it takes a call for each number."""
 
     def persistent_id(self, value: object) -> int | None:
         return self.find_index(value)
@@ -96,7 +99,10 @@ def identify(tensor: torch.Tensor) -> object:
 
 
 def take_snapshot(value: object, *, is_sent: bool = False) -> Snapshot:
-    """It refers to the tensors, and copies none. Raises if the state cannot be handed over."""
+    """Split a value into its tensors, which are not copied, and a pickle of all else.
+
+    Raises if the state cannot be handed over.
+    """
     file = io.BytesIO()
     pickler = _WirePickler(file) if is_sent else _Pickler(file)
     pickler.dump(value)
@@ -104,7 +110,10 @@ def take_snapshot(value: object, *, is_sent: bool = False) -> Snapshot:
 
 
 def send(snapshot: Snapshot, device: torch.device) -> None:
-    """All other ranks call ``receive``. ``device`` is the one on which the process group communicates."""
+    """Broadcast a snapshot from this rank.
+
+    All other ranks call ``receive``. ``device`` is the one on which the process group communicates.
+    """
     source = dist.get_rank()
     dist.broadcast_object_list([snapshot.pickled, list(map(describe_layout, snapshot.tensors))], source, device=device)
     for tensor in snapshot.tensors:
@@ -112,7 +121,10 @@ def send(snapshot: Snapshot, device: torch.device) -> None:
 
 
 def receive(source: int, device: torch.device, *, is_needed: bool) -> Snapshot:
-    """The worker's own state is not touched, so it is still whole if the source is lost halfway."""
+    """Receive the snapshot that ``source`` broadcasts, and keep its tensors only if it ``is_needed``.
+
+    The worker's own state is not touched, so it is still whole if the source is lost halfway.
+    """
     header: list[Any] = [None, None]
     dist.broadcast_object_list(header, source, device=device)
     pickled, layouts = header

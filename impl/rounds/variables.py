@@ -29,7 +29,7 @@ def open_first_round() -> FirstRound:
 
 
 def provide_to_child(first_round: FirstRound, name: str) -> None:
-    """A child is about to read this variable. It waits for as long as its node waits for a round."""
+    """Give the round's variables to a child that is about to read one. It waits until its node has a round."""
     if FIRST_ROUND_VARIABLE in os.environ and name not in set(os.environ):
         if first_round.read() is None:
             first_round.set(Flag.CHILD_WAS_EARLY)  # The script's code may change while it waits for this child.
@@ -55,7 +55,10 @@ def send_to_new_processes() -> None:
 
 
 def call_in_new_processes(function: Callable[..., None], get_arguments: Callable[[], tuple[Any, ...]]) -> None:
-    """Each process of spawn or forkserver unpickles this call before it imports the script, if there are arguments."""
+    """Have each new process of spawn or forkserver call this function, if there are arguments.
+
+    The process unpickles the call before it imports the script.
+    """
 
     class Call:
         def __reduce__(self) -> tuple[Any, ...]:

@@ -17,7 +17,7 @@ class WriteCounter:
         self._written = _read_written_bytes()
 
     def has_saved(self) -> bool:
-        """Return whether that has happened since the last call."""
+        """Return whether this thread has written enough for a save since the last call."""
         before, self._written = self._written, _read_written_bytes()
         return self._written - before >= self._limit
 

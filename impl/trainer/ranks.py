@@ -46,7 +46,10 @@ def gather_ranks(trainer: Any, groups: Groups) -> dict[str, Any]:
 
 
 def restore_generators(trainer: Any, ranks: dict[str, Any]) -> None:
-    """A rank that the last round did not have takes the generators of another, as Trainer seeds all ranks alike."""
+    """Restore this rank's random generators.
+
+    A rank that the last round did not have takes the generators of another, as Trainer seeds all ranks alike.
+    """
     args, generators = trainer.args, ranks["generators"]
     set_generators(generators[args.process_index % len(generators)], args.device)
 

@@ -96,7 +96,10 @@ class Training:
         return self._saver.resizing
 
     def _remove_noise(self) -> None:
-        """An interrupted Trainer leaves NEFTune's hook on the model, and the next one would add a second."""
+        """Remove NEFTune's hook from the model.
+
+        An interrupted Trainer leaves it there, and the next one would add a second.
+        """
         if hook := getattr(self._trainer, "neftune_hook_handle", None):
             hook.remove()
 
@@ -134,7 +137,10 @@ class Training:
         return trainer.control
 
     def _resume_saved(self, saved: Mapping[str, Any]) -> None:
-        """A plain Trainer would forget its patience, and train on after an early stop."""
+        """Restore the saved callbacks, and the decision to stop early.
+
+        A plain Trainer would forget its patience, and train on after an early stop.
+        """
         callbacks = saved.get("stateful_callbacks") or {}
         self._restore_callbacks(callbacks)
         has_stopped = callbacks.get("TrainerControl", {}).get("args", {}).get("should_training_stop", False)
@@ -159,7 +165,7 @@ class Training:
             trainer._maybe_log_save_evaluate(*arguments, learning_rate=logged["rate"])
 
     def _list_callbacks(self) -> dict[str, list[Any]]:
-        """Return those that export their state, by the name of their class."""
+        """Return the callbacks that export their state, by the name of their class."""
         found: dict[str, list[Any]] = {}
         for each in self._trainer.callback_handler.callbacks:
             if isinstance(each, sys.modules["transformers.trainer_callback"].ExportableState):
@@ -167,7 +173,10 @@ class Training:
         return found
 
     def _restore_callbacks(self, saved: Mapping[str, Any]) -> None:
-        """For several callbacks of one class, a checkpoint lists the states of all saves so far."""
+        """Give each callback the attributes of its last saved state.
+
+        For several callbacks of one class, a checkpoint lists the states of all saves so far.
+        """
         for name, callbacks in self._list_callbacks().items():
             states = found if isinstance(found := saved.get(name, []), list) else [found]
             for callback, state in zip(reversed(callbacks), reversed(states), strict=False):
@@ -175,7 +184,10 @@ class Training:
                     setattr(callback, attribute, value)
 
     def _run_epoch(self, plain: Method, *args: Any, **kwargs: Any) -> None:
-        """Trainer takes one step before it looks whether it has to stop. A repeated evaluation can end an epoch."""
+        """Run Trainer's epoch, unless that epoch is over or the training has to stop.
+
+        Trainer itself takes one step before it looks whether it has to stop. A repeated evaluation can end an epoch.
+        """
         if self._trainer.control.should_training_stop or kwargs["epoch"] < self._position.epoch:
             return
         if kwargs["epoch"] > self._position.epoch:
@@ -192,7 +204,10 @@ class Training:
         return Position(position.epoch + 1, 0) if is_over and position.steps_in_epoch else position
 
     def _end_epoch(self, plain: Method, *args: Any, **kwargs: Any) -> Any:
-        """A training that stops within an epoch goes on there if it is extended."""
+        """Note the position of the next step, and let Trainer end its epoch.
+
+        A training that stops within an epoch goes on there if it is extended.
+        """
         self._position = self._locate(has_epoch_ended=not self._trainer.control.should_training_stop)
         return plain(*args, **kwargs)
 
@@ -210,7 +225,10 @@ class Training:
         return plain(*args, **kwargs)
 
     def _advance(self, total: int) -> None:
-        """A step stays open if the data had no batch left for it."""
+        """Begin the next step of ``round.steps``, unless one is open.
+
+        A step stays open if the data had no batch left for it.
+        """
         self._steps = self._steps or self._round.steps(total, after_step=self._after_step)
         if not self._is_in_step:
             self._is_in_step = next(self._steps, None) is not None
@@ -261,5 +279,5 @@ class Training:
 
 
 def _as_plain(value: Any) -> object:
-    """A Trainer that never saves can log arrays and other objects."""
+    """Convert a value to a list, a number or a string. A Trainer that never saves can log arrays and other objects."""
     return value.tolist() if hasattr(value, "tolist") else str(value)

@@ -33,7 +33,7 @@ Headers: TypeAlias = Mapping[str, str]
 
 
 class Reply(NamedTuple):
-    """``headers``: with names in lower case."""
+    """An HTTP reply. The names of its ``headers`` are in lower case."""
 
     status: int
     headers: Headers
@@ -104,7 +104,7 @@ class ConnectionPool:
         deadline: float,
         on_head: Callable[[Headers], None] | None = None,
     ) -> Reply:
-        """One request and its reply. ``on_head`` gets the reply's headers before there is content; it may raise."""
+        """Send one request, and return its reply. ``on_head`` gets the headers before the content, and may raise."""
         failures, line = self._failures, self._acquire(deadline)
         try:
             incoming = _ask(line, self._request(method, path, headers, body, "1.1"), deadline)
@@ -121,7 +121,7 @@ class ConnectionPool:
         return reply
 
     def stream(self, path: str, headers: Headers, body: bytes, deadline: float) -> Stream | Reply:
-        """The lines of a reply that goes on, over a connection of its own, or any other reply. The method is POST."""
+        """Send a POST over a new connection. Return a stream of its lines if the status is OK, or else the reply."""
         line = self._connect(deadline)
         try:
             # In HTTP/1.0 the content is what comes until the connection ends: there is no other framing to wait for.
@@ -141,7 +141,7 @@ class ConnectionPool:
         return f"{method} {path} HTTP/{version}\r\n{lines}\r\n".encode("latin-1") + body
 
     def _acquire(self, deadline: float) -> socket.socket:
-        """An idle connection that the server has not closed, or a new one."""
+        """Return an idle connection that the server has not closed, or a new one."""
         with suppress(IndexError):  # there is none, or another thread has taken the last
             while True:
                 pid, line = self._idle.pop()
@@ -178,7 +178,10 @@ class Stream:
         self._ended = not rest
 
     def lines(self, deadline: float) -> list[bytes]:
-        """All whole lines that have come; waits for one until ``deadline``. Raises OSError if there will be none."""
+        """Return all whole lines that have come, and wait for one until ``deadline``.
+
+        Raises OSError if there will be none.
+        """
         while True:
             *whole, self._rest = self._rest.split(b"\n")
             if whole:
@@ -199,7 +202,7 @@ class Stream:
         self._line.close()
 
     def _receive(self) -> None:
-        """What is there; with TLS, that may still be nothing."""
+        """Read what has arrived, without waiting. With TLS, that may be nothing although the socket is readable."""
         self._line.settimeout(0)
         pieces = [self._rest]
         try:
@@ -244,7 +247,7 @@ class _ReplyReader:
         self.stays_open = self._parser.should_keep_alive()
 
     def begun(self) -> bytes:
-        """The first of the content; nothing if there is none."""
+        """Wait for the first bytes of the content, and return them. They are empty if the reply has no content."""
         while not (self._content or self._is_whole):
             self._receive()
         return bytes(self._content)
@@ -284,7 +287,7 @@ def _readable(line: socket.socket, seconds: float) -> bool:
 
 
 def _ask(line: socket.socket, request: bytes, deadline: float) -> _ReplyReader:
-    """The reply, as soon as its head is there."""
+    """Send a request, and return its reply as soon as the headers have arrived."""
     line.settimeout(_seconds_left(deadline))
     # Who refuses a request need not read all of it: the reply says why.
     with suppress(BrokenPipeError, ConnectionResetError):

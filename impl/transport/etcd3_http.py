@@ -109,7 +109,7 @@ class Etcd3Http(Endpoints):
         self._has_logged_in = False
 
     def check(self, key: str, deadline: float) -> None:
-        """One read on each endpoint until one answers.
+        """Read the key on each endpoint until one answers.
 
         Raises UnusableError (no v3 API, TLS, user refused), or EtcdUnavailable if none can be reached.
         """
@@ -166,7 +166,7 @@ class Etcd3Http(Endpoints):
         return self._with_token(send, deadline)
 
     def _with_token(self, send: Callable[[str], _Kind], deadline: float) -> _Kind:
-        """A request is repeated only if it was not carried out for want of a token that is still good.
+        """Send a request with the user's token. If etcd refuses it for lack of a valid one, log in and repeat it.
 
         Where users are changed all the time, a token can be too old as soon as it is there.
         """
@@ -297,7 +297,7 @@ def _found(said: Fields) -> Found:
 
 
 def _field(said: Fields, name: str, kind: type[_Kind]) -> _Kind:
-    """Etcd leaves out what is empty."""
+    """Return a field of a reply, and check its type. A missing field is empty, because etcd leaves those out."""
     value = said.get(name)
     if value is None:
         return kind()
@@ -307,7 +307,7 @@ def _field(said: Fields, name: str, kind: type[_Kind]) -> _Kind:
 
 
 def _number(said: Fields, name: str) -> int:
-    """Those of 64 bits are text."""
+    """Return an integer field of a reply. etcd sends integers of 64 bits as text."""
     value = said.get(name, 0)
     return value if type(value) is int else int(_field(said, name, str))
 

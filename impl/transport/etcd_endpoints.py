@@ -87,7 +87,7 @@ class Endpoints:
 
     @property
     def _turns_per_circle(self) -> int:
-        """After so many failures, each known address has had its turn."""
+        """The number of failures after which each known address has had its turn."""
         return len(self._connections) * max(len(connections.addresses) for connections in self._connections)
 
     def check(self, key: str, deadline: float) -> None:
@@ -132,7 +132,7 @@ class Endpoints:
 
     @contextlib.contextmanager
     def _exchanging(self, deadline: float, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
-        """The current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
+        """Yield the current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
         turn = self.turn
         connections, where = self._endpoint_at(turn)
         began = time.monotonic()

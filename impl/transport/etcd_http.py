@@ -96,9 +96,10 @@ class EtcdHttp(Endpoints):
 
     @classmethod
     def of_client(cls, client: Any, *, attempt_timeout: float = ATTEMPT_TIMEOUT) -> EtcdHttp:
-        """With addresses, certificates, user and read time-out of an ``etcd.Client``, which itself is left alone.
+        """Create a client with the addresses, certificates, user and read timeout of an ``etcd.Client``.
 
-        The addresses: the one in use, then the others that it would go on with (``allow_reconnect``).
+        That client is left alone. The address that it uses comes first, and then those that it would go on with
+        (``allow_reconnect``).
         """
         try:
             first, *others = map(urlsplit, (client.base_uri, *client._machines_cache))
@@ -119,7 +120,7 @@ class EtcdHttp(Endpoints):
         return cls(access, attempt_timeout=min(attempt_timeout, read_timeout), read_timeout=read_timeout)
 
     def check(self, key: str, deadline: float) -> None:
-        """One read on each endpoint until one answers.
+        """Read the key on each endpoint until one answers.
 
         Raises UnusableError (no v2 API, TLS, user refused), or EtcdUnavailable if none can be reached.
         """
@@ -148,14 +149,20 @@ class EtcdHttp(Endpoints):
         return answer
 
     def watch(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
-        """The first event on ``key`` (or below) with at least this index; None: none in time, or the watch was cut."""
+        """Return the first event on ``key``, or below it if ``recursive``, with at least this index.
+
+        Return None if none comes in time, or if the watch is cut off.
+        """
         fields = {"wait": "true", "waitIndex": str(index), "recursive": str(recursive).lower()}
         if (event := self._attempt("GET", key, fields, deadline)) is not None:
             self.watches.note_event()
         return event
 
     def await_event(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
-        """Like ``watch``, for a caller that reads after None. While watches fail, it is the pause between two reads."""
+        """Watch the key, for a caller that reads after None.
+
+        While watches fail, this is the pause between two reads.
+        """
         if not self.watches.must_poll():
             return self.watch(key, index, deadline, recursive=recursive)
         deadline = min(deadline, time.monotonic() + POLL_INTERVAL_S)
@@ -175,7 +182,7 @@ class EtcdHttp(Endpoints):
             self.watches.note_miss()
 
     def _attempt(self, method: str, key: str, fields: dict[str, str], deadline: float) -> Answer | Refusal | None:
-        """A request is repeated only if it was not carried out for want of the right password."""
+        """Send a request, and repeat it only if etcd has refused it for lack of the right password."""
         request = partial(self._send_request, method, key, fields, deadline)
         try:
             return self._password.use(request)
@@ -193,7 +200,7 @@ class EtcdHttp(Endpoints):
     def _send_request(
         self, method: str, key: str, fields: dict[str, str], deadline: float, password: str
     ) -> Answer | Refusal | None:
-        """None: a watch had nothing to tell in time, or was cut off."""
+        """Send one request, and return its reply. Return None if a watch had no event in time, or was cut off."""
         end = self._attempt_deadline(deadline, len(fields.get("value", "")))
         path, body, form = f"/v2/keys{quote(checked_key(key))}", b"", urlencode(fields)
         headers = {}
@@ -221,7 +228,10 @@ class EtcdHttp(Endpoints):
         return answer
 
     def _check_cluster(self, headers: Headers) -> None:
-        """Indices of one cluster mean nothing to another: a watch from one could wait forever."""
+        """Raise EtcdUnavailable if this reply comes from another cluster than the last one.
+
+        The indices of one cluster mean nothing to another, so a watch could wait forever.
+        """
         known, self._cluster = self._cluster, headers.get("x-etcd-cluster-id") or self._cluster
         if known not in {"", self._cluster}:
             self.index = 0
@@ -229,7 +239,7 @@ class EtcdHttp(Endpoints):
 
 
 def _read_answer(reply: Reply) -> Answer | None:
-    """None for what no etcd has written, or what has been cut off."""
+    """Parse a successful reply. Return None if it is cut off, or does not come from etcd."""
     try:
         body = json.loads(reply.content.decode())
         index = int(reply.headers.get("x-etcd-index", 0))
@@ -259,7 +269,7 @@ def _typed(kind: type[_Kind], value: object) -> _Kind:
 
 
 def _read_refusal(reply: Reply, where: str) -> Refusal:
-    """What an error reply means. Raises EtcdUnavailable or UnusableError if it is not about the key."""
+    """Parse an error reply. Raise EtcdUnavailable or UnusableError if it is not about the key."""
     status = 0
     try:
         text = reply.content.decode()

@@ -25,7 +25,10 @@ FIRST_WORD_FIELDS = 5
 
 
 class Channel:
-    """It serves one local rank for the agent's whole life, and so one process after the other."""
+    """The agent's connection to a kept worker.
+
+    It serves one local rank for the agent's whole life, and so one process after the other.
+    """
 
     def __init__(self) -> None:
         self.word = Word()
@@ -60,7 +63,10 @@ class Channel:
             self._disconnect()
 
     def tell(self, fate: Fate) -> None:
-        """The order is lost if the worker does not read. The agent repeats it at each look."""
+        """Send the worker an order.
+
+        The order is lost if the worker does not read. The agent repeats it at each look.
+        """
         if self._connection is not None:
             with suppress(OSError):
                 self._connection.send(json.dumps(fate.value).encode(), socket.MSG_NOSIGNAL)
@@ -72,7 +78,10 @@ class Channel:
         changes: Mapping[str, str | None],
         outputs: Sequence[int],
     ) -> None:
-        """A process that has not reached ``rounds`` yet gets its round in a later ``receive``."""
+        """Send the worker its next round.
+
+        A process that has not reached ``rounds`` yet gets its round in a later ``receive``.
+        """
         self.word = Word(self.word.is_listening, lacks_state=self.word.lacks_state, has_trained=self.word.has_trained)
         message = json.dumps([list(map(str, command)), dict(environment), dict(changes)])
         self._unsent_round = message.encode(), list(map(os.dup, outputs))

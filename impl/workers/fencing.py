@@ -25,7 +25,7 @@ _agent_pipes: weakref.WeakSet[IO[bytes] | socket.socket] = weakref.WeakSet()
 
 
 def _close_agent_pipes() -> None:
-    """A forked worker must not keep them open."""
+    """Close the agent's pipes, which a forked worker must not keep open."""
     for pipe in list(_agent_pipes):
         pipe.close()
     _get_shared_pipes.cache_clear()
@@ -60,7 +60,9 @@ class Guard:
             self._write(self._orders[command])
 
     def set_deadline(self, kill_time: float) -> None:
-        """``kill_time`` is on the monotonic clock, and follows from a read made since the clocks were last compared.
+        """Tell the guard when to kill the workers.
+
+        ``kill_time`` is on the monotonic clock, and follows from a read made since the clocks were last compared.
 
         The guard's clock gains on the monotonic one in a suspend. Their difference from before that read is used, so
         neither a suspend nor a pause after the read extends the lifetime.
@@ -69,7 +71,10 @@ class Guard:
         self.compare_clocks()
 
     def compare_clocks(self) -> None:
-        """A pause between the two readings can only make the difference look smaller, and it never shrinks."""
+        """Measure how far the guard's clock is ahead of the monotonic one.
+
+        A pause between the two readings can only make the difference look smaller, and it never shrinks.
+        """
         self._clock_lead_s = max(self._clock_lead_s, guard.now() - time.monotonic())
 
     def has_expired(self, token: int) -> bool:

@@ -104,7 +104,7 @@ class ProcessFamily:
         return {process.pid for process in self.list_members(workers) if process.is_alive}
 
     def _find_orphans_of_agent(self, children: Mapping[int, list[Process]]) -> list[Process]:
-        """The children of a dead agent get the same new parent as its guard."""
+        """Return this round's processes that a dead agent has orphaned. They get the same new parent as its guard."""
         if self._agent_pid in (os.getpid(), os.getppid()):
             return []
         return [process for process in children.get(os.getppid(), ()) if self._is_marked(process.pid)]
@@ -172,7 +172,10 @@ def send_signal(pid: int, number: int) -> None:
 
 
 def is_cleaner(pid: int) -> bool:
-    """Only a likely cleaner's command is read, because that waits for a lock which a hung worker may hold forever."""
+    """Return whether this process is a cleaner of shared memory.
+
+    Only a likely cleaner's command is read, because that waits for a lock which a hung worker may hold forever.
+    """
     process = read_process(pid)
     if process is None or not (process.ignores_stop_signals or process.name == SHM_MANAGER_NAME):
         return False
@@ -182,7 +185,10 @@ def is_cleaner(pid: int) -> bool:
 
 
 def _kill_all_but_cleaners(pids: Collection[int]) -> None:
-    """The kernel has stopped a cleaner with its process group if the agent has died, so it gets SIGCONT."""
+    """Kill these processes, except for the cleaners.
+
+    The kernel has stopped a cleaner with its process group if the agent has died, so it gets SIGCONT.
+    """
     cleaners = set(filter(is_cleaner, pids))
     send = os.kill if cleaners else send_signal
     for pid in pids:
@@ -222,7 +228,10 @@ def list_processes() -> Iterator[Process]:
 
 
 def _await_new_parent(agent_pid: int) -> None:
-    """A dying agent closes its files first. The orphans that it no longer adopts are found only below its successor."""
+    """Wait briefly until the dying agent is no longer the guard's parent.
+
+    A dying agent closes its files first. The orphans that it no longer adopts are found only below its successor.
+    """
     deadline = time.monotonic() + REPARENT_TIMEOUT_S
     while os.getppid() == agent_pid and time.monotonic() < deadline:
         time.sleep(REPARENT_INTERVAL_S)

@@ -26,7 +26,9 @@ STORE_TIMEOUT = timedelta(seconds=1)
 
 
 class WorkerWatch:
-    """``timeout`` is ``hang_timeout``, and the address is that of the workers' store.
+    """Samples the workers of one round, to follow their progress and to detect a hang.
+
+    ``timeout`` is ``hang_timeout``, and the address is that of the workers' store.
 
     ``tracks`` has each worker's samples up to the last one before its exception or its end. With ``is_warm``, a
     worker gets its hook only when its warm interpreter has finished its imports.
@@ -55,7 +57,10 @@ class WorkerWatch:
         self._clock = self._complete_at = 0.0
 
     def sample_when_due(self, *, is_ending: bool) -> tuple[int, float] | None:
-        """If the job hangs, return the local rank of a worker that has noticed it, and for how many seconds."""
+        """Sample the workers if that is due.
+
+        If the job hangs, return the local rank of a worker that has noticed it, and for how many seconds.
+        """
         now = time.monotonic()
         if now - self._sampled_at < hangs.sample_interval_s(self._timeout):
             return None
@@ -99,7 +104,7 @@ class WorkerWatch:
         self._tell_once(log)
 
     def _tell_once(self, log: Log | None) -> None:
-        """``told`` outlives the round, so that each line appears once."""
+        """Log a line unless it has been logged before, even in an earlier round."""
         if log is not None and log.line not in self._told:
             self._told.add(log.line)
             tell(log.line, getattr(logging, log.level))

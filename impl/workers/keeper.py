@@ -27,7 +27,10 @@ class _Parked(NamedTuple):
 
 
 class Keeper:
-    """``workers`` is the number of local ranks whose processes may be kept. With 0, this does nothing."""
+    """Holds a node's parked workers between its rounds.
+
+    ``workers`` is the number of local ranks whose processes may be kept. With 0, this does nothing.
+    """
 
     def __init__(self, round_guard: Guard, workers: int) -> None:
         self.channels = {local_rank: Channel() for local_rank in range(workers)}
@@ -69,13 +72,19 @@ class Keeper:
                 self._advance_commands = ()
 
     def forbid_start_in_advance(self) -> None:
-        """After this, no other thread starts a process or gives the guard an order."""
+        """Forbid a start in advance, and wait for one that is under way.
+
+        After this, no other thread starts a process or gives the guard an order.
+        """
         if self._advance_commands:
             with self._advance_lock:
                 self._advance_commands = ()
 
     def _start_and_stay(self, commands: Sequence[Command], started: threading.Event) -> None:
-        """This thread outlives the workers, because a script's PR_SET_PDEATHSIG fires when its parent thread ends."""
+        """Start the workers, and wait until the keeper is closed.
+
+        This thread outlives the workers, because a script's PR_SET_PDEATHSIG fires when its parent thread ends.
+        """
         try:
             self._start(commands)
         finally:
@@ -83,7 +92,10 @@ class Keeper:
         self._closed.wait()
 
     def _start(self, commands: Sequence[Command]) -> None:
-        """A script that never calls ``rounds`` would train without a rank, so its source must show that it does."""
+        """Start the workers in advance, if the script imports ``rounds``.
+
+        A script that never calls ``rounds`` would train without a rank, so its source must show that it does.
+        """
         inherited = {name: value for name, value in os.environ.items() if name not in ROUND_VARIABLES.split()}
         for local_rank, command in enumerate(commands):
             environment = {**inherited, **command.variables, **self.environment(local_rank)}
@@ -105,7 +117,10 @@ class Keeper:
             self._parked[local_rank] = _Parked(process, KillOnAgentDeath(process.pid))
 
     def tell_guard(self) -> None:
-        """Between two rounds, it kills the parked workers if the agent dies. They do not train, so no deadline runs."""
+        """Have the guard kill the parked workers if the agent dies between two rounds.
+
+        They do not train, so no deadline runs.
+        """
         if self._parked:
             self._guard.tell("round", guard.create_token())
             self._guard.tell("workers", *(parked.process.pid for parked in self._parked.values()))
@@ -133,7 +148,10 @@ class Keeper:
         return None
 
     def close(self) -> None:
-        """A parked worker gets SIGKILL, because a handler or a ``finally`` block might save its outdated state."""
+        """Kill the parked workers, and close their channels.
+
+        A parked worker gets SIGKILL, because a handler or a ``finally`` block might save its outdated state.
+        """
         self.forbid_start_in_advance()
         if self._parked:
             self._guard.tell("round", 0)  # Other processes may get these ids.
@@ -158,7 +176,7 @@ def _publish_first_round(before: Mapping[str, str], environment: Mapping[str, st
 
 
 def _end(parked: _Parked) -> None:
-    """It is reaped last, because its id also names its session."""
+    """Kill a parked worker and its descendants. The worker is reaped last, because its id also names its session."""
     guard.ProcessFamily(guard.create_token(), os.getpid()).kill([parked.process.pid])
     parked.kernel_kill.cancel()
     parked.process.poll()

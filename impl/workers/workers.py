@@ -45,7 +45,10 @@ from rallypoint.model.workers.stopping import (
 
 
 class LocalWorkers:
-    """``first_rank`` is the RANK of the worker with local rank 0. With ``keep_workers``, each has a channel."""
+    """The workers of this node in one round.
+
+    ``first_rank`` is the RANK of the worker with local rank 0. With ``keep_workers``, each has a channel.
+    """
 
     def __init__(
         self, processes: Processes, first_rank: int, watch: WorkerWatch, channels: Mapping[int, Channel] | None = None
@@ -156,7 +159,10 @@ class LocalWorkers:
                 channel.tell(Fate.FINISH_STEP)
 
     def forward_signal(self, number: int, handled_signals: Collection[int]) -> None:
-        """A hook may take a while to answer, so the hooks are asked only if their last answers leave a doubt."""
+        """Send another node's signal to the workers that catch it.
+
+        A hook may take a while to answer, so the hooks are asked only if their last answers leave a doubt.
+        """
         statuses = {rank: track.sample.status for rank, track in self._watch.tracks.items()}
         known = {rank for rank, status in statuses.items() if number in (status.handlers or ())}
         if not all(rank in known and self.processes.catches(rank, number) for rank in self.processes.running):

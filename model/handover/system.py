@@ -52,7 +52,7 @@ class Config:
 
     @property
     def rules(self) -> Config:
-        """The explorer hands only the rules to ``environment``."""
+        """The whole configuration, because the explorer hands only the rules to ``environment``."""
         return self
 
 
@@ -191,9 +191,9 @@ def _vote(world: World) -> World:
 
 
 def leased(config: Config, node: Node) -> tuple[str, ...]:
-    """No worker keeps a key alive."""
+    """Return no keys, because no worker keeps one alive."""
     return ()
 
 
 def remember(config: Config, history: None, before: World, after: World) -> None:
-    """The ``World`` has all the history that the invariants need."""
+    """Remember nothing, because the ``World`` has all the history that the invariants need."""

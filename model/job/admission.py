@@ -66,7 +66,10 @@ class Patience(NamedTuple):
 
 
 class PyTorchArrival(NamedTuple):
-    """A waiting node of PyTorch's ``etcd`` has no lease. If it misses a round, it calls the members back again."""
+    """The wait for a node of PyTorch's ``etcd``.
+
+    Such a node has no lease while it waits. If it misses a round, it calls the members back again.
+    """
 
     is_expected: bool = False
     awaited_until: float = 0.0
@@ -75,7 +78,7 @@ class PyTorchArrival(NamedTuple):
 def await_pytorch_node(
     arrival: PyTorchArrival, last_call_ends_at: float, now: float, *, has_arrived: bool
 ) -> tuple[PyTorchArrival, bool]:
-    """Also return whether the last call stays open for that node."""
+    """Begin the wait for an expected node of PyTorch. Return the wait, and whether it keeps the last call open."""
     if arrival.is_expected:
         arrival = PyTorchArrival(awaited_until=min(last_call_ends_at, now + Limits.pytorch_arrival_s))
     return arrival, now < arrival.awaited_until and not has_arrived
@@ -115,7 +118,10 @@ def may_enter(node: str, claims: Claims, rivals: Set[str] | None, max_nodes: int
 
 
 def count_expected(record: Record) -> int:
-    """A suspect that is to be replaced is not counted by the record, but it joins again if there is room for it."""
+    """Return how many nodes are expected to join the next round.
+
+    A suspect that is to be replaced is not counted by the record, but it joins again if there is room for it.
+    """
     return record.expected + 1 if record.replace_suspect and record.admitted is None else record.expected
 
 

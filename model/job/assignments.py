@@ -94,7 +94,10 @@ class LastRound(NamedTuple):
 
 
 def needs_roll_call(record: Record) -> bool:
-    """A plan depends on where the members are only while nobody has ended their round."""
+    """Return whether the next plan needs a roll call.
+
+    A plan depends on where the members are only while nobody has ended their round.
+    """
     return record.phase in ACTIVE
 
 
@@ -117,7 +120,10 @@ def with_distinct_labels(applications: Sequence[Application]) -> tuple[Applicati
 
 
 def _is_of_lost_store(known: Record, record: Record, roster: Roster) -> bool:
-    """Only a round's id tells. A new store can continue the same job, and give the numbers of lost rounds again."""
+    """Return whether the ``known`` record is of a round that the store has lost.
+
+    Only a round's id tells. A new store can continue the same job, and give the numbers of lost rounds again.
+    """
     return known.round_id not in (record.round_id, *(summary.round_id for summary in roster.history))
 
 
@@ -246,13 +252,17 @@ def assign(
 
 
 def is_of_other_exchange(found: str, expected: str, is_round_over: Callable[[], bool]) -> bool:
-    """A node that was held up can read the keys of a later exchange, if the store has been lost meanwhile.
+    """Return whether a value belongs to another rank exchange than this node's.
 
-    ``found`` is the ticket or round that the value names. Earlier releases name none, and then the store is asked.
+    A node that was held up can read the keys of a later exchange, if the store has been lost meanwhile. ``found`` is
+    the ticket or round that the value names. Earlier releases name none, and then the store is asked.
     """
     return found != expected and (bool(found) or is_round_over())
 
 
 def must_prove_origin(assignment: Assignment) -> bool:
-    """A refused node that exits ends the round, so the store cannot vouch for the refusal of an earlier release."""
+    """Return whether a node must check that this assignment belongs to its own exchange.
+
+    A refused node that exits ends the round, so the store cannot vouch for the refusal of an earlier release.
+    """
     return bool(assignment.ticket) or assignment.action != REFUSE

@@ -131,7 +131,10 @@ class Verdict(Enum):
 
 
 class Step(NamedTuple):
-    """``text`` says what the command waits for, or how it has ended. ``record`` is to replace the observed one."""
+    """A command's next step.
+
+    ``text`` says what the command waits for, or how it has ended. ``record`` is to replace the observed one.
+    """
 
     verdict: Verdict
     text: str
@@ -194,7 +197,10 @@ def step(command: Command, progress: Progress, seen: Observation, token: str) ->
 
 
 def step_without_store(command: Command, progress: Progress) -> Step:
-    """The job's TCPStore has ended. Its host keeps it until the workers of a stopped job have ended."""
+    """Return a command's last step, when the job's TCPStore has ended.
+
+    The store's host keeps it until the workers of a stopped job have ended.
+    """
     if progress.stopped_at is not None:
         return Step(Verdict.DONE, "the job is stopped, and its store has ended", progress)
     if _have_all_left(progress):
@@ -213,7 +219,7 @@ def note_write(before: Progress, written: Step, now: float, *, is_written: bool)
 
 
 def withdraw_inquiry(record: Record) -> Record:
-    """A command that gives up leaves no question behind. The record of an ended job never changes."""
+    """Return the record without its inquiry, for a command that gives up. An ended job's record never changes."""
     return record if record.phase in ENDED else record._replace(inquiry="")
 
 
@@ -282,7 +288,7 @@ def _ask_again(progress: Progress, seen: Observation, token: str, text: str) -> 
 def _judge(
     command: Command, progress: Progress, first: Observation, seen: Observation, answers: list[Answer], token: str
 ) -> Step:
-    """All living nodes have answered."""
+    """Decide whether to give the order, to wait or to fail, once all living nodes have answered."""
     record, here = seen.record, {answer.node for answer in answers}
     absent = [rank for rank, member in enumerate(seen.roster.members) if member.node not in here]
     known = _find_known(first, answers)
@@ -364,7 +370,10 @@ def _find_known(first: Observation, answers: Sequence[Answer]) -> list[Answer]:
 def _order_drain(
     command: Command, progress: Progress, first: Observation, seen: Observation, answers: Sequence[Answer], token: str
 ) -> Step:
-    """Standbys go first, because they would otherwise take the places of the members that leave."""
+    """Order the drained host's agents to leave, or else wait or refuse.
+
+    Standbys go first, because they would otherwise take the places of the members that leave.
+    """
     record, roster, here = seen.record, seen.roster, {answer.node for answer in answers}
     due = _find_due(progress)
     if not (present := [target for target in due if target.node in here]):
@@ -433,13 +442,19 @@ class _Split(NamedTuple):
 
     @property
     def keeps_state(self) -> bool:
-        """A handler would end the workers that hold the state, so these must get no signal."""
+        """Whether the staying workers carry the state into the next round.
+
+        They must then get no signal, because a handler would end them.
+        """
         is_held = any(it.has_any for it in _holdings(self.staying)) and not self.loses_state
         return is_held and all(answer.holding is not None for answer in self.leaving)
 
 
 def _split_members(roster: Roster, answers: Sequence[Answer], order: Order) -> _Split:
-    """With ``node_unit``, the members with the last ranks may have to become standbys."""
+    """Split the members into those that leave the round and those that stay.
+
+    With ``node_unit``, the members with the last ranks may have to become standbys.
+    """
     rules, members = _rules_of(roster), _find_members(roster, answers)
     places = max(roster.min_nodes, rules.round_size(len(answers) - len(order.nodes)))
     others = [answer for answer in members if answer.node not in order.nodes]

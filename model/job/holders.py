@@ -28,7 +28,10 @@ class Holding(NamedTuple):
 
     @property
     def can_save(self) -> bool:
-        """A worker's handlers are suspended until it has the state of its round."""
+        """Whether SIGTERM would let the script save the state.
+
+        A worker's handlers are suspended until it has the state of its round.
+        """
         return self.has_current and self.has_handler
 
 

@@ -120,7 +120,7 @@ class Label(NamedTuple):
 
     @classmethod
     def decode(cls, stored: str) -> Label:
-        """An IPv6 address has brackets, too."""
+        """Parse "HOST" or "HOST[PID]". An IPv6 address has brackets, too."""
         hostname, _, pid = stored.removesuffix("]").rpartition("[")
         return cls(hostname, pid) if hostname and pid.isdecimal() else cls(stored)
 

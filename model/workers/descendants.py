@@ -36,7 +36,10 @@ class Handlers(NamedTuple):
     """The relay that ends a fork, unless that has its own handler for SIGTERM."""
 
     def has_relay(self, process: Process, relay: int | None) -> bool:
-        """Another program may catch the same number for a purpose of its own."""
+        """Return whether this process is a fork that catches the relay signal.
+
+        Another program may catch the same number for a purpose of its own.
+        """
         return relay is not None and process.is_fork and self.catches(process.pid, relay)
 
 
@@ -74,7 +77,10 @@ def signal_group(
 
 
 def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalHistory:
-    """A new child of a signalled process counts as signalled, too, because a handler may have started it to save."""
+    """Add the living descendants to the history.
+
+    A new child of a signalled process counts as signalled, too, because a handler may have started it to save.
+    """
     signalled, earlier = set(history.signalled), history.known | history.shielded
     for process in living:
         if process.parent in signalled and process.pid not in earlier:
@@ -85,7 +91,10 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
 def describe_leftover(
     history: SignalHistory, process: Process, usage: Usage, handlers: Handlers, *, lacks_hook: bool
 ) -> Leftover:
-    """Unless a worker ``lacks_hook``, a fork that catches SIGTERM without a relay has installed that handler itself."""
+    """Return the facts about a descendant that decide when it is stopped.
+
+    Unless a worker ``lacks_hook``, a fork that catches SIGTERM without a relay has installed that handler itself.
+    """
     may_have_inherited = lacks_hook and process.is_fork and handlers.catches(process.pid, SIGTERM)
     return Leftover(
         pid=process.pid,
@@ -101,7 +110,10 @@ def describe_leftover(
 def terminate_leftover(
     history: SignalHistory, pid: int, process: Process | None, handlers: Handlers
 ) -> tuple[SignalHistory, Delivery]:
-    """``process`` is None if it cannot be read. A data loader needs no relay: PyTorch has replaced its handler."""
+    """Choose SIGTERM or its relay for a descendant, and note it as signalled.
+
+    ``process`` is None if it cannot be read. A data loader needs no relay: PyTorch has replaced its handler.
+    """
     is_relayed = process is not None and not process.only_loads_data and handlers.has_relay(process, handlers.end_relay)
     delivery = Delivery(pid, handlers.end_relay if is_relayed else SIGTERM)
     return history._replace(signalled=history.signalled | {pid}), delivery

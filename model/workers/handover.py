@@ -48,7 +48,10 @@ class HandoverPlan(NamedTuple):
 
 
 def plan_handover(claims: Sequence[Claim]) -> HandoverPlan:
-    """``claims`` are in the order of the ranks. A later round wins even against an earlier one with more steps."""
+    """Choose the newest version of the state, the rank that sends it, and the ranks that receive it.
+
+    ``claims`` are in the order of the ranks. A later round wins even against an earlier one with more steps.
+    """
     versions = [claim.version for claim in claims]
     newest = max(versions)
     source = versions.index(newest)
@@ -76,18 +79,20 @@ def is_fault_of_receivers(differing_ranks: Sequence[int], handover: HandoverPlan
 
 
 def must_build_again(*, was_started_before_round: bool, does_anybody_hold_state: bool) -> bool:
-    """Without a holder, a fresh state wins, and it may come from a checkpoint.
+    """Return whether a process that was started in advance must build its state again.
 
-    While a process waited for this round, others may have trained and written a newer one. Nothing can rule that out:
-    the store may have lost their rounds, and another job may have used the same checkpoints.
+    Without a holder, a fresh state wins, and it may come from a checkpoint. While a process waited for this round,
+    others may have trained and written a newer one. Nothing can rule that out: the store may have lost their rounds,
+    and another job may have used the same checkpoints.
     """
     return was_started_before_round and not does_anybody_hold_state
 
 
 def keeps_requests_to_save(version: Version, handover: HandoverPlan) -> bool:
-    """A signal that came while a worker waited was meant for its own state, so it lapses unless that state wins.
+    """Return whether the signals that came while a worker waited still count.
 
-    It may be days old, and a handler that saves and exits would then end a healthy round.
+    Such a signal was meant for the worker's own state, so it lapses unless that state wins. It may be days old, and a
+    handler that saves and exits would then end a healthy round.
     """
     return version == handover.version != FRESH
 
@@ -102,5 +107,8 @@ def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
 
 
 def is_training_step(before: Version, after: Version, *, has_set_step: bool) -> bool:
-    """A commit that sets the step may only have loaded something. It counts if it advances after such commits."""
+    """Return whether a commit is a step of the training.
+
+    A commit that sets the step may only have loaded something. It counts if it advances after such commits.
+    """
     return not has_set_step or (after.commits > LOADING_COMMITS and after.step > before.step)

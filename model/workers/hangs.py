@@ -31,7 +31,10 @@ CONNECTING_S = 2.0  # A store that is there accepts a worker sooner.
 
 
 def sample_interval_s(timeout_s: float | None) -> float:
-    """The workers are also followed without ``hang_timeout``, to tell later whether a failed one had been waiting."""
+    """Return the time between two samples of the workers.
+
+    The workers are also followed without ``hang_timeout``, to tell later whether a failed one had been waiting.
+    """
     return SAMPLE_INTERVAL_S if timeout_s is None else min(timeout_s / 10, 0.25)
 
 
@@ -48,7 +51,7 @@ class Counters(NamedTuple):
 
 
 class HangWatch(NamedTuple):
-    """All times are on the clock of ``count_time``."""
+    """What a node knows of its job's last progress and activity. All times are on the clock of ``count_time``."""
 
     timeout_s: float
     progress_at: float = 0.0
@@ -68,7 +71,10 @@ class HangWatch(NamedTuple):
 
 
 def select_tracks_before_failure(tracks: Mapping[int, Track]) -> dict[int, Track]:
-    """What a worker does after its exception does not tell whether it had been waiting."""
+    """Return the tracks of the workers that have no runtime error.
+
+    What a worker does after its exception does not tell whether it had been waiting.
+    """
     return {local_rank: track for local_rank, track in tracks.items() if not track.sample.status.has_runtime_error}
 
 

@@ -81,10 +81,11 @@ def may_park(
     is_error_old: bool,
     were_groups_aborted: bool = False,
 ) -> bool:
-    """The worker's own decision, when an exception ends its round. Any failure of its own ends its process.
+    """Return whether a worker may park when an exception ends its round.
 
-    The state is torn if the exception has interrupted a commit. No version describes it then, not even that of a new
-    process. An old error shows that the script still uses something of an earlier round, so it would come back.
+    The worker decides this itself. Any failure of its own ends its process. The state is torn if the exception has
+    interrupted a commit. No version describes it then, not even that of a new process. An old error shows that the
+    script still uses something of an earlier round, so it would come back.
 
     A device goes on with garbage after an abort, so any error may follow from that, whatever its text says.
     """
@@ -94,17 +95,23 @@ def may_park(
 
 
 def must_leave_at_once(order: Fate, *, has_begun: bool) -> bool:
-    """The worker's own decision. While it still waits for its peers or for the state, it has no step to finish."""
+    """Return whether a worker leaves its round without finishing a step.
+
+    The worker decides this itself. While it still waits for its peers or for the state, it has no step to finish.
+    """
     return order is Fate.INTERRUPT or not has_begun
 
 
 def describe_leaving(rank: int, word: Word) -> Failure:
-    """A worker that parks before its agent has asked for that counts like one that a peer's end has made fail."""
+    """Return the failure of a worker that has parked before its agent asked for that.
+
+    It counts like a worker that a peer's end has made fail.
+    """
     return Failure(WAITED if word.has_timed_out else PEER, rank, None, word.error)
 
 
 def sum_up_holding(words: Iterable[Word], *, has_handler: bool = False) -> Holding:
-    """``words`` are those of a node's living workers."""
+    """Return what a node holds of the state, from the ``words`` of its living workers."""
     stateful = [word for word in words if not word.lacks_state]
     has_current = any(word.has_begun and not word.is_parked for word in stateful)
     return Holding(bool(stateful), has_current, any(word.has_trained for word in stateful), has_handler)

@@ -74,7 +74,10 @@ class Record(NamedTuple):
 
     @property
     def is_live(self) -> bool:
-        """A recorder that is off, unknown or never updated looks like that of a rank that waits for nothing."""
+        """Whether the recorder has seen a collective complete.
+
+        A recorder that is off, unknown or never updated looks like that of a rank that waits for nothing.
+        """
         return any(completed > 0 for _, completed in self.groups)
 
 
@@ -259,5 +262,5 @@ def _has_transferred(before: Usage, after: Usage, seconds: float) -> bool:
 
 
 def _may_spin(status: WorkerStatus) -> bool:
-    """A wait for a device uses the processor."""
+    """Return whether the worker may be waiting for a device, which uses the processor."""
     return status.is_asynchronous and find_posture(status) == WAITING

@@ -46,7 +46,10 @@ class Stop(NamedTuple):
 
     @property
     def awaits_writers(self) -> bool:
-        """PyTorch's agent does not learn of a failure on another node, so a save under way is completed there."""
+        """Whether workers that are writing get time to finish.
+
+        PyTorch's agent does not learn of a failure on another node, so a save under way is completed there.
+        """
         return (self.has_anything_failed or self.is_commanded) and not self.is_forwarded
 
     @property
@@ -154,7 +157,10 @@ def plan_stop(
 
 
 def heeds_leftovers(running: Collection[int], awaits_child: Callable[[int], bool]) -> bool:
-    """A worker that does anything else than wait for a child may still need its descendants."""
+    """Return whether the stop turns to the descendants, which it does once all running workers wait for a child.
+
+    A worker that does anything else than wait for a child may still need its descendants.
+    """
     return all(map(awaits_child, running))
 
 
@@ -211,7 +217,10 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
 
 
 def _is_answer_awaited(worker: LivingWorker, state: StopState, now: float) -> bool:
-    """The hook's earlier answer does not show an exception or a save that has begun since."""
+    """Return whether the stop still waits for an answer of this worker's hook.
+
+    The hook's earlier answer does not show an exception or a save that has begun since.
+    """
     is_pending = (worker.status.owes_answer or worker.status.is_unreadable) and not worker.status.is_silent
     return is_pending and not state.stop.is_forwarded and now < state.began_at + Limits.stall_s
 
@@ -223,7 +232,10 @@ def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:
 
 
 def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: bool) -> tuple[StopState, frozenset[int]]:
-    """A worker can wait for a fork that was to end on the signal, and save only afterwards."""
+    """Choose the descendants to signal now, and return them with the new state.
+
+    A worker can wait for a fork that was to end on the signal, and save only afterwards.
+    """
     if not (leftovers := survey.leftovers):
         return state._replace(idle_since=None), frozenset()
     work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)

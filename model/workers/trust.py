@@ -46,13 +46,19 @@ class Saves(NamedTuple):
         return Saves(step, math.gcd(self.interval, step - self.last_step) if self.last_step else 0)
 
     def is_due(self, step: int) -> bool:
-        """After a single save, it is unknown whether the script counts its steps from 0 or from 1."""
+        """Return whether the earlier saves suggest another one at this step.
+
+        After a single save, it is unknown whether the script counts its steps from 0 or from 1.
+        """
         intervals = [self.interval] if self.interval else [self.last_step, self.last_step - 1]
         return step > self.last_step and any(each > 0 and (step - self.last_step) % each == 0 for each in intervals)
 
 
 class Progress(NamedTuple):
-    """It is handed over with the state. A state that was built or loaded has the defaults."""
+    """How far the script has come since its last commit, and which entries it has changed.
+
+    It is handed over with the state. A state that was built or loaded has the defaults.
+    """
 
     position: Position = Position.CONFIRMED
     is_between_loops: bool = False
@@ -118,7 +124,10 @@ def name_entries(names: frozenset[str]) -> str:
 
 
 def note_commit(progress: Progress, *, is_step: bool) -> Progress:
-    """A commit that is no step has loaded a checkpoint, and no work has to follow that."""
+    """Return the progress after a commit.
+
+    A commit that is no step has loaded a checkpoint, and no work has to follow that.
+    """
     return progress._replace(
         position=Position.COMMITTED if is_step else Position.CONFIRMED,
         is_between_loops=False,
@@ -129,31 +138,43 @@ def note_commit(progress: Progress, *, is_step: bool) -> Progress:
 
 
 def note_step(progress: Progress, changed: frozenset[str]) -> Progress:
-    """Without ``round.steps``, a step includes the work after the last commit. So only the last one counts."""
+    """Note the entries that a step has changed.
+
+    Without ``round.steps``, a step includes the work after the last commit. So only the last one counts.
+    """
     earlier = frozenset() if progress.total is None else progress.changed_by_steps
     return progress._replace(changed_by_steps=earlier | changed)
 
 
 def note_extra_commit(progress: Progress, changed: frozenset[str]) -> Progress:
-    """A commit between two steps is itself work that a fault can skip."""
+    """Note the entries that a commit between two steps has changed.
+
+    Such a commit is itself work that a fault can skip.
+    """
     return progress._replace(changed_after_commits=progress.changed_after_commits | changed)
 
 
 def note_leaving_loop(progress: Progress) -> Progress:
-    """The script has gone on outside an unfinished loop. After a commit, that looks like a decision to stop."""
+    """Note that the script has gone on outside an unfinished loop.
+
+    After a commit, that looks like a decision to stop.
+    """
     has_stopped = progress.has_ended_block or progress.position is Position.COMMITTED
     return progress._replace(is_between_loops=True, has_ended_block=has_stopped)
 
 
 def note_skipped_work(inherited: Progress, step: int) -> Progress:
-    """A round takes its first step without having repeated what followed the last commit."""
+    """Note a save as skipped, if it was due in the unconfirmed work after the last commit.
+
+    Call this when a round takes its first step without having repeated that work.
+    """
     if inherited.position is Position.CONFIRMED or not inherited.saves.is_due(step):
         return inherited
     return inherited._replace(saves=inherited.saves._replace(is_one_skipped=True))
 
 
 def note_work_after_commit(progress: Progress, changed: frozenset[str]) -> Progress:
-    """The script has changed these entries between a commit and the next step."""
+    """Note that the script has changed these entries between a commit and the next step."""
     return progress._replace(
         changed_after_commits=progress.changed_after_commits | changed,
         changed_after_last_commit=changed,
@@ -187,7 +208,10 @@ def find_doubt(progress: Progress, findings: Findings, *, is_checked: bool) -> s
 
 
 def find_doubt_at_arrival(inherited: Progress, *, is_resized: bool) -> str:
-    """At another world size, no run without faults exists with which the values of each rank would have to agree."""
+    """Return why a new round must not use a state in which the ranks have differed, or "".
+
+    At another world size, no run without faults exists with which the values of each rank would have to agree.
+    """
     return Doubt.DIFFERING.describe(inherited.differing) if inherited.differing and not is_resized else ""
 
 

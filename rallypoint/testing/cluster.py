@@ -21,7 +21,7 @@ class ClusterError(Exception):
 
 class _Kind(str, Enum):
     def __repr__(self) -> str:
-        """The rules that hypothesis prints for a failure can be pasted into a test."""
+        """Spell the member as code, so that the rules that hypothesis prints can be pasted into a test."""
         return f"{type(self).__name__}.{self.name}"
 
 
@@ -320,7 +320,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def finish_training(self) -> None:
-        """From now on, the workers of each complete group do a last collective and exit with 0."""
+        """Let the workers of each complete group, from now on, do a last collective and exit with 0."""
 
     @abstractmethod
     def advance(self, seconds: float) -> None:

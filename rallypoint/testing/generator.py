@@ -214,7 +214,10 @@ class JobGenerator:
         return opening
 
     def _may_disturb_start(self) -> bool:
-        """A class with moves of its own gets no fault that they do not make."""
+        """Return whether a job may begin with a fault, or with an unusual route to etcd.
+
+        A class with moves of its own gets no fault that they do not make.
+        """
         return self.moves is MOVES
 
     def start_job(self) -> None:
@@ -272,7 +275,7 @@ class JobGenerator:
             self.perform(Start(self.run.unused_name("N"), spec))
 
     def _drop_unknown_options(self, conf: Mapping[str, str]) -> dict[str, str]:
-        """The ``program`` may be an earlier release."""
+        """Return the options that the ``program`` knows, which may be an earlier release."""
         known = (self.program or installed_program()).module("rallypoint.impl.core.options").OPTION_TABLE
         return {name: value for name, value in conf.items() if name in known or name == "join_timeout"}
 

@@ -189,7 +189,10 @@ def _to_json(value: Any) -> Any:
 
 
 def from_json(kind: Any, value: Any, path: str) -> Any:
-    """Raises TypeError, whose message begins with the path of the field that is wrong."""
+    """Convert a JSON value to this type.
+
+    Raises TypeError, whose message begins with the path of the field that is wrong.
+    """
     if isinstance(kind, type) and is_dataclass(kind):
         kinds = get_type_hints(kind)
         for name in from_json(dict, value, path):

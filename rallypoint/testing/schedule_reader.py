@@ -69,7 +69,10 @@ def _validate(schedule: Schedule) -> None:
 
 
 def _validate_options(schedule: Schedule) -> None:
-    """A node with an invalid option exits at once, which would look like a job that does not recover."""
+    """Raise ValueError if the job or one of its nodes has an invalid option.
+
+    A node with an invalid option exits at once, which would look like a job that does not recover.
+    """
     job = schedule.job
     confs = {"job.conf": job.conf}
     for index, step in enumerate(schedule.steps):

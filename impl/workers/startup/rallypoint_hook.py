@@ -67,7 +67,7 @@ hooks: "list[Hook]" = []
 
 
 class Hook:
-    """Create it in the thread that runs the user's code."""
+    """Answers the agent's questions from inside a worker. Create it in the thread that runs the user's code."""
 
     def __init__(self, setting: str) -> None:
         if start_new_thread.__module__ != "_thread":
@@ -112,7 +112,10 @@ class Hook:
         start_new_thread(self._serve, (connection,))
 
     def tell_of_phases(self) -> None:
-        """The phase may begin with a call that keeps the GIL, so this cannot wait for the next question."""
+        """Send the marked phases to the agent at once.
+
+        A phase may begin with a call that keeps the GIL, so this cannot wait for the next question.
+        """
         try:
             self._socket.send(f"!{_marked_phases()!a}\n".encode(), _socket.MSG_NOSIGNAL | _socket.MSG_DONTWAIT)
         except OSError:
@@ -128,7 +131,10 @@ class Hook:
             pass
 
     def _tell_of_end(self) -> None:
-        """torch_npu's exit handler breaks the collectives of the others, and may keep the GIL for a long time."""
+        """Send the status to the agent as soon as the script has ended.
+
+        torch_npu's exit handler breaks the collectives of the others, and may keep the GIL for a long time.
+        """
         self._has_script_ended = True
         if os.getpid() == self.pid and self._lock.acquire(timeout=FINISH_TIMEOUT_S):
             try:
@@ -199,7 +205,10 @@ class Hook:
         }
 
     def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
-        """While the training advances, look only each time that its count has doubled, to see which recorders work."""
+        """Read the flight recorders again, if that is due.
+
+        While the training advances, they are read only each time that its count has doubled, to see which ones work.
+        """
         count = sum(self._collectives.values())
         if stands_still or count >= 2 * self._recorded_count or backends != self._records.keys():
             records = {each: _read_recorder(each, self._ended_groups.get(each, set())) for each in sorted(backends)}
@@ -220,7 +229,10 @@ class Hook:
         return self._entry_count, self._entry_count - sum(entry["state"] != "completed" for entry in entries)
 
     def _find_uncaught_error(self) -> "BaseException | None":
-        """An extension that only prints an error sets ``sys.last_value``, too. Then the failed code has a caller."""
+        """Return the exception that has ended the script, if any.
+
+        An extension that only prints an error sets ``sys.last_value``, too. Then the failed code has a caller.
+        """
         error, traceback = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
         has_ended_script = isinstance(error, SyntaxError) if traceback is None else traceback.tb_frame.f_back is None
         return self.function_error or (error if has_ended_script and error is not self._inherited_errors[0] else None)
@@ -243,7 +255,10 @@ class Hook:
         return errors
 
     def _may_have_graphs(self) -> bool:
-        """Each instance refers to its class, so the slow search is repeated only if that count says that it must be."""
+        """Return whether an instance of one of the ``GRAPHS`` may exist.
+
+        Each instance refers to its class, so the classes' reference counts tell when to repeat the slow search.
+        """
         kinds = [kind for kind in starmap(_find, GRAPHS) if isinstance(kind, type)]
         for kind in kinds:
             kinds += kind.__subclasses__()
@@ -263,7 +278,7 @@ def start(preload: "Callable[[], None]" = lambda: None) -> None:
 
 
 def connect() -> None:
-    """A worker that keeps its process calls this again in each round."""
+    """Connect this process's hook to the agent. A worker that keeps its process calls this again in each round."""
     if setting := os.environ.pop(HOOK_VARIABLE, ""):
         sys.modules["rallypoint_hook"] = sys.modules[__name__]
         try:
@@ -385,7 +400,10 @@ def _read_errors(
 
 
 def _read_text_arguments(errors: "Iterator[BaseException]") -> "Iterator[str]":
-    """``str`` could run code of the script, and so let the training go on while this thread holds the exception."""
+    """Join the string arguments of each error.
+
+    ``str`` could run code of the script, and so let the training go on while this thread holds the exception.
+    """
     return map(", ".join, map(filter, repeat(str.__instancecheck__), map(attrgetter("args"), errors)))
 
 
@@ -413,7 +431,10 @@ def _marked_phases() -> "dict[str, bool]":
 
 
 def _is_saving(main_stack: "Stack", other_stacks: "list[Stack]") -> bool:
-    """Of other threads only torch's functions count, because a script's thread may wait in its ``save`` for good."""
+    """Return whether one of the stacks is inside a function that saves.
+
+    Of other threads only torch's functions count, because a script's thread may wait in its ``save`` for good.
+    """
     frames = [*main_stack, *(frame for stack in other_stacks for frame in stack if "/torch/" in frame[0])]
     return any(function in SAVING_FUNCTIONS for _, function, *_ in frames)
 
@@ -432,7 +453,10 @@ def _count_collectives() -> "tuple[dict[str, int], set[str]]":
 
 
 def _count_by_backend(group: "Any") -> "dict[str, int]":
-    """A group can have one backend for each kind of device. The number of one that tells none stays at 0."""
+    """Return the number of collectives for each backend of a group, or 0 for one that does not tell it.
+
+    A group can have one backend for each kind of device.
+    """
     counts = {}
     try:
         backends = {backend.name(): backend for backend in map(group._get_backend, group._device_types)}
@@ -452,7 +476,7 @@ def _dump_recorder(backend: str, **options: bool) -> "Any":
 
 
 def _read_group_statuses(backend: str) -> "dict[str, Any]":
-    """This reads no entry, and asks no device."""
+    """Return the flight recorder's status of each group. This reads no entry, and asks no device."""
     try:
         return dict(_dump_recorder(backend, includeCollectives=False)["pg_status"])
     except RECORDER_ERRORS:

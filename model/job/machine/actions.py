@@ -331,7 +331,10 @@ class CloseRun(RunAction):
 
     @property
     def can_be_rejected(self) -> bool:
-        """The attempt without an outcome is the last one, whatever comes of it."""
+        """Whether ``OutcomeRejected`` can answer this.
+
+        The attempt without an outcome is the last one, whatever comes of it.
+        """
         return bool(self.outcome)
 
 

@@ -127,7 +127,10 @@ def _are_on_loopback(member: Member, setup: Setup) -> bool:
 
 
 def _find_ended(found: MachineInspected, setup: Setup) -> list[Member]:
-    """Both the name and the address must fit, because containers on different machines can share either."""
+    """Return the members of this machine whose liveness port is free, or is now this node's.
+
+    Both the name and the address must fit, because containers on different machines can share either.
+    """
     local = (
         member for member in found.members if _are_on_loopback(member, setup) or member.host in found.own_addresses
     )

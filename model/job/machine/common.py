@@ -33,7 +33,10 @@ RETRY_PAUSE_S = 0.2
 
 
 def renew_lifetime(node: NodeState, read: RecordRead, round_id: str) -> tuple[NodeState, tuple[Action, ...]]:
-    """The workers' lifetime is a lease, which each read renews that finds their round going on without a doubt."""
+    """Renew the workers' lifetime if this read has found their round going on without a doubt.
+
+    The lifetime is a lease, and the guard is told of its new end at intervals.
+    """
     if not renews_lifetime(read.record, round_id):
         return node, ()
     if read.asked_at < node.guard_told_at + GUARD_UPDATE_INTERVAL_S:
@@ -83,7 +86,10 @@ def fail_as_ended(phase: Phase, node: NodeState, record: Record) -> Ready:
 
 
 def close_run(node: NodeState, outcome: str, *, names_outcome: bool = True) -> Action:
-    """A success is worth waiting for etcd. The host of a TCPStore closes the run itself."""
+    """Return the action that closes the run, with its retries.
+
+    A success is worth waiting for etcd. The host of a TCPStore closes the run itself.
+    """
     close = CloseRun(outcome if names_outcome else "")
     if node.setup.store_outlives_job and outcome == SUCCEEDED:
         return BestEffort(Retried(close, node.limits.join_s))

@@ -76,7 +76,10 @@ def _announce_end(phase: Concluding, node: NodeState, summary: str) -> Ready:
 
 
 def step_failing(phase: Failing, event: Event, node: NodeState, now: float) -> Ready | None:
-    """If the job has gone on to another round meanwhile, only this node exits."""
+    """Take a step of a node whose worker has failed fatally: record that, and close the run.
+
+    If the job has gone on to another round meanwhile, only this node exits.
+    """
     why = messages.describe_fatal_exit(phase.failure)
     match event:
         case Entered() if phase.round_id:
@@ -127,23 +130,35 @@ def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> 
 
 
 def _find_patience_s(problem: Problem, node: NodeState) -> float:
-    """A node that may yet exit with 0 tries for as long as the TCPStore may be there."""
+    """Return for how long a node tries again to read the job's outcome.
+
+    A node that may yet exit with 0 tries for as long as the TCPStore may be there.
+    """
     has_succeeded = problem.kind is Trouble.CLOSED_AS_SUCCESS or problem.outcome == SUCCEEDED
     return min(closed_store_s(()), node.limits.join_s) if has_succeeded else node.limits.linger_s
 
 
 def _has_missed_job(node: NodeState, record: Record) -> bool:
-    """In a store that is not its own, a node believes only the recorded success of the job that it has seen running."""
+    """Return whether the store was replaced, and does not show the success of this node's job.
+
+    In a store that is not its own, a node believes only the recorded success of the job that it has seen running.
+    """
     return node.link.is_stranger and not (record.phase == SUCCEEDED and record.job_id == node.job_id)
 
 
 def _knows_own_store(node: NodeState) -> bool:
-    """A node that has never tried to join cannot tell its job's TCPStore from that of the next job."""
+    """Return whether this node can tell that the store is its own job's.
+
+    A node that has never tried to join cannot tell its job's TCPStore from that of the next job.
+    """
     return node.setup.store_outlives_job or node.link.hosts_store or node.link.has_joined is not None
 
 
 def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> Ready:
-    """A node exits with 0 only if the job that has succeeded is its own."""
+    """Decide how a node ends that has found its run closed.
+
+    A node exits with 0 only if the job that has succeeded is its own.
+    """
     record = found.record
     is_stale = record.job_id == node.predecessor.job_id and not node.came_late
     outcome = record.phase if record.phase in ENDED and not is_stale else ""

@@ -27,7 +27,7 @@ class Response(NamedTuple):
 
 
 def is_asked(last: Record, record: Record) -> bool:
-    """``last`` is the record that this node has read before."""
+    """Return whether the record has a new inquiry to answer. ``last`` is the record that this node has read before."""
     return record.inquiry not in ("", last.inquiry) and record.phase not in ENDED
 
 
@@ -41,7 +41,7 @@ def awaits_end_of_step(record: Record, workers: str, waited_s: float) -> bool:
 
 
 def log_new_orders(last: Record, record: Record) -> tuple[Action, ...]:
-    """A stop has its line at the end of the job."""
+    """Return a log line for each new order, except a stop. A stop has its line at the end of the job."""
     orders = record.orders[len(last.orders) :] if record.round_id == last.round_id else ()
     return tuple(Log(messages.describe_order(order)) for order in orders if order.kind != STOP)
 
@@ -49,7 +49,10 @@ def log_new_orders(last: Record, record: Record) -> tuple[Action, ...]:
 def respond_while_waiting(
     node: NodeState, last: Record, record: Record, *, is_interruptible: bool, holding: Holding = NOTHING
 ) -> Response:
-    """Between two rounds, no member would close the run of a stopped job, and so end the wait of this node."""
+    """Decide what a waiting node does about a stop, a drain or an inquiry.
+
+    It ends its own wait in a stopped job, because between two rounds no member would close the run.
+    """
     is_stopped = record.cause == STOPPED_BY_OPERATOR and last.job_id == record.job_id and last.phase not in ENDED
     if is_interruptible and is_stopped:
         return Response(problem=Problem(Trouble.JOB_ENDED, f"run {node.setup.run_id!r} is closed", record.phase))

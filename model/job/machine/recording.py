@@ -31,7 +31,7 @@ _CLASSES: dict[str, Any] = {
 
 
 def to_json(value: Any) -> Any:
-    """An instance becomes an object with one key, which is the name of its class."""
+    """Convert a value to JSON. An instance becomes an object with one key, which is the name of its class."""
     if type(value) in _SCALARS:
         return value
     name = type(value).__name__
@@ -76,7 +76,7 @@ def describe_step(last: Ready, event: Event, now: float, ready: Ready) -> Steppe
 
 
 def _read_link(recorded: Stepped) -> Link | None:
-    """A link of version 7 has one more field at its end, which no longer exists."""
+    """Return the link of a recorded step. A link of version 7 has one more field at its end, which no longer exists."""
     return recorded.link and Link(*from_json(recorded.link["Link"][: len(Link._fields)]))
 
 

@@ -167,7 +167,10 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
 
 
 def step_departing(phase: Departing, event: Event, node: NodeState, now: float) -> Ready | None:
-    """A node that has finished, and whose store the others need, stays in this phase until they have finished, too."""
+    """Take a step of a node that is leaving its round.
+
+    A node that has finished, and whose store the others need, stays in this phase until they have finished, too.
+    """
     me = phase.round.me
     match event:
         case Entered():
@@ -214,10 +217,10 @@ def _is_barrier_over(phase: Running, node: NodeState, now: float) -> bool:
 
 
 def _assume_living(phase: Running, node: NodeState, now: float, members: tuple[Member, ...]) -> frozenset[str]:
-    """The members of a run that was closed from outside send no heartbeats, so they count as living.
+    """Return the members that count as living in a run that was closed from outside.
 
-    A finished node that serves a store would then wait forever for a lost one. After the exit barrier it takes the
-    others for missing, which makes it ask them for a sign of life.
+    They send no heartbeats, so at first all of them count. A finished node that serves a store would then wait forever
+    for a lost one. After the exit barrier it takes the others for missing, which makes it ask them for a sign of life.
     """
     if phase.round.me.serves and phase.round.record.phase == FINISHING and _is_barrier_over(phase, node, now):
         return frozenset()
@@ -368,7 +371,10 @@ def _take_roll_call(phase: Running, node: NodeState, now: float, call: RollCall)
 
 
 def _count_probe(phase: Running, answer: SignOfLife, now: float) -> Running:
-    """The grace period begins anew if all missing members have answered."""
+    """Note the result of asking the missing members for a sign of life.
+
+    The grace period begins anew if all missing members have answered.
+    """
     if answer is SignOfLife.GIVEN:
         return replace(_with_timers(phase, missing=now), failed_probes=0)
     return replace(phase, failed_probes=phase.failed_probes + 1) if answer is SignOfLife.MISSING else phase
@@ -419,7 +425,10 @@ def _leave_round(phase: Running, node: NodeState, now: float, decision: str) -> 
 
 
 def _end_look(phase: Running, node: NodeState, now: float) -> Ready:
-    """On a slow store, the requests of one look can outlast a short ``outage_timeout``. That is no outage."""
+    """Wait for the next look, but first read the record again if the workers' lifetime has run out.
+
+    On a slow store, the requests of one look can outlast a short ``outage_timeout``. That is no outage.
+    """
     if now >= node.stop_time:
         return perform(replace(phase, look=Look.RENEWING), node, ReadRecord())
     return end_outage(_wait(phase, node, now), now)
@@ -456,12 +465,18 @@ def _cut_off(phase: Running, node: NodeState, now: float) -> Ready:
 
 
 def _may_peers_be_cut_off(round: Round, node: NodeState, now: float) -> bool:
-    """Members reach their ``outage_timeout`` one after the other, and the first one breaks all collectives."""
+    """Return whether the outage has lasted so long that other members may have stopped their workers.
+
+    Members reach their ``outage_timeout`` one after the other, and the first one breaks all collectives.
+    """
     return round.size > 1 and node.outage_since is not None and now >= node.stop_time - node.limits.outage_spread_s()
 
 
 def _follow_cut_off_peers(phase: Running, node: NodeState, now: float) -> Ready:
-    """A node with a restart left leaves this to the roll call. One without would give up before the store is back."""
+    """Leave the round because of the outage, and join again when the store is back.
+
+    A node with a restart left leaves this to the roll call. One without would give up before the store is back.
+    """
     line = (
         f"no contact with {node.setup.store_name} for {now - node.renewed_at:.0f} s, so the workers may have failed "
         "because another node has reached its outage_timeout: this node joins again when the store is back"

@@ -119,7 +119,10 @@ def _plan_simulation(options: Options) -> Iterator[Task]:
 
 
 def is_left_to_model(config: Config) -> bool:
-    """The model's search shows that the property can be violated. ``rallypoint tlc`` lets TLC show it, too."""
+    """Return whether the model's search, in place of TLC, is to find this configuration's expected violation.
+
+    ``rallypoint tlc`` lets TLC find it, too.
+    """
     return config.expected.verdict == "violated" and not spaces.left_to_tlc(config)
 
 
@@ -159,7 +162,10 @@ def _plan_torchrun(options: Options) -> Iterator[Task | Row]:
 
 
 def _plan_model(options: Options) -> Iterator[Task]:
-    """One search for each property shows that it can be violated. ``rallypoint explore`` runs all such searches."""
+    """Yield the tasks that search the models.
+
+    One search for each property shows that it can be violated. ``rallypoint explore`` runs all such searches.
+    """
     manifest = [config for config in load_manifest() if not spaces.left_to_tlc(config)]
     configs = [config for config in manifest if config.time == "quick"]
     violated = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]

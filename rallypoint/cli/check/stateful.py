@@ -15,7 +15,10 @@ COUNTS = ("examples", "processes", "departures", "kills", "stops", "replies lost
 
 
 def check_machine(name: str, examples: int, seed: int, devices: Devices) -> Checked:
-    """If the machine fails, the row's detail ends with the smallest example that hypothesis has found."""
+    """Run one of hypothesis's state machines, and return its row.
+
+    If the machine fails, the row's detail ends with the smallest example that hypothesis has found.
+    """
     machine = MACHINES[name]
     is_handler = machine.kind is NodeKind.HANDLER
     subject = subject_of_backend(machine.backend) if is_handler else REGISTER.title

@@ -183,7 +183,7 @@ def _in_python(definition: Definition) -> list[Definition]:
 
 
 def _names(clause: Clause, definition: Definition) -> bool:
-    """A clause that names a class names its methods, too."""
+    """Return whether the clause names this definition. A clause that names a class names its methods, too."""
     references = {reference.replace("::", ":") for reference in (*clause.code, *clause.tests)}
     return any(f"{definition.file}:{name}" in references for name in (definition.name, definition.name.split(".")[0]))
 

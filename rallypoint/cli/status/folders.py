@@ -104,7 +104,7 @@ def _round_row(job: Job, round: Round) -> tuple[object, ...]:
 
 
 def _job_json(job: Job) -> dict[str, Any]:
-    """Programs rely on these field names."""
+    """Return the job as JSON. Programs rely on these field names."""
     return {
         "run_id": job.run_id,
         "job_id": job.job_id,

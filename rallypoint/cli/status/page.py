@@ -48,7 +48,7 @@ class _Markup(str):
 
 
 def _tag(name: str, *content: str, **attributes: str) -> _Markup:
-    """``name`` may be followed by classes, as in "p.soft"."""
+    """Return an HTML element. ``name`` may be followed by classes, as in "p.soft"."""
     name, *classes = name.split(".")
     attributes |= {"class": " ".join(classes)} if classes else {}
     listed = "".join(f' {key.replace("_", "-")}="{_escape(value)}"' for key, value in attributes.items())

@@ -197,7 +197,7 @@ class Report:
 
     @cached_property
     def missing(self) -> tuple[str, ...]:
-        """Describes each node whose lease is gone, and each member of the last round that has not come back."""
+        """A text for each node whose lease is gone, and for each member of the last round that has not come back."""
         if self.status == CLOSED or self.broken:
             return ()
         missing = [
@@ -214,7 +214,7 @@ class Report:
 
     @property
     def missing_names(self) -> list[str]:
-        """Names the ``missing`` nodes without the protocol's ids and numbers."""
+        """The names of the ``missing`` nodes, without the protocol's ids and numbers."""
         if not self.missing:
             return []
         of_round = "" if self.record is None else f" in round {self.record.round}"

@@ -118,7 +118,10 @@ def _parse(text: bytes) -> Line | None:
 
 
 def _fits(value: Any, shape: Any) -> bool:
-    """A shape is a type, a tuple of alternatives, a list with the shape of each item, or a mapping of fields."""
+    """Return whether a JSON value has this shape.
+
+    A shape is a type, a tuple of alternatives, a list with the shape of each item, or a mapping of fields.
+    """
     if isinstance(shape, tuple):
         return any(_fits(value, alternative) for alternative in shape)
     if isinstance(shape, list):

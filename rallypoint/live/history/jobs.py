@@ -93,7 +93,7 @@ class Round:
 
 @dataclass
 class Job:
-    """All times are Unix times, by the clock of a member of the first round."""
+    """The history of one job. All times are Unix times, by the clock of a member of the first round."""
 
     run_id: str
     job_id: str
@@ -121,7 +121,10 @@ class Job:
 
     @property
     def last_progress(self) -> float | None:
-        """It is None if the workers may have made progress that no hook has seen."""
+        """The time of the workers' last progress.
+
+        It is None if the workers may have made progress that no hook has seen.
+        """
         for round in reversed(self.rounds):
             times = [self.nodes[agent].last_progress for agent in round.ranks]
             if known := list(filter(None, [*times, round.stalled_at if round.is_stall_seen else None])):
@@ -237,7 +240,10 @@ def find_jobs(files: Iterable[AgentFile], now: float) -> list[Job]:
 
 
 def _without_outlived_ends(files: Sequence[AgentFile]) -> Iterator[AgentFile]:
-    """If an outcome is lost with the store, the nodes that have missed it can go on with the job in a later round."""
+    """Yield the files without the "end" lines of rounds that another round has followed.
+
+    If an outcome is lost with the store, the nodes that have missed it can go on with the job in a later round.
+    """
     numbers = sorted({line.fields["round"] for file in files for line in file.lines if line.event == "round"})
     for file in files:
         if lines := [it for it in file.lines if it.event != "end" or it.fields.get("round") not in numbers[:-1]]:
@@ -311,7 +317,10 @@ def _build_job(run_id: str, job_id: str, files: Sequence[AgentFile], now: float)
 
 
 def _note_silent_nodes(files: Sequence[AgentFile], nodes: dict[str, Node], rounds: Sequence[Round], now: float) -> None:
-    """The clocks of members are aligned, so the lines of the others show sooner than ``now`` that one is overdue."""
+    """Mark the nodes as silent that have not exited, and whose next line is overdue.
+
+    The clocks of members are aligned, so the lines of the others show sooner than ``now`` that one is overdue.
+    """
     members = {agent for round in rounds for agent in round.ranks}
     latest = max((nodes[agent].last_sign or 0.0 for agent in members), default=0.0)
     for file in files:

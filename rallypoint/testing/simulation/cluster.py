@@ -141,7 +141,7 @@ class SimulatedCluster(Cluster):
         return [] if self.etcd is None else [node.key for node in self.etcd.v3.store.nodes if not node.lease]
 
     def make_punctual(self) -> None:
-        """From now on no thread stalls or oversleeps, so that a time shows only what the product has waited."""
+        """Keep all threads from stalling or oversleeping, so that a time shows only what the product has waited."""
         self.world.stall_chance = self._training.oversleep_s = 0
 
     def record_traces(self) -> Mapping[str, bytearray]:
@@ -159,7 +159,10 @@ class SimulatedCluster(Cluster):
         return self._training.record_writes
 
     def start_node(self, name: str, spec: NodeSpec = _PLAIN_NODE, **options: Any) -> None:
-        """``options`` replace arguments of this node's ``LaunchConfig``. Its ``rdzv_configs`` add to the job's."""
+        """Start a node's agent.
+
+        ``options`` replace arguments of this node's ``LaunchConfig``. Its ``rdzv_configs`` add to the job's.
+        """
         if name in self.agents:
             raise ClusterError(f"there has been a node {name!r} already")
         if spec.host:
@@ -237,7 +240,10 @@ class SimulatedCluster(Cluster):
         self.world.run(seconds)
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
-        """The condition is also tested at the instant at which a worker, an agent or a fault changes."""
+        """Let time pass until the condition holds, and return False at the timeout.
+
+        The condition is also tested at the instant at which a worker, an agent or a fault changes.
+        """
         return self._wait(condition, timeout_s, self.poll_s)
 
     def wait_for_change(self, condition: Callable[[], object], timeout_s: float) -> bool:
@@ -474,7 +480,7 @@ class SimulatedCluster(Cluster):
         return let_out
 
     def _is_liveness_port(self, address: str, port: int) -> bool:
-        """All other ports are those of a store."""
+        """Return whether a liveness socket listens here. All other ports are those of a store."""
         listener = self.network.listeners.get((address, port))
         return listener is not None and listener.server is None
 

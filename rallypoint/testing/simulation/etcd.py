@@ -38,7 +38,7 @@ def _parse_request(buffer: bytes) -> tuple[str, str, str, int] | None:
 
 
 class EtcdServer(EtcdProcess):
-    """It keeps its data when it is stopped and started again."""
+    """A simulated etcd, which keeps its data when it is stopped and started again."""
 
     def __init__(self, process: NetworkProcess, port: int) -> None:
         super().__init__(process, port)

@@ -36,7 +36,7 @@ class _Lease:
 
 
 class V3Api:
-    """Values stay in base64. While ``alarms`` is not 0, etcd is out of space."""
+    """The v3 API of a simulated etcd. Values stay in base64. While ``alarms`` is not 0, etcd is out of space."""
 
     def __init__(self, server: EtcdProcess) -> None:
         self.store = model.Store(revision=1)
@@ -66,7 +66,7 @@ class V3Api:
         self.alarms -= 1
 
     def renew_all_leases(self) -> None:
-        """A new leader does that, because nobody could renew a lease while there was none."""
+        """Renew all leases as a new leader does, because nobody could renew one while there was no leader."""
         for lease in self._leases.values():
             lease.ends_at = self._server.world.now + lease.ttl + ELECTION_TIMEOUT_S
 
@@ -135,7 +135,7 @@ class V3Api:
         ]
 
     def _transact(self, fields: Fields) -> Fields:
-        """Reads see all writes of their transaction. The product puts them last."""
+        """Perform a transaction. Its reads see all of its writes. The product puts the reads last."""
         success, failure = fields.get("success", ()), fields.get("failure", ())
         if max(len(success), len(failure)) > MAX_TXN_OPS:
             raise _RefusedError(*_TOO_MANY_OPERATIONS)

@@ -20,7 +20,9 @@ _PYTHON_ETCD = SimpleNamespace(**{**vars(etcd), "Client": python_etcd.Client})
 
 
 class HandlerProgram(Program):
-    """``model/`` is not copied, so that a test can compare the nodes' requests with the model's own classes.
+    """The simulation's copy of the product for bare handlers.
+
+    ``model/`` is not copied, so that a test can compare the nodes' requests with the model's own classes.
 
     The ``users_modules`` are copied, too. They may be files of tests, so what the simulation lacks stays real for them.
     """

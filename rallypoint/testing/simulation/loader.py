@@ -174,7 +174,10 @@ class Program:
                         self._variables.append(_Definition(expression, [(namespace, name)], name in rebound))
 
     def _can_change(self, value: object) -> bool:
-        """A container that starts with content is taken for a table."""
+        """Return whether this value of a global variable can change.
+
+        A container that starts with content is taken for a table.
+        """
         if isinstance(value, set | dict | list | weakref.WeakSet | weakref.WeakKeyDictionary):
             return not value
         if dataclasses.is_dataclass(value) and vars(type(value)).get("__hash__") is not None:

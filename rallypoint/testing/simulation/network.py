@@ -88,7 +88,10 @@ class Network:
         return self.carries(client, server, port) and not self.rejects(client, server, port)
 
     def add_firewall(self, firewall: Firewall) -> None:
-        """All changes of one instant take effect together."""
+        """Add a firewall, and reset the connections that it rejects.
+
+        All changes of one instant take effect together.
+        """
         self.firewalls.append(firewall)
         self.world.call_later(0, self._reset_rejected_connections)
 
@@ -355,7 +358,10 @@ class Listener:
         return -1 if self.is_closed else Descriptor(self)
 
     def share_with(self, heir: Process) -> SharedListener:
-        """From now on, the socket belongs to no single process, and stays open while any of them has it."""
+        """Share the socket with another process.
+
+        From now on, the socket belongs to no single process, and stays open while any of them has it.
+        """
         if not self.shares:
             owner, self.process = self.process, NetworkProcess(self.process.network, "shared", self.process.address)
             self.process.files[self] = owner.files.pop(self)

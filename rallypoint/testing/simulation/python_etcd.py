@@ -64,7 +64,10 @@ class _Pool(urllib3.HTTPConnectionPool):
 
 class Client(etcd.Client):  # type: ignore[misc]
     def __setattr__(self, name: str, value: Any) -> None:
-        """The constructor creates its pools, and at once sends a request through them."""
+        """Make each pool manager use the simulated network as soon as it is assigned.
+
+        The constructor creates its pools, and at once sends a request through them.
+        """
         if isinstance(value, urllib3.PoolManager):
             value.pool_classes_by_scheme = {"http": _Pool}
         super().__setattr__(name, value)

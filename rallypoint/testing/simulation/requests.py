@@ -12,7 +12,7 @@ from rallypoint.testing.simulation.training import Agent
 
 
 class MemoryTrace(Trace):
-    """It uses no simulated lock or clock, so a job plays the same with it as without."""
+    """A trace in memory. It uses no simulated lock or clock, so a job plays the same with it as without."""
 
     _meets: Any
 
@@ -33,7 +33,7 @@ class MemoryTrace(Trace):
 
 
 def open_trace(rules: Any, form: TraceFormat, root: str = "") -> Trace | None:
-    """The function of this name in ``impl/core/trace.py``."""
+    """Stand in for the function of this name in ``impl/core/trace.py``."""
     agent = current_process()
     if not isinstance(agent, Agent) or agent.training.request_traces is None:
         return None

@@ -77,7 +77,10 @@ class Channel:
 
 
 class KeptWorker(WorkerProcess):
-    """``predecessor`` is the same process in its last round. ``brought`` and ``begun_with`` are for the checks."""
+    """A simulated worker that runs ``rounds``.
+
+    ``predecessor`` is the same process in its last round. ``brought`` and ``begun_with`` are for the checks.
+    """
 
     def __init__(self, agent: Agent, environment: Mapping[str, str], predecessor: KeptWorker | None) -> None:
         super().__init__(agent, environment)
@@ -99,7 +102,7 @@ class KeptWorker(WorkerProcess):
 
     @property
     def returncode(self) -> int | None:
-        """With ``pid`` and ``poll``, this is what the agent uses of a ``Popen``."""
+        """The exit code. With ``pid`` and ``poll``, this is what the agent uses of a ``Popen``."""
         return self.exit_code
 
     def poll(self) -> None:
@@ -181,7 +184,7 @@ class KeptWorker(WorkerProcess):
         return all(map(takes_part, group)) and self._training.is_connected(list(group))
 
     def _leave(self, error: str) -> None:
-        """A save runs in the main thread, so it comes first."""
+        """Leave the round, and park. A save runs in the main thread, so it comes first."""
         if not self._is_leaving:
             self._is_leaving = True
             now = self.agent.world.now
@@ -206,7 +209,7 @@ def start_worker(agent: Agent, local_rank: int, environment: Mapping[str, str]) 
 
 @contextmanager
 def starting_from(keeper: Any, *spares: object) -> Iterator[None]:
-    """The function of this name in ``impl/agent/patches.py``. A simulated worker never starts warm."""
+    """Stand in for the function of this name in ``impl/agent/patches.py``. A simulated worker never starts warm."""
     current_agent().keeper = keeper
     yield
 

@@ -277,7 +277,7 @@ class WorkerProcess(Child):
 
     @property
     def _marks_saves(self) -> bool:
-        """Some workers use ``rallypoint.worker.saving``, and the others only have a file open."""
+        """Whether this worker uses ``rallypoint.worker.saving``. The others only have a file open."""
         return self.record.rank % 2 == 1
 
     @property
@@ -285,7 +285,7 @@ class WorkerProcess(Child):
         return any(each.habit is None and self.agent.world.now < each.ends_at for each in self._activities)
 
     def begin_training(self) -> None:
-        """Its group has formed. Only a worker that keeps its process has a state to hand over."""
+        """Do nothing when the group has formed. Only a worker that keeps its process has a state to hand over."""
 
     def save(self, seconds: float) -> None:
         self._activities.append(self._begin(None, seconds))
@@ -299,7 +299,10 @@ class WorkerProcess(Child):
         return activity
 
     def send_signal(self, number: int) -> None:
-        """A worker that takes time to stop has a handler, which does not run while it hangs."""
+        """Deliver a signal to this worker.
+
+        A worker that takes time to stop has a handler, which does not run while it hangs.
+        """
         if number != signal.SIGKILL and self.record.is_running and not self.agent.is_dead:
             self.signalled_at.append(self.agent.world.now)
         if number == signal.SIGKILL or ((self.is_hung or self._error) and not self.has_handler):
@@ -385,7 +388,7 @@ class WorkerProcess(Child):
             self.agent.world.call_later(RETRY_S, self._watch_store, store)
 
     def _watch_store(self, store: Listener) -> None:
-        """A worker that waits for its peers fails when the store ends."""
+        """Let this worker fail if the store ends while it waits for its peers."""
         if not self.record.is_running or self.record.token or self.is_stopping or self.is_hung:
             return
         if store.is_closed and self._training.network.connects(self.agent.address, store.process.address):

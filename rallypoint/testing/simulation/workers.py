@@ -32,7 +32,7 @@ def is_tracing_on() -> bool:
 
 
 def open_trace_file() -> Callable[[Event], None]:
-    """The function of this name in ``impl/job/trace.py``. The trace stays in memory."""
+    """Stand in for the function of this name in ``impl/job/trace.py``. The trace stays in memory."""
     agent = current_agent()
     training = agent.training
     trace = None if training.traces is None else training.traces.setdefault(agent.name, bytearray())
@@ -118,7 +118,7 @@ class WorkerHooks:
         return {HOOK_VARIABLE: f"simulated {local_rank}"}
 
     def read_status(self) -> dict[int, WorkerStatus]:
-        """A worker that a signal has ended has said nothing since the last question."""
+        """Return each worker's status. A worker that a signal has ended has said nothing since the last question."""
         for local_rank, worker in self._connected().items():
             status = worker.status()
             if worker.was_killed:
@@ -193,7 +193,7 @@ def list_processes() -> Iterator[guard.Process]:
 
 
 def open_environment(path: str, mode: str) -> io.BytesIO:
-    """``open``, for /proc/PID/environ."""
+    """Stand in for ``open`` on /proc/PID/environ."""
     environment = linux.find_process(int(path.split("/")[2])).environment
     return io.BytesIO("\0".join(f"{name}={value}" for name, value in environment.items()).encode())
 
