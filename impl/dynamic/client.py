@@ -207,9 +207,9 @@ class StateClient:
     def renew(self, _: Any, deadline: float) -> bool:
         """Send a heartbeat if one is due, and return whether the state still names this node."""
         self.recent_view()
-        if self.heartbeat_scale() > (crowding := max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)):
-            mine = self._beats.get(self.node)
-            if mine and not self.has_withdrawn and must_renew_now(time.monotonic() - mine.new, self._ttl * crowding):
+        if (mine := self._beats.get(self.node)) and not self.has_withdrawn:
+            age, ttl = time.monotonic() - mine.new, self._ttl * max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)
+            if must_renew_now(age, self.renewal_interval, ttl, is_slowed=self.heartbeat_scale() > 1):
                 self._updated_view(lambda: self._send_heartbeat(time.monotonic()))
         return self.node in self._state.names
 

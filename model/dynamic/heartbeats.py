@@ -149,12 +149,13 @@ def was_out_of_contact(gap: float, ttl: float) -> bool:
     return gap >= ttl / 2
 
 
-def must_renew_now(age: float, ttl: float) -> bool:
-    """Return whether a heartbeat in the shared state cannot wait for the next renewal, a third of a TTL from now.
+def must_renew_now(age: float, interval: float, ttl: float, *, is_slowed: bool) -> bool:
+    """Return whether a heartbeat in the shared state cannot wait for the next renewal, which is ``interval`` from now.
 
-    A node sends fewer heartbeats to a store that it finds slow. But the others may not find it slow, and wait one TTL.
+    Half a TTL must then be left for a short outage. A node that ``is_slowed`` by its store sends fewer heartbeats. But
+    the others may not find the store slow, and wait only one TTL.
     """
-    return age >= ttl / 2
+    return age + (0 if is_slowed else interval) >= ttl / 2
 
 
 def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
