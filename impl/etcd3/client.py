@@ -159,12 +159,14 @@ class EtcdV3:
                     sleep_within(REWATCH_PAUSE_S, deadline)
                     mirror = self._ensure_watch(request.prefix, deadline)
 
-    def view(self, prefix: str, deadline: float) -> model.View:
-        """Return the keys below the prefix. This costs no request while a watch is running."""
+    def view(self, prefix: str, deadline: float, *, anew: bool = False) -> model.View:
+        """Return the keys below the prefix. This costs no request while a watch is running, unless it is ``anew``."""
         self._reset_after_fork()
         if not self._lock.acquire(blocking=False):  # another thread waits for a change
             return view_of(self._read(prefix, deadline).found)
         try:
+            if anew:
+                self.drop_watch()
             mirror = self._ensure_watch(prefix, deadline)
             if not mirror.apply_events(0):
                 self._mirror = None

@@ -264,9 +264,8 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
     def membership_status(self) -> MembershipStatus:
         deadline = self._deadline_after(POLL_TIMEOUT_S)
         with self._translated_errors():
-            if self._driver.lease_lost():
-                self._client.drop_watch()
-            view = self._client.view(machine.watched_prefix(self.rules, self._worker), deadline)
+            prefix = machine.watched_prefix(self.rules, self._worker)
+            view = self._client.view(prefix, deadline, anew=self._driver.lease_lost())
             last = self._last_status
             if last is not None and last[:2] == (self._worker, view):
                 return last[2]
