@@ -204,14 +204,17 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             self._record_event("next_rendezvous", f"joining run {self.run_id!r}")
             version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
             while True:
-                store = self.rendezvous.setup_kv_store(version)
                 try:
+                    store = self.rendezvous.setup_kv_store(version)
                     bootstrap = self.rendezvous.bootstrap(version, rank, store)
                     break
                 except SupersededError as ended:
                     logger.warning("run %r: joining again: %s", self.run_id, ended)
                     self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
                     version, rank, world_size = self.rendezvous.join_by_deadline()
+                except BaseException:  # The caller gets no rank, so the others must not count on this node.
+                    self.rendezvous.leave()
+                    raise
         self._logged_reason, self.has_joined = "", True
         self._round_store = None if self._has_agent else store
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
