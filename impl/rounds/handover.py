@@ -122,7 +122,10 @@ class Handover:
             self._refuse([rank for ranks in unequal.values() for rank in ranks], ValueError(problem))
 
     def _refuse(self, ranks: Sequence[int], error: Exception) -> NoReturn:
-        """These ranks differ from the source. If all are receivers, only they fail, and the others may park."""
+        """Raise an error because these ranks differ from the source.
+
+        If all of them are receivers, only they fail, and the others may park.
+        """
         if not (self.attendance.can_all_stream and is_fault_of_receivers(ranks, self.plan)):
             raise error
         self.held.is_torn = self.meeting.rank in ranks
@@ -146,7 +149,7 @@ class Handover:
         return [name for name in unequal if name in values]
 
     def _copy_entries(self, values: Mapping[str, Any] | None, names: list[str]) -> transfer.Snapshot | stream.Receiver:
-        """Return what this rank must load. A holder passes its ``values``."""
+        """Copy the source's entries, and return what this rank must load. A holder passes its ``values``."""
         own = None if values is None else transfer.take_snapshot(values, is_sent=True)
         if own and not self.plan.receivers:
             return own
@@ -185,7 +188,7 @@ class Handover:
     def _load(
         self, copy: transfer.Snapshot | stream.Receiver, settings: Settings | None
     ) -> dict[str, transfer.Snapshot]:
-        """Return what the loaders have got."""
+        """Load the copy into the state, and return what the loaders have got."""
         state, values = self.state, copy.unpack()
         loaders = {name: transfer.take_snapshot(values[name]).copy() for name in state.loaders & values.keys()}
         tensors = list_tensors(values) if self.is_checked else {}
@@ -216,7 +219,10 @@ class Handover:
         return digests
 
     def _list_compared(self, legacy: Legacy | None) -> dict[Path, Any]:
-        """A single rank could not know which of its numbers differ from rank to rank, so then only tensors count."""
+        """Return the pieces of the state that the ranks compare.
+
+        A single rank could not know which of its numbers differ from rank to rank, so then only tensors count.
+        """
         differing, was_alone = (legacy.progress.differing, legacy.world_size == 1) if legacy else ((), True)
         leaves = self.state.list_compared(self.state.read_all_but_loaders()).items()
         kept = {path: leaf for path, leaf in leaves if path[0] not in differing and (is_dense(leaf) or not was_alone)}

@@ -43,7 +43,10 @@ def is_stateful(value: object) -> bool:
 
 
 class State:
-    """An entry is an object with ``state_dict`` and ``load_state_dict``, or else a plain value."""
+    """Reads and loads the entries of a script's state.
+
+    An entry is an object with ``state_dict`` and ``load_state_dict``, or else a plain value.
+    """
 
     def __init__(self, entries: Mapping[str, Any], may_differ: Collection[str]) -> None:
         for name, each in entries.items():
@@ -95,7 +98,7 @@ class State:
             self._originals = {path: _locate(each) for path, each in tensors.items()}
 
     def find_overwritable(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
-        """Return those that may be copied in place, if the source and the receiver both find them.
+        """Return the paths of the tensors that may be copied in place, if both source and receiver find them.
 
         A tensor that the training has replaced may have begun as a constant or a weight, which is still needed.
         Small entries are left to their ``load_state_dict``.
@@ -113,7 +116,7 @@ class State:
         return tensor.untyped_storage() in self._surveyed
 
     def find_trained(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
-        """Return those that are the weights and buffers of the state's modules, or the moments of an optimizer."""
+        """Return the paths of the weights and buffers of the state's modules, and of any optimizer's moments."""
         optimizers = [*self.optimizers.values(), *self.census.find(torch.optim.Optimizer)]
         moments = list_tensors([vars(each).get("state") for each in optimizers]).values()
         buffers = (buffer for model in self._roots.values() for buffer in model.buffers() if is_dense(buffer))
@@ -121,7 +124,10 @@ class State:
         return {path for path, tensor in tensors.items() if tensor.data_ptr() in addresses}
 
     def is_unstarted(self, name: str) -> bool:
-        """torchdata's loader would start if it were read now, perhaps before the script has set its epoch."""
+        """Return whether this entry is a loader of torchdata that has not started.
+
+        Reading it would start it, perhaps before the script has set its epoch.
+        """
         each = self.entries[name]
         return name in self.loaders and hasattr(each, "next_iter_state") and getattr(each, "_iterator", 1) is None
 
@@ -139,7 +145,7 @@ class State:
         return {(*path, key): each for path, model in self._roots.items() for key, each in model.named_modules()}
 
     def list_weights(self) -> dict[Path, torch.Tensor]:
-        """The first part of a path is the entry's name."""
+        """Return the dense weights by their paths. The first part of a path is the entry's name."""
         own = {(name, key): each for name, model in self.models.items() for key, each in model.named_parameters()}
         return {path: each for path, each in [*own.items(), *self._wrapped_weights.items()] if is_dense(each)}
 
@@ -203,7 +209,10 @@ class State:
             del self.entries[name]
 
     def _find_wrapped_models(self) -> dict[Path, torch.nn.Module]:
-        """Each is named after its first weight in the state, so that all ranks give it the same name."""
+        """Return the outermost modules whose weights the script's own classes hold.
+
+        Each is named after its first weight in the state, so that all ranks give it the same name.
+        """
         modules = [each for each in self.census.find(torch.nn.Module) if "_modules" in vars(each)]
         children = {id(child) for each in modules for child in each.children()}
         paths = {id(weight): path for path, weight in self._wrapped_weights.items()}
@@ -234,7 +243,7 @@ class State:
         return target
 
     def _rightly_differs(self, path: Path, leaf: object) -> bool:
-        """That is so for the buffers of modules, and for the seed of a loader's processes."""
+        """Return whether this leaf may differ between ranks: a module's buffer, or the seed of a loader's processes."""
         if path[-1] == "_base_seed":
             return True
         keys = path[1:2] if path[0] in self.models else path[1:][-1:] if isinstance(leaf, torch.Tensor) else ()
@@ -252,7 +261,10 @@ def name_roots(paths: Iterable[Path]) -> frozenset[str]:
 
 
 def _locate(tensor: torch.Tensor) -> tuple[weakref.ref[torch.UntypedStorage], int]:
-    """An address alone would not do, because it can be used again."""
+    """Identify a tensor's memory by its storage and its address.
+
+    An address alone would not do, because it can be used again.
+    """
     return weakref.ref(tensor.untyped_storage()), tensor.data_ptr()
 
 
@@ -261,7 +273,10 @@ def _is_loader(each: object) -> bool:
 
 
 def undo_casts(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any]) -> None:
-    """PyTorch gives the moments that it loads the type of their weights, which may be less precise."""
+    """Put back the saved moments whose type has changed in loading.
+
+    PyTorch gives the moments that it loads the type of their weights, which may be less precise.
+    """
     for index, weight in enumerate(weight for group in optimizer.param_groups for weight in group["params"]):
         for key, value in saved.get("state", {}).get(index, {}).items():
             if is_dense(value) and is_dense(cast := optimizer.state[weight].get(key)) and cast.dtype != value.dtype:

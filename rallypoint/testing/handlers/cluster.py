@@ -50,7 +50,10 @@ NODE_FAULTS = (
 
 
 class HandlerCluster(Cluster):
-    """The nodes of the job's kind create the ``subclass`` in the place of its base class."""
+    """The bare handlers of one job.
+
+    The nodes of the job's kind create the ``subclass`` in the place of its base class.
+    """
 
     poll_s = 0.2
     slack_s = 0.0
@@ -111,7 +114,7 @@ class HandlerCluster(Cluster):
         return ()
 
     def finish_training(self) -> None:
-        """A bare handler has no workers."""
+        """Do nothing, because a bare handler has no workers."""
 
     def exit_codes(self) -> Mapping[str, int]:
         return {name: node.exit_code for name, node in self.nodes.items() if node.exit_code is not None}
@@ -143,7 +146,7 @@ class HandlerCluster(Cluster):
         return HandlerConfig(kind, parameters, environment, self._hosts.device, bug, job.workers, self._subclass)
 
     def inject(self, fault: Fault) -> None:
-        """A pause and a cut last until ``recover``."""
+        """Inject a fault into the store or a node. A pause and a cut last until ``recover``."""
         if fault.kind is FaultKind.STORE_CLEAR_HISTORY:
             self._server.clear_history()
             self.counts["cleared"] += 1

@@ -51,7 +51,10 @@ class DynamicMonitor(Monitor):
         return super().circumstances(node)._replace(address_is_stale=is_stale)
 
     def check_join(self, node: HandlerNode, join: Met) -> None:
-        """PyTorch's node counts the participants anew, so it gets a smaller world if one has left meanwhile."""
+        """Check a join, and note the round as corrupted if a node of PyTorch has too small a world.
+
+        PyTorch's node counts the participants anew, so it gets a smaller world if one has left meanwhile.
+        """
         if (
             not node.is_ours
             and self.job.kind is NodeKind.HANDLER
@@ -61,7 +64,10 @@ class DynamicMonitor(Monitor):
         super().check_join(node, join)
 
     def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
-        """A node that has seen its run closed answers accordingly while it is cut off."""
+        """Return the expected answer, or None if either is right.
+
+        A node that has seen its run closed answers accordingly while it is cut off.
+        """
         if method is Method.COUNT_WAITING and node.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
             return None  # That handler misses a broken round until a node waits (D-K), whichever backend it has.
         return None if node.is_cut_off and self.closed_rounds else super().expected_answer(node, method, snapshot)
@@ -132,7 +138,7 @@ class Dynamic(Protocol):
         return Snapshot(status, number, len(state.participants), waiting, str(state), state.size)
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
-        """Writes are, except heartbeats and those of a group. A node reads all the time."""
+        """Return True for writes, except heartbeats and those of a group. A node reads all the time."""
         if not is_write(exchange) or exchange.key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             return False
         if exchange.key != self._state_key:
@@ -171,7 +177,10 @@ class Dynamic(Protocol):
         return False
 
     def has_lease(self, lease: str) -> bool:
-        """A silent node stays in the state until another node writes, so its last heartbeat counts, too."""
+        """Return whether the node is in the state, and has a recent heartbeat.
+
+        A silent node stays in the state until another node writes.
+        """
         return lease in self._read_state().beating and self._clock() - self._last_heartbeats[lease] < self.ttl_s
 
     def unique_round(self, node: HandlerNode, number: int) -> int:
@@ -199,7 +208,10 @@ class DynamicOnTcpStore(Dynamic):
 
     @classmethod
     def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:
-        """This store outlives its jobs, so a node that finds its run closed need not wait for the next store."""
+        """Create a handler that does not wait for the previous job.
+
+        This store outlives its jobs, so a node that finds its run closed need not wait for the next store.
+        """
         with mock.patch.object(TcpStoreBackend, "wait_for_previous_job"):
             return super().create_handler(parameters, module)
 
@@ -207,7 +219,7 @@ class DynamicOnTcpStore(Dynamic):
         return _parse_state((self.server.client.read(self._state_key) or b"").decode())
 
     def can_gather(self, node: HandlerNode) -> bool:
-        """PyTorch's client never connects again."""
+        """Return whether the node's workers can gather. PyTorch's client never connects again."""
         return super().can_gather(node) and (node.is_ours or not node.cuts)
 
     def note_restart(self) -> None:

@@ -195,7 +195,7 @@ class Etcd(Protocol):
         return Snapshot(FINAL, number, size - len(lost), int(state["num_workers_waiting"]), entry.value, size)
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
-        """All requests are, except renewals, those to a round's store, and those of PyTorch's constructor."""
+        """Return True except for renewals, requests to a round's store, and those of PyTorch's constructor."""
         key = exchange.key
         is_setting_up = not node.is_ours and exchange.form.get("prevExist") == "false" and "/v_" not in key
         if is_setting_up and not key.endswith("/active_version"):

@@ -22,7 +22,10 @@ TTLS_S = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 
 
 class Etcd3Monitor(Monitor):
     def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
-        """Only rank 0 has to see that a member is lost. The others learn it when the round ends."""
+        """Return the expected answer, or None if either is right.
+
+        Only rank 0 has to see that a member is lost. The others learn it when the round ends.
+        """
         expected = super().expected_answer(node, method, snapshot)
         is_follower = node.member is not None and node.member.rank > 0 and node.member.version == snapshot.round
         return None if expected and is_follower and method is Method.COUNT_WAITING else expected
@@ -52,7 +55,7 @@ class Etcd3(Protocol):
         return Snapshot(state.status, entry.created, len(live), state.waiting, entry.value, len(state.members))
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
-        """Writes are, except those to a round's store. A node reads through a watch."""
+        """Return True for writes, except those to a round's store. A node reads through a watch."""
         if exchange.path.endswith("/grant"):
             return _requested_ttl_s(exchange) in (self.ttl_s, self.closed_ttl_s)
         return is_write(exchange) and not node.call.startswith("gather") and not exchange.path.endswith("/put")

@@ -66,7 +66,7 @@ class Hosts(ABC):
 
 
 class RealHosts(Hosts):
-    """The server and the fork server outlive the job."""
+    """Runs the nodes as real processes. The server and the fork server outlive the job."""
 
     def __init__(self, server: Any, fork_server: ForkServer, device: str) -> None:
         super().__init__(server)
@@ -120,7 +120,7 @@ class RealHosts(Hosts):
         self._resources.close()
 
     def _notify(self, node: HandlerNode, event: GateEvent) -> None:
-        """The threads of the gates call this."""
+        """Queue a gate's event, and wake the cluster. The threads of the gates call this."""
         self._gate_events.append((node, event))
         self._notifier.send_bytes(b"")
 
@@ -131,5 +131,5 @@ def _send(pipe: Connection, message: object) -> None:
 
 
 def _read_traces(folder: Path) -> dict[Path, list[str]]:
-    """A line that a node is still writing is left out."""
+    """Return the lines of each trace. A line that a node is still writing is left out."""
     return {path: path.read_text().split("\n")[:-1] for path in sorted(folder.glob("*.jsonl"))}

@@ -49,7 +49,10 @@ class Interface:
         self._cluster.hold_all()
 
     def idle(self, step: Idle) -> None:
-        """A whole round stays as it is, and its members count exactly the nodes that wait for a free place."""
+        """Let time pass, and check that a whole round stays as it is.
+
+        Its members must count exactly the nodes that wait for a free place.
+        """
         cluster, before = self._cluster, self._cluster.check_store()
         if not (members := self._members_of_whole_round()) or not all(node.can_reach_store for node in cluster.living):
             return
@@ -78,7 +81,10 @@ class Interface:
         cluster.hold_all()
 
     def _exact_counts(self, node: HandlerNode, waiting: int, places: int) -> range:
-        """Nodes beyond the free places may be left out. PyTorch's dead nodes stay in the count (defect L-B)."""
+        """Return the numbers of waiting nodes that this node may report.
+
+        Nodes beyond the free places may be left out. PyTorch's dead nodes stay in the count (defect L-B).
+        """
         if node.is_ours and node.member and not places:
             return range(1)
         is_mixed = any(other.kind is not node.kind for other in self._cluster.nodes.values())
@@ -108,7 +114,10 @@ class Interface:
                 self._await_missing_key(node, LONG_WAIT_S, is_round_over=True)
 
     def _await_missing_key(self, node: HandlerNode, seconds: float, *, is_round_over: bool) -> None:
-        """The wait ends with an error, which comes before the timeout exactly if the node's round is over."""
+        """Let the node wait for a key that never comes, and check that it gets an error.
+
+        The error must come before the timeout exactly if the node's round is over.
+        """
         began_at = self._cluster.now
         answer = self._cluster.ask(node, "await_missing_key", seconds)
         waited_s = self._cluster.now - began_at
@@ -122,7 +131,10 @@ class Interface:
         return any_count if must_rejoin is None else any_count[1:] if must_rejoin else range(1)
 
     def _use_store(self, node: HandlerNode) -> None:
-        """The nodes of a round share its store, also when the round is over, and no other round sees its keys."""
+        """Let the node add to a counter in its round's store, and check the total.
+
+        The nodes of a round share its store, also when the round is over, and no other round sees its keys.
+        """
         answer = self._cluster.ask(node, "count_in_store")
         if isinstance(answer, CallError):
             self._monitor.expect("Group", False, f"{node}, and its store has raised {answer}", node)
@@ -133,7 +145,7 @@ class Interface:
             self._monitor.expect("Group", total == self._store_counters[number], problem, node)
 
     def _leave(self, node: HandlerNode) -> None:
-        """The others need not wait for the lease of a node that has left."""
+        """Let the node leave, and check that the others need not wait for its lease."""
         cluster, began_at = self._cluster, self._cluster.now
         if node.call and node.is_ours:
             node.runs_freely = True
@@ -212,7 +224,10 @@ class Interface:
         return None if how in (Ending.SUCCEEDED, Ending.FAILED) else node.join_began_at is None
 
     def _expect_members_to_learn(self, members: list[HandlerNode], *, has_failed: bool) -> None:
-        """The members of a closed run may finish their work, unless the job has failed."""
+        """Check that our members learn that their run is closed.
+
+        The members of a closed run may finish their work, unless the job has failed.
+        """
         for node in members:
             if node.is_ours and node.member:
                 self._expect_answer("ClosedIsTold", node, Method.IS_CLOSED, lambda: [True])

@@ -175,7 +175,7 @@ class RendezvousMachine(MachineBase):
     @precondition(lambda self: not self.uses_left)
     @rule()
     def example_is_over(self) -> None:
-        """hypothesis needs a rule for each step that is left."""
+        """Do nothing, because hypothesis needs a rule for each step that is left."""
 
     # --- what goes wrong ----------------------------------------------------------------------------------------
 

@@ -172,7 +172,7 @@ class MachineBase(RuleBasedStateMachine):
         return name
 
     def _add_node(self) -> str:
-        """The node that a printed example calls ``nodes_0`` is N0 in messages."""
+        """Start a node, and return its name. The node that a printed example calls ``nodes_0`` is N0 in messages."""
         self.living.append(self._start("N"))
         return self.living[-1]
 

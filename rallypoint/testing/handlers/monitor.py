@@ -69,7 +69,10 @@ class Circumstances(NamedTuple):
 
 
 class Monitor:
-    """The node that is responsible is the one whose write, call or answer is in question."""
+    """Checks the handlers' results against the store.
+
+    The node that is responsible is the one whose write, call or answer is in question.
+    """
 
     known_defects: ClassVar[Sequence[tuple[str, str, Callable[[Circumstances], bool]]]] = ()
     """An invariant, the id of a defect, and when it explains a violation. The first match counts."""
@@ -168,7 +171,10 @@ class Monitor:
                 self.expect("LeavingLeaves", not has_lease(node.abandoned_lease), problem, node)
 
     def check_join(self, node: HandlerNode, join: Met) -> None:
-        """If members disagree, one of ours is responsible, unless a PyTorch node has corrupted the round."""
+        """Check the rank, world size and address of a join against the earlier joins.
+
+        If members disagree, one of ours is responsible, unless a PyTorch node has corrupted the round.
+        """
         earlier = [(other.name, result) for other, result in self.joins]
         problems = dict(find_rank_violations((self.job.min_nodes, self.job.max_nodes), node.name, join, earlier))
         responsible = next((other for other in self.joiners_of(join.version) if other.is_ours), node)
@@ -177,7 +183,10 @@ class Monitor:
         self.joins.append((node, join))
 
     def check_circumstances_of_join(self, node: HandlerNode, join: Met, now: float) -> None:
-        """A closed run admits nobody, ``local_addr`` counts, rounds count up, and the first one has its last call."""
+        """Check when and where a node has joined.
+
+        A closed run admits nobody, ``local_addr`` counts, rounds count up, and the first one has its last call.
+        """
         joined = f"node {node.name} has joined round {join.version}"
         if self.closing_since is not None and now - self.closing_since < self._closed_ttl_s - EARLY_EXPIRY_S:
             self.expect("ClosedIsFinal", (node.join_began_at or 0) <= self.closed_at, f"{joined} of a closed run", node)

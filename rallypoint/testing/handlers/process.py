@@ -56,7 +56,7 @@ class HandlerConfig(NamedTuple):
 
 
 def serve_calls(config: HandlerConfig, pipe: Connection) -> None:
-    """Be a real node, until the cluster kills this process or closes the pipe."""
+    """Serve the calls of a real node, until the cluster kills this process or closes the pipe."""
     lock = threading.Lock()
 
     def report(event: str, value: Any) -> None:
@@ -84,7 +84,10 @@ def serve_calls(config: HandlerConfig, pipe: Connection) -> None:
 
 
 def _replace_connections() -> None:
-    """NPU workers are forks of their node. With python-etcd's connections, they would read each other's replies."""
+    """Give each client of python-etcd new connections.
+
+    NPU workers are forks of their node. With its connections, they would read each other's replies.
+    """
     for client in [each for each in gc.get_objects() if type(each) is etcd.Client]:
         client.http = urllib3.PoolManager()
 
@@ -110,7 +113,10 @@ def _observe(owner: type, method: str, observer: Callable[..., object]) -> None:
 
 
 class HandlerProcess:
-    """It takes all modules that reach the machine from ``module``, so that it runs on the simulator, too."""
+    """Makes the calls of one bare handler.
+
+    It takes all modules that reach the machine from ``module``, so that it runs on the simulator, too.
+    """
 
     def __init__(self, config: HandlerConfig, report: Callable[[str, Any], None], module: Importer) -> None:
         self._config = config
@@ -162,7 +168,10 @@ class HandlerProcess:
             raise KeyboardInterrupt
 
     def on_request(self, traced: trace.Trace, request: Any) -> None:
-        """The process kills itself, so that the moment is exact even while all nodes run freely."""
+        """Report a request of the rendezvous, or die if a kill is due at this point.
+
+        The process kills itself, so that the moment is exact even while all nodes run freely.
+        """
         if traced.kind() == trace.MEET:
             point = KillPoint.AFTER if request is None else KillPoint.BEFORE
             self._kill_countdowns[point] -= 1
@@ -223,7 +232,10 @@ class HandlerProcess:
         return self._run_workers(GATHER_TIMEOUT_S[self._config.device] + start_allowance(self._config.device))
 
     def gather_with_dead_peer(self) -> None:
-        """The attempt must end, and leave the process fit for its next group."""
+        """Run the workers although a peer is dead.
+
+        The attempt must end, and leave the process fit for its next group.
+        """
         with suppress(RuntimeError, LookupError, ValueError):
             self._run_workers(BROKEN_GATHER_TIMEOUT_S)
 

@@ -63,7 +63,7 @@ class Protocol(ABC):
     def create_pytorch_handler(
         cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
     ) -> Any:
-        """The handler calls ``on_round`` with the number of each round that it joins."""
+        """Create PyTorch's handler, which calls ``on_round`` with the number of each round that it joins."""
         raise NotImplementedError
 
     @abstractmethod

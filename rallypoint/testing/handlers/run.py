@@ -89,9 +89,10 @@ class HandlerRun(JobRun):
         return result
 
     def perform(self, step: Step) -> None:
-        """A real step that changes nothing is left out of the schedule, which saves most of the shrinking.
+        """Perform a step, unless a promise is already broken.
 
-        A simulated one stays, because the time that it takes is part of the run.
+        A real step that changes nothing is left out of the schedule, which saves most of the shrinking. A simulated one
+        stays, because the time that it takes is part of the run.
         """
         if self.monitor.violation:
             return
@@ -295,7 +296,10 @@ class HandlerRun(JobRun):
                 self._ask_whether_closed()
 
     def _may_join(self, node: HandlerNode) -> bool:
-        """PyTorch's agent stays in its round until all members have arrived, and its dynamic handler relies on that."""
+        """Return whether the node may join a round now.
+
+        PyTorch's agent stays in its round until all members have arrived, and its dynamic handler relies on that.
+        """
         if node.kind is not NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND or node.member is None:
             return True
         return node.member.version in self.cluster.gathered_rounds
@@ -306,7 +310,10 @@ class HandlerRun(JobRun):
                 self._call(node, Method.IS_CLOSED)
 
     def _query(self, node: HandlerNode, method: Method) -> None:
-        """An answer is wrong only if the store has not changed for as long as answers may lag."""
+        """Call a method that only reads, and check its answer.
+
+        An answer is wrong only if the store has not changed for as long as answers may lag.
+        """
         cluster = self.cluster
         snapshot = cluster.check_store()
         deadline = cluster.now + (cluster.protocol.answer_lag_s if node.kind is cluster.job.kind else 0)
@@ -333,7 +340,10 @@ class HandlerRun(JobRun):
         cluster.hold_all()
 
     def _settle(self) -> None:
-        """PyTorch's nodes are killed first, because nobody promises that a job recovers with them."""
+        """End all pauses and cuts, and check that the job recovers in time.
+
+        PyTorch's nodes are killed first, because nobody promises that a job recovers with them.
+        """
         cluster, monitor = self.cluster, self.monitor
         if cluster.job.kind is NodeKind.PYTORCH_HANDLER:
             return
@@ -359,7 +369,10 @@ class HandlerRun(JobRun):
         cluster.hold_all()
 
     def _replace_lost_nodes(self) -> None:
-        """The members of a closed round finish their work, and never join again."""
+        """If the run is open, kill the members of closed rounds, and start nodes up to the minimum.
+
+        The members of a closed round finish their work, and never join again.
+        """
         cluster = self.cluster
         if cluster.check_store().status != CLOSED:
             for node in cluster.living:

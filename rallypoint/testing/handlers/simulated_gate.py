@@ -24,7 +24,10 @@ _parse_exchange = lru_cache(1024)(parse_exchange)
 
 
 class GatedEtcd(EtcdServer):
-    """``advance`` lets the job's time pass. The cluster's own reads take none."""
+    """A simulated etcd with a gate for each node.
+
+    ``advance`` lets the job's time pass. The cluster's own reads take none.
+    """
 
     prefix = "/torchelastic/p2p"
     faults = (FaultKind.STORE_RESTART,)
@@ -71,7 +74,7 @@ def _read_v3_response(response: bytes) -> Answer:
 
 
 class _HeldRequest(HeldRequest):
-    """No thread waits for the decision, so it takes effect at once."""
+    """A request at a simulated gate. No thread waits for the decision, so it takes effect at once."""
 
     def __init__(self, exchange: Exchange, follow: Callable[[Fault | bytes | None], None]) -> None:
         self.exchange = exchange

@@ -27,7 +27,10 @@ from rallypoint.testing.simulation.requests import MemoryTrace
 
 class _SimulatedHandler(HandlerProcess):
     def _run_workers(self, seconds: float) -> dict[str, Any]:
-        """gloo cannot run on the virtual clock, so the members exchange the same numbers through the round's store."""
+        """Stand in for the workers' collectives.
+
+        gloo cannot run on the virtual clock, so the members exchange the same numbers through the round's store.
+        """
         store, rank, size = self._info.store, self._info.rank, self._info.world_size
         store.add("sum", rank + 1)
         store.set(f"row/{rank}", f"{self._round} {rank} {size}")
@@ -71,7 +74,7 @@ def _load_program(bug: str, subclass: Subclass | None) -> HandlerProgram:
 
 
 class SimulatedHosts(Hosts):
-    """The same steps with the same ``job.seed`` give the same run."""
+    """Runs the nodes on the simulator. The same steps with the same ``job.seed`` give the same run."""
 
     is_simulated = True
 

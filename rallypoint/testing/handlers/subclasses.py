@@ -48,7 +48,10 @@ class Subclass(NamedTuple):
 
 
 def locate_subclass(subclass: type, backend: str, kind: NodeKind) -> Subclass:
-    """Raises UnusableError if such nodes would never create the class, or could not import it."""
+    """Return what a node needs in order to import this class.
+
+    Raises UnusableError if such nodes would never create the class, or could not import it.
+    """
     where, bases = f"handler_class = {subclass!r}", BASES.get((backend, kind), ())
     for path in bases:
         owner, _, name = path.rpartition(".")

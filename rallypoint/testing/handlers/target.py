@@ -91,7 +91,7 @@ class SimulatedSession(Session):
 
 @dataclass(frozen=True)
 class HandlerTarget(Target):
-    """The further fields are the attributes of ``HandlerGenerator``."""
+    """Bare handlers as the target of a campaign. The further fields are the attributes of ``HandlerGenerator``."""
 
     moves: int = 20
     kinds: tuple[NodeKind, ...] = OURS
@@ -104,7 +104,7 @@ class HandlerTarget(Target):
 
     @property
     def jobs_per_session(self) -> int:
-        """The user's store and the NPUs serve one session."""
+        """How many jobs share a session. The user's store and the NPUs serve one session."""
         return sys.maxsize if self.endpoint or self.npus else JOBS_PER_SESSION
 
     @property

@@ -68,7 +68,10 @@ class Recording:
         return [(node, path, lines) for node in self._nodes.values() for path, lines in node.read_traces().items()]
 
     def _history(self, node: HandlerNode, source: Source) -> History:
-        """For the model, a node dies when it leaves, and is a new one when it joins again."""
+        """Return a node's trace, with a kill at each of its departures.
+
+        For the model, a node dies when it leaves, and is a new one when it joins again.
+        """
         history = self._protocol.complete_trace(source)
         for line in sorted({lengths.get(source.path, 0) for lengths in node.departures} - {0}):
             position = bisect_right(source.lines, line)
