@@ -44,6 +44,16 @@ class DynamicMonitor(Monitor):
         ("Told", "D-K", lambda facts: facts.concerns_dead_node),
     )
 
+    def __init__(self, job: JobSpec, closed_ttl_s: float) -> None:
+        super().__init__(job, closed_ttl_s)
+        self._unrecorded_sizes: set[tuple[int, int]] = set()
+
+    def note_complete_round(self, number: int, state: Document) -> None:
+        """Note the round's size. PyTorch's node records none, so its round may shrink before anybody takes a rank."""
+        self.stored_sizes.setdefault(number, len(state.participants))
+        if not state.size:
+            self._unrecorded_sizes.add((number, len(state.participants)))
+
     def circumstances(self, node: HandlerNode) -> Circumstances:
         current = [join for _, join in self.joins if join.version == self.snapshot.round]
         earlier = {join.address for _, join in self.joins if join not in current}
@@ -61,6 +71,8 @@ class DynamicMonitor(Monitor):
             and join.world < self.stored_sizes.get(join.version, 0)
         ):
             self.corrupted_rounds.add(join.version)
+        if node.is_ours and (join.version, join.world) in self._unrecorded_sizes and not self.joiners_of(join.version):
+            self.stored_sizes[join.version] = join.world
         super().check_join(node, join)
 
     def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
@@ -104,6 +116,7 @@ class Dynamic(Protocol):
     pytorch_fails_on_rejoin = True
     needs_own_network = True
     monitor_type = DynamicMonitor
+    monitor: DynamicMonitor
 
     def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
         super().__init__(server, run_id, job, clock)
@@ -152,7 +165,7 @@ class Dynamic(Protocol):
             self.monitor.last_writer, self._offset_at_last_write[node] = node, self._round_offset
             state = _parse_state(form["value"])
             if state.complete:
-                self.monitor.stored_sizes.setdefault(self._round_offset + state.round, len(state.participants))
+                self.monitor.note_complete_round(self._round_offset + state.round, state)
             names = state.beating
             node.lease = max((name for name in names if wire.node_of(name).pid == node.pid), default=node.lease)
             self._last_heartbeats[node.lease] = self._clock()

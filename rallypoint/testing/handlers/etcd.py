@@ -73,6 +73,7 @@ class EtcdMonitor(Monitor):
         ("Told", "R13", lambda facts: facts.concerns_dead_node),
         ("Told", "L-W", lambda facts: True),
         ("LeaseKept", "L-V", lambda facts: facts.store_restarted),
+        ("ToldForNothing", "L-V", lambda facts: facts.round_broke_after_cut),
         ("ClosingCloses", "L-D", lambda facts: facts.state_is_absent),
         ("ClosedExpires", "L-E", lambda facts: True),
         ("OnlyDocumented", "L-F", lambda facts: facts.was_cut or facts.store_restarted),

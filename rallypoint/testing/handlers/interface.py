@@ -76,7 +76,8 @@ class Interface:
         after = cluster.check_store()
         is_same = self._members_of_whole_round() == members and all(node.call for node in waiting)
         problem = f"no member has failed or left, but the run has changed from {before} to {after}"
-        self._monitor.expect("ToldForNothing", is_same, problem, members[0])
+        was_cut = self._monitor.store_restarted or any(node.cuts for node in members)
+        self._monitor.expect("ToldForNothing", is_same, problem, members[0], round_broke_after_cut=was_cut)
         cluster.counts["idle rounds"] += 1
         cluster.hold_all()
 

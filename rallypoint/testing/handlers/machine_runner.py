@@ -62,8 +62,7 @@ def run_machine(
             resources.callback(gc.set_threshold, *gc.get_threshold())
             gc.set_threshold(100_000)  # An example creates so many objects that frequent collections would slow it.
         resources.enter_context(mock.patch.object(engine, "MAX_SHRINKING_SECONDS", SHRINKING_S[cluster]))
-        # Otherwise, up to six of seven examples would be copies of another one, with a single choice changed.
-        resources.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from", lambda *_: None))
+        resources.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from", _do_not_mutate))
         chosen = settings(
             max_examples=examples,
             stateful_step_count=1 + (len(machine.rules_with_effect(session)) if cluster == "real" else SIMULATED_STEPS),
@@ -87,6 +86,10 @@ def run_machine(
     if machine.known_defects and not any(result.counts["complete examples"] for result in session.results):
         raise AssertionError("every example has stopped at a known defect: run more examples, or leave out a rule")
     return session.results
+
+
+def _do_not_mutate(*_: object) -> None:
+    """Skip the step in which hypothesis would follow each example with six copies that differ in a single choice."""
 
 
 def find_rules_without_effect(results: Sequence[Result], devices: int = MAX_NODES) -> list[str]:

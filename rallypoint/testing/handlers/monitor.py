@@ -62,6 +62,8 @@ class Circumstances(NamedTuple):
     state_was_lost: bool
     state_is_absent: bool = False
     concerns_dead_node: bool = False
+    round_broke_after_cut: bool = False
+    """A round has ended while nothing happened, and one of its members has lost its connections before."""
     was_overtaken: bool = False
     """Other nodes have begun to create the same round."""
     address_is_stale: bool = False

@@ -415,8 +415,9 @@ class HandlerRun(JobRun):
 
     def _why_not_recovered(self, snapshot: Snapshot, nodes: list[HandlerNode]) -> str:
         cluster = self.cluster
-        if snapshot.status == CLOSED:
-            return "a call has not ended" if any(node.call for node in nodes) else ""
+        if snapshot.status == CLOSED:  # PyTorch's handler cannot notice that while it awaits the address of rank 0.
+            is_calling = any(node.call and (node.is_ours or not node.long_poll) for node in nodes)
+            return "a call has not ended" if is_calling else ""
         members = cluster.members_of(snapshot.round)
         if snapshot.status != FINAL or not members:
             return "no round is final and has members"
