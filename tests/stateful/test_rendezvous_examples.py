@@ -1,15 +1,20 @@
 """Examples of the state machine that are too rare for its default run."""
 
+from contextlib import closing
+from dataclasses import replace
+
 import pytest
 from earlier_waiters import watched_keys_of_earlier_releases
 
+from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
 from rallypoint.live.traces.replay import replay
 from rallypoint.live.traces.timeline import timeline
 from rallypoint.model.dynamic.store import Find
 from rallypoint.model.etcd import requests
 from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
+from rallypoint.testing.handlers.dynamic import Dynamic
 from rallypoint.testing.handlers.machine import ROUND
-from rallypoint.testing.schedule import Call, Idle, Method, Recover
+from rallypoint.testing.schedule import Call, Idle, Method, Recover, Settle
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 
@@ -72,10 +77,8 @@ def test_a_join_that_times_out_beside_a_node_of_pytorch_follows_the_model(timing
     state.teardown()
 
 
-@pytest.mark.parametrize(
-    "fault", [Fault(FaultKind.CUT_STORE, "N1"), Fault(FaultKind.PAUSE, "N1")], ids=["cut", "pause"]
-)
-def test_a_node_that_is_away_while_it_awaits_the_address_of_pytorchs_node_goes_on(fault):
+def await_address_of_pytorchs_node():
+    """Return a run in which P0 has rank 0 and has not published its address, for which N1 waits."""
     state = EtcdV2Machine()
     (first,) = state.run_begins((1, 2), 0, ROUND, "simulated")
     state.pytorch_node_joins(0)
@@ -84,6 +87,37 @@ def test_a_node_that_is_away_while_it_awaits_the_address_of_pytorchs_node_goes_o
         if not isinstance(state.cluster.nodes["N1"].request, Find):
             state.run.take_turns()
     assert isinstance(state.cluster.nodes["N1"].request, Find)
-    for step in (fault, Wait(6), Recover("N1", fault.kind)):
+    return state
+
+
+@pytest.mark.parametrize("meanwhile", [Wait(0), Fault(FaultKind.KILL, "P0")], ids=["it lives", "it dies"])
+@pytest.mark.parametrize("fault", [FaultKind.CUT_STORE, FaultKind.PAUSE], ids=["cut", "pause"])
+def test_a_node_that_is_away_while_it_awaits_the_address_of_pytorchs_node_goes_on(fault, meanwhile):
+    state = await_address_of_pytorchs_node()
+    for step in (Fault(fault, "N1"), meanwhile, Wait(6), Recover("N1", fault)):
         state.run.perform(step)
     state.teardown()
+
+
+def test_a_node_goes_on_if_pytorchs_node_dies_before_it_has_published_its_address(monkeypatch):
+    """With the default options, PyTorch's node may be silent for longer than ours."""
+    monkeypatch.setattr(EtcdV2Machine, "conf", {"last_call_timeout": "0.3"})
+    monkeypatch.setattr(Dynamic, "default_conf", {})
+    monkeypatch.setattr(Dynamic, "ttl_s", HEARTBEAT_INTERVAL_S * MAX_MISSED_HEARTBEATS)
+    state = await_address_of_pytorchs_node()
+    state.run.perform(Fault(FaultKind.KILL, "P0"))
+    state.teardown()
+
+
+@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine])
+@pytest.mark.parametrize("fault", [FaultKind.CUT_STORE, FaultKind.PAUSE], ids=["cut", "pause"])
+def test_a_node_that_was_away_does_not_take_a_dead_job_with_another_nnodes_for_alive(machine, fault):
+    with closing(machine()) as state:
+        (dead,) = state.run_begins((1, 2), 0, ROUND, "simulated")
+        state.cluster.job = replace(state.cluster.job, max_nodes=1)
+        state.run.perform(Fault(FaultKind.KILL, dead))
+        node = state.node_joins(3)
+        for step in (Fault(fault, node), Wait(6), Recover(node, fault), Settle()):
+            state.run.perform(step)
+        state.zero_promises_are_broken()
+        assert state.cluster.nodes[node].member
