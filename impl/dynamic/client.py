@@ -323,9 +323,10 @@ class StateClient:
         nodes = len(self._beats)
         return max(1.0, nodes / HEARTBEAT_SCALING_NODES, nodes * self.slack() / self._ttl)
 
-    def pytorch_ttl(self) -> float:
-        """Return after how many seconds of silence a node with PyTorch's handler is lost."""
-        return self._plain_ttl * self.heartbeat_scale()
+    def longest_ttl(self) -> float:
+        """Return after how many seconds of silence every node in the state is lost."""
+        is_mixed = any(map(is_pytorch_node, self._state.names))
+        return (self._plain_ttl if is_mixed else self._ttl) * self.heartbeat_scale()
 
     def _is_lost(self, name: str) -> bool:
         limit = self._plain_ttl if is_pytorch_node(name) else self._ttl

@@ -97,13 +97,8 @@ class Driver(ProtocolDriver[Rules, Worker]):
         return self.client.heartbeat_scale()
 
     def _max_lease_ttl(self) -> float:
-        """Return for how many seconds a node that has died may still count as alive.
-
-        A rank 0 of PyTorch that has died must count as lost before this node gives up on its address.
-        """
-        if self.worker.pc != "find":
-            return super()._max_lease_ttl()
-        return self.client.pytorch_ttl() + max(0.0, self.client.in_contact_since - self._entered_state_at)
+        """Return for how many seconds a dead node may count as alive. Its silence counts only while this node looks."""
+        return self.client.longest_ttl() + max(0.0, self.client.in_contact_since - self._entered_state_at)
 
     def evict_expired_nodes(self) -> View:
         """Remove lost nodes from the state, and return a view that is at most a second old."""

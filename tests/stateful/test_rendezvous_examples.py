@@ -109,7 +109,7 @@ def test_a_node_goes_on_if_pytorchs_node_dies_before_it_has_published_its_addres
     state.teardown()
 
 
-@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine])
+@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine, EtcdV2Machine])
 @pytest.mark.parametrize("fault", [FaultKind.CUT_STORE, FaultKind.PAUSE], ids=["cut", "pause"])
 def test_a_node_that_was_away_does_not_take_a_dead_job_with_another_nnodes_for_alive(machine, fault):
     with closing(machine()) as state:
