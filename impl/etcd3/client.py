@@ -44,9 +44,7 @@ from rallypoint.impl.transport.watches import POLL_INTERVAL_S, WatchHealth
 from rallypoint.model.etcd3 import store as model
 from rallypoint.model.etcd3.worker import Lease
 
-MAX_AWAIT_S = (
-    1.0  # seconds that an Await waits for news: its worker looks now and then whether the lease is still there
-)
+MAX_AWAIT_S = 1.0  # After this time without news, a waiting node checks whether its lease is still there.
 REWATCH_PAUSE_S = 0.05  # seconds before a watch that was cut off is set up again
 WATCH_CHECK_INTERVAL_S = (
     10.0  # seconds without a word from a watch after which etcd is asked whether it has missed anything

@@ -7,6 +7,7 @@ import pytest
 from earlier_waiters import watched_keys_of_earlier_releases
 
 from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
+from rallypoint.impl.transport.latency import MEMORY_S
 from rallypoint.live.traces.replay import replay
 from rallypoint.live.traces.timeline import timeline
 from rallypoint.model.dynamic.store import Find
@@ -121,3 +122,16 @@ def test_a_node_that_was_away_does_not_take_a_dead_job_with_another_nnodes_for_a
             state.run.perform(step)
         state.zero_promises_are_broken()
         assert state.cluster.nodes[node].member
+
+
+def test_members_that_ask_nothing_outlast_an_outage_of_a_third_of_their_ttl_at_any_moment():
+    state = EtcdV2Machine()
+    state.run_begins((3, 3), 0, ROUND, "simulated")
+    state.run.perform(Idle(MEMORY_S))  # They forget that the test has held their requests.
+    for tenths in range(14):
+        state.run.perform(Wait(2 + tenths / 10))
+        state.run.perform(Fault(FaultKind.CUT_STORE, "N0"))
+        state.run.perform(Wait(0.66))
+        state.run.perform(Recover("N0", FaultKind.CUT_STORE))
+    assert state.cluster.check_store().live_members == 3
+    state.teardown()

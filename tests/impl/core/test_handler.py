@@ -15,6 +15,7 @@ from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from timing import Clock, renew_now
@@ -189,6 +190,23 @@ def test_the_others_learn_of_a_lost_member_within_its_ttl(make: Make) -> None:
     assert handlers[0].num_nodes_waiting() == 0
     handlers[1]._rdzv_impl._driver.release()  # what a killed process does: it renews no more
     assert wait_until(lambda: handlers[0].num_nodes_waiting() > 0, 60)  # The other TTL is ten times as long.
+
+
+@on_both
+def test_a_node_that_is_interrupted_after_its_round_is_final_leaves_it(make: Make) -> None:
+    interrupted = make(1, 1)
+    interrupted._rdzv_impl.bootstrap = mock.Mock(side_effect=KeyboardInterrupt)
+    with pytest.raises(KeyboardInterrupt):
+        interrupted.next_rendezvous()
+    assert make(1, 1).next_rendezvous(timeout=20).rank == 0
+
+
+@pytest.mark.v3
+def test_a_waiting_node_that_has_just_lost_its_lease_answers_a_second_thread(make: Make) -> None:
+    handler = make()
+    handler._rdzv_impl._driver.lease_lost = lambda: True
+    with ThreadPoolExecutor(1) as pool, handler._rdzv_impl._client._lock:  # A node holds it for as long as it waits.
+        assert pool.submit(handler.num_nodes_waiting).result(20) == 0
 
 
 @pytest.mark.covers("L-D")
