@@ -180,6 +180,7 @@ class State:
     def apply_settings(self, settings: Settings) -> None:
         for path, module in self.list_modules().items():
             module.training = settings.modes.get(path, module.training)
+        self._forget_views(self._wrapped_weights.keys() - settings.trained)
         weights: dict[Any, torch.Tensor] = self.list_weights()
         for path, weight in weights.items():
             weight.requires_grad = settings.trained.get(path, weight.requires_grad)
@@ -207,6 +208,15 @@ class State:
     def drop_values(self, *, but: Collection[str]) -> None:
         for name in self.entries.keys() - self.objects.keys() - set(but):
             del self.entries[name]
+
+    def _forget_views(self, paths: Iterable[Path]) -> None:
+        """Stop treating these tensors as weights, and let a load replace them.
+
+        They are no weights on the source, so they have only begun as views of weights, as an average may.
+        """
+        views = {self._wrapped_weights.pop(path).data_ptr() for path in paths}
+        views -= {each.data_ptr() for each in self._wrapped_weights.values()}
+        self._passed = {key: it for key, it in self._passed.items() if not (is_dense(it) and it.data_ptr() in views)}
 
     def _find_wrapped_models(self) -> dict[Path, torch.nn.Module]:
         """Return the outermost modules whose weights the script's own classes hold.

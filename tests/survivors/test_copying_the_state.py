@@ -268,6 +268,23 @@ def test_an_entry_that_resets_itself_before_it_loads_ends_the_job(change):
     assert "'box' has changed the tensor ['total']" in log
 
 
+@pytest.mark.parametrize("kind", [Values, dict])
+def test_an_average_may_begin_as_a_view_of_its_weight(kind):
+    def worker():
+        head = torch.nn.ParameterList([torch.zeros(2, 2)])
+        average = kind(weight=head[0].detach())
+
+        def change(_):
+            head[0].data += 1
+            average["weight"] = (average["weight"] + head[0].detach()) / 2
+
+        train({"head": head, "average": average}, change)
+        assert (head[0].max(), average["weight"].max()) == (4, 3.125)
+
+    begins, log = run(worker)
+    assert begins == {2}, log
+
+
 def test_the_only_holder_outlives_a_receiver_that_spoils_its_copy():
     begins, log = run(lambda: train({"box": (Total if is_at(2, 1) else Values)(total=torch.ones(MIB))}))
     assert begins == {2}, log
