@@ -199,22 +199,28 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return False
 
     def _join(self, timeout: float | None) -> RendezvousInfo:
+        """Join a round. If the caller gets no rank, as after Ctrl-C, the others must not count on this node."""
+        try:
+            return self._become_member(timeout)
+        except BaseException:
+            if self.rendezvous.is_member:
+                self.rendezvous.leave()
+            raise
+
+    def _become_member(self, timeout: float | None) -> RendezvousInfo:
         started, self.has_joined = time.monotonic(), False
         with self._failures_recorded("next_rendezvous"):
             self._record_event("next_rendezvous", f"joining run {self.run_id!r}")
             version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
             while True:
+                store = self.rendezvous.setup_kv_store(version)
                 try:
-                    store = self.rendezvous.setup_kv_store(version)
                     bootstrap = self.rendezvous.bootstrap(version, rank, store)
                     break
                 except SupersededError as ended:
                     logger.warning("run %r: joining again: %s", self.run_id, ended)
                     self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
                     version, rank, world_size = self.rendezvous.join_by_deadline()
-                except BaseException:  # The caller gets no rank, so the others must not count on this node.
-                    self.rendezvous.leave()
-                    raise
         self._logged_reason, self.has_joined = "", True
         self._round_store = None if self._has_agent else store
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"

@@ -193,10 +193,10 @@ def test_the_others_learn_of_a_lost_member_within_its_ttl(make: Make) -> None:
 
 
 @on_both
-def test_a_node_that_is_interrupted_after_its_round_is_final_leaves_it(make: Make) -> None:
+@pytest.mark.parametrize("step", ["core.handler.RendezvousInfo", "etcd_store.EtcdStore.__init__"])
+def test_a_node_that_is_interrupted_after_its_round_is_final_leaves_it(make: Make, step: str) -> None:
     interrupted = make(1, 1)
-    interrupted._rdzv_impl.bootstrap = mock.Mock(side_effect=KeyboardInterrupt)
-    with pytest.raises(KeyboardInterrupt):
+    with mock.patch(f"rallypoint.impl.{step}", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         interrupted.next_rendezvous()
     assert make(1, 1).next_rendezvous(timeout=20).rank == 0
 
