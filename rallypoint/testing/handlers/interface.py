@@ -173,7 +173,8 @@ class Interface:
             has_ended = cluster.wait_until(lambda: not node.call, limit_s)
             self._monitor.expect("BoundedCalls", has_ended, f"{node}, although its timeout is over", node)
             # For the sake of PyTorch's nodes, a member that joins again leaves its old keep-alive to the TTL.
-            if node.member is None and not node.lost_replies and all(each.is_ours for each in cluster.nodes.values()):
+            is_mixed = not all(each.is_ours for each in cluster.nodes.values())
+            if node.member is None and not (node.dropped_replies or is_mixed):
                 self._expect_no_lease(node, node.join_deadline)
 
     def _end(self, node: HandlerNode, how: Ending) -> None:
