@@ -115,6 +115,7 @@ class StateClient:
         self._beats: dict[str, Heartbeat] = {}
         self._written: deque[tuple[int, str]] = deque(maxlen=MAX_REMEMBERED_KEYS)
         self._refusals = 0
+        self._last_heartbeat_s = 0.0
         self._unanswered: tuple[dict[str, str], int] | None = None
         self._expired: dict[str, datetime] = {}
         self.looked = self._read_at = self.in_contact_since = 0.0
@@ -209,7 +210,7 @@ class StateClient:
         self.recent_view()
         if (mine := self._beats.get(self.node)) and not self.has_withdrawn:
             age, ttl = time.monotonic() - mine.new, self._ttl * max(1.0, len(self._beats) / HEARTBEAT_SCALING_NODES)
-            if must_renew_now(age, self.renewal_interval, ttl, is_slowed=self.heartbeat_scale() > 1):
+            if must_renew_now(age, self.renewal_interval, ttl, load=len(self._beats) * self._last_heartbeat_s):
                 self._updated_view(lambda: self._send_heartbeat(time.monotonic()))
         return self.node in self._state.names
 
@@ -368,6 +369,7 @@ class StateClient:
         while self.node in self._state.names and not self._write(wire.with_heartbeat(self._state.parsed, self.node)):
             if time.monotonic() - began > self._period + self.slack():
                 break
+        self._last_heartbeat_s = min(self._read_at - began, self.slack())  # An outage is no sign of a slow store.
 
     def _write(self, state: _RendezvousState) -> bool:
         """Compare and set. Afterwards what is there is known.

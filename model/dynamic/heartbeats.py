@@ -149,13 +149,13 @@ def was_out_of_contact(gap: float, ttl: float) -> bool:
     return gap >= ttl / 2
 
 
-def must_renew_now(age: float, interval: float, ttl: float, *, is_slowed: bool) -> bool:
+def must_renew_now(age: float, interval: float, ttl: float, load: float) -> bool:
     """Return whether a heartbeat in the shared state cannot wait for the next renewal, which is ``interval`` from now.
 
-    Half a TTL must then be left for a short outage. A node that ``is_slowed`` by its store sends fewer heartbeats. But
-    the others may not find the store slow, and wait only one TTL.
+    Half a TTL must then be left for a short outage. ``load`` is how long one heartbeat of every node takes. If that
+    does not fit into an interval, the node sends fewer. But the others may not find the store slow, and wait one TTL.
     """
-    return age + (0 if is_slowed else interval) >= ttl / 2
+    return age + (0 if load > interval else interval) >= ttl / 2
 
 
 def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:

@@ -15,7 +15,7 @@ from rallypoint.model.etcd import requests
 from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
 from rallypoint.testing.handlers.dynamic import Dynamic
 from rallypoint.testing.handlers.machine import ROUND
-from rallypoint.testing.schedule import Call, Idle, Method, Recover, Settle
+from rallypoint.testing.schedule import Call, Idle, Method, Race, Recover, Settle
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 
@@ -124,10 +124,14 @@ def test_a_node_that_was_away_does_not_take_a_dead_job_with_another_nnodes_for_a
         assert state.cluster.nodes[node].member
 
 
-def test_members_that_ask_nothing_outlast_an_outage_of_a_third_of_their_ttl_at_any_moment():
+@pytest.mark.parametrize("has_had_slow_reply", [False, True])
+def test_members_that_ask_nothing_outlast_an_outage_of_a_third_of_their_ttl_at_any_moment(has_had_slow_reply):
     state = EtcdV2Machine()
     state.run_begins((3, 3), 0, ROUND, "simulated")
     state.run.perform(Idle(MEMORY_S))  # They forget that the test has held their requests.
+    if has_had_slow_reply:
+        for step in (Fault(FaultKind.DELAY_REPLY, "N0", seconds=0.4), Call("N0", Method.JOIN), Race(), Race()):
+            state.run.perform(step)
     for tenths in range(14):
         state.run.perform(Wait(2 + tenths / 10))
         state.run.perform(Fault(FaultKind.CUT_STORE, "N0"))
