@@ -15,7 +15,7 @@ from rallypoint.model.etcd import requests
 from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
 from rallypoint.testing.handlers.dynamic import Dynamic
 from rallypoint.testing.handlers.machine import ROUND
-from rallypoint.testing.schedule import Call, Idle, Method, Race, Recover, Settle
+from rallypoint.testing.schedule import Advance, Ask, Call, Idle, Method, Race, Recover, Settle, Until
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 
@@ -138,4 +138,18 @@ def test_members_that_ask_nothing_outlast_an_outage_of_a_third_of_their_ttl_at_a
         state.run.perform(Wait(0.66))
         state.run.perform(Recover("N0", FaultKind.CUT_STORE))
     assert state.cluster.check_store().live_members == 3
+    state.teardown()
+
+
+def test_a_second_thread_may_ask_just_as_its_node_joins_again_beside_a_node_of_pytorch():
+    state = EtcdV2Machine()
+    state.run_begins((3, 3), 0, ROUND, "simulated")
+    state.pytorch_node_joins(1)
+    state.run.perform(Fault(FaultKind.PAUSE, "N2"))
+    for node in ("N0", "N1"):
+        state.run.perform(Call(node, Method.JOIN))
+        state.run.perform(Advance(node, Until.WRITE))
+    for step in (Wait(1.2), Recover("N2", FaultKind.PAUSE), Call("N2", Method.JOIN), Wait(1.2), Ask("N2")):
+        state.run.perform(step)
+    assert not state.run.compare_with_model()
     state.teardown()

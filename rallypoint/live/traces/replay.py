@@ -50,13 +50,17 @@ def replay(rules: Any, histories: Sequence[History], others: Sequence[Any] = ())
 
     If the nodes were started with different rules, ``others`` has those of each history.
     """
-    own = others or [rules] * len(histories)
-    histories = of(rules).ordered(histories)
-    events = [event for slot, history in enumerate(histories) for event in replay_worker(own[slot], slot, history)]
-    return _replay_store(rules, len(histories), events)
+    return _replay_store(rules, len(histories), replay_each_worker(rules, histories, others))
 
 
 # --- each node alone ----------------------------------------------------------------------------------------------
+
+
+def replay_each_worker(rules: Any, histories: Sequence[History], others: Sequence[Any] = ()) -> list[Event]:
+    """Run the first pass of ``replay``, which also works if some nodes have recorded nothing. Raises RejectedError."""
+    own = others or [rules] * len(histories)
+    ordered = of(rules).ordered(histories)
+    return [event for slot, history in enumerate(ordered) for event in replay_worker(own[slot], slot, history)]
 
 
 def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:

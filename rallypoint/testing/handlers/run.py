@@ -9,7 +9,7 @@ from functools import partial
 
 from rallypoint.live.proxies.proxy import is_write
 from rallypoint.live.traces.recorded import RecordedRun
-from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
+from rallypoint.live.traces.replay import RejectedError, replay, replay_each_worker
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.handlers.backend_calls import find_deviation
 from rallypoint.testing.handlers.cluster import HandlerCluster
@@ -137,8 +137,7 @@ class HandlerRun(JobRun):
 
     def _replay(self, recorded: RecordedRun, *, is_mixed: bool) -> None:
         if is_mixed:
-            for slot, history in enumerate(recorded.histories):
-                replay_worker(recorded.rules, slot, history)
+            replay_each_worker(recorded.rules, recorded.histories)
         else:
             size, counts = replay(recorded.rules, recorded.histories), self.cluster.counts
             counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries

@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rallypoint.live.traces.files import Run, Source, parse
-from rallypoint.live.traces.protocols import of
 from rallypoint.live.traces.record import MEET, Record
-from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
+from rallypoint.live.traces.replay import RejectedError, replay, replay_each_worker
 from rallypoint.model.etcd3.store import Txn
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.invariants.definition import Promises, excuse
@@ -37,12 +36,11 @@ def traces(history: History) -> list[Source]:
 @REQUESTS.add("RequestsFollowModel", whole_job, when=recorded_to_its_end, once=True)
 def requests_follow_the_model(history: History, cluster: SimulatedCluster) -> Iterator[str]:
     """Given the same replies, the protocol's model sends the same requests as each node."""
-    sources = traces(history)
+    run = Run(traces(history)[0].rules, list(traces(history)))
     try:
-        for slot, requests in enumerate(of(sources[0].rules).ordered([source.history for source in sources])):
-            replay_worker(sources[slot].rules, slot, requests)
+        replay_each_worker(run.rules, run.histories, run.others)
     except RejectedError as error:
-        yield f"the model rejects a request of {sources[error.slot].path}: {error}"
+        yield f"the model rejects a request of {run.sources[error.slot].path}: {error}"
 
 
 @excuse("../spec/TRACE_FORMAT.md#limits-of-validation")
