@@ -375,14 +375,15 @@ class StateClient:
         """Compare and set. Afterwards what is there is known.
 
         Of all who write at once, one succeeds. The others spread out, further with each refusal, and read again.
+        A node whose knowledge was old goes on at once. Either it has lost no race, or the store is so slow that one
+        more read would last until the winner's next heartbeat, and it would lose every time.
         """
-        began = time.monotonic()
         found = self._set_state(state)
         if found is not None and found[2]:
             self._refusals = 0
             self._remember_state(found[:2], state)
             return True
-        if found is not None and began - self._read_at >= self._period:  # no race: what it knew was old
+        if found is not None and time.monotonic() - self._read_at >= self._period:
             self._remember_state(found[:2])
             return False
         self._refusals += 1

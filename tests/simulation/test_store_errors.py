@@ -52,8 +52,9 @@ def test_a_job_starts_restarts_and_ends_on_a_slow_store(backend, overload, conf)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("backend", "limit_s"), [(ETCD3, 130), (ETCD, 140)])
+@pytest.mark.parametrize(("backend", "limit_s"), [(ETCD3, 130), (ETCD, 150)])
 def test_a_large_job_restarts_on_a_slow_etcd_without_reading_the_keys_of_its_nodes_one_by_one(backend, limit_s):
+    """One more request for each node would add 26 s."""
     names = [f"N{number}" for number in range(24)]
     with SimulatedCluster(JobSpec(backend, 24, 24, max_restarts=1)) as cluster:
         start(cluster, names)
@@ -69,6 +70,19 @@ def test_heartbeats_that_share_one_value_slow_down_with_the_store():
         for name in "ABCD":
             cluster.start_node(name)
         seconds_until_training(cluster, "ABCD", 300)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("names", ["AB", pytest.param("ABCD", marks=pytest.mark.slow)])
+def test_no_node_loses_every_race_for_a_heartbeat_on_a_slow_store(names, seed):
+    with SimulatedCluster(JobSpec(ETCD_V2, len(names), len(names), seed=seed)) as cluster:
+        cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=3000))
+        for name in names:
+            cluster.start_node(name)
+        seconds_until_training(cluster, names, 300)
+        cluster.advance(300)
+        assert "is lost" not in cluster.timeline()
 
 
 @pytest.mark.ci
