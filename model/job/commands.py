@@ -63,6 +63,10 @@ class Command(NamedTuple):
     host: str = ""
     is_forced: bool = False
 
+    def names(self, label: Label) -> bool:
+        """Return whether ``host`` stands for the node with this label."""
+        return self.host in (label.hostname, label.encode())
+
 
 class Answer(NamedTuple):
     """What a node stores in reply to an ``inquiry``, or when it ``is_leaving`` because of an order."""
@@ -300,8 +304,10 @@ def _judge(
         progress = progress._replace(warning=_describe_discard(answers))
         return _wait(progress, "the workers must stop", _with_signal(_ordered(stopped, Order(STOP)), seen, answers))
     if command.kind == DRAIN and not progress.targets:
-        targets = (it for it in known if command.host in (it.label.hostname, it.label.encode()))
-        progress = progress._replace(targets=tuple(targets))
+        # A healthy member may have no lease between two rounds, so only the next round shows whether it is gone.
+        if any(command.names(Label.decode(seen.roster.members[rank].label)) for rank in absent):
+            return _wait(progress, f"{command.host} must join the next round")
+        progress = progress._replace(targets=tuple(it for it in known if command.names(it.label)))
         if not progress.targets:
             return _fail(progress, f"the job has no node on {command.host}; it has {_list_labels(known)}")
     if not _is_calm(record) or not seen.roster.members:

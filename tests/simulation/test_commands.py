@@ -358,6 +358,11 @@ def test_a_command_survives_a_fault(backend, kind):
         play_with_fault(backend, kind, fault, (0.05, 0.6, 1.3)[index], offset + index)
 
 
+@pytest.mark.ci
+def test_a_drain_finds_a_member_that_has_no_lease_between_two_rounds():
+    play_with_fault("rallypoint-etcd3", "drain", Fault(FaultKind.KILL, "C"), 0.1, 0)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", READERS)
 @pytest.mark.parametrize("kind", ["drain", "restart", "stop"])
