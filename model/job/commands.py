@@ -126,6 +126,8 @@ class Progress(NamedTuple):
     """Whether the order counts on workers that carry the state into the next round."""
     warning: str = ""
     """What the order does to the workers' state, unless that state is safe."""
+    missed_since: float | None = None
+    """Since when a drain has found no agent on its host."""
 
 
 class Verdict(Enum):
@@ -176,14 +178,8 @@ def step(command: Command, progress: Progress, seen: Observation, token: str) ->
         return _fail(progress, "the workers of some nodes have finished, and another round would repeat their work")
     if awaited := _describe_pending_order(command, progress, seen):
         return _wait(progress, awaited)
-    if (
-        command.kind == DRAIN
-        and not progress.targets
-        and _is_round_new(first, seen)
-        and _has_time(command, first, seen)
-    ):
-        first = first._replace(living=first.living | seen.living)
-        return _wait(progress._replace(first=first), "a round has just begun, and its standbys must join again")
+    if command.kind == DRAIN and not progress.left and _is_round_new(first, seen) and _has_time(command, first, seen):
+        return _await_return(progress, first, seen, "a round has just begun, and its standbys must join again")
     if record.inquiry == first.record.inquiry != "":  # A killed command may have left it long ago, with its answers.
         return _wait(progress._replace(asked_at=seen.now), "the nodes must answer", record._replace(inquiry=token))
     answers = [it for name in sorted(seen.living) if (it := _find_answer(seen, name))]
@@ -249,10 +245,18 @@ def _has_time(command: Command, first: Observation, seen: Observation) -> bool:
 
 
 def _is_round_new(first: Observation, seen: Observation) -> bool:
-    """Has the round that the command has found only just replaced another one? Clocks that disagree can hide that."""
+    """Has the round only just replaced another one? Clocks that disagree can hide that.
+
+    Only the command's first two rounds count, so that workers which fail again and again do not hold up a drain.
+    """
     record = seen.record
     is_recent = any(abs(seen.wall_time - summary.started) < STANDBY_RETURN_S for summary in seen.roster.history[-1:])
-    return is_recent and record.round_id == first.record.round_id != record.job_id
+    return is_recent and record.round_id != record.job_id and record.round <= first.record.round + 1
+
+
+def _await_return(progress: Progress, first: Observation, seen: Observation, text: str) -> Step:
+    """Wait for nodes that have no lease for a moment. The command is also meant for those that appear meanwhile."""
+    return _wait(progress._replace(first=first._replace(living=first.living | seen.living)), text)
 
 
 def _longest_stop_s(roster: Roster) -> float:
@@ -303,12 +307,14 @@ def _judge(
         stopped = record._replace(phase=FAILED, cause=STOPPED_BY_OPERATOR, missing=missing, root_cause=None)
         progress = progress._replace(warning=_describe_discard(answers))
         return _wait(progress, "the workers must stop", _with_signal(_ordered(stopped, Order(STOP)), seen, answers))
-    if command.kind == DRAIN and not progress.targets:
-        # A healthy member may have no lease between two rounds, so only the next round shows whether it is gone.
-        if any(command.names(Label.decode(seen.roster.members[rank].label)) for rank in absent):
-            return _wait(progress, f"{command.host} must join the next round")
-        progress = progress._replace(targets=tuple(it for it in known if command.names(it.label)))
-        if not progress.targets:
+    if command.kind == DRAIN:
+        targets = {it.node: it for it in (*progress.targets, *known) if command.names(it.label)}
+        progress = progress._replace(targets=tuple(targets.values()))
+        if not targets:
+            since = seen.now if progress.missed_since is None else progress.missed_since
+            may_return = (bool(absent) or not _is_calm(record)) and seen.now - since < STANDBY_RETURN_S
+            if may_return and _has_time(command, first, seen):
+                return _await_return(progress._replace(missed_since=since), first, seen, f"{command.host} must answer")
             return _fail(progress, f"the job has no node on {command.host}; it has {_list_labels(known)}")
     if not _is_calm(record) or not seen.roster.members:
         return _wait(progress, "the job is between two rounds")

@@ -363,6 +363,31 @@ def test_a_drain_finds_a_member_that_has_no_lease_between_two_rounds():
     play_with_fault("rallypoint-etcd3", "drain", Fault(FaultKind.KILL, "C"), 0.1, 0)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(("host", "drained"), [("B", "BST"), ("S", "ST")])
+def test_a_drain_between_two_rounds_finds_the_standbys_of_its_host(host, drained):
+    with job(ETCD3, 1, 3, restarts=1) as cluster:
+        start(cluster, "ABC")
+        cluster.start_node("S", NodeSpec(host="B") if host == "B" else NodeSpec())
+        cluster.start_node("T", NodeSpec(host=host))
+        cluster.advance(6)
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, "C"))
+        Call(cluster, "drain", host).succeeds()
+        assert_exits(cluster, drained)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", [FaultKind.KILL, FaultKind.TERMINATE])
+def test_a_drain_of_a_host_that_is_gone_fails_although_no_round_can_form(fault):
+    with job(ETCD3, 2, 2, restarts=1) as cluster:
+        start(cluster, "AB")
+        cluster.inject(Fault(fault, "B"))
+        cluster.advance(30)
+        began = cluster.now
+        Call(cluster, "drain", "B", force=True).fails("the job has no node on")
+        assert cluster.now < began + 10
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", READERS)
 @pytest.mark.parametrize("kind", ["drain", "restart", "stop"])
