@@ -87,7 +87,7 @@ def test_two_agents_form_a_round_on_our_backend(etcd_server: EtcdServer, names: 
 @pytest.mark.slow
 def test_torchrun_runs_on_our_backend(etcd_server: EtcdServer, tmp_path: Path, prefix: str) -> None:
     script = tmp_path / "train.py"
-    script.write_text("import os\nprint('rank', os.environ['RANK'], 'of', os.environ['WORLD_SIZE'], flush=True)\n")
+    script.write_text("import os\nos.write(1, 'rank {RANK} of {WORLD_SIZE}\\n'.format_map(os.environ).encode())\n")
     command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=1:1", "--nproc-per-node=2"]
     command += ["--rdzv-backend=rallypoint-etcd-v2", f"--rdzv-endpoint={etcd_server.get_endpoint()}"]
     command += [f"--rdzv-id={prefix[6:]}", "--rdzv-conf=last_call_timeout=1", str(script)]
