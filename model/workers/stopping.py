@@ -22,6 +22,7 @@ SIGINT, SIGKILL, SIGTERM = 2, 9, 15
 CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
 SHARE_BEFORE_HANDLER = 0.5  # A save under way leaves the rest to a handler that PyTorch would have run at once.
 STOP_POLL_INTERVAL_S = 0.05
+SILENCE_IS_KNOWN_S = 2 * Limits.stall_s  # A hook's silence counts from the stop's first question, which may come late.
 
 
 class Stop(NamedTuple):
@@ -173,7 +174,7 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     actions: list[StopAction] = []
     cleaning_up = {worker.local_rank for worker in survey.workers if not is_late and is_cleaning_up(worker, stop)}
     writing = {worker.local_rank for worker in survey.workers if now < state.began_at + _time_to_write_s(worker, stop)}
-    unknown = {worker.local_rank for worker in survey.workers if _is_answer_awaited(worker, state, now)}
+    unknown = {worker.local_rank for worker in survey.workers if not is_late and _is_answer_awaited(worker, state, now)}
     parking = {worker.local_rank for worker in survey.workers if not is_late and worker.may_still_park}
     if due := running - cleaning_up - writing - unknown - parking - state.signalled:
         exiting = {worker.local_rank for worker in survey.workers if worker.is_victim and worker.status.is_exiting}
@@ -219,10 +220,15 @@ def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
 def _is_answer_awaited(worker: LivingWorker, state: StopState, now: float) -> bool:
     """Return whether the stop still waits for an answer of this worker's hook.
 
-    The hook's earlier answer does not show an exception or a save that has begun since.
+    The hook's earlier answer does not show an exception or a save that has begun since. Either may hold the GIL, and
+    PyTorch's agent lets them finish unless the failure is on their node.
     """
-    is_pending = (worker.status.owes_answer or worker.status.is_unreadable) and not worker.status.is_silent
-    return is_pending and not state.stop.is_forwarded and now < state.began_at + Limits.stall_s
+    status, stop, elapsed_s = worker.status, state.stop, now - state.began_at
+    is_patient = stop.awaits_writers and not (stop.has_failed_here or status.is_exiting)
+    if status.is_silent:
+        return is_patient
+    limit_s = SILENCE_IS_KNOWN_S if is_patient else Limits.stall_s
+    return (status.owes_answer or status.is_unreadable) and not stop.is_forwarded and elapsed_s < limit_s
 
 
 def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:

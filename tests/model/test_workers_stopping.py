@@ -40,7 +40,7 @@ def test_a_second_ctrl_c_kills_once_the_log_has_offered_it(first, at_s, is_forwa
 
 @pytest.mark.parametrize(
     ("answer", "earliest_s", "latest_s"),
-    [(WorkerStatus(), 0.5, 0.5), (HANDLES_ERROR, 27, 27), (WorkerStatus(owes_answer=True), 0.5, 1)],
+    [(WorkerStatus(), 0.5, 0.5), (HANDLES_ERROR, 27, 27), (WorkerStatus(owes_answer=True), 0.5, 2)],
     ids=["it trains", "it cleans up", "it is late again"],
 )
 @pytest.mark.parametrize("first", [WorkerStatus(owes_answer=True), WorkerStatus(is_unreadable=True)])
@@ -51,6 +51,27 @@ def test_a_stop_waits_briefly_for_the_answer_of_a_slow_hook(first, answer, earli
         machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), now)
         times += [now for it in actions if isinstance(it, stopping.SignalWorkers)]
     assert earliest_s <= min(times) <= latest_s
+
+
+@pytest.mark.parametrize(
+    ("cause", "traits", "due_s"),
+    [
+        ({"has_anything_failed": True}, {}, 27),
+        ({"is_commanded": True}, {}, 27),
+        ({"has_anything_failed": True}, {"is_asynchronous": True}, 27),
+        ({"has_anything_failed": True}, {"is_exiting": True}, 1),
+        ({"has_anything_failed": True, "has_failed_here": True}, {}, 1),
+        ({"has_anything_failed": True, "is_forwarded": True}, {}, 0),
+        ({}, {}, 1),
+    ],
+)
+def test_a_worker_that_holds_the_gil_may_be_saving_after_a_failure_elsewhere(cause, traits, due_s):
+    machine, times = StopState(Stop(SIGTERM, 30, **cause), 0), []
+    for now in (quarters / 4 for quarters in range(120)):
+        worker = LivingWorker(0, WorkerStatus(owes_answer=True, is_silent=now > 1, **traits))
+        machine, actions, _ = stopping.step_stop(machine, Survey((worker,)), now)
+        times += [now for it in actions if isinstance(it, stopping.SignalWorkers)]
+    assert times == [due_s]
 
 
 @pytest.mark.parametrize(
