@@ -66,6 +66,7 @@ def create_job(cann, monkeypatch, nodes, script):
 @pytest.mark.slow
 @isolated(900)
 def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_warnings(cann, monkeypatch):
+    monkeypatch.setenv("TORCH_NPU_DEVICE_CAPABILITY", "8.0")  # Without it, transfer_to_npu breaks dist.broadcast.
     warns = "from torch_npu.contrib import transfer_to_npu; import warnings; warnings.warn('a warning of the test')"
     job, start = create_job(cann, monkeypatch, "1", SCRIPT.replace('say("built")', f'{warns}\nsay("built")'))
     start("A")

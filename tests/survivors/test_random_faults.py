@@ -34,7 +34,8 @@ def play(faults):
             number = job.last_round()
         if place == "copy":
             members.append(next(names))
-        victim = members[choice % len(members)]
+        candidates = [members[0], members[-1]] if place == "copy" else members  # Only the first holder sends.
+        victim = candidates[choice % len(candidates)]
         if place == "signal":
             job.send_signal(victim, signal.SIGTERM)
         else:
