@@ -82,14 +82,16 @@ class EtcdV2:
 
     def _refusal_with_value(self, request: model.Request, refusal: Refusal, deadline: float) -> model.Reply:
         """Return the refusal with the key's actual value, which etcd quotes in its message."""
-        value, index = None, refusal.index
+        code, value, index = refusal.code, None, refusal.index
         if refusal.code == model.COMPARE_FAILED and isinstance(request, model.Cas | model.Cad):
             head = f"[{request.prev} != "
             if refusal.cause.startswith(head) and refusal.cause.endswith("]"):
                 value = refusal.cause[len(head) : -1]
             else:
                 value, index = self._read(request.key, deadline)
-        return self._note_index(request, model.Failed(refusal.code, index, value), index)
+                if value is None:  # The reply must be true at the index of this read.
+                    code = model.NOT_FOUND
+        return self._note_index(request, model.Failed(code, index, value), index)
 
     def _note_index(self, request: model.Request, reply: model.Reply, index: int) -> model.Reply:
         self._local.index = index

@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 from quiet_etcd import quiet_etcd
@@ -385,3 +386,16 @@ def test_after_the_deadline_nothing_is_sent(through: EtcdV2, proxy: FaultProxy) 
         through.perform(Put("/k", "v"), time.monotonic() - 1)
     assert not caught.value.maybe_applied
     assert proxy.seen() == []
+
+
+def test_a_refusal_that_does_not_quote_the_value_is_true_at_its_index(v2, monkeypatch):
+    def delete_after_refusal(method, key, *rest, call=v2.http.call):
+        reply = call(method, key, *rest)
+        if method != "PUT":
+            return reply
+        call("DELETE", key, {}, soon())
+        return replace(reply, cause="")
+
+    v2.perform(Create("/key", "a"), soon())
+    monkeypatch.setattr(v2.http, "call", delete_after_refusal)
+    assert v2.perform(Cas("/key", "b", "c"), soon()) == Failed(model.NOT_FOUND)
