@@ -14,7 +14,8 @@ PARTS = {
         *("impl", "torchrun", "interop", "conformance", "differential", "defects", "hosts"),
         *("cli", "docs", "package", "benchmarks"),
     ),
-    "training": ("survivors", "examples", "npu"),
+    "training": ("survivors", "examples"),
+    "npu": ("npu",),
 }
 """The folders and files of each part, below tests/."""
 

@@ -65,8 +65,9 @@ def test_the_timeout_of_the_process_group_limits_neither_a_build_nor_the_saving_
     time.sleep(12 * (os.environ["RALLYPOINT_ROUND"] == "2"))
     for round in rounds(state, backend="gloo", timeout=datetime.timedelta(seconds=10)):
         with round:
-            with round.commit():  # With a state, rank 0 is kept, and waits for the build of the new rank 1.
-                pass
+            for _ in round.steps(1):
+                with round.commit():  # With a state, rank 0 is kept, and waits for the build of the new rank 1.
+                    pass
             fail_once(round)
             time.sleep(12 * (round.rank == 0 and os.environ["RALLYPOINT_ROUND"] == "2"))
     """
