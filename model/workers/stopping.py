@@ -226,7 +226,7 @@ def _is_answer_awaited(worker: LivingWorker, state: StopState, now: float) -> bo
     status, stop, elapsed_s = worker.status, state.stop, now - state.began_at
     is_patient = stop.awaits_writers and not (stop.has_failed_here or status.is_exiting)
     if status.is_silent:
-        return is_patient
+        return is_patient and status.owes_answer  # A hook that only reports its own failure counts as silent, too.
     limit_s = SILENCE_IS_KNOWN_S if is_patient else Limits.stall_s
     return (status.owes_answer or status.is_unreadable) and not stop.is_forwarded and elapsed_s < limit_s
 

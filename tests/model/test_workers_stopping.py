@@ -74,6 +74,12 @@ def test_a_worker_that_holds_the_gil_may_be_saving_after_a_failure_elsewhere(cau
     assert times == [due_s]
 
 
+def test_a_hook_that_keeps_failing_leaves_the_handler_its_time():
+    worker = LivingWorker(0, WorkerStatus(is_unreadable=True, is_silent=True), has_handler=True)
+    step = stopping.step_stop(StopState(Stop(SIGTERM, 30, has_anything_failed=True), 0), Survey((worker,)), 2)
+    assert stopping.SignalWorkers(frozenset({0}), SIGTERM) in step.actions
+
+
 @pytest.mark.parametrize(
     ("traits", "works_until", "has_worker", "due_s"),
     [
