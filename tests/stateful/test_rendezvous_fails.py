@@ -141,11 +141,28 @@ def test_a_wrong_rank_or_world_size_is_found(backend, bug, invariant):
         (Etcd3Machine, "ranks_rotated", "Model"),
         pytest.param(EtcdMachine, "last_call_skipped", "WorldBounds", marks=pytest.mark.slow),
         pytest.param(EtcdMachine, "deadline_ignored", "BoundedCalls", marks=pytest.mark.slow),
-        pytest.param(Etcd3Machine, "never_left", "LeavingLeaves", marks=pytest.mark.slow),
     ],
 )
 def test_other_planted_bugs_are_found(machine, bug, invariant):
     assert find_failure(with_bug(machine, bug)).invariant == invariant
+
+
+@pytest.mark.slow
+def test_a_node_that_never_leaves_is_found_as_a_member_or_as_a_waiter():
+    assert find_failure(with_bug(Etcd3Machine, "never_left")).invariant in ("LeavingLeaves", "CountMatchesWaiters")
+
+
+def test_a_failure_is_reported_even_if_it_recurs_at_another_step():
+    class Unsteady(EtcdMachine):
+        steps, limit = 0, 2
+
+        def check_invariants(self, *_):
+            self.steps += 1
+            if self.steps >= Unsteady.limit:
+                Unsteady.limit = 1
+                raise AssertionError("a fault of the test")
+
+    assert "a fault of the test" in str(find_failure(Unsteady))
 
 
 @pytest.mark.slow

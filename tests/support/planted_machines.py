@@ -18,7 +18,7 @@ def find_failure(machine, cluster="simulated", shrinks=False, **devices):
         run_machine(machine, 2 if cluster == "real" else 60, cluster=cluster, shrinks=shrinks, **devices)
     if (violation := find_violation(raised.value)) is None:
         raise raised.value
-    violation.__notes__ = raised.value.__notes__
+    violation.__notes__ = getattr(raised.value, "__notes__", [])
     return violation
 
 

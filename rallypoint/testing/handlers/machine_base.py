@@ -85,6 +85,7 @@ class MachineBase(RuleBasedStateMachine):
         self._outcomes = Counter({name + EFFECT: 0 for name in self.uses_left})
         self._started: Counter[str] = Counter()
         self._counted_groups = 0
+        self.on_failure: Callable[[AssertionError], object] = lambda _: None
         self._callers_error = sys.exc_info()[1]
         self._resources = ExitStack()
         weakref.finalize(self, self._resources.close)  # A pasted example that fails never gets to its teardown.
@@ -140,11 +141,15 @@ class MachineBase(RuleBasedStateMachine):
             event(outcome)
 
     def teardown(self) -> None:
-        with self._resources:
+        try:
             if self.living and sys.exc_info()[1] is self._callers_error:
                 self.check_at_end()
                 self.count(f"stopped at {self.passed_over}" if self.passed_over else "complete examples")
                 self.session.results.append(Result(self.run.counts) + Result(self._outcomes))
+        finally:
+            if isinstance(error := sys.exc_info()[1], AssertionError) and error is not self._callers_error:
+                self.on_failure(error)
+            self.close()
 
     def close(self) -> None:
         """End the nodes and etcd without a further check."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from unittest import mock
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, settings
+from hypothesis.errors import FlakyStrategyDefinition
 from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
@@ -74,13 +76,20 @@ def run_machine(
             suppress_health_check=list(HealthCheck),
         )
         numbers = itertools.count(1)
+        last_failure: deque[AssertionError] = deque(maxlen=1)
 
         @hypothesis.seed(f"{machine.__name__} {seed}")
         def create_machine() -> RendezvousMachine:
             on_example(next(numbers))
-            return machine(session)
+            state = machine(session)
+            state.on_failure = last_failure.append
+            return state
 
-        run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
+        try:
+            run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
+        except FlakyStrategyDefinition as error:
+            # With real timing, a repeated example can fail at another step. hypothesis then drops the failure.
+            raise (last_failure[0] if last_failure else error) from None
     if not any(result.counts["groups"] for result in session.results):
         raise AssertionError("the nodes have not completed a round in any example")
     if machine.known_defects and not any(result.counts["complete examples"] for result in session.results):
