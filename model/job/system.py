@@ -457,7 +457,7 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
     if not worker.leaving:
         yield Move("Signal", store, worker._replace(leaving=True), "signals")
     else:
-        announced = abstraction.announce_signal(config.rules, _self(config, worker), record, len(store.members))
+        announced = abstraction.announce_signal(config.rules, _as_node(config, worker), record, len(store.members))
         if announced != record:
             yield Move("AnnounceSignal", store._replace(record=announced), worker, "announcements")
     awaits_new_guard = not worker.guarded and config.rules.replaces_guard()
@@ -483,7 +483,7 @@ def _member_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move
         yield Move("TimeOut", *decided, "timeouts")
 
 
-def _self(config: Config, worker: Worker) -> node.Node:
+def _as_node(config: Config, worker: Worker) -> node.Node:
     name, rank = worker.id, worker.given.ranks.group_rank
     return node.Node(
         name,
@@ -498,7 +498,7 @@ def _self(config: Config, worker: Worker) -> node.Node:
 
 
 def _decided(config: Config, store: Store, worker: Worker, *, time_is_up: bool) -> tuple[Store, Worker] | None:
-    name, me = worker.id, _self(config, worker)
+    name, me = worker.id, _as_node(config, worker)
     broken = name not in store.intact
     newcomers = bool(store.joining) and len(store.intact) < config.rules.max_nodes
     membership, call = MembershipRead(broken, newcomers), _roll_call(store)._replace(evidence=_evidence(store))

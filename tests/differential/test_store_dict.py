@@ -23,14 +23,14 @@ from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 TIMEOUT = timedelta(seconds=20)
 TURNS = 5  # per client and kind of call
-PATIENCE = 60.0  # seconds until threads must be done
+JOIN_TIMEOUT_S = 60.0
 
 
 def new_store(proxy: FaultProxy) -> EtcdStore:
     return EtcdStore(EtcdHttp(Access(((proxy.host, proxy.port),))), f"/stores/{uuid.uuid4().hex}", TIMEOUT)
 
 
-class Hand:
+class Client:
     """One of several clients of the same keys. It adds, appends and swaps in an order of its own."""
 
     def __init__(self, store: EtcdStore, number: int, seed: int) -> None:
@@ -41,7 +41,7 @@ class Hand:
         calls: list[Callable[[int], None]] = [*[self._add] * TURNS, *[self._append] * TURNS, *[self._swap] * TURNS]
         random.Random(f"{seed} {number}").shuffle(calls)
         self._calls = calls
-        self.thread = threading.Thread(target=self._work, name=f"hand {number}")
+        self.thread = threading.Thread(target=self._work, name=f"client {number}")
 
     def _work(self) -> None:
         self._store.wait(["start"])
@@ -61,39 +61,39 @@ class Hand:
             self.swaps.append((old, new))
 
 
-def worked(server: EtcdServer, clients: int, seed: int, faults: list[int]) -> tuple[EtcdStore, list[Hand]]:
+def run_clients(server: EtcdServer, count: int, seed: int, faults: list[int]) -> tuple[EtcdStore, list[Client]]:
     """Run clients at once on a network that loses the replies to these writes. Return the store and the clients."""
     with FaultProxy(("127.0.0.1", server.get_port())) as proxy:
         store = new_store(proxy)
         store.set("baton", "nobody")
-        hands = [Hand(store.clone(), number, seed) for number in range(clients)]
-        for hand in hands:
-            hand.thread.start()
+        clients = [Client(store.clone(), number, seed) for number in range(count)]
+        for client in clients:
+            client.thread.start()
         for nth in faults:
             proxy.order(Fault.DROP_REPLY, is_write, nth=nth)
         proxy.order(Fault.DROP_REQUEST, is_any, nth=17)
         store.set("start", "")
-        deadline = time.monotonic() + PATIENCE
-        for hand in hands:
-            hand.thread.join(max(0.0, deadline - time.monotonic()))
-            assert not hand.thread.is_alive()
+        deadline = time.monotonic() + JOIN_TIMEOUT_S
+        for client in clients:
+            client.thread.join(max(0.0, deadline - time.monotonic()))
+            assert not client.thread.is_alive()
         store.client.close()
     direct = EtcdHttp.of_client(server.get_client())
-    return EtcdStore(direct, store.prefix, TIMEOUT), hands
+    return EtcdStore(direct, store.prefix, TIMEOUT), clients
 
 
-def judge(store: EtcdStore, hands: list[Hand]) -> None:
+def check_effects(store: EtcdStore, clients: list[Client]) -> None:
     """Check that every call has taken effect once, and atomically."""
-    sums = sorted(total for hand in hands for total in hand.sums)
-    assert sums == list(range(1, TURNS * len(hands) + 1))
+    sums = sorted(total for client in clients for total in client.sums)
+    assert sums == list(range(1, TURNS * len(clients) + 1))
     assert store.get("sum") == str(len(sums)).encode()
     log = store.get("log").decode().split()
     assert len(log) == len(set(log)) == len(sums)
-    for number in range(len(hands)):
+    for number in range(len(clients)):
         turns = [int(entry.split(".")[1]) for entry in log if entry.startswith(f"{number}.")]
         assert turns == sorted(turns)
-    after = dict(swap for hand in hands for swap in hand.swaps)
-    assert len(after) == sum(len(hand.swaps) for hand in hands)  # nobody replaced what another had replaced
+    after = dict(swap for client in clients for swap in client.swaps)
+    assert len(after) == sum(len(client.swaps) for client in clients)  # nobody replaced what another had replaced
     baton, passed = b"nobody", 0
     while baton in after:
         baton, passed = after[baton], passed + 1
@@ -105,9 +105,9 @@ def judge(store: EtcdStore, hands: list[Hand]) -> None:
 def test_each_call_of_concurrent_clients_takes_effect_once(etcd_server: EtcdServer) -> None:
     @settings(max_examples=max(8, settings().max_examples // 5))
     @given(st.integers(2, 4), st.integers(0, 1 << 30), st.lists(st.integers(1, 10), max_size=8))
-    def every_interleaving(clients: int, seed: int, faults: list[int]) -> None:
-        store, hands = worked(etcd_server, clients, seed, faults)
-        judge(store, hands)
+    def every_interleaving(count: int, seed: int, faults: list[int]) -> None:
+        store, clients = run_clients(etcd_server, count, seed, faults)
+        check_effects(store, clients)
         store.client.close()
 
     every_interleaving()
@@ -135,9 +135,9 @@ def test_a_wrong_store_is_noticed(
 
     def is_noticed(seed: int) -> bool:
         """Not every interleaving shows the fault: a lost reply may belong to a write that was refused anyway."""
-        store, hands = worked(etcd_server, 3, seed, [2, 4, 6])
+        store, clients = run_clients(etcd_server, 3, seed, [2, 4, 6])
         try:
-            judge(store, hands)
+            check_effects(store, clients)
         except AssertionError:
             return True
         return False
