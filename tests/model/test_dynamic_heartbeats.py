@@ -127,3 +127,17 @@ def test_nodes_that_are_cut_off_together_are_lost_together(gap):
 def test_a_node_gets_time_to_come_back_when_another_one_has_just_done_so():
     assert lost_after(TTL, since_return=1.9 * TICK) == []
     assert lost_after(2 * TTL, since_return=0) == [0]
+
+
+@pytest.mark.parametrize(
+    ("age", "load", "is_due"),
+    [
+        pytest.param(2.25, 0, False, id="more than half a TTL is left at the next renewal"),
+        pytest.param(2.5, 0, True, id="only half a TTL is left at the next renewal"),
+        pytest.param(2.5, 2, True, id="all heartbeats just fit into an interval"),
+        pytest.param(4.25, 3, False, id="a slow store gets fewer heartbeats"),
+        pytest.param(4.5, 60, True, id="even the slowest store gets one after half a TTL"),
+    ],
+)
+def test_a_heartbeat_is_renewed_while_half_a_ttl_is_left(age, load, is_due):
+    assert heartbeats.must_renew_now(age, interval=2, ttl=TTL, load=load) == is_due
