@@ -132,11 +132,11 @@ def test_a_node_gets_time_to_come_back_when_another_one_has_just_done_so():
 @pytest.mark.parametrize(
     ("age", "load", "is_due"),
     [
-        pytest.param(2.25, 0, False, id="more than half a TTL is left at the next renewal"),
-        pytest.param(2.5, 0, True, id="only half a TTL is left at the next renewal"),
-        pytest.param(2.5, 2, True, id="all heartbeats just fit into an interval"),
-        pytest.param(4.25, 3, False, id="a slow store gets fewer heartbeats"),
-        pytest.param(4.5, 60, True, id="even the slowest store gets one after half a TTL"),
+        (2.25, 0, False),  # More than half a TTL is left at the next renewal.
+        (2.5, 0, True),  # Only half a TTL is left at the next renewal.
+        (2.5, 2, True),  # All heartbeats just fit into an interval.
+        (4.25, 3, False),  # A slow store gets fewer heartbeats.
+        (4.5, 60, True),  # Even the slowest store gets one after half a TTL.
     ],
 )
 def test_a_heartbeat_is_renewed_while_half_a_ttl_is_left(age, load, is_due):
