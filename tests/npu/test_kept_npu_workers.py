@@ -100,4 +100,4 @@ def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change
     is_kept = change in ("pre-emption", "drain")
     assert (job.processes("A"), worker["step"] > 0) == (1 if is_kept else 2, is_kept), job.logs()
     assert all(line["total"] == [line["step"]] * 4 for line in job.said("begins"))
-    assert "experimental" in job.logs()
+    assert "experimental" in job.log("A")

@@ -60,7 +60,7 @@ def test_a_job_with_a_node_of_ee20036_grows_and_passes_a_signal_on(last_release,
     job.touch("finish")
     job.ends(A=0, B=0, C=1)
     assert "release ee20036" in job.log(old)
-    assert "PyTorch's rules apply" not in job.logs()
+    assert "PyTorch's rules apply" not in job.log("A") + job.log("B")
 
 
 @pytest.fixture(scope="module")

@@ -157,7 +157,7 @@ def test_a_node_of_cf02cc5_shares_the_record_and_a_single_port(release_with_reco
     job.touch("finish")
     job.ends(A=0, B=1)
     assert "release cf02cc5" in job.log(old)
-    assert "PyTorch's rules apply" not in job.logs()
+    assert "PyTorch's rules apply" not in job.log("A") + job.log("B")
 
 
 @pytest.mark.parametrize("theirs", ["c10d", "etcd", "etcd-v2"])
