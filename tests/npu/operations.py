@@ -65,6 +65,8 @@ def arithmetic(device: str) -> Any:
     truth = tensor(device, torch.bool)
     half, whole = tensor(device, torch.float16), tensor(device, torch.int32, [70000] * 6)
     made += [half + whole, half * whole, half - whole]  # These integers overflow to infinity in float16.
+    other = tensor(device, torch.bool, [0, 0, 1, 0, 1, 1])
+    made += [other + truth, other.clone().add_(truth), other.logical_or(whole), other.clone().logical_or_(half)]
     return [*made, truth + truth, truth * truth, torch.add(truth, truth, alpha=-1)]
 
 
@@ -112,6 +114,13 @@ def sums(device: str) -> Any:
     return [*made, large.sum(), large.sum(dtype=torch.float16), large[:0].sum()]
 
 
+def maxima(device: str) -> Any:
+    inputs = [tensor(device, dtype, [[0, 9, 3], [4, 5, 6]]) for dtype in EVERY]
+    inputs += [a.t()[::2] for a in inputs] + [a[1, 1] for a in inputs]
+    inputs += [tensor(device, torch.int64, [2**60, 2**60 + 1]), tensor(device, torch.float32, [-3, -1, -2])]
+    return [*(a.max() for a in inputs), tensor(device, torch.float32, [1, torch.nan, 2]).max().cpu().isnan()]
+
+
 OPERATIONS: dict[str, Callable[[str], Any]] = {
     "copy": copies,
     "copy of views": strided_copies,
@@ -125,6 +134,7 @@ OPERATIONS: dict[str, Callable[[str], Any]] = {
     "cat": concatenations,
     "pad": paddings,
     "sum": sums,
+    "max": maxima,
 }
 
 

@@ -25,7 +25,7 @@ OPERATIONS: dict[str, Operation] = {
     "pow": lambda a, b: a**2,
     "sqrt": lambda a, b: a.sqrt(),
     "mean": lambda a, b: a.mean(),
-    "max": lambda a, b: a.max(),
+    "max along a dimension": lambda a, b: a.max(0).values,
     "argmax": lambda a, b: a.argmax(),
     "sort": lambda a, b: a.sort().values,
     "topk": lambda a, b: a.topk(2).values,

@@ -58,7 +58,7 @@ SEEN = frozenset(
         "added torch.distributed.rendezvous handler 'parallel'",
     }
 )
-COMPARED = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.13.0", "2.14.0")
+COMPARED = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.13.0", "2.14.0", "2.15.0")
 EXPECTED: Mapping[str, frozenset[str]] = dict.fromkeys(COMPARED, SEEN)
 
 

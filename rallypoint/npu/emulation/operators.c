@@ -116,6 +116,15 @@ OPERATOR(Muls, (tensor *a, scalar *b, tensor *out), multiply, out, a, .number = 
 OPERATOR(InplaceMul, (tensor *a, tensor *b), multiply, a, a, b)
 OPERATOR(InplaceMuls, (tensor *a, scalar *b), multiply, a, a, .number = b)
 
+/* torch_npu 2.15 adds truth values with this operator. */
+static void or_one(const executor *it, char *out, const char *a, const char *b) {
+  store_whole(out, it->out->type, load_real(a, it->a->type) || load_real(b, it->b->type));
+}
+static int logical_or(const executor *it) { return each_element(it, or_one); }
+
+OPERATOR(LogicalOr, (tensor *a, tensor *b, tensor *out), logical_or, out, a, b)
+OPERATOR(InplaceLogicalOr, (tensor *a, tensor *b), logical_or, a, a, b)
+
 /* An integer keeps its lower bits, as when torch converts it to a narrower type. */
 static int64_t wrapped(int64_t value, int type) {
   char element[16];

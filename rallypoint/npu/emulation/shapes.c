@@ -1,6 +1,7 @@
-/* The aclnn operators that build a tensor from parts, and the sum over dimensions. */
+/* The aclnn operators that build a tensor from parts, and those that reduce one. */
 #include "cann.h"
 
+#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -81,3 +82,23 @@ static int sum(const executor *it) {
   return error;
 }
 OPERATOR(ReduceSum, (tensor *a, int_array *along, int keep, int type, tensor *out), sum, out, a, .numbers = along)
+
+/* As in torch, the maximum is not a number if any element is not. */
+static void keep_larger(const executor *it, char *out, const char *a, const char *b) {
+  int type = it->a->type;
+  int is_larger = is_whole(type) ? load_whole(a, type) > load_whole(b, type)
+                                 : load_real(a, type) > load_real(b, type) || isnan(load_real(a, type));
+  if (is_larger) memcpy((char *)b, a, element_size(type));
+}
+
+/* The largest of all elements. The collectives on objects need it in torch 2.15. */
+static int maximum(const executor *it) {
+  tensor first = *it->a;
+  if (first.type != it->out->type || first.type == UINT64) return refuse("%s of such types", it->name);
+  for (int i = 0; i < first.dims; i++)
+    if (!first.size[i]) return refuse("%s of no elements", it->name);
+  first.dims = 0;
+  int error = copy(&(executor){it->name, .out = it->out, .a = &first});
+  return error ? error : each_element(&(executor){it->name, .out = it->a, .a = it->a, .b = it->out}, keep_larger);
+}
+OPERATOR(Max, (tensor *a, tensor *out), maximum, out, a)
