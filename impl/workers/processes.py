@@ -141,13 +141,14 @@ class WorkerProcesses:
             _deliver(delivery)
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        lacks_hook = len(self._hooks.pids()) < len(self._all_pids)
+        scripts = self._hooks.pids()
+        lacks_hook = len(scripts) < len(self._all_pids)
         living = [_describe(process) for process in self._reap_orphans()]
         self._history = descendants.note_leftovers(self._history, living)
         return tuple(
             descendants.describe_leftover(
                 self._history, process, procfs.read_usage([process.pid]), self._handlers, lacks_hook=lacks_hook
-            )
+            )._replace(is_busy_script=process.pid in scripts and not procfs.awaits_child(process.pid))
             for process in living
         )
 

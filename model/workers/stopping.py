@@ -85,6 +85,8 @@ class Leftover(NamedTuple):
     """Whether it has missed the signal of its worker, because it has inherited a handler."""
     may_run_inherited_handler: bool = False
     """Whether it is a fork that catches SIGTERM and has no hook to shield it. That handler could save a stale model."""
+    is_busy_script: bool = False
+    """Whether it is a worker's script that has outlived its wrapper, and does not wait for a child."""
 
 
 class Survey(NamedTuple):
@@ -240,9 +242,12 @@ def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:
 def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: bool) -> tuple[StopState, frozenset[int]]:
     """Choose the descendants to signal now, and return them with the new state.
 
-    A worker can wait for a fork that was to end on the signal, and save only afterwards.
+    A worker can wait for a fork that was to end on the signal, and save only afterwards. A shell around a script
+    dies of the signal at once, but the script may still need its descendants, like any worker.
     """
-    if not (leftovers := survey.leftovers):
+    leftovers = survey.leftovers
+    is_script_stopping = any(it.is_busy_script and it.was_signalled for it in leftovers)
+    if not leftovers or (is_script_stopping and not is_late):
         return state._replace(idle_since=None), frozenset()
     work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
     idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since

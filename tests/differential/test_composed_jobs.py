@@ -40,6 +40,7 @@ FOUND_EARLIER = [
     Case("node lost", last_save="finally", save="slow", helpers=(("child", "upload"),)),
     Case("node lost", launch="function", last_save="thread", save="slow"),
     Case("node lost", last_save="thread", save="holds the GIL", helpers=(("child", "upload"),)),
+    Case("peer killed", launch="shell", handler="sets a flag", save="holds the GIL", helpers=(("fork", "upload"),)),
 ]
 CUT_BY_22373EA = [
     Case("peer aborts", launch="function", last_save="finally", save="to a file", has_group=True),

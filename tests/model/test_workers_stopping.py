@@ -103,6 +103,20 @@ def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_w
     assert min(times, default=None) == due_s
 
 
+@pytest.mark.parametrize(
+    ("was_signalled", "busy_until", "only_loads_data", "due_s"),
+    [(True, 5, False, 8), (True, 5, True, 5), (True, 0, False, 3), (True, 99, False, 9), (False, 99, False, 3)],
+)
+def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, busy_until, only_loads_data, due_s):
+    machine, times = StopState(Stop(SIGTERM, 10), 0), []
+    fork = Leftover(7, is_fork=True, only_loads_data=only_loads_data, was_shielded=True)
+    for now in range(10):
+        script = Leftover(6, was_signalled=was_signalled, is_busy_script=now < busy_until)
+        machine, actions, _ = stopping.step_stop(machine, Survey((), (script, fork)), now)
+        times += [now for it in actions if isinstance(it, stopping.TerminateLeftovers)]
+    assert min(times) == due_s
+
+
 @pytest.mark.parametrize("device", ["", "cuda", "npu"])
 @pytest.mark.parametrize("seconds", [0, 9, 10, 49, 50])
 @pytest.mark.parametrize("is_clean", [False, True])
