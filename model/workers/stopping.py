@@ -243,16 +243,19 @@ def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: boo
     """Choose the descendants to signal now, and return them with the new state.
 
     A worker can wait for a fork that was to end on the signal, and save only afterwards. A shell around a script
-    dies of the signal at once, but the script may still need its descendants, like any worker.
+    dies of the signal at once, but the script may still need its descendants, like any worker. Not every wait for a
+    fork can be seen, so such a script keeps its idle shielded forks for only a share of the timeout.
     """
     leftovers = survey.leftovers
-    is_script_stopping = any(it.is_busy_script and it.was_signalled for it in leftovers)
-    if not leftovers or (is_script_stopping and not is_late):
+    candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not survey.workers)]
+    candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
+    if is_script_stopping := not is_late and any(it.is_busy_script and it.was_signalled for it in leftovers):
+        is_overdue = now >= state.began_at + SHARE_BEFORE_HANDLER * state.stop.timeout_s
+        candidates = [it for it in candidates if is_overdue and it.was_shielded and not it.only_loads_data]
+    if not leftovers or (is_script_stopping and not candidates):
         return state._replace(idle_since=None), frozenset()
     work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
     idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since
-    candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not survey.workers)]
-    candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
     if is_late:
         chosen = candidates
     elif now - idle_since >= Limits.leftover_idle_s:
