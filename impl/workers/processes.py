@@ -120,7 +120,11 @@ class WorkerProcesses:
         self._stop_watching(local_rank)
 
     def awaits_child(self, local_rank: int) -> bool:
-        return procfs.awaits_child(self._hooks.pid_of(local_rank) or self._pids[local_rank])
+        if (pid := self._hooks.pid_of(local_rank) or self._pids.get(local_rank)) and procfs.awaits_child(pid):
+            return True
+        return descendants.expects_forks_to_end(
+            self._history, lambda: self.read_status().get(local_rank, WorkerStatus())
+        )
 
     def exit_alarms(self) -> list[int]:
         return self._hooks.descriptors()
@@ -141,14 +145,14 @@ class WorkerProcesses:
             _deliver(delivery)
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        scripts = self._hooks.pids()
-        lacks_hook = len(scripts) < len(self._all_pids)
+        waits = {pid: self.awaits_child(rank) for rank in self.exit_codes if (pid := self._hooks.pid_of(rank))}
+        lacks_hook = len(self._hooks.pids()) < len(self._all_pids)
         living = [_describe(process) for process in self._reap_orphans()]
         self._history = descendants.note_leftovers(self._history, living)
         return tuple(
             descendants.describe_leftover(
                 self._history, process, procfs.read_usage([process.pid]), self._handlers, lacks_hook=lacks_hook
-            )._replace(is_busy_script=process.pid in scripts and not procfs.awaits_child(process.pid))
+            )._replace(is_script=process.pid in waits, awaits_child=waits.get(process.pid, False))
             for process in living
         )
 

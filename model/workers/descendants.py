@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from rallypoint.model.workers.status import Usage
+from rallypoint.model.workers.status import Usage, WorkerStatus
 from rallypoint.model.workers.stopping import SIGTERM, Leftover
 
 WORK_CPU_S = 0.2  # A leftover counts as working each time that it has used this much more.
@@ -74,6 +74,14 @@ def signal_group(
         return history, (Delivery(worker, number, includes_group=True),)
     pids = worker, *(process.pid for process in others)
     return history, tuple(Delivery(pid, handlers.relays[number] if pid in shielded else number) for pid in pids)
+
+
+def expects_forks_to_end(history: SignalHistory, read_status: Callable[[], WorkerStatus]) -> bool:
+    """Return whether a worker's handler has raised an exception that would also have ended the shielded forks.
+
+    Its script may then wait for their end before it saves, in a way that the kernel does not show.
+    """
+    return bool(history.shielded) and read_status().has_handler_raised
 
 
 def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalHistory:

@@ -64,6 +64,8 @@ class WorkerStatus(NamedTuple):
     """The signals for which its Python code has a handler, if that is known."""
     awaited_store: tuple[str, int] | None = None
     """The host and port to which it is connecting, in the belief that an agent serves a store there."""
+    has_handler_raised: bool = False
+    """Whether the exception that it is handling comes from one of its signal handlers."""
 
 
 class Record(NamedTuple):

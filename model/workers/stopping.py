@@ -85,8 +85,10 @@ class Leftover(NamedTuple):
     """Whether it has missed the signal of its worker, because it has inherited a handler."""
     may_run_inherited_handler: bool = False
     """Whether it is a fork that catches SIGTERM and has no hook to shield it. That handler could save a stale model."""
-    is_busy_script: bool = False
-    """Whether it is a worker's script that has outlived its wrapper, and does not wait for a child."""
+    is_script: bool = False
+    """Whether it is a worker's script, which can outlive the shell that has started it."""
+    awaits_child: bool = False
+    """Whether it is a script that waits for a child, or expects its forks to end."""
 
 
 class Survey(NamedTuple):
@@ -243,24 +245,24 @@ def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: boo
     """Choose the descendants to signal now, and return them with the new state.
 
     A worker can wait for a fork that was to end on the signal, and save only afterwards. A shell around a script
-    dies of the signal at once, but the script may still need its descendants, like any worker. Not every wait for a
-    fork can be seen, so such a script keeps its idle shielded forks for only a share of the timeout.
+    dies of the signal at once, and the script then counts as the worker. Not each of its waits can be seen, so it is
+    taken to wait after a share of the timeout.
     """
     leftovers = survey.leftovers
-    candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not survey.workers)]
-    candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
-    if is_script_stopping := not is_late and any(it.is_busy_script and it.was_signalled for it in leftovers):
-        is_overdue = now >= state.began_at + SHARE_BEFORE_HANDLER * state.stop.timeout_s
-        candidates = [it for it in candidates if is_overdue and it.was_shielded and not it.only_loads_data]
-    if not leftovers or (is_script_stopping and not candidates):
+    scripts = [it for it in leftovers if it.is_script and it.was_signalled and not is_late]
+    has_workers = bool(survey.workers or scripts)
+    is_overdue = now >= state.began_at + SHARE_BEFORE_HANDLER * state.stop.timeout_s
+    if not leftovers or not (is_overdue or all(it.awaits_child for it in scripts)):
         return state._replace(idle_since=None), frozenset()
     work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
     idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since
+    candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not has_workers)]
+    candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
     if is_late:
         chosen = candidates
     elif now - idle_since >= Limits.leftover_idle_s:
         chosen = [leftover for leftover in candidates if leftover.is_fork] or candidates
     else:
-        chosen = [leftover for leftover in candidates if leftover.only_loads_data and not survey.workers]
+        chosen = [leftover for leftover in candidates if leftover.only_loads_data and not has_workers]
     state = state._replace(work=work, idle_since=now if chosen else idle_since)
     return state, frozenset(leftover.pid for leftover in chosen)

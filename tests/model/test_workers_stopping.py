@@ -104,30 +104,22 @@ def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_w
 
 
 @pytest.mark.parametrize(
-    ("was_signalled", "busy_until", "only_loads_data", "due_s"),
-    [(True, 5, False, 8), (True, 5, True, 5), (True, 0, False, 3), (True, 99, True, 9), (False, 99, False, 3)],
+    ("was_signalled", "waits_from", "traits", "due_s"),
+    [
+        (True, 5, {"was_shielded": True}, 8),
+        (True, 99, {"was_shielded": True}, 18),
+        (True, 0, {}, 27),
+        (True, 0, {"only_loads_data": True}, 27),
+        (False, 99, {}, 3),
+    ],
 )
-def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, busy_until, only_loads_data, due_s):
-    machine, times = StopState(Stop(SIGTERM, 10), 0), []
-    fork = Leftover(7, is_fork=True, only_loads_data=only_loads_data, was_shielded=True)
-    for now in range(10):
-        script = Leftover(6, was_signalled=was_signalled, is_busy_script=now < busy_until)
+def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, waits_from, traits, due_s):
+    machine, times, fork = StopState(Stop(SIGTERM, 30), 0), [], Leftover(7, is_fork=True, **traits)
+    for now in range(30):
+        script = Leftover(6, was_signalled=was_signalled, is_script=True, awaits_child=now >= waits_from)
         machine, actions, _ = stopping.step_stop(machine, Survey((), (script, fork)), now)
         times += [now for it in actions if isinstance(it, stopping.TerminateLeftovers)]
     assert min(times) == due_s
-
-
-def test_a_script_that_waits_unseen_for_a_shielded_fork_has_time_left_to_save():
-    """The kernel shows no wait for a child during ``Process.join(60)``, or while the script reads from a pipe."""
-    script = Leftover(6, was_signalled=True, is_busy_script=True)
-    fork = Leftover(7, is_fork=True, was_shielded=True)
-    living = (script, fork, fork._replace(pid=8, only_loads_data=True), Leftover(9))
-    machine, times = StopState(Stop(SIGTERM, 30), 0), {}
-    for now in range(30):
-        survey = Survey((), tuple(it for it in living if it.pid not in times))
-        machine, actions, _ = stopping.step_stop(machine, survey, now)
-        times |= {pid: now for it in actions if isinstance(it, stopping.TerminateLeftovers) for pid in it.pids}
-    assert times == {7: 18, 8: 27, 9: 27}
 
 
 @pytest.mark.parametrize("device", ["", "cuda", "npu"])

@@ -62,6 +62,10 @@ SAVING_FUNCTIONS = (
 
 _signal: "Any" = __import__("_signal")
 _FrameType = type(sys._getframe())
+try:  # The module ``types`` is not loaded yet.
+    raise RuntimeError
+except RuntimeError as _error:
+    _TracebackType = type(_error.__traceback__)
 hooks: "list[Hook]" = []
 """The hook of this process, if it has one. ``rallypoint.worker`` finds it here."""
 
@@ -202,6 +206,8 @@ class Hook:
             "device": device,
             "handlers": _list_handlers(),
             "awaited_store": _read_awaited_store(self._thread_id) if function == CONNECTING_FUNCTION else None,
+            # An agent of 0.3.6 that outlasts an upgrade of the package drops each answer with this field.
+            **({"has_handler_raised": True} if errors and _has_handler_raised(self._thread_id) else {}),
         }
 
     def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
@@ -423,6 +429,14 @@ def _list_handlers() -> "tuple[int, ...]":
     if (is_suspended := _find("rallypoint.impl.rounds.outdated", "is_suspended")) and is_suspended():
         return ()
     return tuple(number for number in range(1, _signal.NSIG) if callable(_signal.getsignal(number)))
+
+
+def _has_handler_raised(thread_id: int) -> bool:
+    """Return whether the exception that this thread is handling comes from a signal handler."""
+    errors = filter(BaseException.__instancecheck__, _find_handled_error(thread_id))
+    entries = _follow_links(map(attrgetter("__traceback__"), errors), "tb_next", _TracebackType)
+    codes = _list_at_once(map(attrgetter("tb_frame.f_code"), entries))
+    return any(getattr(_signal.getsignal(number), "__code__", None) in codes for number in RELAYED_SIGNALS)
 
 
 def _marked_phases() -> "dict[str, bool]":

@@ -108,6 +108,36 @@ def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
     assert job.said("saved")
 
 
+@pytest.mark.parametrize("wrapper", [(), WRAPPER], ids=["directly", "in a shell"])
+@pytest.mark.parametrize(("reaction", "wait_s", "has_fork"), [("sys.exit", 900, False), ("warned.append", 5, True)])
+@isolated(120)
+def test_a_last_save_finds_an_idle_fork_as_the_handler_would_have_left_it(reaction, wait_s, has_fork, wrapper):
+    script = f"""
+        import multiprocessing
+        warned = []
+        signal.signal(signal.SIGTERM, lambda *_: {reaction}(1))
+        fork = multiprocessing.get_context("fork").Process(target=lambda: (say("started"), time.sleep(900)))
+        fork.start()
+        try:
+            say("started")
+            while not warned:
+                time.sleep(0.05)
+            sys.exit(1)
+        finally:
+            fork.join({wait_s})
+            say("saved", has_fork=fork.is_alive())
+            fork.kill()
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.command = [*wrapper, *job.command]
+    os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "900"  # No share of it passes during the test.
+    job.start("A")
+    job.hears("started", 2)
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(A=1)
+    assert job.said("saved", has_fork=has_fork)
+
+
 def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signalled():
     script = """if True:
         import os, signal, time
