@@ -302,9 +302,12 @@ class CheckpointMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.copies)
     @rule(index=st.integers(0, 3))
     def resume_from_a_copy(self, index):
+        """A plain loop does not tell what it has loaded, so only a save below the offered step shows a rollback."""
+        offered_step = self.user.step_of(self.user.newest_checkpoint(self.folder))
         self.launch(self.copies[index % len(self.copies)][1])
         self.save(is_best=True)
-        self.abandon(self.launches[:-1], self.job.step)
+        if self.uses_trainer or self.job.step < offered_step:
+            self.abandon(self.launches[:-1], self.job.step)
         self.safe_step = self.job.step
 
     def abandon(self, launches, first_step):
