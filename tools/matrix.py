@@ -37,7 +37,7 @@ from rallypoint.npu.cann import DRIVER, release_of
 
 ROOT = Path(__file__).resolve().parents[1]
 VERSIONS = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.15.0.post1", "2.16.0")
-DISK_GB, MINUTES = 2.2, 2  # for one version, on two cores
+DISK_GB, MINUTES = 2.2, 3  # for one version, on two cores
 STEP_TIMEOUT_S = 1800.0
 VERSIONS_AT_ONCE = 3  # The jobs wait about as much as they compute.
 VERDICTS = {0: HOLDS, 1: VIOLATED}  # by exit code
