@@ -66,7 +66,9 @@ import rallypoint.impl.dynamic_client
 
 sys.stdin.readline()
 parameters = RendezvousParameters("rallypoint-c10d", sys.argv[1], "job", 2, 2, "127.0.0.3", is_host=False)
-print(get_rendezvous_handler(parameters).next_rendezvous().world_size, flush=True)
+handler = get_rendezvous_handler(parameters)
+print(handler.next_rendezvous().world_size, flush=True)
+sys.stdin.read()  # An earlier exit could break the round before the other node has seen it.
 """
 
 
