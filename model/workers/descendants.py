@@ -77,9 +77,9 @@ def signal_group(
 
 
 def expects_forks_to_end(history: SignalHistory, read_status: Callable[[], WorkerStatus]) -> bool:
-    """Return whether a worker's handler has raised an exception that would also have ended the shielded forks.
+    """Return whether a worker joins a process after its handler has raised, as it would have in the shielded forks.
 
-    Its script may then wait for their end before it saves, in a way that the kernel does not show.
+    The kernel does not show a join with a timeout. The exception alone proves nothing, because a pool survives it.
     """
     return bool(history.shielded) and read_status().has_handler_raised
 

@@ -65,7 +65,7 @@ class WorkerStatus(NamedTuple):
     awaited_store: tuple[str, int] | None = None
     """The host and port to which it is connecting, in the belief that an agent serves a store there."""
     has_handler_raised: bool = False
-    """Whether the exception that it is handling comes from one of its signal handlers."""
+    """Whether it is in ``Process.join`` while it handles an exception from one of its signal handlers."""
 
 
 class Record(NamedTuple):

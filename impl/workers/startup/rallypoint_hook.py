@@ -183,6 +183,7 @@ class Hook:
         stack = stacks.pop(self._thread_id, [])
         file, function, line, instruction, names = stack[0] if stack else ("", "", 0, 0, ())
         is_destroying = function == "destroy_process_group"
+        is_joining = any(name == "join" and path.endswith("/multiprocessing/process.py") for path, name, *_ in stack)
         has_left_groups = self._had_groups and not collectives
         phases = _marked_phases()
         return {
@@ -207,7 +208,7 @@ class Hook:
             "handlers": _list_handlers(),
             "awaited_store": _read_awaited_store(self._thread_id) if function == CONNECTING_FUNCTION else None,
             # An agent of 0.3.6 that outlasts an upgrade of the package drops each answer with this field.
-            **({"has_handler_raised": True} if errors and _has_handler_raised(self._thread_id) else {}),
+            **({"has_handler_raised": True} if errors and is_joining and _has_handler_raised(self._thread_id) else {}),
         }
 
     def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:

@@ -138,6 +138,28 @@ def test_a_last_save_finds_an_idle_fork_as_the_handler_would_have_left_it(reacti
     assert job.said("saved", has_fork=has_fork)
 
 
+@isolated(120)
+def test_a_last_save_can_use_a_pool_that_was_idle_since_the_handler_raised():
+    """A pool survives an exception in its processes, but one that a signal kills keeps the lock of the queue."""
+    script = """
+        import multiprocessing
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+        pool = multiprocessing.get_context("fork").Pool(1, say, ["started"])
+        try:
+            say("started")
+            time.sleep(900)
+        finally:
+            time.sleep(5)
+            pool.apply(say, ["saved"])
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.start("A")
+    job.hears("started", 2)
+    job.send_signal("A", signal.SIGTERM)
+    job.ends(A=1)
+    assert job.said("saved")
+
+
 def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signalled():
     script = """if True:
         import os, signal, time
