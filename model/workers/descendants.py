@@ -81,7 +81,7 @@ def expects_forks_to_end(history: SignalHistory, read_status: Callable[[], Worke
 
     The kernel does not show a join with a timeout. The exception alone proves nothing, because a pool survives it.
     """
-    return bool(history.shielded) and read_status().has_handler_raised
+    return bool(history.shielded) and read_status().joins_after_signal
 
 
 def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalHistory:

@@ -208,7 +208,7 @@ class Hook:
             "handlers": _list_handlers(),
             "awaited_store": _read_awaited_store(self._thread_id) if function == CONNECTING_FUNCTION else None,
             # An agent of 0.3.6 that outlasts an upgrade of the package drops each answer with this field.
-            **({"has_handler_raised": True} if errors and is_joining and _has_handler_raised(self._thread_id) else {}),
+            **({"joins_after_signal": True} if errors and is_joining and _has_handler_raised(self._thread_id) else {}),
         }
 
     def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
