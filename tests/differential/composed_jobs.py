@@ -53,6 +53,8 @@ class Case(NamedTuple):
     has_group: bool = False
     earlier_error: str = "none"
     """What the process that launches a function has done with an error that has nothing to do with the job."""
+    awaits_fork: bool = False
+    """Whether a save first waits for a fork that only the inherited handler ends. The agents differ in that."""
 
     def __repr__(self):
         chosen = (f"{name}={value!r}" for name, value in self._asdict().items() if not self._is_default(name))
@@ -80,6 +82,7 @@ def cases(reason):
         helpers=st.builds(lambda own, other: (*own, *other), descendants, st.sampled_from([(), (BATCH_JOB,)])),
         has_group=st.just(False),
         earlier_error=st.just("none"),
+        awaits_fork=st.just(False),
     )
 
 
@@ -96,6 +99,7 @@ def cases_with_group(reason):
         helpers=st.just(()),
         has_group=st.just(True),
         earlier_error=st.sampled_from(["printed", "handled", "none"]),
+        awaits_fork=st.just(False),
     )
 
 

@@ -87,6 +87,8 @@ class Trainer:
         elif self.case["handler"] != "none":
             for number in signal.SIGTERM, signal.SIGINT:
                 signal.signal(number, self.handle)
+        if self.case["awaits_fork"]:
+            self.start_producer()
         self.start_helpers()
         if self.case["last_save"] == "atexit":
             atexit.register(self.checkpoint, "the exit handler")
@@ -130,6 +132,8 @@ class Trainer:
 
     def checkpoint(self, who):
         """This is not named ``save``, because our agent recognizes a save by that function name."""
+        if self.case["awaits_fork"]:
+            os.read(self.producer_pipe, 1)
         Path("save-has-begun").touch()
         if self.case["save"] == "to a file":
             write_slowly("model")
@@ -142,6 +146,17 @@ class Trainer:
             while (left := end - time.monotonic()) > 0:
                 ctypes.PyDLL(None).usleep(int(left * 1e6))
         note(f"{who} has saved")
+
+    def start_producer(self):
+        """Start a fork that ends, and so closes its pipe, when the inherited handler has run in it."""
+        self.producer_pipe, writer = os.pipe()
+        if os.fork() == 0:
+            try:
+                while not self.is_warned:
+                    time.sleep(STEP_S)
+            finally:
+                os._exit(0)
+        os.close(writer)
 
     def start_helpers(self):
         reader, writer = os.pipe()

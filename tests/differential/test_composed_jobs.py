@@ -29,11 +29,13 @@ LEFT_BEHIND = "Descendants end with their round"
 ONE_TIMEOUT = "Workers and descendants share one timeout"
 EARLY_SIGNAL = "SIGTERM can come before a collective fails"
 UNSEEN_SAVE = "A failure on another node stops all workers"
+SHIELDED_FORK = "A fork does not run the handlers that it has inherited"
 LISTED = {
     LEFT_BEHIND: Case("exception", helpers=(("daemon", "server"),)),
     ONE_TIMEOUT: Case("peer killed", trains_in="except", helpers=(("daemon", "upload"),)),
     EARLY_SIGNAL: Case(LOST_IN_A_STEP, last_save="finally"),
     UNSEEN_SAVE: Case("peer aborts", last_save="finally", save="slow"),
+    SHIELDED_FORK: Case("SIGTERM", handler="sets a flag", awaits_fork=True),
 }
 FOUND_EARLIER = [
     Case("peer killed", launch="function", handler="saves", trains_in="except", save="slow"),
@@ -74,6 +76,8 @@ def find_listed(case, fact):
     is_cleaning_up = case.reason == "both fail" and (case.last_save == "thread" or not has_handler)
     if case.reason in REMOTE_FAILURES and case.save != "to a file" and not is_cleaning_up and fact.endswith("saved"):
         return UNSEEN_SAVE
+    if case.awaits_fork and fact.endswith("saved"):
+        return SHIELDED_FORK
     return ""
 
 
