@@ -15,7 +15,9 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.core.addresses import connect, is_this_host
+from rallypoint.impl.core.errors import NoPlaceError
 from rallypoint.impl.core.handler import AnyHandler
+from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.job.exchange import RankExchange
@@ -102,6 +104,9 @@ class Connections:
                 if isinstance(action, JoinBriefly):
                     return self._join_briefly(action)
                 return self._joined(self._handler.next_rendezvous())
+        except NoPlaceError:
+            tell("waiting as a standby, because other nodes need all places of the next round")
+            raise
         finally:
             self.standby.stop()
 
