@@ -29,19 +29,25 @@ print(early, torch.ones(1, device="npu").device)
 COUNT_IMPORTS = "\nwith open('imports', 'a') as file: file.write('.')"
 
 
+@pytest.fixture
+def leased(cann):
+    """Other tests may hold the devices for minutes, so a test's time limit begins only when it has them."""
+    with lease_devices(cann.environment, 2) as environment:
+        yield environment
+
+
 @pytest.mark.slow
 @isolated(400)
-def test_warm_workers_train_on_hccl_and_a_hung_rank_is_named(cann):
-    variables = {**cann.environment, "DEVICE": "npu", "TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}
+def test_warm_workers_train_on_hccl_and_a_hung_rank_is_named(leased):
+    variables = {**leased, "DEVICE": "npu", "TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}
     for name in WATCHDOG_VARIABLES:  # The flight recorder needs the watchdog, which the checks turn off.
         del variables[name]
-    with lease_devices(variables, 2) as leased:
-        check_warm_workers_and_a_hang(lambda: os.environ.update(leased))
+    check_warm_workers_and_a_hang(lambda: os.environ.update(variables))
 
 
 @pytest.mark.ci
 @isolated(400)
-def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(cann, tmp_path):
+def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(leased, tmp_path):
     os.chdir(tmp_path)
     (libraries := tmp_path / "site-packages").mkdir()
     for name, text in LIBRARIES.items():
@@ -49,11 +55,8 @@ def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(cann, tm
     (tmp_path / "train.py").write_text(SCRIPT)
     (imports := tmp_path / "imports").touch()
     words = (sys.executable, "train.py")
-    with (
-        lease_devices(cann.environment | {"RALLYPOINT_EMULATED_START": "0"}, 1) as leased,
-        closing(Spares([SCRIPT_IMPORTS], [Command(words, {})])) as spares,
-        open("output", "w") as output,
-    ):
+    leased["RALLYPOINT_EMULATED_START"] = "0"
+    with closing(Spares([SCRIPT_IMPORTS], [Command(words, {})])) as spares, open("output", "w") as output:
         os.environ.update(leased, PYTHONPATH=f"{libraries}{os.pathsep}{leased['PYTHONPATH']}")
         spares.refill()
         assert wait_until(lambda: imports.read_text() == "..", 300)
