@@ -1,6 +1,7 @@
 """A worker that has waited for its round saves nothing before it has that round's state."""
 
 import os
+import re
 import signal
 
 import pytest
@@ -90,7 +91,9 @@ def test_a_standby_whose_hand_over_fails_reports_its_error_and_does_not_save():
     job.order("C", "copy", RAISE)
     job.goes_on("AC", lambda: job.kill("B"))
     assert not job.said("saved")
-    assert "failed with exit code 1: ValueError: a fault of the test" in job.log("C")
+    # The sender can notice the failure before this worker has exited. The cause then has no exit code.
+    cause = r"a worker failed on 127.0.0.3 \(restart 1 of 9\): rank 1, (exit code 1, )?ValueError: a fault of the test"
+    assert re.search(cause, job.log("C")), job.logs()
     assert "Traceback" in job.log("C")
     job.finishes("AC")
 
