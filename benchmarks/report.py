@@ -48,7 +48,7 @@ ENGLISH = {
     "[a few changed lines in the script](docs/guides/survivors.md). "
     "The time for a step varies from run to run under every launcher, so compare the delays in steps.",
     "foot": "torch is {torch}, and ft_launcher {ft} is tuned. [The benchmarks](docs/reference/benchmarks.md) "
-    "have the settings, PyTorch's `c10d`, other faults and frameworks, and up to 1,024 nodes.",
+    "have the settings, other faults and frameworks, and up to 1,024 nodes.",
 }
 CHINESE = {
     "real model": "下表是一个节点被杀死使 distilgpt2 的训练延误的时间。每 {steps} 步保存一次 checkpoint，"
@@ -57,7 +57,7 @@ CHINESE = {
     "它需要[修改脚本中的几行](docs/guides/survivors.md)。"
     "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此请比较折合步数。",
     "foot": "torch 版本为 {torch}，ft_launcher {ft} 已调优。"
-    "设置、PyTorch 的 `c10d`、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
+    "设置、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
     "seconds of delay": "延误的秒数",
     "in steps": "折合步数",
     "faults": "故障次数",
