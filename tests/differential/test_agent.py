@@ -102,6 +102,8 @@ def test_workers_and_observers_see_what_they_see_under_c10d(case):
     if case == "fail fail" and torch.__version__ < "2.10":  # versions.md names this difference.
         theirs["events"] = [[name.replace("TERMINATED", "FAILED"), *rest] for name, *rest in theirs["events"]]
     for result in theirs, ours:
+        if "SIG" in case:  # Either agent reports this metric only if the signal happens to interrupt its poll.
+            result["metrics"].discard("LocalElasticAgent._monitor_workers.failure")
         result["log blocks"] = without_log_prefixes(result["log blocks"])
     for aspect, expected in theirs.items():
         assert ours[aspect] == expected, (aspect, ours[aspect], expected)
