@@ -164,7 +164,8 @@ def page(results: Results) -> str:
     real_model = Results.load(TIME_LOST_RESULTS)
     if not (records := real_model.runs(*plan.ON_REAL_MODEL["kept"].key)):
         raise ValueError(f"{TIME_LOST_RESULTS} lacks the row of keep_workers")
-    kept = records[0].values
+    commit_s = records[-1].values["commit_s"]  # Each record has the mean of all commits so far.
+    step_s = statistics.median(record.values["step_s"] for record in records)
     scripts = [f"`train_{recipe}.py`" for recipe in RECIPES]
     recipes = [
         [label(one), *(cell(results, planned(part, one)) for part in RECIPES)] for one in TRAININGS[TRAINER] if one
@@ -190,8 +191,8 @@ def page(results: Results) -> str:
         real_model_date=real_model.date,
         real_model_cpu=real_model.origin().cpu,
         real_model=_real_model_table(real_model, ENGLISH),
-        commit_ms=digits(1000 * kept["commit_s"]),
-        commit_percent=digits(100 * kept["commit_s"] / kept["step_s"]),
+        commit_ms=digits(1000 * commit_s),
+        commit_percent=digits(100 * commit_s / step_s),
         killed=_training_table(results, KILL, lost_s="delay"),
         silent=_training_table(results, SILENT),
         hung=_training_table(results, HANG),
