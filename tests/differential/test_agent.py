@@ -4,6 +4,7 @@ import json
 import logging
 import re
 import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,9 @@ def observe_as_pytorch_allows():
     class Metrics(metrics.MetricHandler):
         def emit(self, metric):
             note("metric", metric.name)
+            if metric.name == "workers.default.healthy" and Path("pause").exists():
+                Path("pause").rename("paused")
+                time.sleep(60)  # The signal ends this.
 
     events.handlers._log_handlers["null"] = Events()
     events._events_loggers.clear()
@@ -65,6 +69,8 @@ def run_case(backend, case):
         # Either agent reports this metric only if it has polled its workers before they end.
         job.until(lambda: "workers.default.healthy" in (job.path / "observed").read_text())
         if step.startswith("SIG"):
+            job.touch("pause")  # Either agent reports one more metric if the signal interrupts its poll.
+            job.until((job.path / "paused").exists)
             job.send_signal("A", signal.Signals[step])
         else:
             job.touch(f"fail-{attempt}" if step == "fail" else step)
@@ -102,8 +108,6 @@ def test_workers_and_observers_see_what_they_see_under_c10d(case):
     if case == "fail fail" and torch.__version__ < "2.10":  # versions.md names this difference.
         theirs["events"] = [[name.replace("TERMINATED", "FAILED"), *rest] for name, *rest in theirs["events"]]
     for result in theirs, ours:
-        if "SIG" in case:  # Either agent reports this metric only if the signal happens to interrupt its poll.
-            result["metrics"].discard("LocalElasticAgent._monitor_workers.failure")
         result["log blocks"] = without_log_prefixes(result["log blocks"])
     for aspect, expected in theirs.items():
         assert ours[aspect] == expected, (aspect, ours[aspect], expected)
