@@ -19,6 +19,7 @@ from rallypoint.model.etcd.store import Await, Cad, Cas, Create, Delete, Get, Li
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.etcd3 import worker as worker3
+from rallypoint.spec.sources import ROOT
 from rallypoint.spec.statechart import ways
 
 from .node_life import limits_table, phase_diagram
@@ -80,25 +81,42 @@ def worker3_table() -> str:
     return "\n".join(["| state | action | what for |", "|---|---|---|", *rows])
 
 
-def update(page: Path, block: str) -> None:
-    """Replace the block of the page that begins with the same line. It ends at an empty line or a code fence."""
-    text = page.read_text(encoding="utf-8")
+def _with_block(page: Path, text: str, block: str) -> str:
+    """Replace the block of the text that begins with the same line. It ends at an empty line or a code fence."""
     first_line = block.partition("\n")[0]
     old = re.search(rf"^{re.escape(first_line)}(?:\n[^`\n].*)*", text, re.M)
     if old is None:
         sys.exit(f"{page} has no line {first_line!r}: add it where the block belongs")
-    if old[0] != block:
-        page.write_text(text.replace(old[0], block), encoding="utf-8")
+    return text.replace(old[0], block)
+
+
+def update(page: Path, block: str) -> None:
+    """Replace the block of the page that begins with the same line."""
+    text = page.read_text(encoding="utf-8")
+    if (new := _with_block(page, text, block)) != text:
+        page.write_text(new, encoding="utf-8")
         print(f"updated {page}")
 
 
+def _blocks() -> list[tuple[Path, str]]:
+    return [
+        (ROOT / "docs/verification/protocol.md", mermaid()),
+        (ROOT / "docs/architecture.md", phase_diagram()),
+        *((ROOT / "model/README.md", table) for table in (worker_table(), worker3_table(), limits_table())),
+    ]
+
+
+def pages() -> dict[Path, str]:
+    """Return the text of each page with its blocks up to date."""
+    texts: dict[Path, str] = {}
+    for page, block in _blocks():
+        texts[page] = _with_block(page, texts.get(page) or page.read_text(encoding="utf-8"), block)
+    return texts
+
+
 def main() -> None:
-    clone = Path(__file__).resolve().parents[1]
-    update(clone / "docs/verification/protocol.md", mermaid())
-    update(clone / "model/README.md", worker_table())
-    update(clone / "model/README.md", worker3_table())
-    update(clone / "docs/architecture.md", phase_diagram())
-    update(clone / "model/README.md", limits_table())
+    for page, block in _blocks():
+        update(page, block)
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ Invariants marked † are checked only [under simulation](simulation.md), never 
 
 An invariant that never applied is reported as "not checked".
 `rallypoint simulate --json FILE` counts the situations that each invariant has checked and each exception has excused,
-and `rallypoint check` demands a minimum. `python -m tools.invariants_page` generates this page.
+and `rallypoint check` demands a minimum. `python -m tools.generate` generates this page.
 
 ## Promises
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rallypoint.cli.shared import spaces
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.manifest import Config, Counts, load_manifest
 
 NUMBERS = re.compile(r"\b(states|edges|depth|steps) = \d+")
 
@@ -29,24 +29,55 @@ def pinned(entry: str, config: Config) -> str:
         raise ValueError(f"{want.property} is not violated")
     steps = len(found.runs[want.property]) if want.property is not None else 0
     numbers = {**found.sizes, "steps": steps}
-    return NUMBERS.sub(lambda match: f"{match[1]} = {numbers[match[1]]}", entry)
+    return NUMBERS.sub(lambda match: f"{match[1]} = {numbers[match[1]]}", _with_places(entry, config))
 
 
-def main(names: Sequence[str], path: Path) -> int:
-    """Rewrite the manifest, all entries or the named ones; the number of those that have another verdict."""
+def _with_places(entry: str, config: Config) -> str:
+    """Add zeros for the numbers that an entry lacks. A run that violates liveness has none: TLC finds another one."""
+    if not _lacks_numbers(config):
+        return entry
+    if config.expected.property is not None:
+        return re.sub(r"(?m)^(expected = \{.*?) *\}", r"\1, steps = 0 }", entry)
+    return re.sub(r"(?m)^expected = .*", r"\g<0>\ncounts = { states = 0, edges = 0, depth = 0 }", entry)
+
+
+def _lacks_numbers(config: Config) -> bool:
+    if config.expected.property is None:
+        return config.counts == Counts()
+    return config.expected.steps is None and not config.properties
+
+
+def renewed(path: Path, names: Sequence[str] = (), *, long: bool = True) -> tuple[str, int]:
+    """Return a manifest's text with the model's numbers, and how many entries have another verdict than expected.
+
+    With ``names``, only these are searched. Without ``long``, a long one is searched only if it has no numbers yet.
+    """
     configs = {config.name: config for config in load_manifest(path)}
     head, *entries = re.split(r"(?m)^(?=\[\[config\]\]$)", path.read_text(encoding="utf-8"))
-    wrong = 0
+    wrong, left_out, has_changed = 0, 0, False
     for number, entry in enumerate(entries):
-        config = configs[re.findall(r'(?m)^name = "(.*)"$', entry)[0]]
-        if spaces.left_to_tlc(config) or (names and config.name not in names):
+        config = configs[re.findall(r'(?m)^name = "(.*)"', entry)[0]]
+        if (names and config.name not in names) or spaces.left_to_tlc(config):
+            continue
+        if config.time == "long" and not long and not _lacks_numbers(config):
+            left_out += 1
             continue
         try:
             entries[number] = pinned(entry, config)
         except ValueError as error:
             wrong += 1
-            print(f"{config.name}: {error}", file=sys.stderr)
-    path.write_text("".join([head, *entries]), encoding="utf-8")
+            print(f"{config.name}: {error}; mend the protocol, or `expected` in tla/{path.name}", file=sys.stderr)
+        has_changed |= entries[number] != entry and not _lacks_numbers(config)
+    if has_changed and left_out:
+        todo = "`python -m tools.generate --long` renews them"
+        print(f"The numbers of {left_out} long configurations may have changed, too: {todo}.", file=sys.stderr)
+    return "".join([head, *entries]), wrong
+
+
+def main(names: Sequence[str], path: Path) -> int:
+    """Rewrite the manifest, all entries or the named ones; the number of those that have another verdict."""
+    text, wrong = renewed(path, names)
+    path.write_text(text, encoding="utf-8")
     return wrong
 
 

@@ -5,6 +5,7 @@ A test keeps these files current, so a change of the machine's behaviour shows a
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NamedTuple
 
 from rallypoint.model.job.events import Stepped
@@ -62,6 +63,10 @@ def _describe(step: Stepped) -> str:
     return f"{line} ({step.reason})" if step.reason else line
 
 
+def files() -> dict[Path, str]:
+    return {FOLDER / f"{name}.txt": play(scenario) for name, scenario in SCENARIOS.items()}
+
+
 if __name__ == "__main__":
-    for name, scenario in SCENARIOS.items():
-        (FOLDER / f"{name}.txt").write_text(play(scenario), encoding="utf-8")
+    for file, text in files().items():
+        file.write_text(text, encoding="utf-8")

@@ -21,7 +21,7 @@ READY = (
 INTRODUCTION = """\
 # The configurations
 
-`python -m tools.tla_configurations` writes this page from the files `manifest*.toml`. [README.md](README.md) says how to run a configuration.
+`python -m tools.generate` writes this page from the files `manifest*.toml`. [README.md](README.md) says how to run a configuration.
 
 | name | meaning |
 |---|---|
@@ -46,9 +46,14 @@ initial state. "Violated in n steps" gives the length of the shortest counterexa
 """  # noqa: E501
 
 
+def _load() -> tuple[Config, ...]:
+    """Read the manifests anew, because their numbers may just have been rewritten."""
+    return load_manifest(*sorted(SPEC_DIR.glob("manifest*.toml")))
+
+
 def configurations() -> str:
     """One Markdown item for each configuration, in the order of the manifests and below their headings."""
-    configs = {config.name: config for config in load_manifest()}
+    configs = {config.name: config for config in _load()}
     lines = []
     titles = {f"manifest_{protocol.name}": f"{protocol.title}: " for protocol in MODELLED}
     for file in sorted(SPEC_DIR.glob("manifest*.toml")):
@@ -76,7 +81,7 @@ def _verdict(config: Config) -> str:
 def generated() -> dict[str, str]:
     """Return the text of each generated file, by its name."""
     texts = {"configurations.md": f"{INTRODUCTION}\n{configurations()}\n"}
-    for config in select(load_manifest(), READY):
+    for config in select(_load(), READY):
         texts.update(files(config))
     return texts
 
