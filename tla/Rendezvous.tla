@@ -214,13 +214,13 @@ Opened(x) == Joined(Joinable(x.version, Bounds(x)), x)
 Hurried(d, x) == d.status = "frozen" \/ (d.status = "joinable" /\ d.size >= MinOf(x))
 
 \* Does the document list a different keep-alive for each participant?
-Covered(d) == Cardinality(Elements(d.keeps)) = d.size
+IsFullyConfirmed(d) == Cardinality(Elements(d.keeps)) = d.size
 
 \* Add these keep-alives as confirmations, each only once. The last one makes the version final.
 ConfirmedBy(d, keys) ==
     LET IsNew(key) == key \notin Elements(d.keeps)
         c == [d EXCEPT !.keeps = @ \o SelectSeq(keys, IsNew)]
-    IN  IF Covered(c) THEN Final(c) ELSE c
+    IN  IF IsFullyConfirmed(c) THEN Final(c) ELSE c
 
 \* Add node x as a waiter, but only once.
 Announced(d, x) ==
@@ -248,7 +248,7 @@ IsMixed(d) == None \in Elements(d.owners)
 
 \* The first of our participants leads the version.
 Leader(d) == IF Owned(d) = <<>> THEN None ELSE Head(Owned(d))
-Leads(x, d) == Leader(d) = x.id
+IsLeader(x, d) == Leader(d) = x.id
 
 -----------------------------------------------------------------------------
 (* Keep-alives and waiters' keys. Each has a TTL, and lies in the directory of its version. *)
@@ -342,7 +342,7 @@ At(x, pc) == [Idle(x, pc) EXCEPT !.lease = x.lease]
 Seeing(x, pc, d) == [At(x, pc) EXCEPT !.seen = d, !.version = d.version]
 
 \* Like Seeing, and it keeps its rank.
-Placed(x, pc, d) == [Seeing(x, pc, d) EXCEPT !.rank = x.rank]
+ContinueAt(x, pc, d) == [Seeing(x, pc, d) EXCEPT !.rank = x.rank]
 
 \* Like At, and it keeps its version and its rank.
 Phase(x, pc) == [At(x, pc) EXCEPT !.version = x.version, !.rank = x.rank]
@@ -368,7 +368,7 @@ TimedOut(x) == Leaving(x, "withdraw", "timed_out")
 Reenter(x) == IF x.mixed \/ x.lease = None THEN Idle(x, "read") ELSE Enter(x)
 
 \* Is this the node's own version, with this status?
-Expected(x, d, status) == d.status = status /\ d.version = x.version
+IsExpected(x, d, status) == d.status = status /\ d.version = x.version
 
 \* The rank of node x in d, or -1. A place counts only while the node renews its keep-alive for that version.
 Rank(x, d) == IF x.lease = AliveKey(d.version, x.id) THEN RankOf(d, x.id) ELSE -1
@@ -377,10 +377,10 @@ Rank(x, d) == IF x.lease = AliveKey(d.version, x.id) THEN RankOf(d, x.id) ELSE -
 HasConfirmed(x, d) == KeepAliveKey(x, x.version) \in Elements(d.keeps)
 
 \* Does it list the keep-alives of all participants, this node among them?
-AllConfirmed(x, d) == Covered(d) /\ HasConfirmed(x, d)
+AllConfirmed(x, d) == IsFullyConfirmed(d) /\ HasConfirmed(x, d)
 
 \* Was the version opened with another --nnodes?
-Foreign(x, d) == d.bounds \notin {None, Bounds(x)}
+HasOtherBounds(x, d) == d.bounds \notin {None, Bounds(x)}
 
 \* The next pc of a node that wants into a joinable version. Its keep-alive asks the leader to admit it. If there is no
 \* leader, it joins by itself.
@@ -392,30 +392,32 @@ ToJoin(x, d, missing) ==
 \* The next pc of a participant of a frozen version. The leader waits for the others, which first say that they are
 \* ready.
 ToConfirm(x, d) ==
-    IF Leads(x, d) THEN (IF Len(Owned(d)) > 1 THEN "wait_final" ELSE "confirm")
+    IF IsLeader(x, d) THEN (IF Len(Owned(d)) > 1 THEN "wait_final" ELSE "confirm")
     ELSE IF x.pc = "wait_final" THEN "wait_final" ELSE "ready"
 
 \* The next pc of a node behind a final version. It writes its key first, so that it stops counting when it dies.
 ToAnnounce(x) == IF x.lease = None THEN "queue" ELSE "announce"
 
 \* If Bootstrap is set, a new member first publishes or waits for the address of rank 0.
-Introduce(x) == IF Bootstrap THEN [x EXCEPT !.pc = IF x.rank = 0 THEN "publish_address" ELSE "await_address"] ELSE x
+StartAddressExchange(x) ==
+    IF Bootstrap THEN [x EXCEPT !.pc = IF x.rank = 0 THEN "publish_address" ELSE "await_address"] ELSE x
 
 \* A participant sees its version final. It is a member if all have confirmed, and otherwise deletes the version.
-Met(x, d) ==
-    IF AllConfirmed(x, d) THEN Introduce([Phase(x, "member") EXCEPT !.world = d.size, !.mixed = IsMixed(d)])
+BecomeMember(x, d) ==
+    IF AllConfirmed(x, d) THEN StartAddressExchange([Phase(x, "member") EXCEPT !.world = d.size, !.mixed = IsMixed(d)])
     ELSE Seeing(x, "destroy", d)
 
 \* What a node does that is not a participant of d.
-Outside(x, d, missing) ==
+DecideAsOutsider(x, d, missing) ==
     LET key == IF d.status = "final" THEN WaiterKey(d.version, x.id) ELSE KeepAliveKey(x, d.version)
     IN  \* Its own key has expired or is the wrong one, so it starts over.
         IF x.lease \in missing \/ x.lease \notin {None, key} THEN Enter(x)
         \* The version is final although not all have confirmed it.
-        ELSE IF d.status = "final" /\ ~Covered(d) THEN Seeing(x, "destroy", d)
+        ELSE IF d.status = "final" /\ ~IsFullyConfirmed(d) THEN Seeing(x, "destroy", d)
         \* It cannot join, so it checks whether the participants are alive.
-        ELSE IF d.status = "final" \/ (Foreign(x, d) /\ d.size # 0) THEN Seeing(x, "alive", d)
-        ELSE IF d.status = "joinable" /\ d.size < MaxOf(x) /\ ~Foreign(x, d) THEN Seeing(x, ToJoin(x, d, missing), d)
+        ELSE IF d.status = "final" \/ (HasOtherBounds(x, d) /\ d.size # 0) THEN Seeing(x, "alive", d)
+        ELSE IF d.status = "joinable" /\ d.size < MaxOf(x) /\ ~HasOtherBounds(x, d)
+             THEN Seeing(x, ToJoin(x, d, missing), d)
         ELSE [At(x, "wait") EXCEPT !.seen = d]
 
 \* The central decision: what a node does next, after it has read the document d. The set missing has the watched
@@ -425,11 +427,11 @@ Dispatch(x, d, missing) ==
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
     ELSE IF d.status = "setup" THEN (IF d.creator = x.id THEN At(x, "counter") ELSE [At(x, "wait") EXCEPT !.seen = d])
     ELSE LET inside == [x EXCEPT !.version = d.version, !.rank = Rank(x, d)]
-         IN  IF inside.rank = -1 THEN Outside(x, d, missing)
-             ELSE IF d.status = "final" THEN Met(inside, d)
+         IN  IF inside.rank = -1 THEN DecideAsOutsider(x, d, missing)
+             ELSE IF d.status = "final" THEN BecomeMember(inside, d)
              ELSE IF missing # {} THEN Seeing(x, "destroy", d)
-             ELSE IF d.status = "joinable" THEN Placed(inside, "peers", d)
-             ELSE Placed(inside, IF HasConfirmed(inside, d) THEN "wait_final" ELSE ToConfirm(x, d), d)
+             ELSE IF d.status = "joinable" THEN ContinueAt(inside, "peers", d)
+             ELSE ContinueAt(inside, IF HasConfirmed(inside, d) THEN "wait_final" ELSE ToConfirm(x, d), d)
 
 -----------------------------------------------------------------------------
 (* What a node waits for *)
@@ -449,7 +451,7 @@ Guests(x) ==
 
 \* Does leader x have something to write? It does if a node asks for admission, or if all participants are ready.
 Gathered(x) ==
-    /\ Leads(x, x.seen)
+    /\ IsLeader(x, x.seen)
     /\ ~Changed(x)
     /\ Missing(x) = {}
     /\ CASE x.seen.status = "joinable" -> Guests(x) # {}
@@ -467,9 +469,9 @@ InOrder(ids) ==
 Fitting(ids, room) == SubSeq(ids, 1, IF Len(ids) < room THEN Len(ids) ELSE room)
 
 \* The leader decides to confirm a frozen version, or to admit the guests of a joinable one.
-Lead(x) ==
-    IF x.seen.status = "frozen" THEN Placed(x, "confirm", x.seen)
-    ELSE [Placed(x, "join", x.seen) EXCEPT !.guests = Fitting(InOrder(Guests(x)), MaxOf(x) - x.seen.size)]
+AdmitOrConfirm(x) ==
+    IF x.seen.status = "frozen" THEN ContinueAt(x, "confirm", x.seen)
+    ELSE [ContinueAt(x, "join", x.seen) EXCEPT !.guests = Fitting(InOrder(Guests(x)), MaxOf(x) - x.seen.size)]
 
 \* Has rank 0 of the node's version published its address?
 HasAddress(x) == x.version \in store.addresses
@@ -487,7 +489,7 @@ Answered(x) ==
 (* The requests that a node sends *)
 
 \* The compare-and-swap that replaces the document that node x has seen with d.
-Rewrite(x, d) == OfDoc("cas", x.seen, d, Hurried(d, x))
+SwapDocument(x, d) == OfDoc("cas", x.seen, d, Hurried(d, x))
 
 \* A closed document expires, so that the run's id can be used again.
 ClosedTtl == TRUE
@@ -502,15 +504,15 @@ Want(x) ==
       [] x.pc = "bump" -> OfCount("cas", x.seen.version, x.version)
       [] x.pc = "publish" -> OfDoc("cas", Setup(x), Opened(x), Hurried(Opened(x), x))
       [] x.pc = "register" -> OfKey("create", KeepAliveKey(x, x.version))
-      [] x.pc = "join" -> Rewrite(x, Joined(x.seen, x))
-      [] x.pc = "freeze" -> Rewrite(x, Frozen(x.seen))
+      [] x.pc = "join" -> SwapDocument(x, Joined(x.seen, x))
+      [] x.pc = "freeze" -> SwapDocument(x, Frozen(x.seen))
       [] x.pc = "ready" -> OfKey("cas", KeepAliveKey(x, x.version))
-      [] x.pc = "confirm" -> Rewrite(x, ConfirmedBy(x.seen, Vouched(x, x.seen)))
+      [] x.pc = "confirm" -> SwapDocument(x, ConfirmedBy(x.seen, Vouched(x, x.seen)))
       [] x.pc = "publish_address" -> OfAddress("put", x.version)
       [] x.pc = "await_address" -> OfAddress("await", x.version)
       [] x.pc = "alive" -> OfDir("list", x.version)
       [] x.pc = "queue" -> OfKey("put", WaiterKey(x.version, x.id))
-      [] x.pc = "announce" -> Rewrite(x, Announced(x.seen, x))
+      [] x.pc = "announce" -> SwapDocument(x, Announced(x.seen, x))
       [] x.pc = "destroy" -> OfDoc("cad", x.seen, NoDoc, FALSE)
       [] x.pc \in {"leave", "withdraw"} -> OfKey("delete", x.lease)
       [] x.pc = "close" -> OfDoc("cas", x.seen, ClosedOf(x.seen, x.outcome), ClosedTtl)
@@ -521,12 +523,12 @@ Want(x) ==
 (* What a member learns when its agent asks *)
 
 \* How many nodes wait behind d. A waiter whose key has expired does not count.
-Waiting(d) ==
+CountWaiting(d) ==
     LET n == d.waiting - Cardinality({id \in Elements(d.waiters) : WaiterKey(d.version, id) \notin store.keys})
     IN  IF n < 0 THEN 0 ELSE n
 
 \* Was the run closed in this member's own version, and not for a failure?
-IsDone(x) == Expected(x, store.doc, "closed") /\ store.doc.outcome # "failed"
+IsDone(x) == IsExpected(x, store.doc, "closed") /\ store.doc.outcome # "failed"
 
 \* Then its workers may finish. Once it has seen that, it is never told to rejoin, even if the closed document expires.
 MayFinish(x) == x.pc = "member" /\ IsDone(x)
@@ -536,14 +538,15 @@ IsSetBack(x) == RankOf(store.doc, x.id) # x.rank
 
 \* Is the member's version over, or has it lost a member?
 Stale(x) ==
-    IF Expected(x, store.doc, "final") THEN ~(Elements(store.doc.keeps) \subseteq store.keys) \/ IsSetBack(x)
+    IF IsExpected(x, store.doc, "final") THEN ~(Elements(store.doc.keeps) \subseteq store.keys) \/ IsSetBack(x)
     ELSE ~IsDone(x)
 
 \* A full version reports no waiting nodes, so a standby restarts nobody.
 HasRoom(x) == store.doc.size < MaxOf(x)
 
 \* What num_nodes_waiting() returns to a member. Any number above 0 makes its agent stop the workers and rejoin.
-MembershipStatus(x) == IF Stale(x) THEN 1 ELSE IF store.doc.status = "final" /\ HasRoom(x) THEN Waiting(store.doc) ELSE 0
+MembershipStatus(x) ==
+    IF Stale(x) THEN 1 ELSE IF store.doc.status = "final" /\ HasRoom(x) THEN CountWaiting(store.doc) ELSE 0
 
 -----------------------------------------------------------------------------
 (* What the actions are made of *)
@@ -587,7 +590,7 @@ Get(i, x) == UNCHANGED <<store, left, hist>> /\ Replied(i, TRUE, x, x)
 Await(i, x) == Answered(w[i]) = TRUE /\ Get(i, x)
 
 \* The node after a compare-and-swap. Whether or not it has succeeded, the reply has the current document to decide by.
-Swapped(x) == Dispatch(Phase(x, "read"), store'.doc, {})
+OnSwap(x) == Dispatch(Phase(x, "read"), store'.doc, {})
 
 -----------------------------------------------------------------------------
 (* The actions of a node: one for each value of pc, and then its timers *)
@@ -625,7 +628,7 @@ Overtaken(x) == At(x, "read")
 Bump(i) == w[i].pc = "bump" /\ Write(i, Numbered(w[i]), Overtaken(w[i]))
 
 \* The creator tries to replace its placeholder with the new version.
-Publish(i) == w[i].pc = "publish" /\ Put(i, Swapped(w[i]))
+Publish(i) == w[i].pc = "publish" /\ Put(i, OnSwap(w[i]))
 
 \* The node creates its keep-alive for the version that it opens or wants to join. After a lost reply, it exists already.
 Register(i) ==
@@ -634,48 +637,48 @@ Register(i) ==
        IN  Put(i, [x EXCEPT !.pc = IF x.seen = NoDoc THEN "publish" ELSE ToJoin(x, x.seen, {})])
 
 \* A node need not remember that it has joined or confirmed. The document says so, even if the reply was lost.
-OnJoin(x) == Swapped(x)
-OnConfirm(x) == Swapped(x)
+OnJoin(x) == OnSwap(x)
+OnConfirm(x) == OnSwap(x)
 
 \* The leader tries to admit its guests, or a node tries to join a version without a leader.
-Join(i) == w[i].pc = "join" /\ Write(i, OnJoin(w[i]), Swapped(w[i]))
+Join(i) == w[i].pc = "join" /\ Write(i, OnJoin(w[i]), OnSwap(w[i]))
 
 \* What a node does when its watch returns before the version is final.
-Woken(x) == IF Gathered(x) THEN Lead(x) ELSE Dispatch(x, store.doc, Missing(x))
+OnWake(x) == IF Gathered(x) THEN AdmitOrConfirm(x) ELSE Dispatch(x, store.doc, Missing(x))
 
 \* A node in or before a joinable version sees a change: the document, a lost keep-alive or, as the leader, a guest.
-AwaitPeers(i) == w[i].pc = "peers" /\ Await(i, Woken(w[i]))
+AwaitPeers(i) == w[i].pc = "peers" /\ Await(i, OnWake(w[i]))
 
 \* After the last call, the node tries to freeze the version.
-Freeze(i) == w[i].pc = "freeze" /\ Put(i, Swapped(w[i]))
+Freeze(i) == w[i].pc = "freeze" /\ Put(i, OnSwap(w[i]))
 
 \* A participant acknowledges the frozen version in its keep-alive.
 Ready(i) == w[i].pc = "ready" /\ Put(i, [w[i] EXCEPT !.pc = "wait_final"])
 
 \* The leader tries to confirm for all our participants.
-Confirm(i) == w[i].pc = "confirm" /\ Write(i, OnConfirm(w[i]), Swapped(w[i]))
+Confirm(i) == w[i].pc = "confirm" /\ Write(i, OnConfirm(w[i]), OnSwap(w[i]))
 
 \* A participant of a frozen version sees a change: the document, a lost keep-alive or, as the leader, that all are
 \* ready.
-AwaitFinal(i) == w[i].pc = "wait_final" /\ Await(i, Woken(w[i]))
+AwaitFinal(i) == w[i].pc = "wait_final" /\ Await(i, OnWake(w[i]))
 
 \* Rank 0 publishes its address, and is a member.
 PublishAddress(i) == w[i].pc = "publish_address" /\ Put(i, [w[i] EXCEPT !.pc = "member"])
 
 \* With the address, the node is a member. Without it, the node keeps waiting unless its version is over.
-OnAddress(x, d) ==
+OnAwaitAddress(x, d) ==
     IF HasAddress(x) THEN [x EXCEPT !.pc = "member", !.seen = NoDoc]
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
-    ELSE IF Expected(x, d, "final") /\ Missing(x) = {} THEN [x EXCEPT !.seen = d]
+    ELSE IF IsExpected(x, d, "final") /\ Missing(x) = {} THEN [x EXCEPT !.seen = d]
     ELSE Reenter(x)
 
 \* A node sees the address of rank 0, or a change of its version.
-AwaitAddress(i) == w[i].pc = "await_address" /\ Await(i, OnAddress(w[i], store.doc))
+AwaitAddress(i) == w[i].pc = "await_address" /\ Await(i, OnAwaitAddress(w[i], store.doc))
 
 \* The next pc of a node that has checked the keep-alives of a version that it cannot join.
 ToWait(x, d) ==
     IF ~(Watched(x, d) \subseteq store.keys) THEN "destroy"
-    ELSE IF Foreign(x, d) THEN "foreign"
+    ELSE IF HasOtherBounds(x, d) THEN "foreign"
     ELSE IF x.id \in Elements(d.waiters) THEN "monitor" ELSE ToAnnounce(x)
 
 \* A node that cannot join the version checks whether all of its participants are alive.
@@ -688,12 +691,12 @@ Queue(i) ==
                            !.lease = WaiterKey(w[i].version, w[i].id)])
 
 \* The node tries to add itself to the document's waiters.
-Announce(i) == w[i].pc = "announce" /\ Write(i, Seeing(w[i], "monitor", store'.doc), Swapped(w[i]))
+Announce(i) == w[i].pc = "announce" /\ Write(i, Seeing(w[i], "monitor", store'.doc), OnSwap(w[i]))
 
 \* A waiter deletes a version that has lost a member, and writes its own key again if that has expired. After any other
 \* change to the version, it checks the keep-alives again.
 OnMonitor(x, d) ==
-    IF ~Expected(x, d, "final") THEN Dispatch(x, d, {})
+    IF ~IsExpected(x, d, "final") THEN Dispatch(x, d, {})
     ELSE IF Missing(x) = {} THEN Seeing(x, "alive", d)
     ELSE IF Missing(x) \subseteq {x.lease} THEN [Seeing(x, "queue", d) EXCEPT !.lease = None]
     ELSE Seeing(x, "destroy", d)
@@ -708,7 +711,7 @@ OnForeign(x, d) == IF Missing(x) # {} THEN Seeing(x, "destroy", d) ELSE Dispatch
 AwaitOthers(i) == w[i].pc = "foreign" /\ Await(i, OnForeign(w[i], store.doc))
 
 \* The node tries to delete a version that has lost a participant.
-Destroy(i) == w[i].pc = "destroy" /\ Put(i, Swapped(w[i]))
+Destroy(i) == w[i].pc = "destroy" /\ Put(i, OnSwap(w[i]))
 
 \* The node deletes its old key, and starts over.
 Leave(i) == w[i].pc = "leave" /\ Put(i, Idle(w[i], "read"))
@@ -721,14 +724,14 @@ NothingToClose(x) == [x EXCEPT !.pc = "close_create"]
 
 \* What a node that wants to close the run does after a read. It is overruled if the others have formed a version
 \* without it.
-ReadToClose(x, d) ==
+OnCloseRead(x, d) ==
     IF d = NoDoc THEN NothingToClose(x)
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
     ELSE IF x.version # 0 /\ d.status = "final" /\ d.version # x.version THEN Idle(x, "overruled")
     ELSE [x EXCEPT !.pc = "close", !.seen = d]
 
 \* A node that wants to close the run reads the document.
-CloseRead(i) == w[i].pc = "close_read" /\ Get(i, ReadToClose(w[i], store.doc))
+CloseRead(i) == w[i].pc = "close_read" /\ Get(i, OnCloseRead(w[i], store.doc))
 
 \* Node i writes the closed document. If etcd refuses, the node reads again.
 Marks(i) == Write(i, ClosedAs(w[i], w[i].outcome), [w[i] EXCEPT !.pc = "close_read", !.seen = NoDoc])
@@ -743,7 +746,7 @@ CloseCreate(i) == w[i].pc = "close_create" /\ Marks(i)
 OwnsLastCall(x) == x.pc = "peers" /\ x.rank = MinOf(x) - 1
 
 \* The timer for the last call runs out.
-LastCallOver(i) == OwnsLastCall(w[i]) /\ Look(i, Placed(w[i], "freeze", w[i].seen))
+LastCallOver(i) == OwnsLastCall(w[i]) /\ Look(i, ContinueAt(w[i], "freeze", w[i].seen))
 
 \* The nodes with another --nnodes have outlived a TTL. They are alive, so this node gives up.
 OthersStay(i) == w[i].pc = "foreign" /\ Look(i, Seeing(w[i], "mismatch", w[i].seen))
@@ -954,7 +957,7 @@ WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i]) .. MaxOf(w[i])
 \* said that it is ready, unless its keep-alive is gone.
 FinalAllConfirmed ==
     store.doc.status = "final" =>
-        /\ Covered(store.doc)
+        /\ IsFullyConfirmed(store.doc)
         /\ Len(store.doc.keeps) = store.doc.size
         /\ Leader(store.doc) # None =>
               \A k \in 2 .. Len(Owned(store.doc)) :
@@ -987,7 +990,7 @@ CountMatchesWaiters ==
             leased == Cardinality({k \in store.keys : k[1] = "waiter" /\ k[2] = store.doc.version})
             announced == Cardinality({i \in WaitingWorkers(store.doc.version) :
                                           w[i].pc = "monitor" /\ w[i].lease \in store.keys \cup {None}})
-        IN  Waiting(store.doc) \in announced .. (IF live > leased THEN live ELSE leased)
+        IN  CountWaiting(store.doc) \in announced .. (IF live > leased THEN live ELSE leased)
 
 \* The members that the properties of num_nodes_waiting() are about. In a mixed group, these are only ours.
 Promised == Members
@@ -1047,7 +1050,7 @@ OthersHaveStayed(i) == Quiet /\ (\A key \in store.keys : Held(key)) /\ OthersSta
 \* Does the node renew the document's TTL? The owner of the last call does, and so does the leader of a group of ours.
 KeepsDocument(x) ==
     \/ OwnsLastCall(x)
-    \/ x.pc \in {"peers", "wait_final"} /\ x.rank # -1 /\ Leads(x, x.seen) /\ Len(Owned(x.seen)) = x.seen.size
+    \/ x.pc \in {"peers", "wait_final"} /\ x.rank # -1 /\ IsLeader(x, x.seen) /\ Len(Owned(x.seen)) = x.seen.size
 
 \* A document that nobody renews expires when nothing else can happen.
 RunOut == Quiet /\ (\A i \in Slots : ~KeepsDocument(w[i])) /\ DocumentExpires /\ UNCHANGED left
@@ -1121,7 +1124,7 @@ DeadInDocument(d) ==
               IF d.owners[k] # None THEN w[i].id # d.owners[k]
               ELSE w[i].version # d.version \/ w[i].rank # k - 1
     \/ /\ d.status = "final"
-       /\ Waiting(d)
+       /\ CountWaiting(d)
              > Cardinality({i \in Slots : Trying(w[i]) /\ w[i].version = d.version /\ w[i].rank = -1})
 
 \* A dead node has left a key or an entry in the document, while the run is open and some node is present.
@@ -1150,7 +1153,7 @@ NeverLastCall == \A i \in Slots : w[i].pc # "freeze"
 NeverWaiting == \A i \in Slots : w[i].pc # "monitor"
 
 \* Violated when a waiting node is counted.
-NeverCounted == store.doc.status = "final" => Waiting(store.doc) = 0
+NeverCounted == store.doc.status = "final" => CountWaiting(store.doc) = 0
 
 \* Violated when a node is about to delete a version.
 NeverVoid == \A i \in Slots : w[i].pc # "destroy"

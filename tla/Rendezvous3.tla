@@ -31,10 +31,11 @@
 (* is not modelled: any timeout may fire at any moment. Faults are steps, too, and a constant     *)
 (* limits the number of each kind.                                                                *)
 (*                                                                                                *)
-(* To read the module, begin with the types, then Apply (etcd), Dispatch (any node) and Lead (the *)
-(* leader), then the actions and the invariants. Throughout, d is a document, s a store, v a view *)
-(* of it, r a request, x the state of a node, and i its slot. Rendezvous3Meeting shows that this  *)
-(* module implements Meeting. The Python model in model/etcd3/ has the same state graph.          *)
+(* To read the module, begin with the types, then Apply (etcd), Dispatch (any node) and           *)
+(* DecideAsLeader, then the actions and the invariants. Throughout, d is a document, s a store, v *)
+(* a view of it, r a request, x the state of a node, and i its slot. Rendezvous3Meeting shows     *)
+(* that this module implements Meeting. The Python model in model/etcd3/ has the same state       *)
+(* graph.                                                                                         *)
 (**************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
@@ -184,7 +185,7 @@ NoDoc == [status |-> "absent", created |-> 0, modified |-> 0, leader |-> None, m
 Number(d) == d.created
 
 \* The lease of the closed mark that this node writes.
-Closing(id) == Append(id, 0)
+ClosingLease(id) == Append(id, 0)
 
 \* The outcome in a closed mark that says neither how the job has ended nor in which version. See MarkingUnseen.
 Untold == "untold"
@@ -246,7 +247,7 @@ NoLease(s, r) ==
     CASE r.what = "join" -> r.by \notin s.leases
       [] r.what = "confirm" -> Holds(s, r) /\ r.by \notin s.leases
       [] r.what = "write" -> Holds(s, r) /\ DocumentLease(r.by) \notin s.leases \cup {None}
-      [] r.what = "close" -> Holds(s, r) /\ Closing(r.by) \notin s.leases
+      [] r.what = "close" -> Holds(s, r) /\ ClosingLease(r.by) \notin s.leases
       [] OTHER -> FALSE
 
 \* The store after the request.
@@ -255,7 +256,7 @@ Apply(s, r) ==
     ELSE CASE r.what = "revoke" -> EndLease(s, r.by)
            [] r.what = "close" ->
                 LET version == IF r.outcome = Untold THEN -1 ELSE IF s.doc = NoDoc THEN 0 ELSE Number(s.doc)
-                IN  IF Holds(s, r) THEN [s EXCEPT !.closed = <<Closing(r.by), r.outcome, version>>] ELSE s
+                IN  IF Holds(s, r) THEN [s EXCEPT !.closed = <<ClosingLease(r.by), r.outcome, version>>] ELSE s
            [] r.what = "join" -> IF Holds(s, r) THEN PutDoc(Register(s, r.by), r.doc) ELSE Register(s, r.by)
            [] r.what = "write" -> IF Holds(s, r) THEN PutDoc(s, r.doc) ELSE s
            [] r.what = "drop" -> IF Holds(s, r) THEN DropDoc(s) ELSE s
@@ -291,13 +292,13 @@ Leaving(x, then) == IF x.lease = None THEN At(x, then) ELSE [At(x, "leave") EXCE
 Told(s) == IF s.closed[2] = Untold THEN "" ELSE s.closed[2]
 
 \* The node has found the run closed.
-FoundClosed(x, s) == [Leaving(x, "closed") EXCEPT !.outcome = Told(s)]
+EndAsClosed(x, s) == [Leaving(x, "closed") EXCEPT !.outcome = Told(s)]
 
 \* The central decision: what a node does next, after it has read the store s.
 Dispatch(x, s) ==
     LET d == s.doc
         here == [At(x, "wait") EXCEPT !.version = Number(d)]
-    IN  IF s.closed # None THEN FoundClosed(x, s)
+    IN  IF s.closed # None THEN EndAsClosed(x, s)
         \* There is no version, or a new one for which the node must register again.
         ELSE IF d = NoDoc \/ x.version \notin {0, Number(d)} THEN At(x, "join")
         ELSE IF d.leader = x.id /\ d.status # "final" THEN [here EXCEPT !.pc = "gather"]
@@ -318,7 +319,7 @@ Candidates(x, v) ==
     IN  <<x.id>> \o SelectSeq(v.workers, Asks)
 
 \* The nodes on the list of members whose keys are gone.
-Lost(v) == Elements(v.doc.members) \ Elements(v.workers)
+LostMembers(v) == Elements(v.doc.members) \ Elements(v.workers)
 
 \* The positions on the list whose nodes have not confirmed it yet. The leader need not confirm.
 Unconfirmed(v) ==
@@ -326,12 +327,12 @@ Unconfirmed(v) ==
 
 \* What the leader does next, after it has read the store s. It freezes a full version, thaws one that has lost a node,
 \* makes one final that all have confirmed, and otherwise waits.
-Lead(x, s) ==
+DecideAsLeader(x, s) ==
     LET d == s.doc
         here == [At(x, "gather") EXCEPT !.seen = View(s), !.version = Number(d)]
     IN  IF s.closed # None \/ d = NoDoc \/ d.leader # x.id \/ d.status = "final" THEN Dispatch(x, s)
         ELSE IF d.status = "joinable" /\ Len(Candidates(x, s)) >= MaxOf(x.id) THEN [here EXCEPT !.pc = "freeze"]
-        ELSE IF d.status = "frozen" /\ Lost(s) # {} THEN [here EXCEPT !.pc = "thaw"]
+        ELSE IF d.status = "frozen" /\ LostMembers(s) # {} THEN [here EXCEPT !.pc = "thaw"]
         ELSE IF d.status = "frozen" /\ Unconfirmed(s) = {} THEN [here EXCEPT !.pc = "finalise"]
         ELSE here
 
@@ -379,7 +380,7 @@ Upkeep(x) ==
         ELSE IF d.status # "final" /\ x.id \in {d.leader} \cup Elements(d.members)
              THEN {Request("revoke", x.lease, 0, NoDoc)}
         ELSE IF d.leader # x.id THEN {}
-        ELSE IF Lost(store) # {} THEN {Request("drop", None, Rev(d), NoDoc)}
+        ELSE IF LostMembers(store) # {} THEN {Request("drop", None, Rev(d), NoDoc)}
         ELSE IF Waiting(x) = d.waiting \/ store.closed # None THEN {}
         ELSE {Request("write", x.lease, Rev(d), [d EXCEPT !.waiting = Waiting(x), !.created = 0, !.modified = 0])}
 
@@ -408,7 +409,7 @@ Pay(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
 Quietly == UNCHANGED <<store, late, hist>>
 
 \* The version is frozen, and each member whose key is still there has confirmed its list.
-Confirmed(s) ==
+AllConfirmed(s) ==
     /\ s.doc.status = "frozen"
     /\ \A k \in 2 .. Len(s.doc.members) :
           s.doc.members[k] \in Elements(s.workers) => <<s.doc.members[k], s.doc.modified>> \in s.confirmed
@@ -420,7 +421,7 @@ Becomes(s) ==
         IF s.doc.status # "final" \/ store.doc.status = "final" THEN hist
         ELSE [published |-> IF Number(s.doc) > hist.published THEN Number(s.doc) ELSE hist.published,
               reused |-> hist.reused \/ Number(s.doc) <= hist.published,
-              unconfirmed |-> hist.unconfirmed \/ ~Confirmed(store),
+              unconfirmed |-> hist.unconfirmed \/ ~AllConfirmed(store),
               reopened |-> hist.reopened \/ store.closed # None]
 
 \* Node i sends its next write, and becomes then. If its lease is gone, it starts over instead.
@@ -460,17 +461,17 @@ Finalise(i) == w[i].pc = "finalise" /\ Writes(i, [w[i] EXCEPT !.pc = "look"])
 Leave(i) == w[i].pc = "leave" /\ Writes(i, [w[i] EXCEPT !.pc = w[i].then, !.then = "", !.lease = None])
 
 \* A node that closes the run gets a lease for the closed mark, which must outlive its own.
-CloseGrant(i) == w[i].pc = "close_grant" /\ Granted(i, Closing(w[i].id), [w[i] EXCEPT !.pc = "close"])
+CloseGrant(i) == w[i].pc = "close_grant" /\ Granted(i, ClosingLease(w[i].id), [w[i] EXCEPT !.pc = "close"])
 
 \* What a node that wants to close the run does after a read. It is done if the run is closed, except that a failure
 \* overwrites another outcome. It is overruled if the others have formed a version without it.
-ReadToClose(x, s) ==
-    IF s.closed # None /\ (x.outcome # "failed" \/ s.closed[2] = "failed") THEN FoundClosed(x, s)
+OnCloseRead(x, s) ==
+    IF s.closed # None /\ (x.outcome # "failed" \/ s.closed[2] = "failed") THEN EndAsClosed(x, s)
     ELSE IF x.outcome # "" /\ s.doc.status = "final" /\ Number(s.doc) # x.version THEN Leaving(x, "overruled")
     ELSE [x EXCEPT !.pc = "close_grant", !.seen = RunView(s)]
 
 \* A node that wants to close the run reads the document and the closed mark.
-CloseRead(i) == w[i].pc = "close_read" /\ Become(i, ReadToClose(w[i], store)) /\ Quietly /\ UNCHANGED left
+CloseRead(i) == w[i].pc = "close_read" /\ Become(i, OnCloseRead(w[i], store)) /\ Quietly /\ UNCHANGED left
 
 \* The node writes the closed mark. If the mark's lease has expired or the document has changed, it tries again.
 Close(i) ==
@@ -497,10 +498,10 @@ Wait(i) == w[i].pc = "wait" /\ Awaits(i, Dispatch(w[i], store))
 AwaitOthers(i) == w[i].pc = "foreign" /\ Awaits(i, Dispatch(w[i], store))
 
 \* The leader sees a node register, confirm or disappear.
-Gather(i) == w[i].pc = "gather" /\ Awaits(i, Lead(w[i], store))
+Gather(i) == w[i].pc = "gather" /\ Awaits(i, DecideAsLeader(w[i], store))
 
 \* The leader sees the result of its own write.
-Look(i) == w[i].pc = "look" /\ Awaits(i, Lead(w[i], store))
+Look(i) == w[i].pc = "look" /\ Awaits(i, DecideAsLeader(w[i], store))
 
 \* A member makes its background write.
 Tend(i) == \E r \in Upkeep(w[i]) : Becomes(Apply(store, r)) /\ UNCHANGED <<late, w, left>>

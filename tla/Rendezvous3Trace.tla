@@ -41,7 +41,7 @@ WrongAnswer(e) ==
 
 \* Outside its machine a worker gives up its lease, and rank 0 ends its version or tells how many wait.
 WrongUpkeep(e) ==
-    CASE e.ask.what = "drop" -> Unless(e.held => Lost(store) # {}, "upkeep")
+    CASE e.ask.what = "drop" -> Unless(e.held => LostMembers(store) # {}, "upkeep")
       [] e.ask.what = "write" ->
             Unless(e.held => e.ask.doc = [store.doc EXCEPT !.waiting = e.ask.doc.waiting, !.created = 0, !.modified = 0],
                    "upkeep")
@@ -72,8 +72,8 @@ Suspects(e) ==
     LET Leader == IF store.doc = NoDoc THEN {} ELSE {store.doc.leader}
     IN  store.leases \cap
         CASE e.kind \in {"write", "ask"} ->
-                 {IF e.ask.what = "close" THEN Closing(e.ask.by) ELSE e.ask.by} \cup Leader \cup {MarkBy(store)} \cup
-                 IF e.ask.what = "drop" THEN Elements(store.doc.members) ELSE {}
+                 {IF e.ask.what = "close" THEN ClosingLease(e.ask.by) ELSE e.ask.by} \cup Leader \cup
+                 {MarkBy(store)} \cup IF e.ask.what = "drop" THEN Elements(store.doc.members) ELSE {}
           [] e.kind = "await" ->
                  (IF e.all THEN Elements(store.workers) \ Elements(e.view.workers) ELSE {})
                  \cup (IF e.view.doc.created # store.doc.created THEN Leader ELSE {})
@@ -94,8 +94,8 @@ Move(e) ==
                  Join(i) \/ Confirm(i) \/ Freeze(i) \/ Thaw(i) \/ Finalise(i) \/ Leave(i) \/ Close(i)
           [] e.kind = "grant" -> Grant(i) \/ CloseGrant(i)
           [] e.kind = "await" ->
-                 /\ Become(i, IF e.all THEN Lead(w[i], Read(e.view))
-                              ELSE IF w[i].pc = "close_read" THEN ReadToClose(w[i], Read(e.view))
+                 /\ Become(i, IF e.all THEN DecideAsLeader(w[i], Read(e.view))
+                              ELSE IF w[i].pc = "close_read" THEN OnCloseRead(w[i], Read(e.view))
                               ELSE Dispatch(w[i], Read(e.view)))
                  /\ Quietly /\ UNCHANGED left
           [] e.kind \in {"lost", "sent"} -> late' = late \cup {e.ask} /\ UNCHANGED <<store, w, left, hist>>

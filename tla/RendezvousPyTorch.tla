@@ -45,11 +45,11 @@ TheirWant(x) ==
       [] x.pc = "bump" -> OfCount("cas", x.seen.version, x.version)
       [] x.pc = "mkdir" -> OfDir("mkdir", x.version)
       [] x.pc = "publish" -> OfDoc("cas", Unsigned, Joinable(x.version, None), FALSE)
-      [] x.pc = "join" -> Rewrite(x, Admitted(x.seen, None, x))
-      [] x.pc = "freeze" -> Rewrite(x, Frozen(x.seen))
+      [] x.pc = "join" -> SwapDocument(x, Admitted(x.seen, None, x))
+      [] x.pc = "freeze" -> SwapDocument(x, Frozen(x.seen))
       [] x.pc = "keep_alive" -> OfKey("put", RankKey(x, x.version))
-      [] x.pc = "confirm" -> Rewrite(x, Appended(x.seen, <<RankKey(x, x.version)>>))
-      [] x.pc = "announce" -> Rewrite(x, OneMore(x.seen, x))
+      [] x.pc = "confirm" -> SwapDocument(x, Appended(x.seen, <<RankKey(x, x.version)>>))
+      [] x.pc = "announce" -> SwapDocument(x, OneMore(x.seen, x))
       [] x.pc = "alive" -> OfDir("list", x.version)
       [] x.pc = "destroy" -> OfDoc("cad", x.seen, NoDoc, FALSE)
       [] x.pc = "publish_address" -> OfAddress("put", x.version)
@@ -99,29 +99,29 @@ TheirStep(x, ok, d, lost) ==
       [] x.pc = "publish" ->                                                \* pytorch._on_publish; upstream 504-514
             IF ok THEN Phase(x, "join_read") ELSE StartOver(x)
       [] x.pc = "join_read" ->                                              \* pytorch._on_join_read; upstream 521-537
-            IF Expected(x, d, "joinable") /\ d.size < MaxOf(x) THEN Seeing(x, "join", d) ELSE StartOver(x)
+            IF IsExpected(x, d, "joinable") /\ d.size < MaxOf(x) THEN Seeing(x, "join", d) ELSE StartOver(x)
       [] x.pc = "join" ->                                                   \* pytorch._on_join; upstream 539-564
             IF ok THEN Phase([x EXCEPT !.rank = x.seen.size], "peers_read") ELSE Refused(x, d, "join_read")
       [] x.pc \in {"peers_read", "peers"} ->                                \* pytorch._on_peers; upstream 568-584, 764-814
-            IF Expected(x, d, "joinable") THEN Placed(x, "peers", d)
-            ELSE IF Expected(x, d, "frozen") THEN Phase(x, "confirm_read") ELSE StartOver(x)
+            IF IsExpected(x, d, "joinable") THEN ContinueAt(x, "peers", d)
+            ELSE IF IsExpected(x, d, "frozen") THEN Phase(x, "confirm_read") ELSE StartOver(x)
       [] x.pc = "freeze" ->                                                 \* pytorch._on_freeze; upstream 777-795
             IF ok THEN Phase(x, "peers_read") ELSE Refused(x, d, "peers_read")
       [] x.pc = "confirm_read" ->                                           \* pytorch._on_confirm_read; upstream 591-601
-            IF Expected(x, d, "frozen") THEN Placed(x, "keep_alive", d) ELSE StartOver(x)
+            IF IsExpected(x, d, "frozen") THEN ContinueAt(x, "keep_alive", d) ELSE StartOver(x)
       [] x.pc = "keep_alive" -> [x EXCEPT !.pc = "confirm"]                 \* pytorch._on_keep_alive; upstream 603-606
       [] x.pc = "confirm" ->                                                \* pytorch._on_confirm; upstream 608-632
             IF ok THEN Phase([x EXCEPT !.lease = RankKey(x, x.version)], "final_read")
             ELSE Refused(x, d, "confirm_read")
       [] x.pc \in {"final_read", "wait_final"} ->                           \* pytorch._on_wait_final; upstream 636-652
-            IF Expected(x, d, "final") THEN Introduce([Phase(x, "member") EXCEPT !.world = d.size])
-            ELSE IF Expected(x, d, "frozen") THEN Placed(x, "wait_final", d) ELSE StartOver(x)
+            IF IsExpected(x, d, "final") THEN StartAddressExchange([Phase(x, "member") EXCEPT !.world = d.size])
+            ELSE IF IsExpected(x, d, "frozen") THEN ContinueAt(x, "wait_final", d) ELSE StartOver(x)
       [] x.pc = "announce_read" ->                                          \* pytorch._on_announce_read; upstream 661-664
-            IF Expected(x, d, "final") THEN Seeing(x, "announce", d) ELSE StartOver(x)
+            IF IsExpected(x, d, "final") THEN Seeing(x, "announce", d) ELSE StartOver(x)
       [] x.pc = "announce" ->                                               \* pytorch._on_announce; upstream 667-678
             IF ok THEN Phase(x, "monitor_read") ELSE Refused(x, d, "announce_read")
       [] x.pc \in {"monitor_read", "monitor"} ->                            \* pytorch._on_monitor; upstream 690-693, 735-746
-            IF Expected(x, d, "final") THEN Seeing(x, IF lost THEN "destroy" ELSE "alive", d) ELSE StartOver(x)
+            IF IsExpected(x, d, "final") THEN Seeing(x, IF lost THEN "destroy" ELSE "alive", d) ELSE StartOver(x)
       [] x.pc = "alive" ->                                                  \* pytorch._on_alive; upstream 698-704
             IF x.version \notin store.dirs THEN StartOver(x)
             ELSE Seeing(x, IF Elements(x.seen.keeps) \subseteq store.keys THEN "monitor" ELSE "destroy", x.seen)

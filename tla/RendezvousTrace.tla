@@ -82,7 +82,7 @@ Unnoticed(x, e) == IF x.pc = "monitor" THEN {x.lease} \ e.keys ELSE {}
 WrongWait(x, e) ==
     WrongLook(e)
     \cup IF e.crowd # {}
-         THEN Unless(Gathered(x) /\ Crowd(x) = e.crowd /\ Len(Lead(x).guests) = Len(e.guests)
+         THEN Unless(Gathered(x) /\ Crowd(x) = e.crowd /\ Len(AdmitOrConfirm(x).guests) = Len(e.guests)
                      /\ Elements(e.guests) \subseteq Guests(x), "crowd")
          ELSE Unless(IsTheirs(x) \/ Changed(x) \/ (Missing(x) \ Unnoticed(x, e) = e.keys /\ e.keys # {}), "missing keys")
 
@@ -125,7 +125,7 @@ Move(e) ==
     IN  CASE e.kind = "meet" ->
                  IF w[i].pc \in Waits /\ IsTheirs(w[i]) /\ ~Changed(w[i]) /\ e.keys = {}
                  THEN Woke(i)
-                 ELSE IF e.guests # <<>> THEN Look(i, [Lead(w[i]) EXCEPT !.guests = e.guests])
+                 ELSE IF e.guests # <<>> THEN Look(i, [AdmitOrConfirm(w[i]) EXCEPT !.guests = e.guests])
                  ELSE Progress(i)
           [] e.kind = "key" /\ e.ask.op = "delete" /\ e.ok -> Drop(e.ask.key) /\ UNCHANGED left
           [] e.kind = "attempt" -> Again(i, e.has_left)

@@ -30,7 +30,7 @@ LeaseFirst(x, d) == "keep_alive"
 RankByOwner(x, d) == RankOf(d, x.id)
 
 \* owned_slots
-JoinAndRemember(x) == Swapped([x EXCEPT !.rank = x.seen.size])
+JoinAndRemember(x) == OnSwap([x EXCEPT !.rank = x.seen.size])
 RememberedRank(x, d) == IF x.version = d.version THEN x.rank ELSE -1
 
 \* counted_once

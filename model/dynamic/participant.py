@@ -74,6 +74,7 @@ class Worker:
     outcome: str = ""
     """The job's outcome with which the node closes the run, or has found it closed. It is empty if unknown."""
 
+    # TLA+: none
     def is_at(self, *states: NodeState) -> bool:
         """Return whether the node is in one of these states. Unlike ``in``, this lets mypy check their spelling."""
         return self.pc in states

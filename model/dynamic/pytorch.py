@@ -232,6 +232,7 @@ def start_closing(worker: Worker, outcome: str = "") -> Worker:
 # --- members ------------------------------------------------------------------------------------------------------
 
 
+# TLA+: MixedStanding
 def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipStatus:
     """Count the waiting nodes, whether the round has room or not. The loss of a member goes unreported."""
     return MembershipStatus(waiting=len(_sanitized(rules, view).waiting), stale=False, reason="")

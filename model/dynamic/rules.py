@@ -33,6 +33,7 @@ class Rules:
         is_our_only_node = all(node == worker.id or docs.is_pytorch_node(node) for node in now.beating)
         return is_our_only_node or now.bounds in ((), (self.min_workers, self.max_workers))
 
+    # TLA+: Roster
     def has_all_participants(self, now: Document) -> bool:
         """Return whether a complete round still has everyone with whom it was completed.
 
@@ -44,6 +45,7 @@ class Rules:
         # A node of PyTorch has completed the round, and recorded no size. Only a gap or too few ranks reveal a loss.
         return ranks == list(range(max(len(ranks), self.min_workers)))
 
+    # TLA+: Confirmed
     def ranks_to_confirm(self, worker: Worker) -> tuple[int, ...]:
         """Return the ranks whose confirmation rank 0 waits for: all others of ours. PyTorch's nodes never confirm."""
         return tuple(rank for rank, node in enumerate(worker.roster) if rank != 0 and not docs.is_pytorch_node(node))
@@ -55,18 +57,22 @@ class Rules:
         """
         return ""
 
+    # TLA+: Watch
     def should_stop_waiting(self, worker: Worker, now: Document) -> bool:
         """Return whether a node must stop waiting for the other nodes of its round, because the round is broken."""
         return is_broken(worker, now)
 
+    # TLA+: TellLoss
     def must_rejoin(self, worker: Worker, now: Document) -> bool:
         """Return whether a member must join again, because its round is broken."""
         return is_broken(worker, now)
 
+    # TLA+: LetGo
     def mark_for_rejoin(self, worker: Worker) -> Worker:
         """Make a member join again after its exchange of ranks was interrupted, even if its round is intact."""
         return replace(worker, then=REJOIN)
 
+    # TLA+: Spares
     def count_admissible(self, now: Document) -> int:
         """Return for how many waiting nodes the members join again. That is none if the round is full."""
         return len(now.waiting) if len(now.participants) < self.max_workers else 0
@@ -77,10 +83,12 @@ class Rules:
             return False
         return set(worker.expected) <= set(docs.participant_names(now))
 
+    # TLA+: BatchRoom
     def batch_room(self, now: Document) -> int:
         """Return how many nodes of a batch may enter a round that is not complete."""
         return max(0, self.max_workers - len(now.participants))
 
+    # TLA+: Leaves
     def leave(self, worker: Worker) -> Worker:
         """Return what a node does after it has given up: nothing. PyTorch's launcher would close the run for all."""
         return worker

@@ -105,6 +105,7 @@ def initial(config: Config) -> State:
     return State(Store(), workers, config.budget, History())
 
 
+# TLA+: none
 def _node_id(slot: int, incarnation: int, *, is_pytorch: bool) -> str:
     suffix = docs.PYTORCH_SUFFIX if is_pytorch else ""
     return f"{slot}.{incarnation}{suffix}"

@@ -94,6 +94,7 @@ def _completed(document: Document) -> Document:
     return docs.complete_round(document, size=len(document.participants))
 
 
+# TLA+: none
 def _closed(worker: Worker, document: Document) -> Worker:
     return Worker(worker.id, "closed", outcome=document.outcome)
 

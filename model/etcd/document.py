@@ -140,6 +140,7 @@ def _owners(fields: dict[str, Any]) -> tuple[tuple[int, str], ...] | None:
     return tuple(sorted((int(rank), owner) for rank, owner in value.items()))
 
 
+# TLA+: none
 def _bounds(fields: dict[str, Any]) -> tuple[int, int] | None:
     value = _list(fields, "bounds", int)
     if value is None:
@@ -251,6 +252,7 @@ def setup(creator: str | None) -> Document:
     return Document(SETUP, creator=creator)
 
 
+# TLA+: Joinable
 def publish(version: int, bounds: tuple[int, int] | None) -> Document:
     """Return a round that is open and has no participants yet."""
     return Document(JOINABLE, version=version, participants=(), bounds=bounds)
@@ -261,6 +263,7 @@ def size(document: Document) -> int:
     return len(document.participants or ())
 
 
+# TLA+: Admitted, AllAdmitted
 def join(document: Document, me: str | None, max_workers: int) -> Document:
     """Give the next rank to the node with the id ``me``, and freeze the round if it is now full.
 
@@ -276,12 +279,14 @@ def join(document: Document, me: str | None, max_workers: int) -> Document:
     return freeze(joined) if size(joined) == max_workers else joined
 
 
+# TLA+: Frozen
 def freeze(document: Document) -> Document:
     """Close the round to further nodes, so that its participants can confirm it."""
     _expect(document, JOINABLE)
     return replace(document, status=FROZEN, keep_alives=())
 
 
+# TLA+: ConfirmedBy, Final
 def confirm(document: Document, *keys: str, once: bool) -> Document:
     """Confirm for the nodes with these keep-alives. The last confirmation makes the round final.
 
@@ -303,6 +308,7 @@ def is_fully_confirmed(document: Document) -> bool:
     return len(set(document.keep_alives or ())) == size(document)
 
 
+# TLA+: Announced
 def announce(document: Document, me: str | None) -> Document:
     """Count one more waiting node. A node that gives its id as ``me`` is counted only once."""
     _expect(document, FINAL)
@@ -315,6 +321,7 @@ def announce(document: Document, me: str | None) -> Document:
     return replace(document, num_workers_waiting=waiting + 1, waiters=(*waiters, me))
 
 
+# TLA+: ClosedOf
 def close(document: Document | None, outcome: str = "") -> Document:
     """Mark the run as closed, whether it has a document or not. ``outcome`` is the job's, or empty if unknown."""
     return replace(document or Document(CLOSED), status=CLOSED, outcome=outcome or None)

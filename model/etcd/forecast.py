@@ -178,6 +178,7 @@ def forecast(rules: Rules, store: Store) -> tuple[PossibleStep, ...]:
     return tuple(steps)
 
 
+# TLA+: none
 def _document_expires(rules: Rules, store: Store) -> bool:
     node = store.get(machine.active_version_key(rules))
     return node is not None and node.ttl

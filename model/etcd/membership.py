@@ -44,6 +44,7 @@ def _is_opening(worker: Worker) -> bool:
     return worker.pc in CREATING
 
 
+# TLA+: KeepsDocument
 def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     """Return the keys that the node must keep alive: its own, and the document while the round depends on the node."""
     own = () if worker.lease is None else (Lease(worker.lease, rules.keep_alive_ttl),)
@@ -63,6 +64,7 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     return (*own, Lease(document_key, ttl, guard=worker.seen))
 
 
+# TLA+: HeldBy
 def held_key(rules: Rules, worker: Worker) -> str | None:
     """Return the node's key that does not expire in the model, except by the fault ``lost_leases``."""
     return worker.lease
@@ -87,6 +89,7 @@ def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tupl
     return MembershipStatus(waiting=count, stale=False, reason=f"{count_nodes(count)} waiting to join" if count else "")
 
 
+# TLA+: Stale
 def _why_stale(worker: Worker, document: Document | None, keys: tuple[str, ...]) -> str:
     """Say why the member's round is over. Return an empty text if it is not."""
     if document is not None and document.status == CLOSED and document.outcome == FAILED:

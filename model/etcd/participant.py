@@ -75,6 +75,7 @@ EndState: TypeAlias = Literal[
 NodeState: TypeAlias = ActiveState | PyTorchState | EndState
 
 MEMBER: Final = "member"
+# TLA+: Ended
 ENDED: tuple[NodeState, ...] = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "fatal", "crashed")
 
 READY = "ready"
@@ -148,6 +149,7 @@ def seen_document(worker: Worker) -> Document:
     return docs.parse(seen_text(worker))
 
 
+# TLA+: Owner
 def owner_name(worker: Worker) -> str | None:
     """Return the name with which the node signs its rank and a round that it opens.
 
@@ -161,6 +163,7 @@ def setup_text(worker: Worker) -> str:
     return docs.render(docs.setup(owner_name(worker)))
 
 
+# TLA+: Hurried
 def document_ttl(rules: Rules, document: Document) -> float | None:
     """Return the TTL with which to write a joinable or frozen document, or None if it must not expire.
 
@@ -177,6 +180,7 @@ def document_ttl(rules: Rules, document: Document) -> float | None:
 # --- questions about a document -----------------------------------------------------------------------------------
 
 
+# TLA+: Rank
 def rank_in(rules: Rules, worker: Worker, document: Document) -> int | None:
     """Return the node's rank in this round, or None if it has none or has given up its keep-alive for this round."""
     expected_key = keep_alive_key(rules, replace(worker, version=document.version))
@@ -206,6 +210,7 @@ def owned_keys(rules: Rules, document: Document) -> tuple[str, ...]:
     return tuple(f"{directory}/alive_{owner}" for _, owner in document.owners or ())
 
 
+# TLA+: Watched
 def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str, ...]:
     """Return the keys that this node watches. If one of them is gone, it cannot go on as before.
 

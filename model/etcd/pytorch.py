@@ -73,6 +73,7 @@ def _keep_rank(worker: Worker, pc: NodeState, seen: str | None = None) -> Worker
     return at(worker, pc, seen=seen, version=worker.version, rank=worker.rank)
 
 
+# TLA+: Refused
 def _after_refusal(worker: Worker, reply: Reply, retry_at: NodeState) -> Worker:
     """Read the document again after a refused compare-and-swap, in order to repeat the write.
 
@@ -137,6 +138,7 @@ def _want_close(rules: Rules, worker: Worker) -> Request:
     return requests.swap_document(rules, worker, docs.close(seen_document(worker)))
 
 
+# TLA+: WatchedIfFinal
 def watched_keys(rules: Rules, worker: Worker, document: Document) -> tuple[str, ...]:
     """Watch keep-alives only behind a final round. A participant that is lost before then keeps its rank (L-N)."""
     if document.status != FINAL:
@@ -179,6 +181,7 @@ def _on_wait(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _start_over(worker)
 
 
+# TLA+: CountsOn
 def _on_counter(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """Take the next number. A missing counter is fatal, because only the handler's constructor creates it (L-A)."""
     if isinstance(reply, Failed):
@@ -386,6 +389,7 @@ def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     return Worker(new_id, "create")
 
 
+# TLA+: TheirTimedOut
 def deadline(rules: Rules, worker: Worker) -> Worker:
     """Give up, and leave all keys behind. In the wait for the address, the store's timeout is fatal instead (L-S)."""
     if worker.pc == "await_address":
@@ -403,11 +407,13 @@ def cut_off(rules: Rules, worker: Worker) -> Worker:
     return _start_over(worker)
 
 
+# TLA+: EitherMayFinish
 def notice(rules: Rules, worker: Worker, text: str | None) -> Worker:
     """A member does not remember having seen the run closed, because that document never expires."""
     return worker
 
 
+# TLA+: RankKey
 def keep_alive_key(rules: Rules, worker: Worker) -> str:
     """Return the node's keep-alive. It is named after the rank, because the node has no id in the document."""
     return f"{version_directory(rules, worker.version)}/rank_{worker.rank}"
@@ -417,6 +423,7 @@ def bounds(rules: Rules) -> None:
     """PyTorch's node neither writes nor checks bounds. If they differ, the last call may never end (L-Q, L-R)."""
 
 
+# TLA+: CloseForAll
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
     """Let a node that has given up close the run, without an outcome. That ends the job of all others (R112)."""
     return ("",) if worker.is_at("timed_out", "mismatch", "fatal") else ()
@@ -427,6 +434,7 @@ def has_room(rules: Rules, document: Document) -> bool:
     return True
 
 
+# TLA+: HeldOrWritten
 def held_key(rules: Rules, worker: Worker) -> str | None:
     """Return the node's keep-alive. It is renewed only after the confirmation, but its first TTL lasts until then."""
     return keep_alive_key(rules, worker) if worker.pc == "confirm" else worker.lease
@@ -440,6 +448,7 @@ def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     return own
 
 
+# TLA+: TheirStanding
 def membership_status(rules: Rules, worker: Worker, text: str | None, keys: tuple[str, ...]) -> MembershipStatus:
     """Count the nodes that wait behind the current round, even if that is full (R63) or not the member's own (L-W)."""
     document = parse_optional(text)

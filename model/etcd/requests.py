@@ -69,6 +69,7 @@ def bump(rules: Rules, worker: Worker) -> Request:
     return Cas(version_counter_key(rules), prev=seen_text(worker), value=str(worker.version))
 
 
+# TLA+: Opened
 def _first_document(rules: Rules, worker: Worker) -> Document:
     """Return the document of a new round. Its creator has joined already, and is therefore its leader."""
     assert worker.version is not None
@@ -93,6 +94,7 @@ def register(rules: Rules, worker: Worker) -> Request:
     return Create(keep_alive_key(rules, worker), worker.id, rules.keep_alive_ttl)
 
 
+# TLA+: Joined
 def join(rules: Rules, worker: Worker) -> Request:
     """Give the next ranks to the nodes that this leader admits. In a round without a leader, a node admits itself."""
     document = seen_document(worker)
@@ -114,11 +116,13 @@ def ready(rules: Rules, worker: Worker) -> Request:
     return Cas(keep_alive_key(rules, worker), prev=worker.id, value=READY, ttl=rules.keep_alive_ttl)
 
 
+# TLA+: Vouched
 def _keys_to_confirm(rules: Rules, worker: Worker) -> tuple[str, ...]:
     """Return the keep-alives that the leader confirms in one write: those of all our nodes, which are all ready."""
     return owned_keys(rules, seen_document(worker))
 
 
+# TLA+: ConfirmedBy
 def _add_confirmations(document: Document, keys: tuple[str, ...]) -> Document:
     return docs.confirm(document, *keys, once=True)
 
@@ -143,6 +147,7 @@ def await_change(rules: Rules, worker: Worker) -> Request:
     )
 
 
+# TLA+: Gathered
 def _awaited_peers(rules: Rules, worker: Worker, document: Document) -> Crowd | None:
     """Return the keep-alives that a leader waits for: one of a new node, or "ready" in those of all our other nodes."""
     if not is_leader(worker, document):
@@ -163,6 +168,7 @@ def publish_address(rules: Rules, worker: Worker) -> Request:
     return Put(address_key(rules, worker), "")
 
 
+# TLA+: Addressed
 def await_address(rules: Rules, worker: Worker) -> Request:
     """Wait for the address of rank 0, but also watch the round, because rank 0 may be lost before it publishes one."""
     watched = () if worker.seen is None else watched_keys(rules, worker, seen_document(worker))

@@ -91,6 +91,7 @@ HARDENING = tuple(
 """The names of the hardenings."""
 
 
+# TLA+: none
 def without(rules: Rules, *switches: str) -> Rules:
     """Return the same rules with some hardenings switched off."""
     return Rules(**{**asdict(rules), **dict.fromkeys(switches, False)})

@@ -232,6 +232,7 @@ class Store:
     index: int = 0
     """etcd's index, which grows by one with every change."""
 
+    # TLA+: none
     def get(self, key: str) -> Node | None:
         """Return the key or directory with this name, or None if it does not exist."""
         position = bisect_left(self.nodes, (key,))
@@ -251,6 +252,7 @@ def _parents(key: str) -> list[str]:
     return ["/" + "/".join(parts[: n + 1]) for n in range(len(parts))]
 
 
+# TLA+: none
 def _write(store: Store, key: str, value: str | None, ttl: bool) -> Store:
     """Write a key, or a directory if ``value`` is None, and create the directories above it."""
     index = store.index + 1
@@ -261,6 +263,7 @@ def _write(store: Store, key: str, value: str | None, ttl: bool) -> Store:
     return Store(tuple(sorted(nodes.items())), index)
 
 
+# TLA+: Without
 def _delete(store: Store, key: str) -> Store:
     """Delete a key, or a directory with all that is below it."""
     below = key + "/"
@@ -273,6 +276,7 @@ def _blocked(store: Store, key: str) -> bool:
     return any((node := store.get(parent)) is not None and not node.is_dir for parent in _parents(key))
 
 
+# TLA+: Answered
 def enabled(store: Store, request: Request) -> bool:
     """Return whether etcd can answer the request now. Only an ``Await`` ever has to wait."""
     if not isinstance(request, Await):
@@ -307,6 +311,7 @@ def apply(store: Store, request: Request) -> tuple[Store, Reply]:
     return _delete(store, request.key), Done(None)
 
 
+# TLA+: Changed, Missing, HasAddress
 def _snapshot(store: Store, request: Await) -> Snapshot:
     """Return the reply to a wait. A changed value takes precedence over missing keys, and those over the crowd."""
     value = store.value(request.key)
@@ -319,6 +324,7 @@ def _snapshot(store: Store, request: Await) -> Snapshot:
     return Snapshot(value, missing, found, crowd=_crowd(store, request.crowd))
 
 
+# TLA+: Gathered
 def _crowd(store: Store, crowd: Crowd) -> tuple[str, ...]:
     """Return the keys that match, or none if there are too few."""
     keys = tuple(key for key, node in store.nodes if key.startswith(crowd.prefix) and crowd.value in (None, node.value))

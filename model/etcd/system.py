@@ -106,6 +106,7 @@ class State(NamedTuple):
     history: History
 
 
+# TLA+: Init
 def initial(config: Config) -> State:
     """Return the state in which etcd is empty and no node has done anything."""
     ids = (f"{slot}.0" for slot in range(config.workers))
@@ -116,6 +117,7 @@ def initial(config: Config) -> State:
 LINES = {**pytorch.TABLE, **machine.TABLE}
 """The rows of both tables: every state in which our node or PyTorch's has a request to send."""
 
+# TLA+: IsBetween
 BETWEEN: tuple[NodeState, ...] = ("init", "leave", "withdraw", "close_read", "close", "close_create")
 """The states in which a node is busy, but does not wait for a rendezvous."""
 
@@ -210,6 +212,7 @@ def told(config: Config, state: State, worker: Worker) -> bool:
     return machine.membership_status(rules_of(config, worker), worker, text, keys).waiting > 0
 
 
+# TLA+: Held
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Return the keys that the node renews. They expire only by the fault ``lost_leases``."""
     key = machine.held_key(rules_of(config, worker), worker)
@@ -243,6 +246,7 @@ def document(rules: Rules, store: Store) -> docs.Document | None:
     return None if text is None else docs.parse(text)
 
 
+# TLA+: Remember, IsReused
 def remember(rules: Rules, history: History, before: Store, after: Store) -> History:
     """Return the history after a step. It changes when a round is opened, or a closed document comes or expires."""
     old = document(rules, before)

@@ -42,6 +42,7 @@ def _confirm_and_renew(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return ours._on_swap(rules, replace(worker, pc="read"), reply)
 
 
+# TLA+: HeldOrWritten
 def _held_or_written(rules: Rules, worker: Worker) -> str | None:
     """Count a keep-alive that was just written as held, although the node does not renew it yet."""
     if not worker.lease and worker.pc == "confirm":

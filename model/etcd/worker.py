@@ -107,6 +107,7 @@ def _continue_at(worker: Worker, pc: NodeState) -> Worker:
     return at(worker, pc, seen=worker.seen, version=worker.version, rank=worker.rank)
 
 
+# TLA+: Leaving
 def _release_lease(worker: Worker, pc: NodeState, otherwise: NodeState) -> Worker:
     """Go to ``pc`` to delete the node's lease, so that its peers need not wait for the TTL.
 
@@ -115,12 +116,13 @@ def _release_lease(worker: Worker, pc: NodeState, otherwise: NodeState) -> Worke
     return at(worker, otherwise if worker.lease is None else pc)
 
 
+# TLA+: Enter
 def _start_over(worker: Worker) -> Worker:
     """Give up the current round, and begin again."""
     return _release_lease(worker, "leave", otherwise="create")
 
 
-def _closed(worker: Worker, outcome: str | None) -> Worker:
+def _closed_as(worker: Worker, outcome: str | None) -> Worker:
     """End the attempt because the run is closed. The node stops renewing its lease."""
     return at(replace(worker, lease=None), "closed", outcome=outcome or "")
 
@@ -134,7 +136,7 @@ def _dispatch(rules: Rules, worker: Worker, text: str | None, missing: tuple[str
         return _start_over(worker)
     document = docs.parse(text)
     if document.status == CLOSED:
-        return _closed(worker, document.outcome)
+        return _closed_as(worker, document.outcome)
     if document.status == SETUP:
         if document.creator == worker.id:
             return at(worker, "counter")
@@ -177,6 +179,7 @@ def _decide_as_outsider(
     return at(worker, "wait", seen=text)
 
 
+# TLA+: ToJoin
 def _next_join_state(worker: Worker, document: Document, missing: tuple[str, ...] = ()) -> NodeState:
     """Return the next step into a joinable round: write a keep-alive, then wait until the leader admits the node.
 
@@ -189,6 +192,7 @@ def _next_join_state(worker: Worker, document: Document, missing: tuple[str, ...
     return "destroy" if missing else "peers"
 
 
+# TLA+: ToConfirm
 def _next_confirm_state(worker: Worker, document: Document) -> NodeState:
     """Return the next step in a frozen round: a follower says once that it is ready, and the leader waits for all."""
     if is_leader(worker, document):
@@ -197,6 +201,7 @@ def _next_confirm_state(worker: Worker, document: Document) -> NodeState:
     return "wait_final" if worker.pc == "wait_final" else "ready"
 
 
+# TLA+: ToAnnounce
 def _next_announce_state(worker: Worker) -> NodeState:
     """Return the next step into the queue. The lease comes first, so that a dead node is never counted as waiting."""
     return "queue" if worker.lease is None else "announce"
@@ -287,11 +292,13 @@ def _on_bump(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     return _after_numbering(worker) if isinstance(reply, Done) else _after_lost_race(worker)
 
 
+# TLA+: Numbered
 def _after_numbering(worker: Worker) -> Worker:
     """Write the creator's keep-alive before the round opens, because the creator is its first participant."""
     return at(worker, "register", version=worker.version)
 
 
+# TLA+: Overtaken
 def _after_lost_race(worker: Worker) -> Worker:
     """Read the document again. That the counter has changed in the meantime is no error."""
     return at(worker, "read")
@@ -337,7 +344,7 @@ def _on_await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
         return replace(worker, pc=MEMBER, seen=None)
     document = parse_optional(reply.value)
     if document is not None and document.status == CLOSED:
-        return _closed(worker, document.outcome)
+        return _closed_as(worker, document.outcome)
     if is_expected(worker, document, FINAL) and not reply.missing:
         return replace(worker, seen=reply.value)
     return reenter(rules, worker, worker.id)
@@ -346,6 +353,7 @@ def _on_await_address(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 # --- reactions to replies: waiting behind a round -----------------------------------------------------------------
 
 
+# TLA+: ToWait
 def _on_alive(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """Delete the round if one of its keep-alives is gone. Otherwise wait behind it, and tell its members so once."""
     keys = reply.keys if isinstance(reply, Listing) else ()
@@ -421,16 +429,17 @@ def _on_close_read(rules: Rules, worker: Worker, reply: Reply) -> Worker:
         return _nothing_to_close(worker)
     document = docs.parse(text)
     if document.status == CLOSED:
-        return _closed(worker, document.outcome)
+        return _closed_as(worker, document.outcome)
     if worker.version is not None and document.status == FINAL and document.version != worker.version:
         return at(replace(worker, lease=None), "overruled")
     return replace(worker, pc="close", seen=text)
 
 
+# TLA+: Marks
 def _on_close(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """Finish if the write succeeded. Otherwise the document has changed, so read it again."""
     if isinstance(reply, Done):
-        return _closed(worker, worker.outcome)
+        return _closed_as(worker, worker.outcome)
     return replace(worker, pc="close_read", seen=None)
 
 
@@ -508,6 +517,7 @@ def last_call_over(worker: Worker) -> Worker:
     return _continue_at(worker, "freeze")
 
 
+# TLA+: OthersStay
 def awaits_others(worker: Worker) -> bool:
     """Return whether the node waits to learn if the nodes of a round with another ``--nnodes`` are alive.
 
@@ -521,6 +531,7 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
     return at(worker, "mismatch", seen=worker.seen, version=worker.version)
 
 
+# TLA+: Deadline, TimedOut
 def deadline(rules: Rules, worker: Worker) -> Worker:
     """Handle the timeout of the rendezvous: delete the lease and give up. If deleting times out too, just give up."""
     if worker.pc == "withdraw":
@@ -545,6 +556,7 @@ def lacks_address(worker: Worker) -> bool:
     return worker.pc == "confirm" and worker.rank == 0 and not worker.address
 
 
+# TLA+: none
 def addressed(worker: Worker, address: str) -> Worker:
     """Give rank 0 the address ("host:port") of the workers' store, which it then publishes."""
     return replace(worker, address=address)
@@ -555,16 +567,19 @@ def publishes_in_store(worker: Worker) -> bool:
     return worker.mixed and worker.rank == 0
 
 
+# TLA+: Decides
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
     """Return the outcomes with which this node may close the run. Only a member has any."""
     return (SUCCEEDED, FAILED) if worker.pc == MEMBER else ()
 
 
+# TLA+: StartClosing, Decide
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
     """Start to close the run. An ``outcome`` counts only if the job does not go on without this member."""
     return at(worker, "close_read", version=worker.version if outcome else None, outcome=outcome)
 
 
+# TLA+: SeeClosed, MayFinish
 def notice(rules: Rules, worker: Worker, text: str | None) -> Worker:
     """Update a member that has read the document. It remembers that it may finish, because a closed one expires."""
     document = parse_optional(text)

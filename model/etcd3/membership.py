@@ -73,6 +73,7 @@ def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipSta
     return MembershipStatus(waiting=document.waiting, stale=False, reason=reason)
 
 
+# TLA+: Stale
 def _round_is_over(worker: Worker) -> MembershipStatus:
     return MembershipStatus(waiting=1, stale=True, reason=f"version {worker.version} is over: it has lost a member")
 
@@ -82,6 +83,7 @@ def watched_prefix(rules: Rules, worker: Worker) -> str:
     return root_prefix(rules) if worker.rank == 0 else run_prefix(rules)
 
 
+# TLA+: Upkeep, Waiting
 def upkeep(rules: Rules, worker: Worker, view: View) -> Request | None:
     """Return the request that a member must send in the background, or None if nothing is due.
 
@@ -117,6 +119,7 @@ class Lease(NamedTuple):
     """The driver must renew the lease well within this many seconds."""
 
 
+# TLA+: Held
 def leases(rules: Rules, worker: Worker) -> tuple[Lease, ...]:
     """Return the leases that the node must keep alive. It has none once it has seen the run closed."""
     if worker.lease is None or worker.pc == "closed":

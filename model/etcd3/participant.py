@@ -47,8 +47,10 @@ EndState: TypeAlias = Literal[
 NodeState: TypeAlias = ActiveState | EndState
 
 MEMBER: Final = "member"
+# TLA+: Ended
 ENDED: tuple[NodeState, ...] = (MEMBER, "closed", "overruled", "timed_out", "mismatch", "crashed")
 CLOSING: tuple[NodeState, ...] = ("close_read", "close_grant", "close")
+# TLA+: Between
 BETWEEN: tuple[NodeState, ...] = ("leave", *CLOSING)
 """The states in which a node is busy, but does not wait for a rendezvous."""
 
@@ -133,16 +135,19 @@ def seen_document(rules: Rules, worker: Worker) -> StoredDocument:
     return found
 
 
+# TLA+: Number
 def round_number(rules: Rules, node: Node) -> int:
     """Return the number of the round whose document is in this key: the revision at which etcd created the key."""
     return node.created
 
 
+# TLA+: none
 def is_closed(rules: Rules, view: View) -> bool:
     """Return whether the run is closed, so that no node may join it."""
     return _find(view, closed_key(rules)) is not None
 
 
+# TLA+: Told
 def closed_marker(rules: Rules, view: View) -> ClosedMarker | None:
     """Return why the run was closed, or None if it is open."""
     entry = _find(view, closed_key(rules))
@@ -158,22 +163,26 @@ def bounds_text(low: int, high: int) -> str:
     return json.dumps({"min": low, "max": high}, separators=(",", ":"))
 
 
+# TLA+: Agree
 def has_other_bounds(rules: Rules, document: Document) -> bool:
     """Return whether the round was opened by a node whose ``--nnodes`` differs from this node's."""
     return (document.min, document.max) != (rules.min_workers, rules.max_workers)
 
 
+# TLA+: Agree
 def _with_same_bounds(rules: Rules, registrations: View) -> list[Node]:
     own_bounds = bounds_text(rules.min_workers, rules.max_workers)
     return [entry for entry in registrations if entry.value == own_bounds]
 
 
+# TLA+: AskedAnew
 def _opened_at(rules: Rules, view: View) -> int:
     """Return the revision at which the current round was opened, or 0 if there is none."""
     entry = _find(view, version_key(rules))
     return 0 if entry is None else entry.created
 
 
+# TLA+: Candidates, AskedAnew
 def other_candidates(rules: Rules, view: View, leader: str) -> list[Node]:
     """Return the registrations of the nodes that could join the leader's round, without the leader's own.
 
@@ -199,6 +208,7 @@ def lost_members(rules: Rules, view: View, document: Document) -> tuple[str, ...
     return tuple(name for name in document.members if prefix + name not in registered)
 
 
+# TLA+: Unconfirmed
 def unconfirmed_members(rules: Rules, view: View, document: Document, revision: int) -> tuple[str, ...]:
     """Return the members that have not confirmed the list of members that was written at ``revision``.
 

@@ -33,21 +33,25 @@ CLOSING_LEASE_SUFFIX = "/closed"
 # --- parts of transactions ----------------------------------------------------------------------------------------
 
 
+# TLA+: Vacant
 def _no_document(rules: Rules) -> tuple[Created, ...]:
     """Return the condition that no round is open."""
     return (Created(version_key(rules), 0),)
 
 
+# TLA+: Open
 def _not_closed(rules: Rules) -> tuple[Created, ...]:
     """Return the condition that the run is not closed."""
     return (Created(closed_key(rules), 0),)
 
 
+# TLA+: Unchanged, Rev
 def unchanged(node: Node) -> tuple[Modified, ...]:
     """Return the condition that this key has not been written since it was read."""
     return (Modified(node.key, node.modified),)
 
 
+# TLA+: DocumentLease
 def _put_document(rules: Rules, worker: Worker, text: str) -> Put:
     """Write the document under the leader's lease, so that it expires if the leader is lost."""
     return Put(version_key(rules), text, worker.lease)
@@ -142,11 +146,13 @@ def grant_closing_lease(rules: Rules, worker: Worker) -> Request:
     return Grant(closing_lease(worker), rules.closed_ttl)
 
 
+# TLA+: MarkingUnseen
 def _close_without_reading(rules: Rules, worker: Worker) -> Request:
     """Write an empty marker without any condition, as nodes of earlier releases do."""
     return Txn(compare=(), then=(Put(closed_key(rules), "", closing_lease(worker)),))
 
 
+# TLA+: Marking
 def close(rules: Rules, worker: Worker) -> Request:
     """Write the closed marker with the job's outcome and the current round, unless the document has changed.
 

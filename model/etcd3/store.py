@@ -165,6 +165,7 @@ class Store:
         return tuple(node for node in self.nodes if node.key.startswith(prefix))
 
 
+# TLA+: Woken
 def enabled(store: Store, request: Request) -> bool:
     """Return whether etcd can answer the request now. Only an ``Await`` ever has to wait."""
     return not isinstance(request, Await) or request.seen != store.below(request.prefix)
@@ -181,6 +182,7 @@ def apply(store: Store, request: Request) -> tuple[Store, Reply]:
     return _transact(store, request)
 
 
+# TLA+: Apply, NoLease
 def _transact(store: Store, txn: Txn) -> tuple[Store, Reply]:
     """Carry out a transaction. If one of its writes names an unknown lease, none of them takes effect."""
     held = all(_holds(store, compare) for compare in txn.compare)
@@ -200,6 +202,7 @@ def _holds(store: Store, compare: Compare) -> bool:
     return compare.revision == node.modified
 
 
+# TLA+: PutDoc, DropDoc, Register
 def _write(store: Store, writes: tuple[Write, ...]) -> Store:
     """Apply the writes of one transaction. They share one new revision, which is used only if a key changes."""
     nodes = list(store.nodes)
@@ -214,6 +217,7 @@ def _write(store: Store, writes: tuple[Write, ...]) -> Store:
     return store if after == store.nodes else Store(after, store.leases, revision)
 
 
+# TLA+: EndLease
 def expire(store: Store, lease: str) -> Store:
     """End a lease, and delete the keys that it holds."""
     nodes = tuple(node for node in store.nodes if node.lease != lease)

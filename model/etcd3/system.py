@@ -107,6 +107,7 @@ class State(NamedTuple):
     history: History
 
 
+# TLA+: Init
 def initial(config: Config) -> State:
     """Return the state in which etcd is empty and no node has done anything."""
     workers = tuple(machine.fresh(f"{slot}.0") for slot in range(config.workers))
@@ -213,6 +214,7 @@ def reason(config: Config, worker: Worker) -> str:
     return machine.reason(rules_of(config, worker), worker)
 
 
+# TLA+: none
 def told(config: Config, state: State, worker: Worker) -> bool:
     """Return whether ``num_nodes_waiting()`` tells this member to join again."""
     rules = rules_of(config, worker)
@@ -247,6 +249,7 @@ def environment(rules: Rules, store: Etcd, held: frozenset[str]) -> tuple[Event,
     return tuple(events)
 
 
+# TLA+: Becomes
 def remember(rules: Rules, history: History, before: Etcd, after: Etcd) -> History:
     """Return the history after a step. It changes only when a round becomes final."""
     old = machine.find_document(rules, before.keys.nodes)

@@ -117,6 +117,7 @@ def _start_over(worker: Worker) -> Worker:
     return Worker(worker.id, "grant", address=worker.address)
 
 
+# TLA+: Leaving
 def _revoke_lease_then(worker: Worker, then: NodeState) -> Worker:
     """Move to the state ``then``. Revoke the node's lease first, so that its peers need not wait for the TTL."""
     if worker.lease is None:
@@ -281,6 +282,7 @@ def want(rules: Rules, worker: Worker) -> Request:
     return TABLE[worker.pc].want(rules, worker)
 
 
+# TLA+: Writes
 def step(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """Return the node's state after the reply to ``want``. A write whose lease has expired leads to a new lease."""
     if not isinstance(reply, NoLease):
@@ -316,6 +318,7 @@ def last_call_over(worker: Worker) -> Worker:
     return replace(worker, pc="freeze")
 
 
+# TLA+: OthersStay
 def awaits_others(worker: Worker) -> bool:
     """Return whether the node waits to learn if a leader with another ``--nnodes`` is alive.
 
@@ -329,6 +332,7 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
     return replace(_revoke_lease_then(worker, "mismatch"), seen=worker.seen, version=worker.version)
 
 
+# TLA+: SeeLeaseLost, LeaseLost
 def lease_lost(rules: Rules, worker: Worker) -> Worker:
     """Handle a renewal that found the lease expired.
 
@@ -346,22 +350,26 @@ def deadline(rules: Rules, worker: Worker) -> Worker:
     return _revoke_lease_then(worker, "timed_out")
 
 
+# TLA+: MeetsAgain
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     """Return the state in which a node starts to join the next round."""
     return _revoke_lease_then(replace(worker, id=new_id, address=""), "grant")
 
 
+# TLA+: Decision
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
     """Return the outcomes with which this node may close the run. Only a member has any."""
     return (SUCCEEDED, FAILED) if worker.pc == MEMBER else ()
 
 
+# TLA+: StartClosing, Decide
 def start_closing(worker: Worker, outcome: str = "") -> Worker:
     """Start to close the run. An ``outcome`` counts only if the job does not go on without this member."""
     closing = _at(worker, "close_read", version=worker.version if outcome else None)
     return replace(closing, outcome=outcome)
 
 
+# TLA+: SeeClosed
 def notice(rules: Rules, worker: Worker, view: View) -> Worker:
     """Update a member that has read the keys. It remembers that it may finish, because the closed marker expires."""
     if worker.pc == MEMBER and may_finish(worker, closed_marker(rules, view)):

@@ -95,6 +95,7 @@ class Action(NamedTuple):
     report: str = ""
 
 
+# TLA+: Decide
 def decide(rules: Rules, node: Node, seen: Observation) -> Action:
     """Return the next action of a member."""
     action = _decide(rules, node, seen)

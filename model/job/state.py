@@ -77,6 +77,7 @@ class Coordinator(NamedTuple):
     """The nodes that have given up waiting for this plan."""
     seen: Snapshot | None = None
 
+    # TLA+: none
     def without(self, name: str) -> Coordinator:
         """Return this coordinator after a node has given up waiting for its plan."""
         has_offered = any(offer.member.node == name for offer in self.offers)

@@ -101,6 +101,7 @@ def start_get(client: Client) -> Client:
     return Client("get", client.token)
 
 
+# TLA+: StartSet, Begun
 def start_set(rules: Rules, client: Client, value: str, given: int | None) -> Client:
     """Begin a call of ``set_state``. With a token it replaces the state, and without one it creates the state."""
     pc: ClientState
@@ -137,16 +138,18 @@ def _is_absent(answer: Answer) -> bool:
     return isinstance(answer.reply, Failed) and answer.reply.code == NOT_FOUND
 
 
-def _get(rules: Rules, client: Client, answer: Answer) -> Client:
+# TLA+: OnRead
+def _on_get(rules: Rules, client: Client, answer: Answer) -> Client:
     return _ended(client, ABSENT, None) if _is_absent(answer) else _ended(client, READ, answer.modified)
 
 
-def _look(rules: Rules, client: Client, answer: Answer) -> Client:
+def _on_look(rules: Rules, client: Client, answer: Answer) -> Client:
     """Create the state if there is none. Otherwise the call is refused, and returns the current state."""
     return replace(client, pc="create" if _is_absent(answer) else "current")
 
 
-def _write(rules: Rules, client: Client, answer: Answer) -> Client:
+# TLA+: OnWrite, Refused
+def _on_write(rules: Rules, client: Client, answer: Answer) -> Client:
     """End the call if the write succeeded. A refusal may answer the repetition of a write that did."""
     if isinstance(answer.reply, Done):
         return _ended(client, WRITTEN, answer.modified)
@@ -155,17 +158,19 @@ def _write(rules: Rules, client: Client, answer: Answer) -> Client:
     return replace(client, pc="find" if client.unsure and rules.read_back else "current")
 
 
-def _settle(rules: Rules, client: Client, answer: Answer) -> Client:
+# TLA+: OnFind
+def _on_settle(rules: Rules, client: Client, answer: Answer) -> Client:
     """Report success if the lost creation is in etcd's history, and otherwise repeat it."""
     return replace(client, pc="create") if _is_absent(answer) else _ended(client, FOUND, answer.modified)
 
 
-def _find(rules: Rules, client: Client, answer: Answer) -> Client:
+def _on_find(rules: Rules, client: Client, answer: Answer) -> Client:
     """Report success if the lost write is in etcd's history, and otherwise return the current state."""
     return replace(client, pc="current") if _is_absent(answer) else _ended(client, FOUND, answer.modified)
 
 
-def _current(rules: Rules, client: Client, answer: Answer) -> Client:
+# TLA+: OnRead
+def _on_current(rules: Rules, client: Client, answer: Answer) -> Client:
     return _ended(client, ABSENT, None) if _is_absent(answer) else _ended(client, REFUSED, answer.modified)
 
 
@@ -208,13 +213,13 @@ def _want_swap(client: Client) -> Request:
 
 
 TABLE: dict[ClientState, Row] = {
-    "get": Row("Get", _want_get, _get, "reading the state"),
-    "look": Row("Look", _want_get, _look, "looking whether there is a state"),
-    "create": Row("Create", _want_create, _write, "creating the state"),
-    "swap": Row("Swap", _want_swap, _write, "replacing the state that the token stands for"),
-    "settle": Row("Settle", _want_find, _settle, "finding out whether the state was created"),
-    "find": Row("Find", _want_find, _find, "finding out whether an earlier attempt did it"),
-    "current": Row("Current", _want_get, _current, "reading the state that is there instead"),
+    "get": Row("Get", _want_get, _on_get, "reading the state"),
+    "look": Row("Look", _want_get, _on_look, "looking whether there is a state"),
+    "create": Row("Create", _want_create, _on_write, "creating the state"),
+    "swap": Row("Swap", _want_swap, _on_write, "replacing the state that the token stands for"),
+    "settle": Row("Settle", _want_find, _on_settle, "finding out whether the state was created"),
+    "find": Row("Find", _want_find, _on_find, "finding out whether an earlier attempt did it"),
+    "current": Row("Current", _want_get, _on_current, "reading the state that is there instead"),
 }
 """The state machine: one row for each state in which the client has a request to send."""
 

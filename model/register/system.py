@@ -107,6 +107,7 @@ class State(NamedTuple):
     history: None = None
 
 
+# TLA+: Init
 def initial(config: Config) -> State:
     """Return the state in which the register is empty and all clients are idle."""
     store = Etcd(Store(), (), (), config.budget.sets, config.budget.delays)
@@ -119,6 +120,7 @@ def given(value: str) -> int | None:
     return None if text == "-" else int(text)
 
 
+# TLA+: Carried, Found, FoundAt
 def apply(store: Etcd, request: Request) -> tuple[Etcd, Answer]:
     """Carry out a request, and add it to etcd's history if it writes. Return the store after it, and the answer."""
     if isinstance(request, Find):
@@ -165,6 +167,7 @@ def _requests(config: Config, store: Etcd, client: Client) -> Iterator[Move]:
         yield Move("Delay", delayed, unsure, "delays", request)
 
 
+# TLA+: Creating
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Keep the state from vanishing while this client repeats a creation."""
     return (KEY,) if worker.client.pc == "create" and worker.client.unsure and not config.late_creates else ()

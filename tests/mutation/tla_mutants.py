@@ -38,9 +38,9 @@ TLA_MUTANTS = (
     TlaMutant("Announced: not once", "IF x.id \\in Elements(d.waiters) THEN d", "IF FALSE THEN d"),
     TlaMutant("RankOf: one more", "id => k <= m) - 1", "id => k <= m)"),
     TlaMutant(
-        "Covered: at least",
-        "Covered(d) == Cardinality(Elements(d.keeps)) = d.size",
-        "Covered(d) == Cardinality(Elements(d.keeps)) <= d.size",
+        "IsFullyConfirmed: at least",
+        "IsFullyConfirmed(d) == Cardinality(Elements(d.keeps)) = d.size",
+        "IsFullyConfirmed(d) == Cardinality(Elements(d.keeps)) <= d.size",
     ),
     TlaMutant("Enter: keeps its lease", 'Leaving(x, "leave", "create")', 'Idle(x, "create")'),
     TlaMutant("Dispatch: ignores the missing", "ELSE IF missing # {} THEN Seeing", "ELSE IF FALSE THEN Seeing"),
@@ -64,7 +64,9 @@ TLA_MUTANTS = (
     TlaMutant(
         "DocumentExpires: keeps the mark", "[store EXCEPT !.doc = NoDoc, !.ttl = FALSE]", "[store EXCEPT !.doc = NoDoc]"
     ),
-    TlaMutant("Foreign: never", "Foreign(x, d) == d.bounds", "Foreign(x, d) == FALSE /\\ d.bounds"),
+    TlaMutant(
+        "HasOtherBounds: never", "HasOtherBounds(x, d) == d.bounds", "HasOtherBounds(x, d) == FALSE /\\ d.bounds"
+    ),
     TlaMutant(
         "OnForeign: waits on",
         'Seeing(x, "destroy", d) ELSE Dispatch(x, d, {})',
@@ -74,11 +76,11 @@ TLA_MUTANTS = (
     TlaMutant(
         "Opened: other bounds", "Joined(Joinable(x.version, Bounds(x))", "Joined(Joinable(x.version, <<Min, Max>>)"
     ),
-    TlaMutant("Met: never mixed", "!.mixed = IsMixed(d)", "!.mixed = FALSE"),
+    TlaMutant("BecomeMember: never mixed", "!.mixed = IsMixed(d)", "!.mixed = FALSE"),
     TlaMutant("Counted: the floor stays", "!.count = n, !.floor = IF n > @ THEN n ELSE @]", "!.count = n]"),
     TlaMutant("LastNumber: of the counter alone", "store.floor > store.count THEN", "FALSE THEN"),
     TlaMutant("Recount: from zero", "!.version = store.floor]", "!.version = 0]"),
-    TlaMutant("OnAddress: waits on", "/\\ Missing(x) = {} THEN [x EXCEPT", "THEN [x EXCEPT"),
+    TlaMutant("OnAwaitAddress: waits on", "/\\ Missing(x) = {} THEN [x EXCEPT", "THEN [x EXCEPT"),
     TlaMutant("Apply: closed for ever", "ClosedOf(x.seen, x.outcome), ClosedTtl", "ClosedOf(x.seen, x.outcome), FALSE"),
     TlaMutant("Remember: closed for ever", "THEN [hist EXCEPT !.closed = FALSE] ELSE hist", "THEN hist ELSE hist"),
     TlaMutant(

@@ -138,6 +138,7 @@ def _find_patience_s(problem: Problem, node: NodeState) -> float:
     return min(closed_store_s(()), node.limits.join_s) if has_succeeded else node.limits.linger_s
 
 
+# TLA+: HasMissedJob
 def _has_missed_job(node: NodeState, record: Record) -> bool:
     """Return whether the store was replaced, and does not show the success of this node's job.
 
