@@ -55,6 +55,10 @@ def test_every_name_in_every_clause_exists() -> None:
     assert code == 0, [line for line in shown.splitlines() if "not found" in line]
 
 
+def test_the_table_gives_most_of_its_width_to_the_statements() -> None:
+    assert "If the reply to `set_state` is lost after etcd has applied the write," in run()[1]
+
+
 def test_without_a_run_nothing_holds() -> None:
     code, shown = run("D-ROUND", "H-CLEAN", "--fail-on-gaps")
     assert code == 1
@@ -251,7 +255,7 @@ def test_each_source_of_a_clause_exists() -> None:
     for name in named:
         known = name.startswith(("PyTorch: ", "torch-npu: ", "etcd: ", "upstream ")) or name in DEFECTS
         assert known or clauses.source(name).startswith(f"{name}: "), name
-    assert "from: property 2: A version is final only when" in run("H-CONFIRMED")[1]
+    assert "from: property 2: A round becomes final only when" in run("H-CONFIRMED")[1]
 
 
 def test_the_clauses_of_a_piece_of_code_are_found(tmp_path: Path) -> None:

@@ -55,6 +55,7 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
     templates = jinja2.Environment(
         loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
+    templates.filters["inline_code"] = _inline_code
     return templates.get_template("report.html").render(
         style=Markup(STYLE),
         meeting=_highlight_comments((SPEC_DIR / "Meeting.tla").read_text(encoding="utf-8")),
@@ -81,6 +82,11 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
         anchor=anchor,
         figure=figure,
     )
+
+
+def _inline_code(text: str) -> Markup:
+    """Return the text as HTML, in which each name in backticks is set as code."""
+    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(Markup.escape(text))))
 
 
 def _highlight_comments(module: str) -> Markup:

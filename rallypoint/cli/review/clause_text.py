@@ -6,11 +6,16 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
+from rich.table import Table
+from rich.text import Text
+
 from rallypoint.cli.review.evidence import Reviewed
-from rallypoint.cli.shared.console import markdown_table
+from rallypoint.cli.shared.console import coloured, markdown_table, table
 from rallypoint.spec import clauses
 
 HEADERS = ("clause", "statement", "property", "code", "explored", "violated on purpose", "tests passed", "verdict")
+EVIDENCE_WIDTH = 23
+TEXT_WIDTH = 100
 
 
 def table_row(reviewed: Reviewed) -> tuple[str, ...]:
@@ -32,12 +37,30 @@ def table_row(reviewed: Reviewed) -> tuple[str, ...]:
     )
 
 
+def terminal_table(reviewed: Sequence[Reviewed]) -> Table:
+    """Return the table in three columns. With all eight, a terminal has room for two words of a statement a line."""
+    rows = []
+    for name, statement, properties, code, explored, violated, tests, verdict in map(table_row, reviewed):
+        names, facts = f"\ncode: {code}", f"\ntests passed: {tests}"
+        if properties != "-":
+            names = f"\nproperties: {properties}{names}"
+            facts += f"\nexplored: {explored}\nviolated on purpose: {violated}"
+        rows.append((name, Text.assemble(statement, "\n", (names, "dim")), Text.assemble(coloured(verdict), facts)))
+    made = table("From each requirement to the code and back", ("clause", "statement", "evidence"), rows, lines=True)
+    made.columns[2].width = EVIDENCE_WIDTH
+    return made
+
+
+def _paragraph(text: str) -> str:
+    return textwrap.indent(textwrap.fill(text, TEXT_WIDTH, break_long_words=False, break_on_hyphens=False), "  ")
+
+
 def detail_lines(reviewed: Reviewed) -> Iterator[str]:
     """Yield the requirement, its formulas, the places of its code and tests, and its evidence."""
     clause, evidence = reviewed.clause, reviewed.evidence
     yield f"{clause.id}  {clause.api}" + (f", {clause.protocol.title}" if clause.properties else "")
-    yield f"  {clause.statement}"
-    yield f"  why: {clause.why}"
+    yield _paragraph(clause.statement)
+    yield _paragraph(f"why: {clause.why}")
     for name in clause.sources:
         yield f"  from: {clauses.source(name)}"
     for name, place in reviewed.places.items():

@@ -13,9 +13,9 @@ import click
 from rich.console import Console
 
 from rallypoint.cli.review import document
-from rallypoint.cli.review.clause_text import HEADERS, detail_lines, table_row, to_json, to_markdown
+from rallypoint.cli.review.clause_text import detail_lines, terminal_table, to_json, to_markdown
 from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
-from rallypoint.cli.shared.console import coloured, table, wide_console
+from rallypoint.cli.shared.console import coloured, wide_console
 from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
@@ -92,8 +92,7 @@ def command(
     if ids:
         console.print("\n\n".join("\n".join(detail_lines(item)) for item in reviewed), soft_wrap=True)
     else:
-        rows = map(table_row, reviewed)
-        console.print(table("From each requirement to the code and back", HEADERS, rows, lines=True))
+        console.print(terminal_table(reviewed))
 
     lost = [f"{item.clause.id}: {name} not found" for item in reviewed for name, at in item.places.items() if not at]
     gaps = [f"{item.clause.id}: {item.evidence.gap}" for item in reviewed if item.evidence.gap]

@@ -115,6 +115,7 @@ def test_the_report_is_self_contained_and_names_no_host_or_folder(
     text = report.read_text(encoding="utf-8")
     assert f"{HOST}-1" not in text
     assert "on HOST: gone" in text
+    assert "If the reply to <code>set_state</code> is lost" in text
     assert str(Path.cwd()) not in text
 
 
