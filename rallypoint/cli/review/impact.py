@@ -6,17 +6,17 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 
 from rallypoint.cli.review.changes import Change
+from rallypoint.cli.review.pairs import pairing, twins_of
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.spec.protocols import MODELLED, Protocol, of_module
-from rallypoint.spec.sources import ROOT, protocol_files, tla_modules
+from rallypoint.spec.sources import ROOT, protocol_files
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.manifest import Config, Counts, replacements
+from rallypoint.tla.tools.manifest import Config, Counts
 from rallypoint.tla.tools.modules import sources
 
 PROOF_ROOTS = (
@@ -165,7 +165,7 @@ def clauses_of(change: Change, impacts: Sequence[Impact], known: Sequence[Clause
     unvisited = [other for file in files for other in definitions_in(file).values() if other.name != REST]
     level = [definition for definition in (change.after or change.before,) if definition]
     while level:
-        python = [twin for definition in level for twin in _in_python(definition)]
+        python = [twin for definition in level for twin in _in_python(definition, change)]
         if found := [clause for clause in known if any(_names(clause, definition) for definition in python)]:
             return found
         names = {_short_name(definition.name) for definition in level}
@@ -178,8 +178,10 @@ def _properties(impact: Impact, change: Change) -> set[str]:
     return impact.properties_changed_by(change) if change in (*impact.python, *impact.tla) else set()
 
 
-def _in_python(definition: Definition) -> list[Definition]:
-    return list(filter(None, [twin_of(definition)])) if definition.is_tla else [definition]
+def _in_python(definition: Definition, change: Change) -> list[Definition]:
+    if not definition.is_tla:
+        return [definition]
+    return twins_of(definition, change.before if definition == change.after else None)
 
 
 def _names(clause: Clause, definition: Definition) -> bool:
@@ -189,37 +191,8 @@ def _names(clause: Clause, definition: Definition) -> bool:
 
 
 def twin_of(definition: Definition) -> Definition | None:
-    """Return the same definition on the other side: ``IsBroken`` for ``is_broken``, and the reverse."""
-    for protocol in MODELLED:
-        python = [file for file in sorted(protocol_files(protocol), reverse=True) if is_own_file(file, protocol)]
-        own, other = (tla_modules(protocol), python) if definition.is_tla else (python, tla_modules(protocol))
-        if definition.file in own and definition.name != REST:
-            name = _spelling(definition.name)
-            names = {name}.union(*(pair for pair in _rule_names(protocol) if name in pair))
-            candidates = (twin for file in other for twin in definitions_in(file).values())
-            return next((twin for twin in candidates if _spelling(twin.name) in names), None)
-    return None
-
-
-@cache
-def _rule_names(protocol: Protocol) -> list[set[str]]:
-    """Pair each method in the ``METHODS`` of a model's variants with the operator that the same variant replaces."""
-    if "METHODS" not in definitions_in(f"model/{protocol.name}/variants.py"):
-        return []
-    methods = import_module(f"rallypoint.model.{protocol.name}.variants").METHODS
-    return [
-        {_spelling(methods[rule]), *map(_spelling, replacements(f"manifest_{protocol.name}.toml", rule))}
-        for rule in methods
-    ]
-
-
-def _spelling(name: str) -> str:
-    return _short_name(name).replace("_", "").lower()
-
-
-def is_own_file(file: str, protocol: Protocol) -> bool:
-    """Does this Python file hold the protocol's own model or predicates, unlike the shared ones?"""
-    return file.startswith(f"model/{protocol.name}/") or file == f"spec/{protocol.name}.py"
+    """Return the first twin of a definition: ``IsBroken`` for ``is_broken``, and the reverse."""
+    return next(iter(twins_of(definition)), None)
 
 
 # --- warnings ---------------------------------------------------------------------------------------------------------
@@ -238,6 +211,7 @@ def protocol_warnings(impact: Impact) -> Iterator[str]:
         yield f"{title}: the model has changed, but the steps of the TLA+ specification have not."
     if impact.changes_tla_steps and not changes_model:
         yield f"{title}: the steps of the TLA+ specification have changed, but the model has not."
+    yield from (f"{title}: {sentence}" for sentence in pairing(impact.protocol).unknown_names())
 
 
 def manifest_warnings(old: Sequence[Config], new: Sequence[Config]) -> Iterator[str]:

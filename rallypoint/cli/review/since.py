@@ -5,12 +5,14 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.check.summary import headline
 from rallypoint.cli.review import checks
+from rallypoint.cli.review.beside import change_blocks
 from rallypoint.cli.review.changes import (
     REVIEWED_FOLDERS,
     Change,
@@ -20,7 +22,7 @@ from rallypoint.cli.review.changes import (
     find_base,
     unpack,
 )
-from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, SideBySide, Table
+from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, Table
 from rallypoint.cli.review.execution import Execution
 from rallypoint.cli.review.impact import (
     Impact,
@@ -31,7 +33,6 @@ from rallypoint.cli.review.impact import (
     is_used_by_proof,
     manifest_warnings,
     protocol_warnings,
-    twin_of,
 )
 from rallypoint.cli.review.lines import format_ranges
 from rallypoint.cli.review.quick_tests import choose_tests
@@ -39,7 +40,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, load_clauses
-from rallypoint.spec.definitions import REST, Definition
+from rallypoint.spec.definitions import REST
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import Config, load_manifest
 
@@ -195,26 +196,14 @@ def to_blocks(review: ChangeReview) -> Iterator[Block]:
 
 
 def _definition_blocks(review: ChangeReview) -> Iterator[Block]:
-    """Show each change once: beside its twin, or beside the other changes of its protocol that have none."""
+    """Show each change once: under the first protocol that it concerns, or else among the drivers."""
     remaining = {change.reference: change for change in review.changes}
     for impact in review.impacts:
         changes = [change for change in (*impact.python, *impact.tla) if change.reference in remaining]
         if changes:
             yield Heading(f"Changed definitions: {impact.protocol.title}")
-        single = []
-        for change in changes:
-            if remaining.pop(change.reference, None) is None:
-                continue
-            twin = twin_of(change.after) if change.after else None
-            if twin is None:
-                single.append(change)
-                continue
-            changed_twin = remaining.pop(f"{twin.file}:{twin.name}", None)
-            own, other = [_diff(review, change)], [_diff(review, changed_twin) if changed_twin else _unchanged(twin)]
-            yield SideBySide(other, own) if change.is_tla else SideBySide(own, other)
-        python = [_diff(review, change) for change in single if not change.is_tla]
-        tla = [_diff(review, change) for change in single if change.is_tla]
-        yield from [SideBySide(python, tla)] if python and tla else [*python, *tla]
+        yield from change_blocks(impact.protocol, changes, review.changes, partial(_diff, review))
+        remaining = {name: change for name, change in remaining.items() if change not in changes}
     if remaining:
         yield Heading("Changed definitions: drivers, tests and tools")
         yield from (_diff(review, change) for change in remaining.values())
@@ -225,10 +214,6 @@ def _diff(review: ChangeReview, change: Change) -> Listing:
     return Listing(
         f"{change.file} {REST}" if change.name == REST else f"{change.reference} ({ids})", change.diff(), "diff"
     )
-
-
-def _unchanged(twin: Definition) -> Listing:
-    return Listing(f"{twin.file}:{twin.name} (unchanged)", twin.text, "tla" if twin.is_tla else "python")
 
 
 def _graph_blocks(graphs: Sequence[checks.GraphChange]) -> Iterator[Block]:
