@@ -221,6 +221,7 @@ def told(config: Config, state: State, worker: Worker) -> bool:
     return machine.membership_status(rules, worker, state.store.keys.below(machine.run_prefix(rules))).waiting > 0
 
 
+# TLA+: Held
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Return the leases that the node renews. They end only by the fault ``lost_leases``."""
     return tuple(lease.name for lease in machine.leases(rules_of(config, worker), worker))

@@ -356,7 +356,7 @@ def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     return _revoke_lease_then(replace(worker, id=new_id, address=""), "grant")
 
 
-# TLA+: Decision
+# TLA+: Decide
 def outcomes(rules: Rules, worker: Worker) -> tuple[str, ...]:
     """Return the outcomes with which this node may close the run. Only a member has any."""
     return (SUCCEEDED, FAILED) if worker.pc == MEMBER else ()

@@ -200,18 +200,25 @@ class Pairing:
         actions: set[str] = set()
         reached = [function]
         for found in reached:  # The list grows while it is read.
-            actions |= {row.action for row in self.rows if row.function == found}
+            of_rows = {row.action for row in self.rows if row.function == found}
+            callers = [caller for caller in self.python if calls(caller, found)]
             if found in self.labels:
                 actions |= self._actions_built_by(found)
                 continue
-            callers = [caller for caller in self.python if calls(caller, found)]
-            serves_all_requests = found.file.endswith("/store.py")
-            if self.twins(found) and not serves_all_requests and any(caller in self.labels for caller in callers):
-                # Such a caller builds several steps, and the specification tells which of them use this function.
+            if not of_rows and self._is_entry(found, callers):
                 actions |= self._actions_with(self.twins(found))
                 callers = [caller for caller in callers if caller not in self.labels]
+            actions |= of_rows
             reached += [caller for caller in callers if caller not in reached]
         return actions
+
+    def _is_entry(self, function: Definition, callers: Sequence[Definition]) -> bool:
+        """Return whether only the function's twin can tell the actions, because its caller builds many kinds of steps.
+
+        The store serves every request, although the specification applies only the writes to it.
+        """
+        is_outermost = not callers or any(caller in self.labels for caller in callers)
+        return is_outermost and bool(self.twins(function)) and not function.file.endswith("/store.py")
 
     def _actions_built_by(self, builder: Definition) -> set[str]:
         of_rows = (row.action for row in self.rows if "action" in builder.uses)
