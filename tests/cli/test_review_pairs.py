@@ -84,19 +84,30 @@ def observed(name):
     return {found: labels[ROOT / found.file, found.name.rpartition(".")[2]] for found in pairing(protocol).python}
 
 
+class Unpaired(Pairing):
+    """Finds the actions of a function from its callers alone, so that a pair cannot be its own evidence."""
+
+    def twins(self, definition):
+        return []
+
+
 @each_etcd_model
 def test_a_function_runs_in_a_step_or_an_invariant_that_uses_its_twin(name):
     known, ran_for = pairing(PROTOCOLS[name]), observed(name)
-    of_our_node = [pair for pair in known.pairs if pair.tla.file == f"tla/{known.protocol.module}.tla"]
+    of_our_node = [pair for pair in known.pairs if not pair.python.file.endswith(("/pytorch.py", "/variants.py"))]
+    unpaired = Unpaired(known.protocol)
     confirmed = 0
     for function, operator, state in of_our_node:
         if state or not function.file.startswith("model/"):
             continue
+        assert operator.file == f"tla/{known.protocol.module}.tla" or operator.name in known.actions, (
+            f"{function.file}:{function.name} belongs to our node, so its twin must be in {known.protocol.module}.tla."
+        )
         if ran_for[function] and operator.name in known.used_by(ran_for[function]):
             confirmed += 1
             continue
         # The walks may have missed the step, so the source text must show that the model can take it.
-        calling, using = ({*known.actions_using(side)} for side in (function, operator))
+        calling, using = ({*unpaired.actions_using(side)} for side in (function, operator))
         is_shared = calling & using or (not calling | using and operator.name in known.used_by(known.properties))
         is_declared_and_not_run = declared_names(function) and not ran_for[function]
         assert is_shared or is_declared_and_not_run, (
