@@ -52,6 +52,7 @@ GRAMMAR = {
         "$int * $int", "Cardinality($set \\X $set)",
         "LET Sum?(A?) == Cardinality(UNION {{?} \\X (1 .. %int) : ? \\in A?}) IN Sum?($set) - Sum?($set)",
         "$int + $int", "$int - $int", "-$int", "$int % 2", "Cardinality($set)", "Cardinality($pairs)", "Len($seq)",
+        "$int \\div (1 + ($int % 3))", "$int % (1 + Cardinality($set))",
         "$record.a", "$function[$int % 3]", "Head($seq \\o <<$int>>)", "$pair[2]", "LET ? == $int IN %int",
         "CASE $bool -> $int [] $bool -> $int [] OTHER -> $int", "CHOOSE ? \\in $set \\cup {2} : ? = 2 \\/ %bool",
         "LET ? == $int IN IF ? \\in DOMAIN q THEN q[?] ELSE %int", "IF o = <<>> THEN $int ELSE o[1]",
@@ -246,6 +247,10 @@ def test_a_wrong_translation_is_noticed(tmp_path: Path, monkeypatch: pytest.Monk
 SUM = "LET Sum(A) == Cardinality(UNION {{x} \\X (1 .. 2) : x \\in A}) IN "
 # Each is false in some state, or rests on a value that TLA+ leaves undefined.
 FALSE_CLAIMS = [
+    "m < 0 => n % m >= 0",
+    "n \\div m \\in Int",
+    "n % 0 \\in Int",
+    "m > 0 => n % m = 0",
     "FALSE",
     "(CHOOSE x \\in S : x > 0) \\in Int",
     "S # {} => (CHOOSE x \\in S : TRUE) = (CHOOSE x \\in S \\cup T : TRUE)",
@@ -322,28 +327,36 @@ TRUE_CLAIMS = [
     "Cardinality({n} \\X S) = Cardinality(S)",
     "n >= 0 => Cardinality({x \\in S : Cardinality({z \\in S : z < x}) < n}) <= n",
     "IsNumbering([x \\in S |-> x]) /\\ Cardinality(S) > 5 => 5 \\in S",
+    "m > 0 => n % m \\in 0 .. (m - 1)",
+    "m > 0 => m * (n \\div m) + (n % m) = n",
+    "(-7) \\div 2 = -4 /\\ (n = -7 /\\ m = 2 => n \\div m = -4 /\\ n % m = 1)",
 ]
 UNSUPPORTED = {
-    "n \\div 2 = 4": "div",
-    "IsNumbering([k \\in Nat |-> k])": "infinitely many keys",
-    "IsNumbering(u)": "infinitely many keys",
-    "n % m = 0": "divisor",
-    "\\E x : x = n": "without a set",
-    "\\E <<x, y>> \\in P : x = y": "tuple of bound variables",
-    "{x + y : x \\in S, y \\in T} = {}": "several bound variables",
-    "\\E g \\in [S -> T] : TRUE": "set of records or functions",
-    "Total(n) = 0": "recursive definition Total",
-    "Twice(Id, n) = n": "operator",
-    "(1 :> 2) = f": ":>",
-    "IsFiniteSet(S)": "IsFiniteSet",
-    "LET g[k \\in Nat] == k IN g[1] = 1": "FcnSpec",
+    "n ^ 2 = 4": "as a product",
+    "IsNumbering([k \\in Nat |-> k])": "proofs.md lists",
+    "IsNumbering(u)": "proofs.md lists",
+    "\\E x : x = n": "bind one name to a set",
+    "\\E <<x, y>> \\in P : x = y": "for a pair",
+    "{x + y : x \\in S, y \\in T} = {}": "one variable at a time",
+    "\\E g \\in [S -> T] : TRUE": "each field or value",
+    "Total(n) = 0": "without recursion",
+    "Twice(Id, n) = n": "a definition of its own",
+    "(1 :> 2) = f": "with EXCEPT",
+    "IsFiniteSet(S)": "FiniteSubsets",
+    "LET g[k \\in Nat] == k IN g[1] = 1": "define it as",
+    "Step = 1": "add a conjunct such as `Step .in Nat` to Given in Claims.tla",
 }
 
 
 @pytest.fixture(scope="module")
 def claims(tmp_path_factory: pytest.TempPathFactory):
     texts = [*FALSE_CLAIMS, *TRUE_CLAIMS, *UNSUPPORTED]
-    lines = [*declarations(), "RECURSIVE Total(_)", "Total(k) == IF k = 0 THEN 0 ELSE k + Total(k - 1)"]
+    lines = [
+        *declarations(),
+        "CONSTANT Step",
+        "RECURSIVE Total(_)",
+        "Total(k) == IF k = 0 THEN 0 ELSE k + Total(k - 1)",
+    ]
     lines += ["Id(k) == k", "Twice(F(_), k) == F(F(k))", *(f"Claim{k} == {text}" for k, text in enumerate(texts))]
     module = Module(write_module(tmp_path_factory.mktemp("claims"), "Claims", lines))
     return lambda text: symbolic_state(module, None).holds(module.definition(f"Claim{texts.index(text)}").body)
@@ -360,6 +373,6 @@ def test_a_true_claim_is_proved(claims, claim: str) -> None:
 
 
 @pytest.mark.parametrize("claim", UNSUPPORTED)
-def test_unsupported_syntax_is_an_error(claims, claim: str) -> None:
-    with pytest.raises(UnusableError, match=f"does not support.*{UNSUPPORTED[claim]}.*Claims.tla"):
+def test_unsupported_syntax_is_an_error_that_says_what_to_write(claims, claim: str) -> None:
+    with pytest.raises(UnusableError, match=f"does not support.*Claims.tla.*: .*{UNSUPPORTED[claim]}"):
         claims(claim)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.prover import functions, operators, sets, spaces, terms
 from rallypoint.tla.tools.prover.operators import contains, either, equal, on_numbers, truth
 from rallypoint.tla.tools.prover.syntax import Definition, Expression, Kind, Module, unsupported
@@ -13,10 +14,15 @@ from rallypoint.tla.tools.prover.terms import FALSE, ONE, TRUE, ZERO, Known, Sor
 from rallypoint.tla.tools.prover.values import UnsupportedError, Value, undefined, unknown
 
 
-def _remainder(number: Term, divisor: Term) -> Value:
-    if divisor.op != "literal" or divisor.data <= 0:
-        raise UnsupportedError("% with a divisor that is not a positive number")
-    return terms.remainder(number, divisor)
+def _untyped(name: Expression, module: Module) -> UnusableError:
+    todo = f"if it is a constant, add a conjunct such as `{name.name} \\in Nat` to Given in {module.path.name}"
+    todo += "; if it is a variable, give it a type in the first conjunct of Invariant, and a value in Init"
+    return unsupported(f"{name.name} without a type or a value", name.place, todo)
+
+
+def _divide(operator: Callable[[Term, Term], Term], number: Term, divisor: Term) -> Value:
+    """Evaluate ``%`` or ``\\div``, which TLA+ defines only for a positive divisor."""
+    return either(terms.less(ZERO, divisor), operator(number, divisor), undefined(number, divisor))
 
 
 _STRICT: Mapping[str, Callable[..., Value]] = {
@@ -30,7 +36,8 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
     "-": partial(on_numbers, terms.minus),
     "-.": partial(on_numbers, terms.minus, ZERO),
     "*": partial(on_numbers, terms.times),
-    "%": partial(on_numbers, _remainder),
+    "%": partial(on_numbers, partial(_divide, terms.remainder)),
+    "\\div": partial(on_numbers, partial(_divide, terms.quotient)),
     "<": partial(on_numbers, terms.less),
     "\\leq": partial(on_numbers, terms.at_most),
     ">": partial(on_numbers, lambda a, b: terms.less(b, a)),
@@ -156,7 +163,7 @@ class Scope:
             return literal(int(name) if kind is Kind.NUMBER else name)
         if kind is Kind.DECLARED:
             if name not in self.state.values:
-                raise UnsupportedError(f"{name} without a type or a value")
+                raise _untyped(expression, self.state.module)
             return self.state.values[name]
         if kind is Kind.OPERATOR:
             raise UnsupportedError(f"the operator {name} as a parameter")

@@ -85,8 +85,31 @@ class Expression:
             yield self
 
 
-def unsupported(what: str, place: str) -> UnusableError:
-    return UnusableError(f"the prover does not support {what}", place, "write it in another way, or extend the prover")
+_INSTEAD = {
+    "IsFiniteSet": "leave it out, and give the set the type FiniteSubsets(S) in the proof's module",
+    "^": "write the power as a product",
+    ":>": "write the function as [x \\in S |-> ...], or change it with EXCEPT",
+    "@@": "write the function as [x \\in S |-> IF ... THEN ... ELSE ...]",
+    "FcnSpec": "define it as f == [x \\in S |-> ...], without recursion",
+    "recursive definition": "say it without recursion: with Cardinality, CHOOSE, SelectSeq or a quantifier",
+    "several bound variables": "bind one variable at a time, as in UNION {{... : y \\in T} : x \\in S}",
+    "bound variable without a set": "bind one name to a set, as in \\E p \\in S : ..., with p[1] and p[2] for a pair",
+    "as a parameter": "write a definition of its own for each operator that is passed",
+    "records or functions": "quantify over each field or value by itself",
+    "records, functions or sets": "use such a set only on the right of \\in",
+    "a prime": "assign the variable first, as in x' = ..., and prime only variables",
+    "CASE without OTHER": "add an arm OTHER -> FALSE",
+    "UNCHANGED": "list only variables, or tuples of them",
+    "not the name of a definition": "give the conjunct a name with a definition of its own",
+}
+"""What an author can write instead, by a part of the description of what is not supported."""
+
+
+def unsupported(what: str, place: str, todo: str = "") -> UnusableError:
+    """Return the error for an expression that cannot be translated. It says what the author can do."""
+    todo = todo or next((instead for part, instead in _INSTEAD.items() if part in what), "")
+    otherwise = "say it with the operators that docs/verification/proofs.md lists, or add it to tla/tools/prover/"
+    return UnusableError(f"the prover does not support {what}", place, todo or otherwise)
 
 
 class Module:

@@ -68,10 +68,14 @@ class Term:
         self.bounds: tuple[int, int] | None = _bounds(op, args, data) if sort is Sort.INT else None
 
 
+def _is_positive_literal(term: Term) -> bool:
+    return term.op == "literal" and term.data > 0
+
+
 def _bounds(op: str, args: tuple[Term, ...], data: Any) -> tuple[int, int] | None:
     if op == "literal":
         return data, data
-    if op == "mod":
+    if op == "mod" and _is_positive_literal(args[1]):
         return 0, args[1].data - 1
     if op not in ("ite", "+", "-") or (a := args[-2].bounds) is None or (b := args[-1].bounds) is None:
         return None
@@ -198,8 +202,17 @@ def times(one: Term, other: Term) -> Term:
 
 
 def remainder(one: Term, divisor: Term) -> Term:
-    """The divisor must be a positive literal."""
-    return literal(one.data % divisor.data) if one.op == "literal" else _make("mod", Sort.INT, (one, divisor))
+    """This is TLA+'s ``%`` only where the divisor is positive."""
+    if one.op == "literal" and _is_positive_literal(divisor):
+        return literal(one.data % divisor.data)
+    return _make("mod", Sort.INT, (one, divisor))
+
+
+def quotient(one: Term, divisor: Term) -> Term:
+    """This is TLA+'s ``\\div`` only where the divisor is positive."""
+    if one.op == "literal" and _is_positive_literal(divisor):
+        return literal(one.data // divisor.data)
+    return _make("div", Sort.INT, (one, divisor))
 
 
 def exists(variables: Iterable[Term], claim: Term, weight: int = 1) -> Term:
@@ -235,6 +248,7 @@ _CONSTRUCTORS: Mapping[str, Callable[..., Term]] = {
     "-": minus,
     "*": times,
     "mod": remainder,
+    "div": quotient,
 }
 
 
