@@ -12,7 +12,8 @@ from subprocess import PIPE
 import pytest
 
 from rallypoint.cli.main import main
-from rallypoint.cli.review import changes, checks, execution, impact, quick_tests
+from rallypoint.cli.review import changes, execution, graphs, impact, plan, quick_tests
+from rallypoint.cli.review.results import Results
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.sources import ROOT
@@ -24,7 +25,7 @@ FORGET_TOKEN_IN_TLA = ("tla/Register.tla", '"unknown", c[i].token)', '"unknown",
 
 @pytest.fixture
 def clone(tmp_path):
-    for folder in ("model", "impl", "spec", "tla", "rallypoint", "tests"):
+    for folder in ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "docs"):
         shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True)
     for file in ("pyproject.toml", ".gitignore"):
         shutil.copy(ROOT / file, tmp_path)
@@ -64,7 +65,9 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     (clone / "tests/model/test_a.py").write_text("def test_a(): pass\n")
     code, report, markdown = review(clone, FORGET_TOKEN_IN_PYTHON, FORGET_TOKEN_IN_TLA)
     assert report["warnings"] == []
-    assert {row["subject"] for row in report["checks"]} <= {"register", ""}, "no other protocol is checked"
+    assert {row["subject"] for row in report["checks"]} <= {"register", "generated files", ""}, (
+        "no other protocol is checked"
+    )
     assert verdicts(report, "TLC = model") == {"holds"}
     assert any("GiveUp" in graph["difference"] for graph in report["graphs"])
     left, right = markdown.split("</td><td")
@@ -191,8 +194,8 @@ def test_a_changed_model_runs_its_own_tests_first_although_no_clause_names_them(
 def test_a_search_that_outgrows_its_size_fails_early(is_temporal):
     config = next(it for it in load_manifest() if bool(it.properties) == is_temporal and (it.counts.states or 0) > 9000)
     grown = replace(config, time="quick", counts=replace(config.counts, states=10))
-    results = checks.Results()
-    checks.search_models(impact.find_impacts([], [grown], []), results, print)
+    results = Results()
+    graphs.search_models([plan.make_plan(*impact.find_impacts([], [grown], []), [])], results, print)
     assert [row.verdict for row in results.rows] == ["violated"]
     assert results.searches[config.name].states < config.counts.states
 
@@ -224,7 +227,7 @@ def test_a_weakened_invariant_gets_a_warning_and_no_longer_catches_its_bug(clone
 def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
     docstring = ("model/register/operation.py", "Return the client's state after", "Return the next state after")
     code, report, _ = review(clone, docstring, ("tla/Register.tla", "\nGiveUp(i) ==", "\n\\* Stop.\nGiveUp(i) =="))
-    assert (code, report["changes"], report["checks"]) == (0, [], [])
+    assert (code, report["changes"], [row["part"] for row in report["checks"]]) == (0, [], ["generated"])
     (clone / "impl/core/new.py").write_text("def unheard_of():\n    return 1\n")
     code, report, _ = review(clone)
     assert (code, verdicts(report, "tests")) == (1, {"not checked"})
@@ -234,7 +237,7 @@ def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
 def test_a_change_of_a_driver_runs_the_tests_of_its_clause(clone):
     code, report, _ = review(clone, ("impl/etcd_rendezvous_backend.py", 'return "etcd-v2"', 'return "other"'))
     assert "B-NAME" in report["changes"][0]["clauses"]
-    assert (code, {row["part"] for row in report["checks"]}) == (1, {"tests"})
+    assert (code, {row["part"] for row in report["checks"]}) == (1, {"generated", "tests"})
     assert "violated" in verdicts(report, "tests")
 
 

@@ -50,7 +50,10 @@ BOUNDARY = (
         "delayed does not outlive the state that was created meanwhile",
     ),
 )
-NOT_CHECKED_EVER = "the other properties with more nodes or faults than stated; etcd clusters; other versions of torch"
+NOT_CHECKED_EVER = (
+    "most configurations that are marked full, and those marked long (`rallypoint tlc --long` runs all); "
+    "the other properties with more nodes or faults than stated; etcd clusters; other versions of torch"
+)
 
 
 @click.command("check")

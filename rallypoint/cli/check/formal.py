@@ -18,10 +18,23 @@ from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLAT
 from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
+from rallypoint.tla.tools.modules import sources
 from rallypoint.tla.tools.tlc import state_graphs
 
-LARGEST_GRAPH = 50_000  # For a graph with more states, only the counts and the depth are compared.
 MAX_GROWTH = 4  # A bug can make a state space infinite, so a search ends at this multiple of its known size.
+
+
+def is_refinement(config: Config) -> bool:
+    """Does this configuration check a protocol's steps against Meeting.tla? That module has no model in Python."""
+    return "Meeting" in sources(config.spec_dir, config.module)
+
+
+def why_not_modelled(config: Config) -> str:
+    """Say what the model lacks to search this configuration, and where to add it, or return "" if it lacks nothing."""
+    reason, file = spaces.left_to_tlc(config), f"spec/{of_module(config.module).name}.py"
+    if reason.startswith("no predicate"):
+        return f"the model has {reason}; add it to {file}"
+    return reason and f"the model does not know the {reason}; use Spec, or a formula of tla/tools/twin.py"
 
 
 def check_proof(name: str) -> Checked:
@@ -52,6 +65,9 @@ def check_proof(name: str) -> Checked:
 def check_model(configs: Sequence[Config]) -> Checked:
     checked = Checked([])
     for config in configs:
+        if reason := why_not_modelled(config):
+            checked.rows.append(Row("model", _claim(config), "", NOT_CHECKED, detail=reason, subject=_subject(config)))
+            continue
         with checking(_subject(config), "model", _claim(config)) as row:
             found = spaces.explore(config, max_states=config.counts.states and MAX_GROWTH * config.counts.states)
             checked.seen.spaces.append(found)
@@ -77,14 +93,14 @@ def check_tla(configs: Sequence[Config]) -> Checked:
 
 
 def _is_compared(config: Config) -> bool:
-    is_modelled = config.expected.verdict == HOLDS and not spaces.left_to_tlc(config)
-    return is_modelled and (config.counts.states or 0) <= LARGEST_GRAPH
+    return config.expected.verdict == HOLDS and not is_refinement(config)
 
 
 def _compared(config: Config, graph: Graph | None) -> Row:
     what = f"{config.name}: the same graph as the model"
-    if graph is None:
-        return Row("TLC = model", what, "", NOT_CHECKED, detail="TLC gave no complete graph", subject=_subject(config))
+    if (reason := why_not_modelled(config)) or graph is None:
+        detail = reason or "TLC gave no complete graph"
+        return Row("TLC = model", what, "", NOT_CHECKED, detail=detail, subject=_subject(config))
     with checking(
         _subject(config), "TLC = model", what, f"{len(graph.states):,} states, {graph.edges.total():,} edges"
     ) as row:

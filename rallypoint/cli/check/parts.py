@@ -15,7 +15,7 @@ from functools import partial
 
 from rallypoint.cli.check.contracts import check_all_contracts
 from rallypoint.cli.check.devices import Devices
-from rallypoint.cli.check.formal import check_model, check_tla
+from rallypoint.cli.check.formal import check_model, check_tla, is_refinement
 from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
 from rallypoint.cli.check.proof_cache import prove_unless_unchanged
 from rallypoint.cli.check.rows import Checked, Row
@@ -166,8 +166,9 @@ def _plan_model(options: Options) -> Iterator[Task]:
 
     One search for each property shows that it can be violated. ``rallypoint explore`` runs all such searches.
     """
-    manifest = [config for config in load_manifest() if not spaces.left_to_tlc(config)]
-    configs = [config for config in manifest if config.time == "quick"]
+    manifest = [config for config in load_manifest() if not is_refinement(config)]
+    # A configuration that the model cannot search gets a row, however long it would take.
+    configs = [config for config in manifest if config.time == "quick" or spaces.left_to_tlc(config)]
     violated = [config for config in manifest if config.time == "full" and config.expected.verdict == "violated"]
     for config in sorted(violated, key=lambda config: config.expected.steps or math.inf):
         if (config.module, config.expected.property) not in {(it.module, it.expected.property) for it in configs}:

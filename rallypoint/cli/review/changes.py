@@ -93,7 +93,7 @@ def changed_scenarios(commit: str) -> str:
 def changed_definitions(files: Sequence[str], old_root: Path, clauses: Sequence[Clause]) -> list[Change]:
     """Return the changes of the shipped code and the specification, and of whatever else a clause names.
 
-    A definition that has only moved to another file, or has got other comments, has not changed.
+    A definition that has only got other comments has not changed, nor has Python that has moved within its folder.
     """
     named = {name for clause in clauses for name in (*clause.code, *clause.tests)}
     changes = [
@@ -110,7 +110,19 @@ def changed_definitions(files: Sequence[str], old_root: Path, clauses: Sequence[
 
 
 def _identity(definition: Definition | None) -> tuple[Path, str, str] | None:
-    return (Path(definition.file).parent, definition.name, definition.meaning) if definition else None
+    """Return what a definition keeps when it moves. In TLA+, a move changes the meaning of both modules."""
+    if definition is None:
+        return None
+    file = Path(definition.file)
+    return file if definition.is_tla else file.parent, definition.name, definition.meaning
+
+
+def edited_tests(files: Sequence[str], old_root: Path) -> list[str]:
+    """Return the tests that are new, or whose own code has changed."""
+    test_files = (file for file in files if file.startswith("tests/") and Path(file).match("test_*.py"))
+    changes = (change for file in test_files for change in _changes_in(file, old_root) if change.after)
+    tests = (f"{change.file}::{change.name.partition('.')[0]}" for change in changes)
+    return [test for test in dict.fromkeys(tests) if test.partition("::")[2].startswith(("test", "Test"))]
 
 
 def _changes_in(file: str, old_root: Path) -> Iterator[Change]:

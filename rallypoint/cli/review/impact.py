@@ -29,8 +29,11 @@ PROOF_ROOTS = (
     "ConstantLemmas",
     "StateLemmas",
     "ReliesOn",
+    "Small",
 )
 """The definitions with which the prover starts."""
+TRACE_ROOTS = ("Started", "TraceNext", "Init", "Next", "StepInit", "StepNext")
+"""The definitions with which TLC starts when it validates a trace."""
 
 
 @dataclass(frozen=True)
@@ -144,6 +147,11 @@ def evaluates(config: Config, change: Change) -> bool:
 def is_used_by_proof(module: str, change: Change) -> bool:
     """Does the prover need this changed definition for the proof in this module?"""
     return _is_used(change, module, PROOF_ROOTS)
+
+
+def is_used_by_trace(module: str, change: Change) -> bool:
+    """Does TLC need this changed definition to validate a trace with this module?"""
+    return _is_used(change, module, TRACE_ROOTS)
 
 
 def _is_used(change: Change, module: str, roots: Iterable[str]) -> bool:

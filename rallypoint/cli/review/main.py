@@ -42,6 +42,12 @@ LAST = ROOT / ".venv"
     help="Review the changes since this git revision, and run the checks that they concern.",
 )
 @click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="With --since, also run the long configurations and tests that the change concerns. This can take an hour.",
+)
+@click.option(
     "--code", metavar="TEXT", help="Only clauses that name code or tests with this text, such as worker.reenter."
 )
 @click.option(
@@ -62,6 +68,7 @@ LAST = ROOT / ".venv"
 def command(
     ids: tuple[str, ...],
     revision: str | None,
+    everything: bool,
     code: str | None,
     results: Path | None,
     searches: Path | None,
@@ -76,13 +83,18 @@ def command(
     test that a clause names does not exist.
 
     With --since, show the changed decisions beside their TLA+ definitions, their clauses, and how the state graphs
-    differ. The cheapest checks run first, and a failure is printed at once. The exit code is then 1 unless every
-    check that the change concerns holds, and these checks have executed every changed line.
+    differ. A changed protocol is searched and compared with its specification, also with more nodes than places, and
+    its proof and a trace validation run. The cheapest checks come first, and a failure is printed at once. The exit
+    code is then 1 unless every check has run and holds, and these checks have executed every changed line.
     """
     if revision is not None:
         if ids or code is not None or results or searches or fail_on_gaps:
-            raise click.UsageError("--since chooses its own clauses and checks, and takes only --markdown and --json")
-        return _review_change(revision, markdown, json_file)
+            raise click.UsageError(
+                "--since chooses its own clauses and checks: it takes only --all, --markdown, --json"
+            )
+        return _review_change(revision, markdown, json_file, everything=everything)
+    if everything:
+        raise click.UsageError("--all needs --since")
     chosen = _chosen(clauses.load_clauses(), ids, code)
     console, manifest = wide_console(), load_manifest()
     results, searches = results or _last("tests.xml"), searches or _last("explored.json")
@@ -112,7 +124,7 @@ def command(
     return 1 if lost or (fail_on_gaps and gaps) else 0
 
 
-def _review_change(revision: str, markdown: Path | None, json_file: Path | None) -> int:
+def _review_change(revision: str, markdown: Path | None, json_file: Path | None, *, everything: bool) -> int:
     try:  # The change may have broken any of these modules.
         for protocol in MODELLED:
             protocol.load()
@@ -125,7 +137,7 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None)
         console.print(coloured(row.verdict, since.describe_failure(row)), soft_wrap=True)
 
     with activity("reading the changes", console) as show:
-        reviewed = since.review_since(revision, show, print_failure)
+        reviewed = since.review_since(revision, show, print_failure, everything=everything)
     blocks = list(since.to_blocks(reviewed))
     document.print_blocks(console, blocks)
     console.print(since.summary(reviewed), style="bold green" if reviewed.holds else "bold red")

@@ -1,4 +1,4 @@
-"""A plugin for pytest that writes each result to a file at once, as a line of JSON: the test, and why it has failed."""
+"""A plugin for pytest that writes each result to a file at once, as a line of JSON: test, verdict and message."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 
 if TYPE_CHECKING:
     import pytest
@@ -27,16 +29,24 @@ class _Writer:
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
-            self._write(report.nodeid, report.longreprtext[-MAX_MESSAGE_LENGTH:])
+            self._write(report.nodeid, VIOLATED, report.longreprtext[-MAX_MESSAGE_LENGTH:])
+        elif report.skipped:
+            self._write_skip(report)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
             crash = getattr(report.longrepr, "reprcrash", None)
             message = f"{Path(crash.path).name}:{crash.lineno}: {crash.message}" if crash else report.longreprtext
-            self._write(report.nodeid, message[:MAX_MESSAGE_LENGTH])
-        elif report.passed and report.when == "call":
-            self._write(report.nodeid, None)
+            self._write(report.nodeid, VIOLATED, message[:MAX_MESSAGE_LENGTH])
+        elif report.skipped and not hasattr(report, "wasxfail"):
+            self._write_skip(report)
+        elif report.when == "call":
+            self._write(report.nodeid, HOLDS, "")
 
-    def _write(self, test: str, failure: str | None) -> None:
+    def _write_skip(self, report: pytest.CollectReport | pytest.TestReport) -> None:
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else "Skipped"
+        self._write(report.nodeid, NOT_CHECKED, reason[:MAX_MESSAGE_LENGTH])
+
+    def _write(self, test: str, verdict: str, message: str) -> None:
         with self.file.open("a", encoding="utf-8") as stream:
-            stream.write(json.dumps([test, failure]) + "\n")
+            stream.write(json.dumps([test, verdict, message]) + "\n")

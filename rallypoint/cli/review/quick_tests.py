@@ -11,16 +11,33 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
+from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review import pytest_plugin
 from rallypoint.cli.review.changes import Change, module_name
+from rallypoint.cli.review.results import Results
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
 from rallypoint.spec.sources import ROOT
 
 MODEL_TESTS = "tests/model/"
 MAX_FAILURES = 5
-TEST_TIMEOUT_S = 60
+NO_TESTS_COLLECTED = 5  # This is pytest's exit code.
 POLL_INTERVAL_S = 0.1
 STOP_TIMEOUT_S = 10.0
+
+
+class Selection(NamedTuple):
+    """Which of the named tests a run of pytest takes, and how long each of them and the whole run may take."""
+
+    marks: str
+    test_timeout_s: int
+    timeout_s: int
+
+
+QUICK = Selection("not ci and not slow", 60, 300)
+AS_IN_CI = Selection("not slow", 1800, 3600)
+WITH_SLOW = Selection("slow or not slow", 1800, 3600)
 
 
 def choose_tests(changes: Sequence[Change], files: Sequence[str], of_clauses: Iterable[str]) -> list[list[str]]:
@@ -29,8 +46,6 @@ def choose_tests(changes: Sequence[Change], files: Sequence[str], of_clauses: It
     These are the tests of the clauses, the changed test files, and those that import changed code. Tests of all kinds
     import a model, so only the models' own are chosen for it, but also those that import another file of its folder.
     """
-    if not changes:
-        return []
     changed = {change.file for change in changes if not change.is_tla}
     modules = set(map(module_name, changed))
     outside_models = {module_name(file) for file in changed if not file.startswith("model/")}
@@ -54,20 +69,69 @@ def _imported_names(file: Path) -> Iterator[str]:
         yield from (module, *(f"{module}.{name}" for name in re.findall(r"\w+", names)))
 
 
-def run_pytest(
-    python: Sequence[str], tests: Sequence[str], timeout_s: float, on_result: Callable[[str, str | None], None]
-) -> tuple[int | None, str]:
-    """Run the quick ones of the tests, and return pytest's exit code, or None after a timeout, and its output.
+def run_tests(runs: Sequence[Sequence[str]], edited: Sequence[str], results: Results, *, everything: bool) -> None:
+    """Run the quick tests of each run, and then the ``edited`` tests that were not among them.
 
-    ``on_result`` gets the id of each test as soon as it has ended, and its message if it has failed.
+    With ``everything``, the former include the tests of CI, and the latter the slow ones.
+    """
+    for tests in runs:
+        if others := _run(tests, AS_IN_CI if everything else QUICK, results):
+            results.left_out.append(f"The longer tests of this change: `pytest {' '.join(others)}`")
+    reported = {row.what for row in results.rows}
+    if waiting := [test for test in edited if test not in reported]:
+        for test in _run(waiting, WITH_SLOW if everything else AS_IN_CI, results):
+            results.add(Row("tests", test, "", NOT_CHECKED, detail="it has changed, but it is slow; add `--all`"))
+
+
+def _run(tests: Sequence[str], selection: Selection, results: Results) -> list[str]:
+    """Add a row for each test that pytest starts, and return the tests and files that the selection leaves out."""
+    passed: set[str] = set()
+    others: dict[str, Row] = {}
+    failures: list[str] = []
+
+    def note(test_id: str, verdict: str, message: str) -> None:
+        name, bracket, parameters = test_id.partition("[")
+        test = "::".join(name.split("::")[:2])  # The tests of a class count as one, as in a clause.
+        row = Row("tests", test, "", verdict, detail=f"{bracket}{parameters} {message}".strip())
+        if verdict == HOLDS:
+            passed.add(test)
+        elif verdict == NOT_CHECKED:
+            others.setdefault(test, row)
+        else:
+            if test not in failures:
+                results.add(row)
+            failures.append(test)
+
+    with results.execution.measured_python() as python:
+        code, output = run_pytest(python, tests, selection, note)
+    rows = {test: Row("tests", test, "", HOLDS) for test in sorted(passed)} | others
+    for row in (row for row in rows.values() if row.what not in failures):
+        results.add(row)
+    if code not in (0, NO_TESTS_COLLECTED) and not (code == 1 and failures):
+        detail = f"it has not ended within {selection.timeout_s} s" if code is None else output.strip()[-500:]
+        results.add(Row("tests", "pytest", "", HARNESS_FAILED, detail=detail))
+        return []
+    if len(failures) >= MAX_FAILURES:
+        results.skip("", "tests", "the other tests", f"pytest has stopped after {len(failures)} failures")
+        return []
+    started = {name for test in (*rows, *failures) for name in (test, test.partition("::")[0])}
+    return [test for test in tests if test not in started]
+
+
+def run_pytest(
+    python: Sequence[str], tests: Sequence[str], selection: Selection, on_result: Callable[[str, str, str], None]
+) -> tuple[int | None, str]:
+    """Run the selected ones of the tests, and return pytest's exit code, or None after a timeout, and its output.
+
+    ``on_result`` gets the id, the verdict and the message of each test as soon as it has ended.
     """
     with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
         results_file, log_file = Path(folder, "results"), Path(folder, "log")
-        command = [*python, "-m", "pytest", "-m", "not ci and not slow", "-p", pytest_plugin.__name__]
-        command += [f"--review-results={results_file}", f"--maxfail={MAX_FAILURES}", f"--timeout={TEST_TIMEOUT_S}"]
-        command += ["--tb=short", "--color=no"]
+        command = [*python, "-m", "pytest", "-m", selection.marks, "-p", pytest_plugin.__name__]
+        command += [f"--review-results={results_file}", f"--maxfail={MAX_FAILURES}"]
+        command += [f"--timeout={selection.test_timeout_s}", "--tb=short", "--color=no"]
         command += [test for test in tests if "::" not in test or test.partition("::")[0] not in tests]
-        deadline, code, unfinished = time.monotonic() + timeout_s, None, ""
+        deadline, code, unfinished = time.monotonic() + selection.timeout_s, None, ""
         with log_file.open("wb") as log, results_file.open("w+", encoding="utf-8") as results:
             # In a session of its own, pytest gets Ctrl-C only once. A second one would interrupt its cleanup.
             process = subprocess.Popen(

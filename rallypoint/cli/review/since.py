@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.check.summary import headline
-from rallypoint.cli.review import checks
+from rallypoint.cli.review import generated, graphs, proofs, traces
 from rallypoint.cli.review.beside import change_blocks
 from rallypoint.cli.review.changes import (
     REVIEWED_FOLDERS,
@@ -19,6 +19,7 @@ from rallypoint.cli.review.changes import (
     changed_definitions,
     changed_files,
     changed_scenarios,
+    edited_tests,
     find_base,
     unpack,
 )
@@ -31,22 +32,25 @@ from rallypoint.cli.review.impact import (
     evaluates,
     find_impacts,
     is_used_by_proof,
+    is_used_by_trace,
     manifest_warnings,
     protocol_warnings,
 )
 from rallypoint.cli.review.lines import format_ranges
-from rallypoint.cli.review.quick_tests import choose_tests
+from rallypoint.cli.review.plan import Plan, make_plan
+from rallypoint.cli.review.quick_tests import choose_tests, run_tests
+from rallypoint.cli.review.results import GraphChange, Results
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, load_clauses
 from rallypoint.spec.definitions import REST
 from rallypoint.spec.sources import ROOT
-from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.manifest import load_manifest
 
 MAX_FAILURES_SHOWN = 5
 MAX_LINE_LENGTH = 160
-OTHER_CODE = (".c", ".h", ".js", ".html", ".cfg")
+READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "tla/manifest*.toml", "spec/clauses.toml")
 COVERAGE = "coverage"
 """The kind of the rows that name changed code which no check has executed."""
 
@@ -63,7 +67,7 @@ class ChangeReview:
     clauses: dict[str, list[Clause]]
     """The clauses of each change, by its reference."""
     warnings: Sequence[str]
-    results: checks.Results
+    results: Results
     scenarios: str = ""
     """The diff of the stored steps of a node's machine."""
 
@@ -73,59 +77,87 @@ class ChangeReview:
 
 
 def review_since(
-    revision: str, on_progress: Callable[[str], None], on_failure: Callable[[Row], None] | None = None
+    revision: str,
+    on_progress: Callable[[str], None],
+    on_failure: Callable[[Row], None] | None = None,
+    *,
+    everything: bool = False,
 ) -> ChangeReview:
     """Compare today's files with a revision, and run the checks that the difference concerns.
 
-    ``on_failure`` is called as soon as a check has failed.
+    ``on_failure`` is called as soon as a check has failed. With ``everything``, the long checks run, too.
     """
     commit = find_base(revision)
     files, known, manifest = changed_files(commit), load_clauses(), load_manifest()
+    written = sorted(set(files) - generated.generated_among(files, manifest))
     with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
         old_root = Path(folder)
         unpack(commit, old_root)
-        old_manifests, old_clauses = sorted(old_root.glob("tla/manifest*.toml")), old_root / "spec/clauses.toml"
-        if not old_manifests or not old_clauses.is_file():
+        old_manifests, old_clause_file = sorted(old_root.glob("tla/manifest*.toml")), old_root / "spec/clauses.toml"
+        if not old_manifests or not old_clause_file.is_file():
             raise UnusableError(f"{revision} has no manifest or no clauses", commit[:7], "name a later revision")
-        old_manifest = load_manifest(*old_manifests)
-        changes = changed_definitions(files, old_root, known)
+        old_manifest, old_clauses = load_manifest(*old_manifests), load_clauses(old_clause_file)
+        changes = changed_definitions(written, old_root, known)
         impacts = find_impacts(changes, manifest, old_manifest)
         warnings = [warning for impact in impacts for warning in protocol_warnings(impact)]
-        warnings += [*manifest_warnings(old_manifest, manifest), *clause_warnings(load_clauses(old_clauses), known)]
+        warnings += [*manifest_warnings(old_manifest, manifest), *clause_warnings(old_clauses, known)]
         concerned = {change.reference: clauses_of(change, impacts, known) for change in changes}
-        results = checks.Results(execution=Execution(changes, old_root), on_failure=on_failure)
+        results = Results(execution=Execution(changes, old_root), on_failure=on_failure)
         review = ChangeReview(commit, files, changes, impacts, concerned, warnings, results, changed_scenarios(commit))
         _check_names(known, results)
-        _run_checks(review, old_manifest, on_progress)
-    results.rows += list(_unchecked_rows(files, changes, results))
+        named = _tests_of(clause for found in concerned.values() for clause in found)
+        runs = choose_tests(changes, files, filter(clauses.code, named | (_tests_of(known) - _tests_of(old_clauses))))
+        tests = partial(run_tests, runs, edited_tests(files, old_root), results, everything=everything)
+        plans = [make_plan(impact, old_manifest, everything=everything) for impact in impacts]
+        if files:
+            _run_checks(review, plans, tests, on_progress)
+    results.rows += list(_unchecked_rows(written, changes, results))
+    results.left_out += _unread_files(written)
     return review
 
 
-def _check_names(known: Sequence[Clause], results: checks.Results) -> None:
+def _tests_of(known: Iterable[Clause]) -> set[str]:
+    return {test for clause in known for test in clause.tests}
+
+
+def _check_names(known: Sequence[Clause], results: Results) -> None:
     for clause in known:
-        for name in (name for name in (*clause.code, *clause.tests) if not clauses.code(name)):
+        lost = [name for name in (*clause.code, *clause.tests) if not clauses.code(name)]
+        for name in clause.properties:
+            lost += [] if clauses.in_tla(name, clause.protocol) else [f"the TLA+ formula {name}"]
+            lost += [] if clauses.predicate(name, clause.protocol) else [f"the predicate {name}"]
+        for name in lost:
             results.add(Row("clauses", clause.id, "", VIOLATED, detail=f"it names {name}, which does not exist"))
 
 
-def _run_checks(review: ChangeReview, old_manifest: Sequence[Config], on_progress: Callable[[str], None]) -> None:
+def _run_checks(
+    review: ChangeReview,
+    plans: Sequence[Plan],
+    run_chosen_tests: Callable[[], None],
+    on_progress: Callable[[str], None],
+) -> None:
     """Run the cheapest kind of check first, and each kind for all protocols before the next."""
-    impacts, results = review.impacts, review.results
-    checks.search_models(impacts, results, on_progress, only_tiny=True)
-    results.execution.measure_imports(change.file for impact in impacts for change in impact.python)
-    on_progress("running the quick tests")
-    named = {test for found in review.clauses.values() for clause in found for test in clause.tests}
-    for tests in choose_tests(review.changes, review.files, filter(clauses.code, named)):
-        checks.run_quick_tests(tests, results)
-    checks.search_models(impacts, results, on_progress)
-    for impact in impacts:
-        checks.check_protocol(impact, old_manifest, results, on_progress)
-    on_progress("running the proofs")
-    checks.check_changed_proofs((change.file for change in review.changes), results)
+    changes, impacts, results = review.changes, review.impacts, review.results
+    with proofs.proving(proofs.choose_proofs(changes, impacts), results):
+        graphs.search_models(plans, results, on_progress, only_tiny=True)
+        results.execution.measure_imports(change.file for impact in impacts for change in impact.python)
+        on_progress("checking the generated files")
+        generated.check_generated(results)
+        on_progress("running the tests")
+        run_chosen_tests()
+        graphs.search_models(plans, results, on_progress)
+        remaining = [graphs.compare_first(plan, results, on_progress) for plan in plans]
+        for protocol in traces.choose_traces(changes, impacts):
+            on_progress(f"{protocol.title}: validating a trace")
+            traces.validate_trace(protocol, results)
+        for plan, configs in zip(plans, remaining, strict=True):
+            graphs.compare_rest(plan, configs, results, on_progress)
+        on_progress("waiting for the proofs")
 
 
-def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: checks.Results) -> Iterator[Row]:
+def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: Results) -> Iterator[Row]:
     """Yield a row for each part of the change that none of the checks has reached."""
-    if changes and not results.rows:
+    if changes and all(row.part == generated.KIND for row in results.rows):
         yield Row(
             "tests", "the changed code", "", NOT_CHECKED, detail="no quick check concerns it; run `make test CI=1`"
         )
@@ -135,17 +167,27 @@ def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: ch
     gaps = {f"{file}:{format_ranges(lines)}": reason for file, lines in results.execution.unexecuted.items()}
     for change in _unused_tla(changes, results):
         gaps[change.reference] = "no run of TLC and no proof has used this changed definition"
+    stale = {row.what for row in results.rows if row.part == generated.KIND}
     for file in files:
-        if file.startswith(REVIEWED_FOLDERS) and file.endswith(OTHER_CODE) and (ROOT / file).is_file():
+        is_other = file.startswith(REVIEWED_FOLDERS) and not any(map(Path(file).match, READ_BY_THE_REVIEW))
+        if is_other and file not in stale and (ROOT / file).is_file():
             gaps[file] = "only Python and TLA+ are checked here; run `make test CI=1`"
     for place, detail in gaps.items():
         yield Row(COVERAGE, place, "", NOT_CHECKED, detail=detail, subject="changed code")
 
 
-def _unused_tla(changes: Sequence[Change], results: checks.Results) -> Iterator[Change]:
+def _unread_files(files: Sequence[str]) -> list[str]:
+    """Name the changed files that are neither the product nor its tests, such as the manual."""
+    others = [file for file in files if not file.startswith(REVIEWED_FOLDERS) and not Path(file).match("test_*.py")]
+    names = ", ".join(f"`{file}`" for file in others)
+    return [f"These files are not shipped code, and are left to `make test CI=1`: {names}."] if others else []
+
+
+def _unused_tla(changes: Sequence[Change], results: Results) -> Iterator[Change]:
     for change in (change for change in changes if change.is_tla and change.after):
         by_tlc = any(evaluates(config, change) for config in results.tlc_runs)
-        if not by_tlc and not any(is_used_by_proof(module, change) for module in results.proofs):
+        by_trace = any(is_used_by_trace(module, change) for module in results.trace_modules)
+        if not (by_tlc or by_trace or any(is_used_by_proof(module, change) for module in results.proofs)):
             yield change
 
 
@@ -216,17 +258,17 @@ def _diff(review: ChangeReview, change: Change) -> Listing:
     )
 
 
-def _graph_blocks(graphs: Sequence[checks.GraphChange]) -> Iterator[Block]:
-    if not graphs:
+def _graph_blocks(changes: Sequence[GraphChange]) -> Iterator[Block]:
+    if not changes:
         return
     yield Heading("State graphs")
     size = "{:,} states, {:,} edges".format
     rows = [
         (graph.config, size(*graph.before), size(*graph.after), "different" if graph.difference else "equal")
-        for graph in graphs
+        for graph in changes
     ]
     yield Table(("configuration", "before", "after", "graphs"), rows)
-    if different := [graph for graph in graphs if graph.difference]:
+    if different := [graph for graph in changes if graph.difference]:
         smallest = min(different, key=lambda graph: graph.before)
         yield Listing(f"The first difference in {smallest.config}", _shorten(smallest.difference))
 
@@ -239,7 +281,7 @@ def _shorten(difference: str) -> str:
 
 
 def _is_mismatch(row: Row) -> bool:
-    return row.part == "TLC = model" and row.verdict == VIOLATED
+    return row.part == graphs.COMPARISON and row.verdict == VIOLATED
 
 
 def describe_failure(row: Row) -> str:
@@ -248,7 +290,22 @@ def describe_failure(row: Row) -> str:
     return f"{row.verdict}: {row.part}, `{row.what}`: {reason}"
 
 
-def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator[Block]:
+def _failure_lines(rows: Sequence[Row], most: int) -> list[str]:
+    """Describe the first failures, and then each reason why checks have not run, with the first checks that it hit."""
+    lines = [describe_failure(row) for row in rows if row.verdict != NOT_CHECKED]
+    lines[most:] = [f"and {len(lines) - most} more"] if len(lines) > most else []
+    by_reason: dict[str, list[Row]] = {}
+    for row in (row for row in rows if row.verdict == NOT_CHECKED):
+        by_reason.setdefault(row.detail, []).append(row)
+    for same in by_reason.values():
+        if len(same) > most:
+            lines.append(f"{describe_failure(same[0])} (and {len(same) - 1} more for this reason)")
+        else:
+            lines += map(describe_failure, same)
+    return lines
+
+
+def _check_blocks(results: Results, *, has_tla_changed: bool) -> Iterator[Block]:
     if not results.rows:
         return
     yield Heading("Checks")
@@ -259,10 +316,7 @@ def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator
     unexpected = {found.config.name for found in results.counterexamples}
     for (_, kind), rows in groups.items():
         failures = sorted((row for row in rows if row.verdict != HOLDS), key=lambda row: row.what not in unexpected)
-        lines = list(map(describe_failure, failures))
-        if len(lines) > MAX_FAILURES_SHOWN and kind != COVERAGE:
-            lines[MAX_FAILURES_SHOWN:] = [f"and {len(lines) - MAX_FAILURES_SHOWN} more"]
-        if lines:
+        if lines := _failure_lines(failures, len(failures) if kind == COVERAGE else MAX_FAILURES_SHOWN):
             yield Bullets(lines)
     if results.counterexamples:
         runs = [(found, name, run) for found in results.counterexamples for name, run in found.runs.items()]
@@ -271,7 +325,8 @@ def _check_blocks(results: checks.Results, *, has_tla_changed: bool) -> Iterator
         yield f"The shortest violation is that of `{name}` in `{found.config.name}`:"
         yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
     elif any(row.part == "model" and " where " in row.detail for row in results.rows):
-        yield "If the new sizes are intended, `python -m tools.pins` writes them into the manifests."
+        yield f"If the new sizes are intended, `{generated.GENERATE}` writes them into the manifests."
     mismatch = next(filter(_is_mismatch, results.rows), None)
-    if has_tla_changed and mismatch:  # Otherwise the section on the state graphs shows the same difference.
+    is_shown_below = not has_tla_changed and any(graph.difference for graph in results.graphs)
+    if mismatch and not is_shown_below:
         yield Listing(f"The first difference between TLC and the model in {mismatch.what}", _shorten(mismatch.detail))

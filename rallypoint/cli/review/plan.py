@@ -1,0 +1,141 @@
+"""Decide which configurations of a protocol a review searches with the model, and which it gives to TLC.
+
+The model searches every configuration that a change touches, unless it is marked ``long``. TLC checks all of those that
+must hold, and the two graphs are compared. A violation that the manifest expects is left to the model, unless the
+change is about that very configuration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+
+from rallypoint.cli.check.formal import is_refinement
+from rallypoint.cli.review.impact import Impact, evaluates
+from rallypoint.tla.tools.manifest import Config, Counts, changed
+from rallypoint.tla.tools.modules import settable, sources
+
+MAX_GRAPH_STATES = 50_000
+"""An edited ``long`` configuration of up to this size runs unasked. Of larger graphs, only the sizes are compared."""
+PLACES = 2
+"""A crowded configuration has one node more than this. With a single place, no node ever admits another one."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The configurations of one protocol, by what the review does with them."""
+
+    impact: Impact
+    old: Mapping[str, Config]
+    """The configurations before the change, by name."""
+    crowded: Sequence[Config]
+    """They have more nodes than places, and are in no manifest. Both of the next lists include them."""
+    for_model: Sequence[Config]
+    for_tlc: Sequence[Config]
+    too_long: Sequence[Config]
+    """Their own entries have changed, but they run only with ``--all``. The review cannot pass without them."""
+    long: Sequence[Config]
+    """The other ``long`` configurations that the change touches."""
+
+    @property
+    def title(self) -> str:
+        return self.impact.protocol.title
+
+
+def size(config: Config) -> int:
+    """Return the manifest's number of states, or 0. A search that stops at a violation has none."""
+    return config.counts.states or 0
+
+
+def make_plan(impact: Impact, old_manifest: Sequence[Config], *, everything: bool = False) -> Plan:
+    """Return the plan for one protocol. With ``everything``, both sides check each touched configuration."""
+    old = {config.name: config for config in old_manifest}
+    touched = [config for config in impact.configs if _is_touched(config, impact)]
+    usual = [config for config in touched if config.time != "long" and not config.expected.property]
+    tried = {edit for config in usual for edit in _edits(config, old.get(config.name))}
+    edited = [config for config in touched if _edits(config, old.get(config.name)) - tried]
+    affordable = [config for config in edited if config.expected.property or 0 < size(config) <= MAX_GRAPH_STATES]
+    run = [config for config in touched if everything or config.time != "long" or config in affordable]
+    unused = [change for change in impact.tla if not any(evaluates(config, change) for config in usual)]
+
+    def needs_tlc(config: Config) -> bool:
+        if everything or config in edited or is_refinement(config) or not config.expected.property:
+            return True
+        return config.expected.property in impact.properties or any(evaluates(config, change) for change in unused)
+
+    crowded = _crowded(impact, old) if impact.python or impact.tla else []
+    return Plan(
+        impact,
+        old,
+        crowded,
+        for_model=[*crowded, *(config for config in run if not is_refinement(config))],
+        for_tlc=[*crowded, *sorted(filter(needs_tlc, run), key=size)],
+        too_long=[config for config in edited if config not in run],
+        long=[config for config in touched if config not in run and config not in edited],
+    )
+
+
+def _is_touched(config: Config, impact: Impact) -> bool:
+    modules = {f"tla/{name}.tla" for name in (config.module, *sources(config.spec_dir, config.module))}
+    if config in impact.new_configs or any(change.file in modules for change in impact.tla):
+        return True
+    return bool(impact.python) and not is_refinement(config)
+
+
+def _edits(config: Config, old: Config | None) -> set[str]:
+    """Describe how an entry has changed.
+
+    What the defaults or the variants can add to many entries at once is described without the entry's name, so that a
+    run of any of them counts.
+    """
+    if old is None:
+        return {f"the entry {config.name}"}
+    shared = (config.constants.keys() & old.constants.keys()) - {"Rules"}
+
+    def own_part(it: Config) -> Config:
+        constants = {name: it.constants[name] for name in shared}
+        return replace(it, spec_dir=old.spec_dir, about="", constants=constants, invariants=(), replaced={})
+
+    edits = {f"the invariant {name}" for name in config.invariants if name not in old.invariants}
+    edits |= {f"{name} = {value}" for name, value in config.constants.items() if name not in old.constants}
+    edits |= {f"the rule {name}" for name in {*config.constants.get("Rules", ())} ^ {*old.constants.get("Rules", ())}}
+    edits |= {f"{name} <- {other}" for name, other in config.replaced.items() ^ old.replaced.items()}
+    return edits if own_part(config) == own_part(old) else {*edits, f"the entry {config.name}"}
+
+
+def _crowded(impact: Impact, old: Mapping[str, Config]) -> list[Config]:
+    """Return configurations with three nodes: the protocol's first one, and the new ones, with two places."""
+    plain = [config for config in impact.configs if _is_plain(config, impact)]
+    if not plain or "N" not in settable(plain[0].source()):
+        return []
+    if "Max" not in settable(plain[0].source()):  # Without places, it is enough that three nodes compete.
+        smallest = min(plain, key=lambda config: size(config) or MAX_GRAPH_STATES)
+        has_three = any(config.constants["N"] > PLACES and config.time != "long" for config in plain)
+        return [] if has_three else [_with_numbers(smallest, {"N": PLACES + 1}, smallest.invariants)]
+    invariants = [name for name in plain[0].invariants if name in impact.protocol.properties.INVARIANTS]
+    crowd = {"N": PLACES + 1, "Max": PLACES, **dict.fromkeys(_budgets(impact), 0)}
+    found = [_with_numbers(plain[0], {**crowd, "Min": low}, invariants) for low in range(PLACES, 0, -1)]
+    for config in plain:
+        if config.name not in old and config.constants["Max"] == PLACES:
+            derived = _with_numbers(config, crowd, [name for name in invariants if name in config.invariants])
+            found += [derived] if all(derived.constants != other.constants for other in found) else []
+    return found
+
+
+def _is_plain(config: Config, impact: Impact) -> bool:
+    """Does this configuration check invariants that must hold, under all rules of the protocol's own module?"""
+    is_variant = config.module != impact.protocol.module or config.without or config.replaced
+    return not (is_variant or config.expected.property or config.properties) and config.specification == "Spec"
+
+
+def _budgets(impact: Impact) -> Iterator[str]:
+    """Yield the constants that limit faults and choices."""
+    for budget in fields(vars(impact.protocol.load().system)["Budget"]):
+        yield budget.name.title().replace("_", "")
+
+
+def _with_numbers(config: Config, numbers: Mapping[str, int], invariants: Sequence[str]) -> Config:
+    """Return a configuration with other numbers. Its name is what ``rallypoint tlc`` and ``explore`` take for it."""
+    changes = [f"{name}={value}" for name, value in numbers.items() if config.constants.get(name, value) != value]
+    name = " --set ".join([config.name, *changes]) if changes else f"{config.name} --set N={numbers['N']}"
+    return replace(changed(config, changes), name=name, time="full", counts=Counts(), invariants=tuple(invariants))

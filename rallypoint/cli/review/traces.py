@@ -1,0 +1,57 @@
+"""Validate one trace of each protocol that a change concerns, as ``rallypoint trace`` does.
+
+The trace is recorded from today's code, by ``traced_run.py`` in a process of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Sequence
+
+from rallypoint.cli.check.rows import Row
+from rallypoint.cli.review.changes import Change
+from rallypoint.cli.review.impact import Impact
+from rallypoint.cli.review.results import Results
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
+from rallypoint.spec.protocols import JOB, PROTOCOLS, Protocol
+from rallypoint.spec.sources import ROOT, tla_modules
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.modules import sources
+
+TIMEOUT_S = 600.0
+
+
+def choose_traces(changes: Sequence[Change], impacts: Sequence[Impact]) -> list[Protocol]:
+    """Return the protocols with traces whose model, specification or validation has changed."""
+    changed = {change.file for change in changes}
+    protocols = {impact.protocol for impact in impacts if impact.python or impact.tla}
+    return [it for it in (*PROTOCOLS, JOB) if it in protocols or changed & _validating_files(it)]
+
+
+def _trace_modules(protocol: Protocol) -> list[str]:
+    return [file[len("tla/") : -len(".tla")] for file in tla_modules(protocol) if file.endswith("Trace.tla")]
+
+
+def _validating_files(protocol: Protocol) -> set[str]:
+    modules = {f"tla/{name}.tla" for module in _trace_modules(protocol) for name in sources(SPEC_DIR, module)}
+    shared = "tla/tools/trace_steps.py" if protocol == JOB else "tla/tools/trace.py"
+    own = f"tla/tools/trace_{protocol.name}.py", f"rallypoint/live/traces/protocol_{protocol.name}.py"
+    return {*modules, *own, shared, f"tla/{protocol.module}Trace.tla"}
+
+
+def validate_trace(protocol: Protocol, results: Results) -> None:
+    """Record a run of the protocol, and add the row that says whether the model and TLC accept it."""
+    with results.execution.measured_python() as python:
+        command = [*python, "-m", f"{__package__}.traced_run", protocol.name]
+        try:
+            done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+            row = Row(**json.loads(done.stdout.splitlines()[-1]))
+        except subprocess.SubprocessError as error:
+            said = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else ""
+            detail = said.rpartition("\n")[2] or str(error)
+            row = Row("trace", f"python {' '.join(command[-3:])}", "", HARNESS_FAILED, detail=detail)
+    row.subject = protocol.title
+    results.add(row)
+    if row.verdict in (HOLDS, VIOLATED):
+        results.trace_modules += _trace_modules(protocol)
