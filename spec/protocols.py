@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rallypoint.model.relation import Event, Move
     from rallypoint.spec.liveness import Liveness
     from rallypoint.tla.tools import manifest, values
+    from rallypoint.tla.tools.constants import Constants
 
 _Config = TypeVar("_Config")
 _State = TypeVar("_State")
@@ -46,6 +47,8 @@ class Properties(typing.Protocol):
 
 class Twin(typing.Protocol[_Config, _State_contra]):
     """``tla/tools/twin_NAME.py``: translates between the model and the TLA+ module."""
+
+    CONSTANTS: Constants
 
     def model_config(self, config: manifest.Config, /) -> _Config: ...
     def tla_state(self, config: _Config, state: _State_contra, /) -> values.State: ...

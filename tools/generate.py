@@ -1,7 +1,7 @@
 """``python -m tools.generate`` rewrites everything that is generated from the models, the manifests and the code.
 
-That is the numbers in the manifests, the MC files, the list of configurations, the diagrams and tables of the manual,
-the page of invariants, and the stored scenarios. The standard output lists the files that were out of date.
+That is the defaults and the numbers in the manifests, the MC files, the list of configurations, the manual's diagrams
+and tables, the page of invariants, and the scenarios. The standard output lists the files that were out of date.
 """
 
 from __future__ import annotations
@@ -13,26 +13,27 @@ from pathlib import Path
 
 from rallypoint.cli.review.changes import changed_files, find_base
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.declarations import find_mismatches
+from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.spec.sources import ROOT, protocol_files
 from rallypoint.tla.tools.manifest import load_manifest
 
-from . import diagrams, invariants_page, pins, scenarios, tla_configurations
+from . import defaults, diagrams, invariants_page, pins, scenarios, tla_configurations
 
 
-def changed_manifests(revision: str) -> list[Path]:
-    """Return the manifests whose numbers can differ from those at a revision. Without that revision, return all."""
-    manifests = {protocol: _manifest_of(protocol) for protocol in MODELLED if (ROOT / _manifest_of(protocol)).is_file()}
+def concerned(revision: str) -> dict[Path, list[str]]:
+    """Return, by manifest, the configurations whose numbers can differ from those at a revision."""
+    manifests = sorted(ROOT.glob("tla/manifest*.toml"))
     try:
-        changed = set(changed_files(find_base(revision)))
+        changed = {ROOT / file for file in changed_files(find_base(revision))}
     except UnusableError:
         print(f"{revision} is no revision of this clone, so all models are searched", file=sys.stderr)
-        changed = set(manifests.values())
-    return [ROOT / file for protocol, file in manifests.items() if changed & {file, *protocol_files(protocol)}]
-
-
-def _manifest_of(protocol: Protocol) -> str:
-    return "tla/manifest.toml" if protocol.name == "etcd" else f"tla/manifest_{protocol.name}.toml"
+        changed = set(manifests)
+    protocols = [it for it in MODELLED if changed & {ROOT / file for file in protocol_files(it)}]
+    return {
+        file: [it.name for it in load_manifest(file) if file in changed or of_module(it.module) in protocols]
+        for file in manifests
+    }
 
 
 def texts() -> Iterator[tuple[Path, str]]:
@@ -53,19 +54,24 @@ def _renew(file: Path, text: str, *, check: bool) -> bool:
     return True
 
 
-def generate(manifests: Sequence[Path], *, check: bool, long: bool) -> int:
-    """Renew the numbers in these manifests, and then all other files. Return the exit code."""
-    is_stale, wrong_verdicts = False, 0
-    for manifest in manifests:
-        print(f"searching the configurations of {manifest.relative_to(ROOT)}", file=sys.stderr)
-        text, wrong = pins.renewed(manifest, long=long)
-        is_stale |= _renew(manifest, text, check=check)
-        wrong_verdicts += wrong
-    for file, text in texts():
-        is_stale |= _renew(file, text, check=check)
-    if check and is_stale:
+def generate(revision: str | None, *, check: bool, long: bool) -> int:
+    """Renew all files, with the numbers of what has changed since a revision, if there is one. Return the exit code."""
+    if mismatches := [sentence for protocol in MODELLED for sentence in find_mismatches(protocol).values()]:
+        print("\n".join(mismatches), file=sys.stderr)
+        return 1
+    stale = [file for file, text in defaults.files().items() if _renew(file, text, check=check)]
+    searches = concerned(revision) if revision and not (check and stale) else {}  # A search needs today's defaults.
+    wrong_verdicts = 0
+    for manifest, names in searches.items():
+        if names:
+            print(f"searching the configurations of {manifest.relative_to(ROOT)}", file=sys.stderr)
+            text, wrong = pins.renewed(manifest, names, long=long)
+            stale += [manifest] * _renew(manifest, text, check=check)
+            wrong_verdicts += wrong
+    stale += [file for file, text in texts() if _renew(file, text, check=check)]
+    if check and stale:
         print("Run `python -m tools.generate` to rewrite these files.", file=sys.stderr)
-    return int(bool(wrong_verdicts) or (check and is_stale))
+    return int(bool(wrong_verdicts or (check and stale)))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -79,9 +85,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     searches.add_argument("--no-search", action="store_true", help="take the numbers in the manifests as they are")
     options = parser.parse_args(arguments)
     try:
-        load_manifest()
-        manifests = [] if options.no_search else changed_manifests(options.since)
-        return generate(manifests, check=options.check, long=options.long)
+        return generate(None if options.no_search else options.since, check=options.check, long=options.long)
     except UnusableError as error:
         print(f"tools.generate: {error}", file=sys.stderr)
         return 2

@@ -85,10 +85,8 @@ class Rules:
             raise ValueError("early_lease needs owned_slots: the keep-alive is found through the slot's owner")
 
 
-HARDENING = tuple(
-    field.name for field in fields(Rules) if field.type == "bool" and field.name not in ("bootstrap", "reread")
-)
-"""The names of the hardenings."""
+HARDENING = tuple(field.name for field in fields(Rules) if field.default is True)
+"""The names of the hardenings: the fields that are True by default."""
 
 
 # TLA+: none

@@ -58,8 +58,8 @@ class Rules:
         check_bounds(self.min_workers, self.max_workers)
 
 
-SWITCHES = tuple(field.name for field in fields(Rules) if field.type == "bool")
-"""The names of the rules that a test can switch off."""
+SWITCHES = tuple(field.name for field in fields(Rules) if field.default is True)
+"""The names of the rules that a test can switch off: the fields that are True by default."""
 
 
 def run_prefix(rules: Rules) -> str:

@@ -106,12 +106,13 @@ def test_an_unexpected_violation_in_a_random_walk_fails_the_command(capsys: pyte
     assert f"violated, or cut off: {FAILING}" in explore(capsys, FAILING, "--random", "200", "--all-invariants", code=1)
 
 
-def test_what_the_model_has_no_predicate_for_is_left_to_tlc(
+def test_a_missing_predicate_is_an_error_that_says_where_to_add_it(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    assert "is left to TLC (no predicate for ImplementsMeeting)" in explore(capsys, "lost-reply-meeting", code=2)
     monkeypatch.delitem(INVARIANTS, "NoFatalRace")
     said = explore(capsys, FAILING, code=2)
-    assert f"{FAILING} is left to TLC (no predicate for NoFatalRace): run `rallypoint tlc {FAILING}`" in said
+    assert "NoFatalRace is only in TLA+: write its predicate in spec/etcd.py" in said
 
 
 def test_the_register_is_bounded_too(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

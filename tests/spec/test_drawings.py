@@ -35,7 +35,7 @@ def test_an_outdated_block_is_replaced_and_nothing_else(tmp_path: Path) -> None:
 
 def test_the_generated_files_agree_with_the_manifests() -> None:
     outdated = [name for name, text in generated().items() if (SPEC_DIR / name).read_text(encoding="utf-8") != text]
-    assert outdated == [], "run python -m tools.tla_configurations"
+    assert outdated == [], "run python -m tools.generate"
 
 
 def test_the_tutorial_begins_with_the_definition() -> None:

@@ -32,6 +32,7 @@ from typing import Any, Literal, TypeAlias
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.constants import field_name
 from rallypoint.tla.tools.modules import declared, settable, sources, uncommented
 from rallypoint.tla.tools.output import DEADLOCK, TEMPORAL, TlcResult
 from rallypoint.tla.tools.tables import filled, read, typed, wrong
@@ -145,13 +146,26 @@ class Config:
             return self.properties[0]
         return result.violates
 
+    def _undefined(self) -> Iterator[str]:
+        """Say where to add each constant or operator that keeps TLC from starting."""
+        source = self.source()
+        given = re.findall(r"\w+", uncommented(self._with_later_constants(self.cfg())))
+        for name in (name for name in declared(source) if name not in given):
+            yield (
+                f"{name} has no value: give it one in this configuration, or add the field `{field_name(name)}` to the "
+                "model's Rules or Budget and run `python -m tools.generate`"
+            )
+        for name in self.replaced.values() if source else ():
+            if not re.search(rf"^{name}\b.*==", source, re.M):
+                yield f"{self.module} does not define {name}: set `module` to the module of the variants"
+
     def surprises(self, result: TlcResult, *, workers: int = 1) -> list[str]:
         """Return one phrase for each difference between the result and the manifest.
 
         Depth and steps are compared only if TLC ran with one thread. With several, it may not find the shortest trace.
         """
         if result.verdict == "harness failed":
-            return [result.reason]
+            return [result.reason, *self._undefined()]
         want, have = self.expected, (result.verdict, self.violated(result))
         if have != (want.verdict, want.property):
             return [f"{_phrase(*have)} where {_phrase(want.verdict, want.property)} is expected"]

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rallypoint.tla.tools.modules import flattened
+from rallypoint.spec.declarations import require_agreement
+from rallypoint.spec.protocols import of_module
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.modules import declared, flattened, sources, uncommented
 from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import Job, run
 from rallypoint.tla.tools.values import Value, parse, show
@@ -72,14 +75,13 @@ class Trace:
 class Specification(NamedTuple):
     """The modules against which TLC validates traces: ``name``, and ``name``Trace with these ``variables``.
 
-    ``constants`` has the constants that all runs share, except for the number of nodes. ``own`` returns those that
-    differ between runs. ``events`` returns each item's fields, apart from the common ones that ``Tables.event`` adds.
+    The constants get their values from a run's rules, or else their defaults. ``own`` returns those that have other
+    values in a run. ``events`` returns each item's fields, apart from the common ones that ``Tables.event`` adds.
     ``replaced`` returns the operator replacements for a run's rules.
     """
 
     name: str
     variables: str
-    constants: Mapping[str, object]
     own: Callable[[Any], Mapping[str, Any]]
     events: Callable[[Trace, Tables], Iterable[Mapping[str, str]]]
     replaced: Callable[[Any], Mapping[str, str]] = lambda rules: {}
@@ -113,9 +115,13 @@ class Validated:
 def validate(
     traces: Sequence[Trace], specification: Specification, *, workers: int = 1, timeout_s: float = 300.0
 ) -> Validated:
-    """Validate all traces in one run of TLC. If it rejects some, a second run finds the reasons."""
+    """Validate all traces in one run of TLC. If it rejects some, a second run finds the reasons.
+
+    Raises UnusableError if there is no TLC, or if the specification and the model declare different names.
+    """
     if not traces:
         return Validated((), 0, 0.0, "no trace to validate")
+    require_agreement(of_module(specification.name))
     result = _run(specification, traces, False, workers, timeout_s)
     if result.verdict != "holds":
         return Validated((), result.states, result.seconds, result.reason or f"TLC: {result.verdict}", result.version)
@@ -156,7 +162,7 @@ def modules(specification: Specification, traces: Sequence[Trace], diagnose: boo
     parameters: dict[str, int] = {}
     lines = []
     for trace in traces:
-        own = ", ".join(f"{name} <- {show(value)}" for name, value in specification.own(trace).items())
+        own = ", ".join(f"{name} <- {show(value)}" for name, value in _constants(specification, trace).items())
         kind = kinds.setdefault(tuple(specification.replaced(trace.rules).items()), f"Kind{len(kinds)}")
         number = parameters.setdefault(f"{kind} WITH {own}", len(parameters) + 1)
         events = map(tables.event, trace.items, specification.events(trace, tables))
@@ -164,7 +170,7 @@ def modules(specification: Specification, traces: Sequence[Trace], diagnose: boo
     named = {slot for trace in traces for slot, _ in trace.names.values()}
     # A node that has left may still read, so the slots of the items count, too.
     slots = 1 + max(0, *named, *(item.slot for trace in traces for item in trace.items))
-    constants = {"N": slots, **specification.constants, "Diagnose": str(diagnose).upper()}
+    constants = {"N": str(slots), "Diagnose": str(diagnose).upper()}
     constants |= {"D": _sequence(map(show, tables.documents)), "Events": _sequence(tables.events)}
     constants |= {"Traces": _sequence(lines)}
     parts = [f"---- MODULE {MODULE} ----", "EXTENDS Integers, Sequences", f"VARIABLES {specification.variables}"]
@@ -178,15 +184,15 @@ def modules(specification: Specification, traces: Sequence[Trace], diagnose: boo
     return texts | {MODULE: "\n".join([*parts, "====", ""])}
 
 
-def generous(budget: Any) -> dict[str, int]:
-    """Return a constant with the value ``GENEROUS`` for each field of a model's ``Budget``."""
-    return {it.name.title().replace("_", ""): GENEROUS for it in fields(budget)}
-
-
-def bounds(trace: Trace) -> dict[str, int]:
-    """Return the run's bounds on the world size, and those of the nodes that were started with other rules."""
-    pairs = [(rules.min_workers, rules.max_workers) for rules in (trace.rules, *trace.others.values())]
-    return dict(zip(("Min", "Max", "OtherMin", "OtherMax"), (*pairs[0], *pairs[-1]), strict=True))
+def _constants(specification: Specification, trace: Trace) -> dict[str, Value]:
+    """Return the values of the protocol's constants in one run, except for the number of nodes."""
+    constants = of_module(specification.name).twin.CONSTANTS
+    budgets = constants.defaults(*(kind for kind in constants.kinds if kind.__name__ == "Budget"))
+    other = (trace.rules, *trace.others.values())[-1]
+    values = {**constants.defaults(), **dict.fromkeys(budgets, GENEROUS), **constants.values(trace.rules)}
+    values |= {"OtherMin": other.min_workers, "OtherMax": other.max_workers, **specification.own(trace)}
+    needed = declared(uncommented("".join(sources(SPEC_DIR, f"{specification.name}Trace").values())))
+    return {name: frozenset(it) if isinstance(it, list) else it for name, it in values.items() if name in needed}
 
 
 def record(parts: Mapping[str, str]) -> str:

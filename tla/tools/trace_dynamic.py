@@ -13,9 +13,8 @@ from typing import Any
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, view_of
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Publish, View
-from rallypoint.model.dynamic.system import Budget
 from rallypoint.model.dynamic.worker import Worker
-from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace, bounds, generous, record
+from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace, record
 from rallypoint.tla.tools.twin_dynamic import UNSEEN, _address, _document, _id, _worker
 from rallypoint.tla.tools.values import canonical, show
 
@@ -98,13 +97,12 @@ class _Translation:
 
 def _own(trace: Trace) -> Mapping[str, Any]:
     slots = (trace.names[name][0] for name in sorted(trace.names))
-    return {**bounds(trace), "Others": frozenset(number for number, slot in enumerate(slots) if slot in trace.others)}
+    return {"Others": frozenset(number for number, slot in enumerate(slots) if slot in trace.others)}
 
 
 DYNAMIC = Specification(
     "Dynamic",
     "store, w, left, hist, trace, pos, life, changes, late, said",
-    {"Host": "{}", "Theirs": "{}", **generous(Budget)},
     _own,
     lambda trace, tables: map(_Translation(trace, tables).event, trace.items),
 )

@@ -15,9 +15,8 @@ from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.rules import active_version_key, version_counter_key
-from rallypoint.model.etcd.system import Budget
 from rallypoint.model.text import is_number
-from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace, bounds, generous
+from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace
 from rallypoint.tla.tools.twin_etcd import _document, _key, replaced
 from rallypoint.tla.tools.values import Value, canonical, show
 
@@ -176,8 +175,7 @@ class _Translation:
 ETCD = Specification(
     "Rendezvous",
     "store, w, left, hist, trace, pos, owed",
-    {"Others": "{}", "Bootstrap": "FALSE", "Theirs": "{}", **generous(Budget)},
-    lambda trace: {**bounds(trace), "Strict": not trace.rules.reread},
+    lambda trace: {"Bootstrap": False, "Strict": not trace.rules.reread},
     lambda trace, tables: map(_Translation(trace, tables).event, trace.items),
     replaced,
 )

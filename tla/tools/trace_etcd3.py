@@ -15,8 +15,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Modified, Node, NoLease, Put, Revoke, Txn, View
-from rallypoint.model.etcd3.system import Budget
-from rallypoint.tla.tools.trace import Item, Specification, Trace, bounds, generous
+from rallypoint.tla.tools.trace import Item, Specification, Trace
 from rallypoint.tla.tools.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark, replaced
 from rallypoint.tla.tools.values import canonical, show
 
@@ -141,8 +140,7 @@ class _Translation:
 ETCD3 = Specification(
     "Rendezvous3",
     "store, late, w, left, hist, trace, pos, past, ready, copies",
-    generous(Budget),
-    lambda trace: {**bounds(trace), "Others": frozenset(trace.others)},
+    lambda trace: {"Others": frozenset(trace.others)},
     lambda trace, _: _Translation(trace).events(),
     replaced,
 )

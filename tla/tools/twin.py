@@ -1,14 +1,15 @@
 """Translates a model's nodes, states and graph into TLA+ values. The twins of all protocols share this code.
 
-A twin (``twin_PROTOCOL.py``) has ``model_config``, the model's configuration for an entry of the manifest, and
-``tla_state``, a state of the model as TLC prints it.
+A twin (``twin_PROTOCOL.py``) has ``CONSTANTS``, the classes whose fields are the constants of the module;
+``model_config``, the model's configuration for an entry of the manifest; and ``tla_state``, a state of the model as TLC
+prints it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, fields
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
 from functools import lru_cache
 from typing import Any
 
@@ -19,17 +20,6 @@ from rallypoint.tla.tools.values import State, Value, canonical, function
 
 TTLS_RUN_OUT = {"Fair": True, "FairWithoutTtl": False}
 """The formulas that a protocol's ``fair.py`` implements, and whether TTLs expire in each."""
-
-
-def budget(kind: Any, constants: Mapping[str, Any]) -> Any:
-    """Build a budget of the class ``kind`` from the constants. For example, LostReplies sets ``lost_replies``."""
-    return kind(**{field.name: constants[field.name.title().replace("_", "")] for field in fields(kind)})
-
-
-def sizes(kind: Any, constants: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that all protocols' configurations have besides the rules. ``kind`` is the budget's class."""
-    others = {"others": tuple(constants["Others"]), "other_bounds": (constants["OtherMin"], constants["OtherMax"])}
-    return {"workers": constants["N"], "budget": budget(kind, constants), **others}
 
 
 def worker(it: Any, **own: object) -> Value:

@@ -5,13 +5,17 @@ from __future__ import annotations
 from functools import lru_cache
 
 from rallypoint.model.dynamic.document import PYTORCH_SUFFIX, Document
+from rallypoint.model.dynamic.rules import Rules
 from rallypoint.model.dynamic.store import Round, Store, View
 from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import without
 from rallypoint.model.dynamic.worker import Worker
 from rallypoint.tla.tools import manifest, twin
 from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.values import Value, canonical
+
+CONSTANTS = Constants(Config, Rules, Budget, batches="")
 
 UNSEEN = View(Document(round=-1))
 """The view of a node that has not read the state yet."""
@@ -20,14 +24,8 @@ UNSEEN = View(Document(round=-1))
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry."""
     constants = config.constants
-    return Config(
-        without(*config.without)(constants["Min"], constants["Max"]),
-        theirs=tuple(constants["Theirs"]),
-        sharing=constants.get("Sharing", True),
-        host=tuple(constants["Host"]),
-        batches=config.specification == "BatchSpec",
-        **twin.sizes(Budget, constants),
-    )
+    rules, budget = CONSTANTS.build(without(*config.without), constants), CONSTANTS.build(Budget, constants)
+    return CONSTANTS.build(Config, constants, rules=rules, budget=budget, batches=config.specification == "BatchSpec")
 
 
 def _id(name: str) -> tuple[int, ...]:

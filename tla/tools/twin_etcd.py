@@ -16,19 +16,21 @@ from rallypoint.model.etcd.system import Budget
 from rallypoint.model.etcd.variants import VARIANTS
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.tla.tools import manifest, twin
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.values import State, Value, canonical
 
 MODULE = "Rendezvous"
 MODULES = (MODULE, "RendezvousPyTorch", "RendezvousVariants")
 """The modules whose twin is ``rallypoint.model.etcd.system``."""
+CONSTANTS = Constants(system.Config, Rules, Budget, reread="")
 
 
 def model_config(config: manifest.Config) -> system.Config:
     """Return the model's configuration with the constants of a manifest entry of module Rendezvous."""
     constants = config.constants
     on = {name: name in constants["Rules"] for name in (*machine.HARDENING, "reread")}
-    rules = Rules(constants["Min"], constants["Max"], bootstrap=constants["Bootstrap"], **on)  # type: ignore[arg-type]
-    return system.Config(rules, theirs=tuple(constants["Theirs"]), **twin.sizes(Budget, constants))
+    rules, budget = CONSTANTS.build(Rules, constants, **on), CONSTANTS.build(Budget, constants)
+    return CONSTANTS.build(system.Config, constants, rules=rules, budget=budget)
 
 
 def replaced(rules: Rules, *, mixed: bool = False) -> Mapping[str, str]:

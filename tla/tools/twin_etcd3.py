@@ -13,11 +13,13 @@ from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules, Worker
 from rallypoint.tla.tools import manifest, twin
 from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.values import Value, canonical
 
 MODULE = "Rendezvous3"
 MODULES = (MODULE, "Rendezvous3Variants")
 """The modules whose twin is ``rallypoint.model.etcd3.system``."""
+CONSTANTS = Constants(Config, Rules, Budget)
 
 NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "members": (), "waiting": 0}
 
@@ -25,8 +27,8 @@ NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "m
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry of module Rendezvous3."""
     constants = config.constants
-    on: dict[str, Any] = {name: name in constants["Rules"] for name in SWITCHES}
-    return Config(Rules(constants["Min"], constants["Max"], **on), **twin.sizes(Budget, constants))
+    rules = CONSTANTS.build(Rules, constants, **{name: name in constants["Rules"] for name in SWITCHES})
+    return CONSTANTS.build(Config, constants, rules=rules, budget=CONSTANTS.build(Budget, constants))
 
 
 def replaced(rules: Rules) -> Mapping[str, str]:

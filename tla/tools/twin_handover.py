@@ -5,13 +5,15 @@ from __future__ import annotations
 from rallypoint.model.handover.system import Budget, Config, State, Worker
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import values as tla
-from rallypoint.tla.tools.twin import budget, record_of
+from rallypoint.tla.tools.constants import Constants
+from rallypoint.tla.tools.twin import record_of
+
+CONSTANTS = Constants(Config, Budget)
 
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration for an entry of the manifest."""
-    constants = config.constants
-    return Config(constants["N"], budget(Budget, constants), constants["Mistake"])
+    return CONSTANTS.build(Config, config.constants, budget=CONSTANTS.build(Budget, config.constants))
 
 
 def tla_state(config: Config, state: State) -> tla.State:

@@ -7,36 +7,24 @@ from functools import lru_cache
 
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import Record, RollCall
+from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import Assignment, Budget, Coordinator, History, Snapshot, State, Store, Worker
 from rallypoint.model.job.system import Config
 from rallypoint.model.job.variants import without
 from rallypoint.tla.tools import manifest, twin
 from rallypoint.tla.tools import values as tla
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.values import Value, canonical, function
 
 _SETS_OF_NUMBERS = ("living", "intact", "confirmed", "unpublished", "busy_ports", "saving", "listed")
-_OPTIONAL_BUDGETS = (
-    "AgentKills", "GuardKills", "Refusals", "Marks", "Saves", "Announcements", "FatalExits", "StoreLosses", "NextJobs",
-)  # fmt: skip
-_OPTIONS = {"UnguardedBlocks": False, "RunsToEnd": False}
-_DEFAULTS = {**dict.fromkeys(_OPTIONAL_BUDGETS, 0), **_OPTIONS}
-"""A manifest may leave these out, because ``Job.tla`` defines them."""
+CONSTANTS = Constants(Config, Rules, Budget, min_nodes="Min", max_nodes="Max", node_unit="Unit", ports="PortCount")
 
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry."""
-    given = {**_DEFAULTS, **manifest.LATER_JOB_CONSTANTS, **config.constants}
-    return Config(
-        rules=without(*config.without)(given["Min"], given["Max"], given["Unit"]),
-        workers=given["N"],
-        budget=twin.budget(Budget, given),
-        max_restarts=given["MaxRestarts"],
-        host=tuple(given["Host"]),
-        others=tuple(given["Others"]),
-        ports=given["PortCount"],
-        unguarded_blocks=given["UnguardedBlocks"],
-        runs_to_end=given["RunsToEnd"],
-    )
+    constants = {**manifest.LATER_JOB_CONSTANTS, **config.constants}
+    rules, budget = CONSTANTS.build(without(*config.without), constants), CONSTANTS.build(Budget, constants)
+    return CONSTANTS.build(Config, constants, rules=rules, budget=budget)
 
 
 def tla_state(config: Config, state: State) -> tla.State:

@@ -5,21 +5,24 @@ from __future__ import annotations
 from rallypoint.model.lifetime.system import Budget, Config, State
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import values as tla
-from rallypoint.tla.tools.twin import budget
+from rallypoint.tla.tools.constants import Constants
+
+CONSTANTS = Constants(
+    Config,
+    Budget,
+    outage_s="Outage",
+    stop_s="Stop",
+    drift_percent="Drift",
+    kill_takes_s="KillTakes",
+    excess_s="Excess",
+    renews_from_reply="FromReply",
+    workers="",
+)
 
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration for an entry of the manifest."""
-    constants = config.constants
-    return Config(
-        budget(Budget, constants),
-        outage_s=constants["Outage"],
-        stop_s=constants["Stop"],
-        drift_percent=constants["Drift"],
-        kill_takes_s=constants["KillTakes"],
-        excess_s=constants["Excess"],
-        renews_from_reply=constants["FromReply"],
-    )
+    return CONSTANTS.build(Config, config.constants, budget=CONSTANTS.build(Budget, config.constants))
 
 
 def tla_state(config: Config, state: State) -> tla.State:

@@ -9,19 +9,19 @@ from rallypoint.model.register.operation import KEY, Client, Rules
 from rallypoint.model.register.system import Budget, Config, Late, State, given
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import values as tla
-from rallypoint.tla.tools.twin import budget
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.values import Value, canonical
 
 MODULE = "Register"
 """The module whose twin is ``rallypoint.model.register.system``."""
+CONSTANTS = Constants(Config, Rules, Budget)
 
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry of module Register."""
     constants = config.constants
-    switches, clients = constants["Rules"], constants["N"]
-    rules = Rules(**{field.name: field.name in switches for field in fields(Rules)})
-    return Config(rules, clients, budget(Budget, constants), bool(constants["LateCreates"]))
+    rules = Rules(**{field.name: field.name in constants["Rules"] for field in fields(Rules)})
+    return CONSTANTS.build(Config, constants, rules=rules, budget=CONSTANTS.build(Budget, constants))
 
 
 def _token(token: int | None) -> int:

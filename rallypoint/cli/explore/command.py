@@ -16,6 +16,8 @@ from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
+from rallypoint.spec.declarations import require_agreement
+from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sequence import svg
 from rallypoint.spec.sources import search_checksum
 from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select
@@ -70,6 +72,8 @@ def command(
             raise UnusableError("--serve walks through one configuration", f"{len(named)} are named", "name one CONFIG")
         return page.serve(named[0], changes)
     chosen, left = _choose_configs(manifest, names, all_invariants)
+    for protocol in dict.fromkeys(of_module(config.module) for config in chosen):
+        require_agreement(protocol)
     chosen = [changed(config, changes) for config in chosen]
     if (svg_file or dot_file) and len(chosen) != 1:
         raise UnusableError("--svg and --dot draw one configuration", f"{len(chosen)} are chosen", "name one CONFIG")

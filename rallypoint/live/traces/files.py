@@ -8,11 +8,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET
+from rallypoint.live.traces.protocol import Protocol
 from rallypoint.live.traces.protocols import PROTOCOLS, of
 from rallypoint.live.traces.record import (
     Attempt,
@@ -42,8 +43,6 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
 LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
 MAX_FILE_BYTES = 256 << 20
 ADVICE = "name the folder of RALLYPOINT_TRACE, or .jsonl files in it (spec/TRACE_FORMAT.md)"
-LATER = frozenset({"closed_named", "members_decide", "outcome"})
-"""The fields of ``Rules`` and ``Worker`` that some releases did not write. Their defaults describe those releases."""
 
 
 @dataclass(slots=True)
@@ -246,7 +245,7 @@ class _Reading:
 
     def _worker(self, data: dict[str, Any]) -> Any:
         try:
-            worker = built(self._protocol.worker, data, LATER)
+            worker = _built(self._protocol, self._protocol.worker, data)
         except ValueError as error:
             raise ValueError(f"not the state of a node, {error}") from error
         if worker.pc not in (*self._protocol.table, *self._protocol.machine.ENDED):
@@ -290,6 +289,11 @@ def _checked(number: int, line: bytes) -> dict[str, Any]:
     return event
 
 
+def _built(protocol: Protocol, kind: Any, data: dict[str, Any]) -> Any:
+    """Create a protocol's rules or node. A field that the first release did not write may be missing."""
+    return built(kind, data, {it.name for it in fields(kind)} - set(protocol.first_fields.split()))
+
+
 def _opened(event: dict[str, Any]) -> tuple[str, Any]:
     """Return the root and the rules of the run from the first event of a file."""
     if event["event"] != "open":
@@ -297,8 +301,9 @@ def _opened(event: dict[str, Any]) -> tuple[str, Any]:
     known = {protocol.format: protocol for protocol in PROTOCOLS}
     if event["format"] not in known:
         raise ValueError(f"format {event['format']}, known is {' and '.join(map(str, known))}")
-    kind, given = known[event["format"]].rules, event["rules"]
-    rules = built(kind, {name: value for name, value in given.items() if name != "root" or hasattr(kind, name)}, LATER)
+    protocol, given = known[event["format"]], event["rules"]
+    kind = protocol.rules
+    rules = _built(protocol, kind, {name: it for name, it in given.items() if name != "root" or hasattr(kind, name)})
     if not isinstance(given.get("root"), str):
         raise ValueError("its rules have no root")
     return given["root"], rules

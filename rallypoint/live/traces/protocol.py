@@ -122,6 +122,11 @@ class Protocol(ABC):
     worker: Any
     request: Any
     reply: Any
+    first_fields: str
+    """The fields of ``rules`` and ``worker`` that the first release wrote, with blanks between them. This never grows.
+
+    A trace may lack any other field, whose default must therefore describe the releases that did not have it.
+    """
     past: type[InferredStore]
     """The class that replays the records on the model's store."""
     specification: Specification

@@ -202,6 +202,8 @@ class Dynamic(Protocol):
     table = machine.TABLE
     rules = Rules
     worker = Worker
+    first_fields = """min_workers max_workers keep_alive_ttl id pc seen version rank world roster expected address
+        then"""
     request = stores.Request | Poll
     reply = stores.Reply | Told
     past = _InferredState

@@ -113,6 +113,10 @@ class Etcd(Protocol):
     table = system.LINES
     rules = Rules
     worker = Worker
+    first_fields = """min_workers max_workers root setup_ttl joinable_ttl frozen_ttl keep_alive_ttl closed_ttl bootstrap
+        reread owned_slots idempotent_confirm counted_once races_not_fatal leave_at_once early_lease told_when_stale
+        spares_parked tireless_leases counter_restored bounds_agreed address_watched closing_always_closes
+        closed_expires id pc seen version rank world lease guests mixed address"""
     request = Request
     reply = Reply
     past = _InferredEtcd

@@ -180,6 +180,9 @@ class Etcd3(Protocol):
     table = machine.TABLE
     rules = Rules
     worker = Worker
+    first_fields = """min_workers max_workers root keep_alive_ttl closed_ttl one_document unchanged_only closed_checked
+        all_confirm revision_numbers bounds_agreed told_when_stale leased_document tended lease_watched leave_at_once
+        asked_anew id pc seen version rank world lease then address"""
     request = Request
     reply = Reply
     past = _InferredEtcd3

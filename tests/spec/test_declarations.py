@@ -1,0 +1,160 @@
+"""Each name of a protocol is declared once on each side. The rest follows, or an error says what is missing."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from rallypoint.live.traces import files
+from rallypoint.live.traces.protocols import of
+from rallypoint.model.errors import UnusableError
+from rallypoint.spec import declarations
+from rallypoint.spec.protocols import MODELLED, PROTOCOLS
+from rallypoint.spec.sources import ROOT
+from rallypoint.tla.tools import trace
+from rallypoint.tla.tools.constants import Constants
+from rallypoint.tla.tools.manifest import load_manifest, select
+from rallypoint.tla.tools.output import TlcResult
+from tools import defaults, pins
+
+ETCD, ETCD3, _ = PROTOCOLS
+each_protocol = pytest.mark.parametrize("protocol", MODELLED, ids=lambda it: it.name)
+each_etcd = pytest.mark.parametrize("protocol", [ETCD, ETCD3], ids=lambda it: it.name)
+
+
+@pytest.fixture
+def edit(tmp_path, monkeypatch):
+    """Return a function that edits a copy of ``tla/``, which the checks then read."""
+    shutil.copytree(ROOT / "tla", tmp_path / "tla", ignore=shutil.ignore_patterns("tools"))
+    (tmp_path / "model").symlink_to(ROOT / "model")
+    monkeypatch.setattr(declarations, "ROOT", tmp_path)
+    monkeypatch.setattr(defaults, "ROOT", tmp_path)
+
+    def replace_once(file, old, new):
+        text = (tmp_path / file).read_text()
+        assert old in text
+        (tmp_path / file).write_text(text.replace(old, new, 1))
+
+    return replace_once
+
+
+def add_field(protocol, monkeypatch, name, default):
+    """Give the protocol's ``Rules`` another field, and return that class."""
+    config, rules, budget = protocol.twin.CONSTANTS.kinds
+    body = {"__annotations__": {name: type(default).__name__}, name: default, "__module__": rules.__module__}
+    extended = dataclass(frozen=True)(type("Rules", (rules,), body))
+    monkeypatch.setattr(protocol.twin.CONSTANTS, "kinds", (config, extended, budget))
+    monkeypatch.setattr(protocol.twin, "Rules", extended)
+    return extended
+
+
+@each_protocol
+def test_both_sides_declare_the_same_names(protocol):
+    declarations.require_agreement(protocol)
+
+
+def test_the_defaults_of_the_manifests_are_those_of_the_models():
+    stale = [file.name for file, text in defaults.files().items() if file.read_text() != text]
+    assert stale == [], "run python -m tools.generate"
+
+
+@each_protocol
+def test_a_constant_and_an_invariant_that_only_tla_has_are_errors(protocol, edit):
+    edit(f"tla/{protocol.module}.tla", "\nVARIABLE", "\nCONSTANT BatchSize\nIsSmall == BatchSize < 3\nVARIABLE")
+    found = declarations.find_mismatches(protocol)
+    assert list(found) == ["BatchSize", "IsSmall"]
+    assert "`batch_size`" in found["BatchSize"]
+    assert f"in model/{protocol.name}/" in found["BatchSize"]
+    assert f"spec/{protocol.name}.py" in found["IsSmall"]
+
+
+@each_etcd
+def test_a_constant_and_an_invariant_that_only_python_has_are_errors(protocol, monkeypatch):
+    add_field(protocol, monkeypatch, "batch_size", 1)
+    monkeypatch.setitem(protocol.properties.INVARIANTS, "IsSmall", lambda config, state: True)
+    found = declarations.find_mismatches(protocol)
+    assert list(found) == ["BatchSize", "IsSmall"]
+    assert all(f"tla/{protocol.module}.tla" in sentence for sentence in found.values())
+    with pytest.raises(UnusableError, match="add BatchSize to the CONSTANTS"):
+        declarations.require_agreement(protocol)
+
+
+@each_etcd
+def test_a_rule_names_each_place_that_lacks_it(protocol, edit, monkeypatch):
+    manifest = declarations.manifest_file(protocol)
+    edit(manifest, "[variants]\n", '[variants]\nnew_rule = { IsNew = "IsOld" }\n')
+    found = declarations.find_mismatches(protocol)
+    assert f"model/{protocol.name}/rules.py" in found["new_rule"]
+    assert f"model/{protocol.name}/variants.py" in found["new_rule"]
+    assert f"tla/{protocol.module}.tla" in found["IsNew"]
+    assert f"tla/{protocol.module}Variants.tla" in found["IsOld"]
+    add_field(protocol, monkeypatch, "other_rule", True)
+    assert f"[variants] in {manifest}" in declarations.find_mismatches(protocol)["other_rule"]
+
+
+def test_a_rule_is_not_switched_off_silently_by_stale_defaults(edit):
+    edit("tla/manifest.toml", ', "members_decide"]', "]")
+    with pytest.raises(UnusableError, match=r"run `python -m tools\.generate`"):
+        declarations.require_agreement(ETCD)
+
+
+@each_etcd
+def test_a_new_field_reaches_the_model_the_manifest_and_the_traces(protocol, edit, monkeypatch, tmp_path):
+    rules = add_field(protocol, monkeypatch, "batch_size", 1)
+    edit(f"tla/{protocol.module}.tla", "    Min, Max, ", "    BatchSize, Min, Max, ")
+    monkeypatch.setattr(trace, "SPEC_DIR", tmp_path / "tla")
+    assert declarations.find_mismatches(protocol) == {}
+    assert "\nBatchSize = 1\n" in defaults.files()[tmp_path / declarations.manifest_file(protocol)]
+
+    entry = next(config for config in load_manifest() if config.module == protocol.module)
+    assert protocol.twin.model_config(entry).rules.batch_size == 1  # As in a manifest of an earlier release.
+    assert (
+        protocol.twin.model_config(replace(entry, constants={**entry.constants, "BatchSize": 3})).rules.batch_size == 3
+    )
+
+    recorded = of(rules.__base__(1, 2))
+    run = trace.Trace(rules(1, 2, batch_size=3), [], {"a": (0, 0)})
+    assert "BatchSize <- 3" in trace.modules(recorded.specification, [run])[trace.MODULE]
+
+
+def test_a_stored_trace_lacks_a_new_field_and_still_opens(monkeypatch):
+    stored = next((ROOT / "tests/live/trace/fe4b8a2").glob("*.jsonl"))
+    recorded = of(files.read(stored).rules)
+    protocol = next(it for it in PROTOCOLS if recorded.rules in it.twin.CONSTANTS.kinds)
+    opening = json.loads(stored.read_text().partition("\n")[0])
+    monkeypatch.setattr(recorded, "rules", add_field(protocol, monkeypatch, "batch_size", 1))
+    assert files._opened(opening)[1].batch_size == 1
+    del opening["rules"]["keep_alive_ttl"]
+    with pytest.raises(ValueError, match="missing or unknown fields: keep_alive_ttl"):
+        files._opened(opening)
+
+
+def test_a_field_without_a_default_needs_a_value():
+    @dataclass
+    class Config:
+        batch_size: int
+
+    with pytest.raises(UnusableError, match="BatchSize has no value"):
+        Constants(Config).build(Config, {})
+
+
+def test_a_failure_of_tlc_names_the_constant_without_a_value():
+    [entry] = select(load_manifest(), ["crash"])
+    entry = replace(entry, constants={name: value for name, value in entry.constants.items() if name != "Max"})
+    _, advice = entry.surprises(TlcResult("harness failed", 1.0, reason="TLC has stopped"))
+    assert advice.startswith("Max has no value")
+
+
+@pytest.mark.parametrize(
+    ("name", "numbers"), [("lost-counter", "\ncounts = {"), ("lost-counter-upstream", ", steps = ")]
+)
+def test_a_new_configuration_gets_its_numbers(name, numbers, tmp_path: Path):
+    text = (ROOT / "tla/manifest.toml").read_text()
+    start = text.index(numbers, text.index(f'name = "{name}"\n'))
+    end = text.index("}", start) + (1 if "counts" in numbers else -1)
+    (tmp_path / "manifest.toml").write_text(text[:start] + text[end:])
+    assert pins.renewed(tmp_path / "manifest.toml", [name]) == (text, 0)

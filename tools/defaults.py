@@ -1,0 +1,53 @@
+"""The defaults of the manifests that repeat a model's declarations: its invariants, its rules and its constants.
+
+In a manifest, each of these stands between one of the comments below and the next empty line.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+from pathlib import Path
+from typing import Any
+
+from rallypoint.spec.declarations import manifest_file, switches
+from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.sources import ROOT, tla_modules
+from rallypoint.tla.tools.modules import read_source, settable, uncommented
+
+INVARIANTS = "# tools.generate writes these from INVARIANTS in spec/{}.py.\n"
+CONSTANTS = "# tools.generate writes the others from the defaults of the fields in model/{}/.\n"
+WIDTH = 120
+
+
+def renewed(protocol: Protocol, text: str) -> str:
+    """Return the text of a protocol's manifest with today's defaults."""
+    invariants = _assignment("invariants", list(protocol.properties.INVARIANTS))
+    text = _with_block(text, INVARIANTS.format(protocol.name), invariants)
+    comment = CONSTANTS.format(protocol.name)
+    chosen = re.findall(r"(?m)^(\w+) = ", text.partition(comment)[0].partition("[defaults.constants]")[2])
+    lines = (_assignment(name, value) for name, value in _constants(protocol).items() if name not in chosen)
+    return _with_block(text, comment, "".join(lines))
+
+
+def _constants(protocol: Protocol) -> dict[str, Any]:
+    """Return the rules, and the default of each constant that a cfg file can set."""
+    defaults = protocol.twin.CONSTANTS.defaults()
+    source = "".join(uncommented(read_source(ROOT / file)) for file in tla_modules(protocol))
+    rules = {"Rules": switches(protocol)} if switches(protocol) else {}
+    return rules | {name: defaults[name] for name in settable(source) if name in defaults}
+
+
+def _assignment(name: str, value: object) -> str:
+    return textwrap.fill(f"{name} = {json.dumps(value)}", WIDTH, subsequent_indent="    ") + "\n"
+
+
+def _with_block(text: str, comment: str, block: str) -> str:
+    return re.sub(rf"{re.escape(comment)}(?:.+\n)*", lambda _: comment + block, text)
+
+
+def files() -> dict[Path, str]:
+    """Return the text of each manifest with today's defaults."""
+    manifests = {ROOT / manifest_file(protocol): protocol for protocol in MODELLED}
+    return {file: renewed(protocol, read_source(file)) for file, protocol in manifests.items() if file.is_file()}
