@@ -1,8 +1,9 @@
 """Keeps checkpoints safe from saves that were cut short and from stale workers. It works under any launcher.
 
 A checkpoint is saved into ``start-NUMBER/checkpoint-STEP``, in a folder that all nodes share. It is complete when every
-rank has stored its part and marked it. Each start of the workers takes a new number, because a worker of an earlier
-round may still write. Trainer's checkpoints are moved to ``checkpoint-STEP`` once they are complete.
+rank has stored its part and marked it. The marks list the files, so a damaged checkpoint is passed over. Each start
+of the workers takes a new number, because a worker of an earlier round may still write. Trainer's checkpoints are
+moved to ``checkpoint-STEP`` once they are complete.
 
 Importing this module imports no framework, not even torch.
 """
@@ -17,10 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.checkpoints import files, rollback
-from rallypoint.impl.checkpoints.folder import logger, read_checkpoints
+from rallypoint.impl.checkpoints.folder import find_newest, read_checkpoints
 from rallypoint.impl.checkpoints.start import Start
 from rallypoint.impl.checkpoints.trainer import SafeTrainer
-from rallypoint.model.checkpoints.choice import choose_checkpoint
 
 __all__ = ["find_checkpoint", "new_checkpoint", "newest_checkpoint", "prepare_trainer", "roll_back", "step_of"]
 
@@ -42,14 +42,7 @@ def find_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
         ValueError: ``folder`` is a URL.
         RuntimeError: The process group is missing, or this rank does not share ``folder`` with rank 0.
     """
-    start = Start.begin(files.as_path(folder))
-    if start.group.rank == 0 and not start.resumed and (unmarked := files.list_checkpoints(start.folder)):
-        logger.warning(
-            "not resuming from %s, because nothing says that it is complete. If it is, create the file "
-            "saved-by-0-of-1 in it, and start again",
-            max(unmarked, key=step_of),
-        )
-    return _register(start)
+    return _register(Start.begin(files.as_path(folder)))
 
 
 @contextmanager
@@ -101,8 +94,9 @@ def newest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
     Raises:
         ValueError: ``folder`` is a URL.
     """
-    newest = choose_checkpoint(read_checkpoints(files.as_path(folder)))
-    return Path(folder, newest.path) if newest else None
+    path = files.as_path(folder)
+    newest = find_newest(path, read_checkpoints(path))
+    return path / newest.path if newest else None
 
 
 def step_of(checkpoint: str | os.PathLike[str]) -> int:

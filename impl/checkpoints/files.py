@@ -1,17 +1,19 @@
-"""Reads, syncs and marks the files of one checkpoint."""
+"""Lists, stores and copies the files of a checkpoint."""
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import re
 import shutil
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 CHECKPOINT = re.compile("checkpoint-([0-9]+)")
 MARK = re.compile("(saved|failed)-by-[0-9]+-of-([0-9]+)")
-SOLE_MARK = "saved-by-0-of-1"
+FULL_VOLUME = (errno.ENOSPC, errno.EDQUOT)
 _URL = re.compile(r"([A-Za-z][\w+.-]*::)*[A-Za-z][\w+.-]+:/")  # Path turns the two slashes into one.
 
 
@@ -45,14 +47,19 @@ def list_data(checkpoint: Path) -> list[str]:
     return [name for name in list_names(checkpoint) if not MARK.fullmatch(name)]
 
 
-def read_outcomes(checkpoint: Path) -> set[str]:
-    """Return which of "saved" and "failed" the ranks have marked, or nothing until all of them have."""
-    marks = [mark for name in list_names(checkpoint) if (mark := MARK.fullmatch(name))]
-    return {mark[1] for mark in marks} if {int(mark[2]) for mark in marks} == {len(marks)} else set()
+def walk(checkpoint: Path) -> Iterator[Path]:
+    """Yield all that lies in a checkpoint but its marks, and each folder after its content. Follow no link."""
+    for name in list_data(checkpoint):
+        if (path := checkpoint / name).is_dir() and not path.is_symlink():
+            yield from walk(path)
+        yield path
 
 
-def is_marked(checkpoint: Path) -> bool:
-    return read_outcomes(checkpoint) == {"saved"}
+def is_same(file: Path, other: Path) -> bool:
+    """Tell whether both names exist, and lead to one file."""
+    with suppress(OSError):
+        return file.samefile(other)
+    return False
 
 
 def sync(*paths: Path) -> None:
@@ -74,18 +81,37 @@ def sync(*paths: Path) -> None:
 
 
 def sync_data(checkpoint: Path) -> None:
-    for name in list_data(checkpoint):
-        path = checkpoint / name
-        if path.is_dir() and not path.is_symlink():
-            sync_data(path)
-        else:
-            sync(path)
-    sync(checkpoint)
+    sync(*walk(checkpoint), checkpoint)
 
 
-def create(file: Path) -> None:
-    """Create an empty file, and store it."""
-    file.touch()
+def sync_local_writes(checkpoint: Path) -> None:
+    """Store what this machine has written into the checkpoint, in one call.
+
+    A rank cannot tell its own files from those of the others. So it asks for all of its machine's writes to that file
+    system. If that fails, perhaps for another program's file, it syncs the checkpoint file by file.
+    """
+    descriptor = os.open(checkpoint, os.O_RDONLY)
+    try:
+        is_stored = syncfs(descriptor)
+    finally:
+        os.close(descriptor)
+    if not is_stored:
+        sync_data(checkpoint)
+
+
+def syncfs(descriptor: int) -> bool:
+    function = getattr(ctypes.CDLL(None), "syncfs", None)
+    return function is not None and function(descriptor) == 0
+
+
+def create(file: Path, text: str = "") -> None:
+    """Create a file unless it exists, and store it. On a full volume it stays empty, which needs no space."""
+    try:
+        with suppress(FileExistsError), file.open("x") as stream:
+            stream.write(text)
+    except OSError as error:
+        if error.errno not in FULL_VOLUME or not file.exists():
+            raise
     sync(file, file.parent)
 
 
@@ -98,17 +124,6 @@ def copy_missing_data(source: Path, target: Path) -> None:
         else:
             shutil.copyfile(source / name, target / name)
     sync_data(target)
-
-
-def erase(checkpoint: Path) -> None:
-    """Delete a checkpoint where it is. The marks go first, so that a half-deleted one does not look complete."""
-    if checkpoint.is_symlink():  # Its target may belong to another training.
-        checkpoint.unlink(missing_ok=True)
-        return
-    for mark in filter(MARK.fullmatch, list_names(checkpoint)):
-        (checkpoint / mark).unlink(missing_ok=True)
-    sync(checkpoint)
-    shutil.rmtree(checkpoint, ignore_errors=True)  # A stale worker may be writing or deleting there.
 
 
 def remove_if_empty(folder: Path) -> None:

@@ -1,85 +1,169 @@
-"""Reads the folder of a training, and lets its latest start change it.
+"""Reads the folder of a training, and finds the checkpoint to resume from.
 
-    start-N/checkpoint-STEP         Start N saves here, and into start-N-again if it repeats a step.
-    checkpoint-STEP                 A complete checkpoint of Trainer is moved here.
-    _starts/                        Trainer uploads nothing whose name begins with an underscore.
-        number-N                    This reserves the number N.
-        token-N-RANDOM              This shows the ranks of start N that they share the folder.
-        owner-N/                    Start N may move and delete checkpoints for as long as this exists.
-        start-N/                    With Trainer, the start-N above is a link to this.
-            published-STEP          The checkpoint-STEP beside this has only links to the files of the moved one.
-        discarded-start-N-STEP      This save was deleted unfinished, so no later mark makes it complete.
-        rollback-N-from-STEP.PHASE  This is a ``Rollback`` of the model.
-    _abandoned/, _superseded/       Rollbacks move checkpoints here. Those of inferred ones are never deleted.
-
-The records are empty files, so they appear in one step and fit on a full volume. The folder can be moved.
+start-N/checkpoint-STEP         Start N saves here, and into start-N-again if it repeats a step.
+checkpoint-STEP                 A complete checkpoint of Trainer is moved here, and leaves an alias behind.
+_abandoned/, _superseded/       Rollbacks move checkpoints here. Nothing in _superseded is ever deleted.
+_starts/                        These are the records. None of them outranks the marks of a complete checkpoint.
+    number-N                    This reserves the number N.
+    token-N-RANDOM              This shows the ranks of start N that they share the folder.
+    owner-N/                    Start N may move and delete checkpoints for as long as this exists.
+    KIND-start-N-STEP           This is a ``Record`` about one save.
+    moving-RANDOM               This names the source and the target of a move that has not ended.
+    rollback-N-from-STEP.PHASE  This is a ``Rollback`` of the model.
+    start-N/                    With Trainer, release 0.4.0 saves here. Its start-N is a link to this.
 """
 
 from __future__ import annotations
 
-import errno
 import logging
 import re
-import secrets
-import shutil
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from enum import Enum
+from itertools import chain
 from pathlib import Path
 
-from rallypoint.impl.checkpoints import files
+from rallypoint.impl.checkpoints import files, marks
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import PUBLISHED, Checkpoint, Phase, Rollback, Status
 
 logger = logging.getLogger("rallypoint.checkpoints")
 RECORDS, ABANDONED, SUPERSEDED = "_starts", "_abandoned", "_superseded"
-START = re.compile("start-([0-9]{6,})(-again)*")
+START = re.compile("start-([0-9]{6,})((?:-again)*|-again-([0-9]+))")
+_LONGEST_CHAIN = 36  # Earlier releases add "-again" for each repetition, until the name is too long.
 _NUMBERED = re.compile("(start|number)-([0-9]{6})")
 _ROLLBACK = re.compile(r"rollback-([0-9]+)-from-([0-9]+)(-inferred)?\.(proposed|decided|done)")
+_SET_ASIDE = re.compile("[0-9]{6,}(-.*start-.*)?")
+_LOOKALIKES = ("checkpoint-*", "*/checkpoint-*", "*/start-*/checkpoint-*", "_*/*/checkpoint-*")
+_REASONS = {
+    Status.UNKNOWN: "nothing says that it is complete",
+    Status.DAMAGED: "the marks of some ranks are missing",
+    Status.UNFINISHED: "its save was cut short",
+    Status.REMOVED: "the checkpoint to which its files were linked has been removed",
+}
 
 
-def start_name(number: int) -> str:
-    return f"start-{number:06d}"
+class Record(Enum):
+    BEGUN = "begun"  # The save has begun, and is not complete. This is the evidence for deleting it.
+    DISCARDED = "discarded"  # A later start deletes the save, so a rank that still writes must not mark it.
+    DELEGATED = "delegated"  # Rank 0 waits no longer, so the last rank writes the file list.
+    LINKED = "linked"  # It is an alias. The content identifies its folder, so that this says nothing about a copy.
+
+    def locate(self, folder: Path, checkpoint: Path) -> Path:
+        return folder / RECORDS / f"{self.value}-{checkpoint.parent.name}-{files.parse_step(checkpoint)}"
 
 
-def discard_record(checkpoint: Path) -> Path:
-    """Return the record that says that this save was discarded, relative to the folder."""
-    return Path(RECORDS, f"discarded-{checkpoint.parent.name}-{files.parse_step(checkpoint)}")
+def start_name(number: int, repetition: int = 0) -> str:
+    return f"start-{number:06d}" + ("-again" * repetition if repetition <= _LONGEST_CHAIN else f"-again-{repetition}")
 
 
-def alias_record(checkpoint: Path) -> Path:
-    return checkpoint.with_name(f"published-{files.parse_step(checkpoint)}")
+def parse_repetition(name: str) -> int:
+    return int(found[3]) if (found := START.fullmatch(name)) and found[3] else name.count("-again")
 
 
-def is_alias(checkpoint: Path) -> bool:
-    """Tell whether this has only the links that publishing leaves behind."""
-    has_record = alias_record(checkpoint).exists() and checkpoint.resolve().parent.parent.name == RECORDS
-    return has_record and not files.read_outcomes(checkpoint)
+def identify(alias: Path) -> str:
+    """Return a text that no copy of this folder shares."""
+    status = alias.stat()
+    return f"{status.st_ino} {status.st_ctime_ns}"
+
+
+def _read_numbers(folder: Path) -> set[int]:
+    return {int(found[2]) for name in files.list_names(folder) if (found := _NUMBERED.fullmatch(name))}
+
+
+def read_recorded_starts(folder: Path) -> set[int]:
+    """Return the starts that have begun in this very folder, with release 0.4.0 or a later one."""
+    return _read_numbers(folder / RECORDS)
+
+
+def read_last_number(folder: Path) -> int:
+    return max(_read_numbers(folder) | read_recorded_starts(folder), default=0)
+
+
+def read_rollbacks(folder: Path) -> list[Rollback]:
+    records = filter(None, map(_ROLLBACK.fullmatch, files.list_names(folder / RECORDS)))
+    return [Rollback(int(each[1]), int(each[2]), Phase(each[4]), bool(each[3])) for each in records]
+
+
+def name_rollback_record(rollback: Rollback) -> Path:
+    kind = "-inferred" if rollback.is_inferred else ""
+    return Path(RECORDS, f"rollback-{rollback.start:06d}-from-{rollback.first_step}{kind}.{rollback.phase.value}")
 
 
 def read_checkpoints(folder: Path) -> list[Checkpoint]:
-    return choice.apply_rollbacks(_scan(folder), _read_rollbacks(folder))
+    """List the checkpoints as their marks and the rollbacks describe them. This does not check their files."""
+    return choice.apply_rollbacks(scan(folder), read_rollbacks(folder))
 
 
-def _scan(folder: Path) -> list[Checkpoint]:
+def check_files(folder: Path, checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """Give the status ``DAMAGED`` to the complete checkpoints that lack some of their data."""
+    return [
+        replace(each, status=Status.DAMAGED)
+        if each.status is Status.COMPLETE and marks.find_damage(folder / each.path)
+        else each
+        for each in checkpoints
+    ]
+
+
+def find_newest(folder: Path, checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
+    """Return the newest checkpoint whose files are whole, and warn of the damaged ones that it passes over."""
+    for checkpoint in choice.list_complete(checkpoints):
+        if not (damage := marks.find_damage(folder / checkpoint.path)):
+            return checkpoint
+        _warn_of(folder / checkpoint.path, damage)
+    return None
+
+
+def explain_choice(
+    folder: Path, checkpoints: Sequence[Checkpoint], chosen: Checkpoint | None, defects: dict[int, str]
+) -> None:
+    """Warn of all that looks like a checkpoint with more progress than the chosen one."""
+    for each in checkpoints:
+        is_ahead = chosen is None or (each.step > chosen.step and each.status is not Status.UNFINISHED)
+        if is_ahead and each.status in _REASONS and files.list_data(folder / each.path):
+            defect = defects.get(each.step) if each.start == PUBLISHED else None
+            _warn_of(folder / each.path, defect or _REASONS[each.status])
+    if chosen is None:
+        known = {(folder / each.path).resolve() for each in checkpoints if each.status is not Status.ABANDONED}
+        found = chain.from_iterable(map(folder.glob, _LOOKALIKES))
+        with suppress(OSError, StopIteration):
+            logger.warning(
+                "the training starts at step 0 beside %s. If that is one of its checkpoints, put it into %s as a "
+                "folder named checkpoint-STEP, and start again",
+                next(path for path in found if path.resolve() not in known),
+                folder,
+            )
+
+
+def _warn_of(checkpoint: Path, reason: str) -> None:
+    logger.warning(
+        "not resuming from %s, because %s. To resume from it, stop the job and restore it from a backup. "
+        "If you know that it is whole as it is, run this instead: %s",
+        *(checkpoint, reason, marks.describe_acceptance(checkpoint)),
+    )
+
+
+def scan(folder: Path) -> list[Checkpoint]:
     """List the checkpoints. Published ones come after the others, so that none is missed while it is moved."""
     found: list[Checkpoint] = []
+    resolved = folder.resolve()
 
-    def add(path: Path, start: int, status: Status) -> None:
-        relative, step = str(path.relative_to(folder)), int(path.name.removeprefix("checkpoint-"))
-        found.append(
-            Checkpoint(relative, step, start, status, relative.count("-again"), _is_users_copy(Path(relative)))
-        )
+    def add(path: Path, start: int, status: Status, *, has_own_name: bool = True) -> None:
+        relative, step = path.relative_to(folder), int(path.name.removeprefix("checkpoint-"))
+        is_users_copy = not has_own_name or path.resolve() != resolved / relative  # A link leads to it.
+        is_alias = start != PUBLISHED and _shares_marks(path, folder / path.name)
+        repetition = parse_repetition(relative.parent.name)
+        found.append(Checkpoint(str(relative), step, start, status, repetition, is_users_copy, is_alias))
 
     for parent in _list_starts(folder):
         number = re.match("start-([0-9]+)", parent.name)
         for path in files.list_checkpoints(parent):
-            if status := _read_status(folder, path):
-                add(path, max(int(number[1]), 1) if number else 1, status)
-    for path in filter(files.is_marked, files.list_checkpoints(folder)):  # Other programs may own the unmarked ones.
-        is_second_name = path.is_symlink() and any(path.resolve() == (folder / each.path).resolve() for each in found)
-        if not is_second_name:  # It would otherwise be kept in place of its target.
-            add(path, PUBLISHED, Status.COMPLETE)
-    for name in files.list_names(folder / ABANDONED):
+            start = max(int(number[1]), 1) if number else 1
+            add(path, start, _read_status(folder, path), has_own_name=bool(START.fullmatch(parent.name)))
+    for path in files.list_checkpoints(folder):
+        add(path, PUBLISHED, marks.read_status(path))
+    for name in filter(_SET_ASIDE.fullmatch, files.list_names(folder / ABANDONED)):
         for path in files.list_checkpoints(folder / ABANDONED / name):
             add(path, PUBLISHED, Status.ABANDONED)
     return found
@@ -92,169 +176,32 @@ def _list_starts(folder: Path) -> list[Path]:
     return real + [folder / RECORDS / name for name in hidden]
 
 
-def _read_status(folder: Path, checkpoint: Path) -> Status | None:
-    outcomes = files.read_outcomes(checkpoint)
-    if "failed" in outcomes or (folder / discard_record(checkpoint)).exists():
-        return Status.FAILED
-    if outcomes:
-        return Status.COMPLETE
-    return None if is_alias(checkpoint) else Status.UNFINISHED
+def _read_status(folder: Path, checkpoint: Path) -> Status:
+    status = marks.read_status(checkpoint)
+    if status is Status.COMPLETE and _has_lost_its_original(folder, checkpoint):
+        return Status.REMOVED
+    if status in (Status.UNKNOWN, Status.DAMAGED):
+        if Record.BEGUN.locate(folder, checkpoint).exists():
+            return Status.UNFINISHED
+        if checkpoint.with_name(f"published-{files.parse_step(checkpoint)}").exists():
+            return Status.DAMAGED  # The aliases of release 0.4.0 have this file beside them, and no marks.
+    return status
 
 
-def _read_rollbacks(folder: Path) -> list[Rollback]:
-    records = filter(None, map(_ROLLBACK.fullmatch, files.list_names(folder / RECORDS)))
-    return [Rollback(int(each[1]), int(each[2]), Phase(each[4]), bool(each[3])) for each in records]
+def _has_lost_its_original(folder: Path, alias: Path) -> bool:
+    """Tell whether the user has removed the published checkpoint of this alias.
 
-
-def _rollback_record(rollback: Rollback) -> Path:
-    kind = "-inferred" if rollback.is_inferred else ""
-    return Path(RECORDS, f"rollback-{rollback.start:06d}-from-{rollback.first_step}{kind}.{rollback.phase.value}")
-
-
-def _read_last_number(folder: Path) -> int:
-    names = files.list_names(folder) + files.list_names(folder / RECORDS)
-    return max((int(found[2]) for name in names if (found := _NUMBERED.fullmatch(name))), default=0)
-
-
-def _take_number(folder: Path) -> int:
-    """Reserve the next number. Round numbers and ports would not do, because they repeat in a new launch."""
-    (folder / RECORDS).mkdir(parents=True, exist_ok=True)
-    number = _read_last_number(folder)
-    while True:
-        number += 1
-        with suppress(FileExistsError):
-            (folder / start_name(number)).mkdir()
-            (folder / RECORDS / f"number-{number:06d}").touch(exist_ok=False)  # A bucket stores no empty folder.
-            (folder / RECORDS / f"owner-{number:06d}").mkdir()
-            return number
-
-
-def _make_room(folder: Path) -> None:
-    """Delete the saves that have filled the volume so far that no start can begin."""
-    for checkpoint in choice.choose_leftovers(_scan(folder), _read_last_number(folder) + 1):
-        if not _is_users_copy(path := Path(checkpoint.path)):
-            files.create(folder / discard_record(path))
-            if not files.is_marked(folder / path) or checkpoint.status is Status.FAILED:
-                files.erase(folder / path)
-            else:  # No fence has stopped its workers from completing it, and from deleting the one before.
-                (folder / discard_record(path)).unlink()
-
-
-@dataclass(frozen=True)
-class Owner:
-    """Changes the folder for one start, until a later start takes over.
-
-    A worker can be paused between a check and its action. So each change uses a path that leads through
-    ``owner-N``, which the next start removes before it reads anything. The change then raises ``FileNotFoundError``.
+    That is not known in a copy of the folder, or after a start of a release that may have deleted it as a duplicate.
     """
-
-    folder: Path
-    number: int
-
-    @classmethod
-    def take_over(cls, folder: Path) -> Owner:
-        """Begin a new start, and clear up what the earlier ones have left."""
-        created = [path for path in (folder, *folder.parents) if not path.exists()]
-        try:
-            owner = cls(folder, _take_number(folder))
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-            _make_room(folder)
-            owner = cls(folder, _take_number(folder))
-        files.sync(folder / RECORDS, folder, *(path.parent for path in created))
-        for name in files.list_names(folder / RECORDS):
-            if name.startswith("owner-") and name < owner.home.name:
-                with suppress(OSError):  # Unlike the deletion, this is atomic.
-                    (folder / RECORDS / name).rename(owner.home / name)
-                shutil.rmtree(owner.home / name, ignore_errors=True)
-        if owner.is_latest():
-            owner.finish_rollbacks()
-            for checkpoint in choice.choose_early_leftovers(_scan(folder)):
-                with suppress(OSError):  # The first save tries again, and reports it.
-                    owner.delete(checkpoint)
-        return owner
-
-    @property
-    def home(self) -> Path:
-        return self.folder / RECORDS / f"owner-{self.number:06d}"
-
-    def fenced(self, relative: str | Path) -> Path:
-        """Return a path into the folder that works only until a later start takes over."""
-        return self.home / ".." / ".." / relative
-
-    def is_latest(self) -> bool:
-        return _read_last_number(self.folder) == self.number
-
-    def move(self, source: str | Path, target: str | Path) -> None:
-        (self.folder / source).rename(self.fenced(target))
-        files.sync((self.folder / target).parent, (self.folder / source).parent)
-
-    def delete(self, checkpoint: Checkpoint) -> None:
-        path = Path(checkpoint.path)
-        if _is_users_copy(path):
-            return
-        if checkpoint.status is Status.UNFINISHED:  # A stale worker could create it again, write the rest, and mark it.
-            files.create(self.fenced(discard_record(path)))
-        self.remove(path)
-        if path.parts[0] == ABANDONED:
-            files.remove_if_empty(self.folder / path.parent)
-
-    def remove(self, path: Path) -> None:
-        """Take a checkpoint out of the folder in one step, and then free its space."""
-        trash = self.home / secrets.token_hex(8)
-        try:
-            self.move(path, trash.relative_to(self.folder))
-        except FileNotFoundError:
-            raise
-        except OSError:  # A mounted bucket or a full volume may be unable to rename.
-            files.erase(self.fenced(path))
-        files.erase(trash)
-
-    def set_aside(self, path: Path, place: str) -> None:
-        """Move a checkpoint into ``place``, which is ``ABANDONED`` or ``SUPERSEDED``."""
-        if _is_users_copy(path):
-            return
-        parent = Path(place, "-".join((f"{self.number:06d}", *path.parent.parts)))
-        (self.folder / parent).mkdir(parents=True, exist_ok=True)
-        self.move(path, parent / path.name)
-        logger.warning("%s has left the training's history, and is now in %s", self.folder / path, self.folder / parent)
-
-    def record(self, rollback: Rollback) -> None:
-        files.create(self.fenced(_rollback_record(rollback)))
-
-    def has_open_rollback(self) -> bool:
-        return any(rollback.phase is not Phase.DONE for rollback in _read_rollbacks(self.folder))
-
-    def finish_rollbacks(self) -> bool:
-        """Move abandoned checkpoints to where no other program finds them. Tell whether any rollback was open."""
-        unfinished = [rollback for rollback in _read_rollbacks(self.folder) if rollback.phase is not Phase.DONE]
-        for rollback in unfinished:
-            checkpoints = _scan(self.folder)
-            own = [each for each in checkpoints if each.start == rollback.start]
-            if rollback.is_in_force(checkpoints):
-                files.sync(*(self.folder / each.path for each in own))
-                for checkpoint in filter(rollback.abandons, checkpoints):
-                    self._abandon(checkpoint, SUPERSEDED if rollback.is_inferred else ABANDONED)
-                self.record(replace(rollback, phase=Phase.DONE))
-            elif rollback.start < self.number:  # Its start has ended without a checkpoint.
-                for checkpoint in own:
-                    self.delete(checkpoint)
-            else:
-                continue
-            self.fenced(_rollback_record(rollback)).unlink()
-            files.sync(self.folder / RECORDS)
-        return bool(unfinished)
-
-    def _abandon(self, checkpoint: Checkpoint, place: str) -> None:
-        try:
-            self.set_aside(Path(checkpoint.path), place)
-        except OSError as error:
-            if checkpoint.start == PUBLISHED:  # The rollback's record keeps only the others out of the history.
-                raise
-            logger.warning("%s is abandoned, but stays where it is: %s", self.folder / checkpoint.path, error)
+    with suppress(FileNotFoundError, PermissionError):
+        record = Record.LINKED.locate(folder, alias)
+        if not (folder / alias.name).exists() and record.read_bytes() == identify(alias).encode():
+            unrecorded = map(start_name, _read_numbers(folder) - read_recorded_starts(folder))
+            return all(name < alias.parent.name for name in unrecorded)
+    return False
 
 
-def _is_users_copy(path: Path) -> bool:
-    """Tell whether this lies in a folder like ``start-000001.backup``, which can be resumed but is never changed."""
-    return path.parts[0].startswith("start-") and not START.fullmatch(path.parts[0])
+def _shares_marks(checkpoint: Path, published: Path) -> bool:
+    if not published.is_dir() or published.is_symlink():
+        return False
+    return any(files.is_same(checkpoint / name, published / name) for name in marks.list_marks(checkpoint)[:1])

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rallypoint.impl.checkpoints import files, publishing
-from rallypoint.impl.checkpoints.folder import START, Owner, is_alias, read_checkpoints, start_name
+from rallypoint.impl.checkpoints import files, marks
+from rallypoint.impl.checkpoints.folder import START, Record, check_files, read_checkpoints, start_name
+from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.impl.checkpoints.trainer_files import find_defect, read_best_step
 from rallypoint.model.checkpoints import choice
-from rallypoint.model.checkpoints.choice import Phase, Rollback, Status
+from rallypoint.model.checkpoints.choice import Phase, Rollback
 
 
 def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
@@ -17,16 +18,15 @@ def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
         raise ValueError(f"{folder} is not a folder: name the one into which the training saves")
     if checkpoint.resolve().is_relative_to(folder.resolve()) and not _has_training(folder):
         raise ValueError(f"{folder} is not the folder of a training: name the one into which the training saves")
-    if is_alias(checkpoint) and folder.resolve() in checkpoint.resolve().parents:
+    if folder.resolve() in checkpoint.resolve().parents and _has_same_files(checkpoint, folder / checkpoint.name):
         checkpoint = folder / checkpoint.name
     _require_complete(folder, checkpoint)
     owner = Owner.take_over(folder)
     _require_complete(folder, checkpoint)  # A stale worker could delete it until now.
     for path in files.list_checkpoints(folder):  # Those of a plain Trainer are part of the history, too.
         if not find_defect(path, needs_optimizer=False):
-            files.sync_data(path)
-            files.create(path / files.SOLE_MARK)
-    history = {(folder / each.path).resolve() for each in choice.list_history(read_checkpoints(folder))}
+            marks.mark_alone(path)
+    history = {path.resolve() for path in _list_history(folder)}
     first_step = step + 1
     if checkpoint.resolve() not in history:
         sources, best_step = {step: checkpoint}, read_best_step(checkpoint)
@@ -35,14 +35,25 @@ def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
             sources[best_step] = best
         first_step = min(sources)
         for _, source in sorted(sources.items()):
-            files.copy_missing_data(source, copy := folder / start_name(owner.number) / source.name)
+            copy = folder / start_name(owner.number) / source.name
+            files.create(begun := Record.BEGUN.locate(folder, copy))
+            files.copy_missing_data(source, copy)
             files.sync(copy.parent)
-            files.create(copy / files.SOLE_MARK)
+            marks.mark_alone(copy)
+            begun.unlink()
     else:
         files.sync_data(checkpoint)
     owner.record(Rollback(owner.number, first_step, Phase.DECIDED))
     owner.finish_rollbacks()
-    publishing.remove_broken_aliases(owner)
+
+
+def _has_same_files(alias: Path, published: Path) -> bool:
+    names = [path.relative_to(alias) for path in files.walk(alias) if path.is_file()]
+    return bool(names) and all(files.is_same(alias / name, published / name) for name in names)
+
+
+def _list_history(folder: Path) -> list[Path]:
+    return [folder / each.path for each in choice.list_history(check_files(folder, read_checkpoints(folder)))]
 
 
 def _has_training(folder: Path) -> bool:
@@ -51,13 +62,12 @@ def _has_training(folder: Path) -> bool:
 
 
 def _is_complete(folder: Path, checkpoint: Path) -> bool:
-    for each in read_checkpoints(folder):
-        if (folder / each.path).resolve() == checkpoint.resolve():
-            return each.status in (Status.COMPLETE, Status.ABANDONED) and files.is_marked(checkpoint)
-    return files.is_marked(checkpoint) or not find_defect(checkpoint, needs_optimizer=False)
+    """A checkpoint of plain Trainer needs no marks. One that lies in a start does, as some rank may be missing."""
+    is_in_start = START.fullmatch(checkpoint.parent.name) and folder.resolve() in checkpoint.resolve().parents
+    return marks.is_whole(checkpoint) or not (is_in_start or find_defect(checkpoint, needs_optimizer=False))
 
 
 def _require_complete(folder: Path, checkpoint: Path) -> None:
     if not _is_complete(folder, checkpoint):
-        complete = ", ".join(str(folder / each.path) for each in choice.list_history(read_checkpoints(folder)))
+        complete = ", ".join(map(str, _list_history(folder)))
         raise ValueError(f"{checkpoint} is not a complete checkpoint. Name a copy of one, or one of: {complete or '-'}")

@@ -8,13 +8,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rallypoint.impl.checkpoints import files
-from rallypoint.impl.checkpoints.folder import Owner, discard_record, logger, read_checkpoints, start_name
-from rallypoint.impl.checkpoints.group import Group
+from rallypoint.impl.checkpoints import files, marks
+from rallypoint.impl.checkpoints.folder import (
+    Record,
+    check_files,
+    explain_choice,
+    find_newest,
+    logger,
+    parse_repetition,
+    read_checkpoints,
+    start_name,
+)
+from rallypoint.impl.checkpoints.group import Group, wait_until
+from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import PUBLISHED, Checkpoint, Phase, Rollback, Status
 
 _SAVES_BEFORE_WARNING = 3
+_NEXT_MARK_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -24,17 +35,22 @@ class Start:
     group: Group
     resumed: Path | None
     saves: list[int] = field(default_factory=list)  # The steps that this rank has begun to save.
+    undeletable: set[str] = field(default_factory=set)  # The checkpoints of which it has warned.
 
     @classmethod
-    def begin(cls, folder: Path, prepare: Callable[[Owner], None] = lambda _: None) -> Start:
-        """Let rank 0 take over the folder, ``prepare`` it, and choose the checkpoint for all ranks."""
+    def begin(cls, folder: Path, prepare: Callable[[Owner], dict[int, str]] = lambda _: {}) -> Start:
+        """Let rank 0 take over the folder, ``prepare`` it, and choose the checkpoint for all ranks.
+
+        ``prepare`` returns what it knows about the defects of published checkpoints, by their steps.
+        """
         group = Group.find()
         decision: list[Any] = [None, None]
         if group.rank == 0:
             owner = Owner.take_over(folder)
-            prepare(owner)
+            defects = prepare(owner)
             group.leave_token(folder, owner.number)
-            newest = choice.choose_checkpoint(read_checkpoints(folder))
+            newest = find_newest(folder, checkpoints := read_checkpoints(folder))
+            explain_choice(folder, checkpoints, newest, defects)
             decision = [owner.number, newest and Path(newest.path)]  # Nodes may mount the folder in different places.
         group.broadcast(decision)
         number, chosen = decision
@@ -57,32 +73,94 @@ class Start:
 
     def name_checkpoint(self, step: int) -> Path:
         """Return a fresh place for this step. A later start may be loading an earlier save of it."""
-        parent = start_name(self.number) + "-again" * self.saves.count(step)
+        name, repetition = f"checkpoint-{step}", self.saves.count(step)
         self.saves.append(step)
-        while (self.folder / parent / f"checkpoint-{step}" / self._mark("saved")).exists():  # A child has saved it.
-            parent += "-again"
-        return self.folder / parent / f"checkpoint-{step}"
+        for parent in files.list_names(self.folder):  # A child of this process may have saved the step.
+            is_own = parent == start_name(self.number, found := parse_repetition(parent))
+            if is_own and (self.folder / parent / name / self.name_mark()).exists():
+                repetition = max(repetition, found + 1)
+        return self.folder / start_name(self.number, repetition) / name
 
-    def _mark(self, outcome: str) -> str:
+    def name_mark(self, outcome: str = "saved") -> str:
         return f"{outcome}-by-{self.group.rank}-of-{self.group.size}"
 
     @contextmanager
     def writing(self, checkpoint: Path) -> Iterator[None]:
-        """Create the checkpoint's folder. After the block, store what is in it, and then add this rank's mark."""
+        """Create the checkpoint's folder. After the block, store this rank's part, and then add its mark."""
+        with suppress(FileNotFoundError, PermissionError):  # Rank 0 may run a release that has no records.
+            files.create(Record.BEGUN.locate(self.folder, checkpoint))
+        with suppress(FileNotFoundError):  # Rank 0 may just remove the empty folder of a repetition.
+            checkpoint.mkdir(parents=True, exist_ok=True)
         checkpoint.mkdir(parents=True, exist_ok=True)
         try:
             yield
-            if (self.folder / discard_record(checkpoint)).exists():
-                raise RuntimeError(f"{checkpoint} was deleted during its save. Does another job use {self.folder}?")
+            self._require_undeleted(checkpoint)
             if self.group.rank == 0 and not files.list_data(checkpoint):
                 raise RuntimeError(f"rank 0 has written nothing into {checkpoint}")
-            files.sync_data(checkpoint)
-            files.sync(checkpoint.parent, self.folder)
+            if self.group.size > 1:
+                files.sync_local_writes(checkpoint)
+            file_list = marks.list_stored_files(checkpoint) if self.group.size == 1 else ""
+            files.sync(checkpoint, checkpoint.parent, self.folder)
+            self._require_undeleted(checkpoint)
         except Exception:
             with suppress(OSError):
-                (checkpoint / self._mark("failed")).touch()
+                (checkpoint / self.name_mark("failed")).touch()
             raise
-        files.create(checkpoint / self._mark("saved"))
+        marks.create_mark(checkpoint / self.name_mark(), file_list)
+        self._require_undeleted(checkpoint)
+        if self.group.size == 1 or self._is_to_list_files(checkpoint):
+            self._finish(checkpoint)
+
+    def _require_undeleted(self, checkpoint: Path) -> None:
+        if Record.DISCARDED.locate(self.folder, checkpoint).exists():
+            raise RuntimeError(f"{checkpoint} was deleted during its save. Does another job use {self.folder}?")
+
+    def _is_to_list_files(self, checkpoint: Path) -> bool:
+        """Tell whether all ranks have marked, and this is the one rank that goes through all of their files.
+
+        That is rank 0, unless it would have to wait long. It then leaves a record, which only one rank can remove.
+        """
+        record = Record.DELEGATED.locate(self.folder, checkpoint)
+        with suppress(OSError):
+            if self.group.rank == 0:
+                if self._wait_for_marks(checkpoint):
+                    return True
+                record.touch()
+            if record.exists() and marks.is_marked(checkpoint):
+                record.unlink()
+                return True
+        return False
+
+    def _wait_for_marks(self, checkpoint: Path) -> bool:
+        """Wait for the other ranks for as long as their marks keep coming, and tell whether all have saved."""
+        timeout_s = _NEXT_MARK_TIMEOUT_S if self.group.token else 0  # Without a store, they may not run at all.
+        count = 0
+
+        def has_more() -> bool:
+            nonlocal count
+            before, count = count, len(marks.list_marks(checkpoint))
+            return count > before
+
+        while count < self.group.size and wait_until(has_more, timeout_s):
+            pass
+        return marks.is_marked(checkpoint)
+
+    def _finish(self, checkpoint: Path) -> None:
+        """Add the file list to a checkpoint that has just become complete, and forget that its save has begun."""
+        if self.group.size > 1:
+            try:
+                file_list = marks.list_stored_files(checkpoint)
+            except OSError:  # Some data is not stored, so the checkpoint must not count.
+                (checkpoint / self.name_mark()).unlink(missing_ok=True)
+                raise
+            self._require_undeleted(checkpoint)
+            try:
+                marks.add_file_list(checkpoint / self.name_mark(), file_list)
+            except OSError as error:
+                logger.warning("%s is complete, but later damage to it will not show: %s", checkpoint, error)
+        with suppress(OSError):
+            (record := Record.BEGUN.locate(self.folder, checkpoint)).unlink()
+            files.sync(record.parent)
 
     def tidy(self, step: int, keep: int | None, find_best: Callable[[Path], set[int]] = lambda _: set()) -> None:
         """On rank 0, delete what is not needed. ``find_best`` names the steps that must stay with a checkpoint."""
@@ -96,20 +174,31 @@ class Start:
                     "deleting no checkpoints, because %s has a later start than %d", self.folder, self.number
                 )
                 return
-            if self.owner.finish_rollbacks():
+            if self.owner.has_open_rollback():
+                self.owner.finish_rollbacks()
                 checkpoints = read_checkpoints(self.folder)
-            leftovers = choice.choose_leftovers(checkpoints, self.number)
-            for checkpoint in leftovers:
-                self.owner.delete(checkpoint)
+            self.owner.forget_complete_saves(checkpoints)
+            self._delete(leftovers := choice.choose_leftovers(checkpoints, self.number))
             self._warn_if_none_completes(checkpoints)
             if keep is not None and not self.owner.has_open_rollback():  # Until then, the history is the old one.
                 self._delete_surplus([each for each in checkpoints if each not in leftovers], step, keep, find_best)
         except (OSError, ValueError) as error:  # This need not end the training.
             logger.warning("deleting no checkpoints in %s: %s", self.folder, error)
 
+    def _delete(self, checkpoints: Sequence[Checkpoint]) -> None:
+        """Delete these, and go on if one is write-protected or another user's."""
+        for checkpoint in checkpoints:
+            try:
+                self.owner.delete(checkpoint)
+            except OSError as error:
+                if checkpoint.path not in self.undeletable and self.owner.is_latest():
+                    logger.warning("cannot delete %s: %s", self.folder / checkpoint.path, error.strerror or error)
+                self.undeletable.add(checkpoint.path)
+
     def _delete_surplus(
         self, checkpoints: Sequence[Checkpoint], step: int, keep: int, find_best: Callable[[Path], set[int]]
     ) -> None:
+        checkpoints = check_files(self.folder, checkpoints)
         if not (history := choice.list_history(checkpoints, self.number)):
             return
         surplus = choice.choose_surplus(
@@ -123,8 +212,7 @@ class Start:
         if surplus:  # Another rank may not have stored its mark yet, and earlier releases have stored nothing.
             for checkpoint in {history[0], next(each for each in history if each.step <= step)}:
                 files.sync_data(self.folder / checkpoint.path)
-        for checkpoint in surplus:
-            self.owner.delete(checkpoint)
+        self._delete(surplus)
 
     def _find_resumed(self, checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
         """Return the checkpoint that this start has resumed, or all of its step if it is not where it was."""

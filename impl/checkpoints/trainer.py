@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rallypoint.impl.checkpoints import files, publishing
-from rallypoint.impl.checkpoints.folder import START, Owner, read_checkpoints
+from rallypoint.impl.checkpoints import files, marks, publishing
+from rallypoint.impl.checkpoints.folder import read_checkpoints, read_recorded_starts
 from rallypoint.impl.checkpoints.group import CACHE_TIMEOUT_S, wait_until
+from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.impl.checkpoints.resizing import Resizing
 from rallypoint.impl.checkpoints.start import Start
 from rallypoint.impl.checkpoints.trainer_files import (
     STATE,
     adopt_checkpoints,
-    correct_best_path,
     read_best_step,
     read_json,
 )
@@ -51,20 +51,27 @@ class SafeTrainer:
         self._trainer, self._folder = trainer, folder
         self._limit: int | None = trainer.args.save_total_limit
         self._places: dict[int, Path] = {}  # Where the steps of this history were found or saved.
+        self._unusable_steps: set[int] = set()  # What lies at their places in output_dir is not whole.
         self.resizing: Resizing | None = None
         self.is_state_kept = False  # Such a state continues the history in the folder, so it is no rollback.
         self.start = Start.begin(folder, self._prepare_folder)
         # It is too late to replace train, which trainer.train(prepare_trainer(trainer)) has looked up already.
-        for name, replacement in (("_inner_training_loop", self._train), ("_save_checkpoint", self._save_checkpoint)):
+        for name, replacement in (
+            ("_inner_training_loop", self._train),
+            ("_save_checkpoint", self._save_checkpoint),
+            ("_push_from_checkpoint", self._upload),
+            ("push_to_hub", self._upload),
+        ):
             plain: Any = getattr(trainer, name, None)
             if isinstance(plain, partial) and isinstance(getattr(plain.func, "__self__", None), SafeTrainer):
                 plain = plain.args[0]  # The Trainer was prepared before.
             setattr(trainer, name, partial(replacement, plain))
 
-    def _prepare_folder(self, owner: Owner) -> None:
-        adopt_checkpoints(owner, needs_optimizer=not self._trainer.args.save_only_model)
-        publishing.publish_earlier_starts(owner)
-        correct_best_path(owner)
+    def _prepare_folder(self, owner: Owner) -> dict[int, str]:
+        defects = adopt_checkpoints(owner, needs_optimizer=not self._trainer.args.save_only_model)
+        self._unusable_steps = set(defects)
+        publishing.publish(owner, read_recorded_starts(self._folder), self._unusable_steps)  # A kill has left these.
+        return defects
 
     def _train(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         trainer, self._limit = self._trainer, self._trainer.args.save_total_limit
@@ -85,14 +92,15 @@ class SafeTrainer:
                 methods[name] = partial(replacement, getattr(trainer, name))
         else:  # Older versions of transformers have the whole training in one method.
             plain = partial(self._without_limit, plain)
-        with (
-            replacing(trainer, **methods),
-            replacing(trainer.args, gradient_accumulation_steps=resizing.accumulation),
-        ):
+        with ExitStack() as stack:
+            stack.enter_context(replacing(trainer, **methods))
+            stack.enter_context(replacing(trainer.args, gradient_accumulation_steps=resizing.accumulation))
+            if (handler := getattr(trainer, "callback_handler", None)) and self.start.group.rank == 0:
+                stack.enter_context(replacing(handler, on_save=partial(self._on_save, handler.on_save)))
             return plain(*args, **kwargs)
 
     def _follow(self, checkpoint: Path | None) -> None:
-        """Make the history of this checkpoint the training's, also if it is not the one that was chosen."""
+        """Note where the earlier checkpoints are. Propose a rollback if Trainer loads another than the chosen one."""
         step = read_json(checkpoint / STATE).get("global_step", -1) if checkpoint else -1
         history = choice.list_history(read_checkpoints(self._folder))
         self._places = {each.step: self._folder / each.path for each in history if each.step <= step}
@@ -110,8 +118,9 @@ class SafeTrainer:
         if step is None or step not in self._places:
             return None
         place, published = self._places[step], self._folder / f"checkpoint-{step}"
-        if START.fullmatch(place.parent.name) and not any(map(files.MARK.fullmatch, files.list_names(place))):
-            place = published if self._folder in place.parents else place
+        if step in self.start.saves:  # Its place now has nothing, an alias, or an alias of 0.4.0 without marks.
+            mark = self.start.name_mark()
+            place = published if not (place / mark).exists() or files.is_same(place / mark, published / mark) else place
         return str(place) if place.is_dir() else None
 
     def _restore_best(self, plain: Callable[[], None], checkpoint: Path) -> None:
@@ -133,7 +142,6 @@ class SafeTrainer:
         group.reach(point := f"save-{step}-{self.start.saves.count(step)}")
         self._tidy(step)
         checkpoint = self.start.name_checkpoint(step)
-        publishing.hide(checkpoint.parent)
         uploads: list[str] = []
         with self.start.writing(checkpoint):
             best = self._locate(getattr(trainer.state, "best_global_step", None)) or trainer.state.best_model_checkpoint
@@ -168,24 +176,52 @@ class SafeTrainer:
     def _publish(self, step: int, point: str) -> None:
         """Move the checkpoint to its final place, while the other ranks wait if they take part in this save."""
         group = self.start.group
+        publish = partial(publishing.publish, self.start.owner, {self.start.number}, self._unusable_steps)
         timeout_s = _REGULAR_SAVE_TIMEOUT_S if self._trainer.control.should_save else _SIGNALLED_SAVE_TIMEOUT_S
         if group.have_all_reached(point, timeout_s):
             group.barrier()
             if group.rank == 0 and self.start.owner.is_latest():
                 wait_until(lambda: self._is_visible(step), CACHE_TIMEOUT_S)
-                publishing.publish_own_start(self.start.owner)
+                publish()
             group.barrier()
             if group.rank != 0:
                 wait_until(lambda: self._is_visible(step), CACHE_TIMEOUT_S)
             group.barrier()  # After this, a callback on rank 0 may take the checkpoint away.
         elif group.rank == 0 and not self._trainer.state.best_model_checkpoint:  # No other rank relies on its path.
-            publishing.publish_own_start(self.start.owner)
+            publish()
 
     def _is_visible(self, step: int) -> bool:
         """Tell whether this node's caches show the complete checkpoint, or a later start that may have deleted it."""
         if not self.start.owner.is_latest():
             return True
-        return (place := self._locate(step)) is not None and files.is_marked(Path(place))
+        if (place := self._locate(step)) is None:
+            return False
+        group = self.start.group  # Only rank 0 lists the files of all ranks.
+        return Path(place, f"saved-by-0-of-{group.size}").exists() if group.rank else marks.is_marked(Path(place))
+
+    def _on_save(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the callbacks. What they remove from a checkpoint, such as the full weights, is no damage."""
+        places = filter(None, map(self._locate, sorted(self._places)[-max(self._limit or 0, 2) :]))
+        whole = [path for path in map(Path, places) if self._folder in path.parents and marks.is_whole(path)]
+        control = plain(*args, **kwargs)
+        for checkpoint in whole:
+            with suppress(OSError):  # The next start then names the change, and says how to accept it.
+                if marks.find_damage(checkpoint):
+                    publishing.accept_changes(self.start.owner, checkpoint)
+        return control
+
+    def _upload(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Let an upload of ``output_dir`` leave out ``start-*``, as it leaves out ``checkpoint-*``."""
+
+        def upload_folder(plain_upload: Callable[..., Any], **options: Any) -> Any:
+            if ignored := options.get("ignore_patterns"):
+                options["ignore_patterns"] = [*ignored, "start-[0-9]*/checkpoint-*"]
+            return plain_upload(**options)
+
+        module = sys.modules["transformers.trainer"]
+        holder = module if hasattr(module, "upload_folder") else module.hf_api()  # Older versions have the former.
+        with replacing(holder, upload_folder=partial(upload_folder, holder.upload_folder)):
+            return plain(*args, **kwargs)
 
     def _tidy(self, step: int) -> None:
         def find_best(newest: Path) -> set[int]:
@@ -194,5 +230,3 @@ class SafeTrainer:
 
         limit = self._trainer.args.save_total_limit or self._limit
         self.start.tidy(step, limit if limit and limit > 0 else None, find_best)
-        if self.start.group.rank == 0:
-            publishing.remove_broken_aliases(self.start.owner)

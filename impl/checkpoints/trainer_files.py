@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 import re
 import zipfile
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rallypoint.impl.checkpoints import files
-from rallypoint.impl.checkpoints.folder import SUPERSEDED, Owner, logger, read_checkpoints
+from rallypoint.impl.checkpoints import files, marks
+from rallypoint.impl.checkpoints.folder import SUPERSEDED, check_files, read_checkpoints
+from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.model.checkpoints import choice
-from rallypoint.model.checkpoints.choice import PUBLISHED
+from rallypoint.model.checkpoints.choice import PUBLISHED, Status
 
 STATE = "trainer_state.json"
 INCOMPLETE = "checkpoint-is-incomplete.txt"  # Trainer has this file during a save of enable_jit_checkpoint.
@@ -38,22 +38,6 @@ def read_best_step(checkpoint: Path) -> int | None:
     return files.parse_step(best) if best else state.get("best_global_step")
 
 
-def correct_best_path(owner: Owner) -> None:
-    """Let the newest checkpoint name the best one where it is now. Earlier releases keep only what has that path."""
-    history = choice.list_history(read_checkpoints(owner.folder))
-    if not history or (newest := owner.fenced(history[0].path)).is_symlink():
-        return
-    with suppress(OSError, ValueError):  # This release finds it by its step.
-        state, step = read_json(newest / STATE), read_best_step(newest)
-        best = next((str(owner.folder / each.path) for each in history if each.step == step), None)
-        if best and best != state.get("best_model_checkpoint"):
-            draft = owner.home / STATE
-            draft.write_text(json.dumps(state | {"best_model_checkpoint": best}, indent=2))
-            files.sync(draft, draft.parent)
-            draft.replace(newest / STATE)
-            files.sync(newest)
-
-
 def find_defect(checkpoint: Path, *, needs_optimizer: bool) -> str | None:
     """Say why a checkpoint without marks is not whole. Trainer writes its state last, but syncs nothing."""
     names = files.list_names(checkpoint)
@@ -63,6 +47,8 @@ def find_defect(checkpoint: Path, *, needs_optimizer: bool) -> str | None:
         return "it has no weights"
     if needs_optimizer and not any(map(_OPTIMIZER.fullmatch, names)):
         return "it has no state of the optimizer"
+    if "optimizer.pt" in names and "scheduler.pt" not in names:
+        return "scheduler.pt is missing"
     return next((f"{name} is cut short" for name in names if not _is_whole(checkpoint / name)), None)
 
 
@@ -84,30 +70,41 @@ def _is_whole(file: Path) -> bool:
     return not _ARCHIVE.fullmatch(file.name) or zipfile.is_zipfile(file)
 
 
-def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> None:
-    """Mark the whole checkpoints of a plain Trainer. Raise an error if it has left only broken ones."""
+def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> dict[int, str]:
+    """Mark the whole checkpoints of a plain Trainer, and return the defect of each broken step in ``output_dir``.
+
+    Raise an error if there are only broken ones.
+    """
     _set_aside_ignored(owner, needs_optimizer=needs_optimizer)
-    folder = owner.folder
-    newest = choice.choose_checkpoint(read_checkpoints(folder))
-    problems = []
-    for path in sorted(files.list_checkpoints(folder), key=lambda path: files.parse_step(path) or 0):
-        names = files.list_names(path)
-        is_trainers = any(name == STATE or _WEIGHTS.fullmatch(name) or _ARCHIVE.fullmatch(name) for name in names)
-        if files.is_marked(path) or not is_trainers:
-            continue
-        is_ahead = newest is None or (files.parse_step(path) or 0) >= newest.step
-        defect = find_defect(path, needs_optimizer=needs_optimizer)
-        if not defect:
-            files.sync_data(path)
-            files.create(path / files.SOLE_MARK)
-        elif is_ahead:
-            problems.append(f"cannot resume from {path}, because {defect}")
-    if problems and choice.choose_checkpoint(read_checkpoints(folder)) is None:
+    defects: dict[int, str] = {}
+    for path in files.list_checkpoints(owner.folder):
+        if defect := _adopt(path, needs_optimizer=needs_optimizer):
+            defects[files.parse_step(path) or 0] = defect
+    if defects and not choice.list_complete(check_files(owner.folder, read_checkpoints(owner.folder))):
+        path = owner.folder / f"checkpoint-{max(defects)}"
         raise RuntimeError(
-            f"{problems[-1]}. Remove it to train from step 0, or create the file {files.SOLE_MARK} in it if it is whole"
+            f"cannot resume from {path}, because {defects[max(defects)]}. Restore it from a backup, or remove it to "
+            f"train from step 0. If you know that it is whole as it is, run: {marks.describe_acceptance(path)}"
         )
-    for problem in problems:
-        logger.warning("%s", problem)
+    return defects
+
+
+def _adopt(checkpoint: Path, *, needs_optimizer: bool) -> str | None:
+    """Mark this folder if it is a whole checkpoint. Return the defect if it is a broken one."""
+    if (status := marks.read_status(checkpoint)) is not Status.UNKNOWN:
+        if status is Status.DAMAGED:
+            return "the marks of some ranks are missing"
+        return marks.find_damage(checkpoint) if status is Status.COMPLETE else None
+    names = files.list_names(checkpoint)
+    if not any(name == STATE or _WEIGHTS.fullmatch(name) or _ARCHIVE.fullmatch(name) for name in names):
+        return None  # A callback may have created it.
+    if defect := find_defect(checkpoint, needs_optimizer=needs_optimizer):
+        return defect
+    try:
+        marks.mark_alone(checkpoint)
+    except PermissionError:
+        return "it is write-protected or another user's, so that it cannot be marked as complete"
+    return None
 
 
 def _set_aside_ignored(owner: Owner, *, needs_optimizer: bool) -> None:
@@ -115,7 +112,7 @@ def _set_aside_ignored(owner: Owner, *, needs_optimizer: bool) -> None:
     history = choice.list_history(read_checkpoints(owner.folder))
     if not history or (newest := history[0]).start == PUBLISHED:
         return
-    paths = {files.parse_step(it) or 0: it for it in files.list_checkpoints(owner.folder) if not files.is_marked(it)}
+    paths = {files.parse_step(it) or 0: it for it in files.list_checkpoints(owner.folder) if not marks.list_marks(it)}
     older = {step for step, path in paths.items() if _is_older(path, owner.folder / newest.path)}
     whole = {step for step, path in paths.items() if not find_defect(path, needs_optimizer=needs_optimizer)}
     for step in sorted(choice.choose_superseded_steps(history, whole=whole, older=older)):

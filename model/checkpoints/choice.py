@@ -2,6 +2,9 @@
 
 Each start of the workers has a number. The history of a training consists of its complete checkpoints, except those
 that a rollback has abandoned. Within the history the highest step wins, even if stale workers have saved it.
+
+A deletion needs evidence: that the save has not ended, or that enough newer checkpoints are complete. A missing file
+is no evidence, because a copy of the folder may have lost it.
 """
 
 from __future__ import annotations
@@ -15,10 +18,13 @@ PUBLISHED = 0
 
 
 class Status(Enum):
-    UNFINISHED = "unfinished"  # Some rank may still write.
-    FAILED = "failed"  # It can never become complete.
     COMPLETE = "complete"
-    ABANDONED = "abandoned"  # It is complete, but the user has gone back to before it.
+    UNFINISHED = "unfinished"  # Its save has begun, and some rank may still write.
+    FAILED = "failed"  # Its save has raised an error, or its deletion has begun.
+    DAMAGED = "damaged"  # It is this training's, but a mark or some data is missing. It may have been complete.
+    UNKNOWN = "unknown"  # Only its name says that it is a checkpoint, so it is never deleted.
+    ABANDONED = "abandoned"  # The user has gone back to before it.
+    REMOVED = "removed"  # It is an alias, and the user has removed the published checkpoint.
 
 
 @dataclass(frozen=True)
@@ -28,7 +34,8 @@ class Checkpoint:
     start: int
     status: Status
     repetition: int = 0  # How often its start had saved this step before.
-    is_users_copy: bool = False  # The user may remove it at any time, so it cannot replace its original.
+    is_users_copy: bool = False  # It is never changed. The user may remove it at any time, so it replaces nothing.
+    is_alias: bool = False  # Its files are hard links to those of the published checkpoint of its step.
 
 
 class Phase(Enum):
@@ -51,7 +58,7 @@ class Rollback:
         return has_saved or self.phase is not Phase.PROPOSED
 
     def abandons(self, checkpoint: Checkpoint) -> bool:
-        if checkpoint.status is not Status.COMPLETE or checkpoint.step < self.first_step:
+        if checkpoint.status not in (Status.COMPLETE, Status.DAMAGED) or checkpoint.step < self.first_step:
             return False
         return self.phase is not Phase.DONE if checkpoint.start == PUBLISHED else checkpoint.start < self.start
 
@@ -66,24 +73,26 @@ def apply_rollbacks(checkpoints: Sequence[Checkpoint], rollbacks: Sequence[Rollb
     ]
 
 
-def list_history(checkpoints: Sequence[Checkpoint], own_start: int | None = None) -> list[Checkpoint]:
-    """Return one complete checkpoint for each step, newest first.
+def list_complete(checkpoints: Sequence[Checkpoint], own_start: int | None = None) -> list[Checkpoint]:
+    """Return the complete checkpoints, newest first.
 
     Of several with one step, a start prefers its own, then the published one, and then that of the latest start.
-    A user's copy comes last.
+    Aliases and a user's copies come last.
     """
 
     def precedence(each: Checkpoint) -> tuple[int, ...]:
         is_own, is_published = each.start == own_start, each.start == PUBLISHED
-        return each.step, not each.is_users_copy, is_own, is_published, each.start, each.repetition
+        return each.step, not each.is_users_copy, not each.is_alias, is_own, is_published, each.start, each.repetition
 
-    by_step = {each.step: each for each in sorted(checkpoints, key=precedence) if each.status is Status.COMPLETE}
-    return list(reversed(by_step.values()))
+    return sorted((each for each in checkpoints if each.status is Status.COMPLETE), key=precedence, reverse=True)
 
 
-def choose_checkpoint(checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
-    """Return the checkpoint to resume from."""
-    return next(iter(list_history(checkpoints)), None)
+def list_history(checkpoints: Sequence[Checkpoint], own_start: int | None = None) -> list[Checkpoint]:
+    """Return the preferred complete checkpoint of each step, newest first."""
+    by_step: dict[int, Checkpoint] = {}
+    for each in list_complete(checkpoints, own_start):
+        by_step.setdefault(each.step, each)
+    return list(by_step.values())
 
 
 def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], older: set[int]) -> set[int]:
@@ -98,20 +107,24 @@ def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], o
 
 
 def choose_leftovers(checkpoints: Sequence[Checkpoint], own_start: int) -> list[Checkpoint]:
-    """Return the saves for which nobody waits: those that have failed, and the unfinished ones of earlier starts."""
-    return [
-        each
-        for each in checkpoints
-        if each.status is Status.FAILED or (each.status is Status.UNFINISHED and each.start < own_start)
-    ]
+    """Return what nobody waits for: the failed saves, the unfinished ones of earlier starts, and removed aliases."""
+
+    def is_leftover(each: Checkpoint) -> bool:
+        if each.status is Status.UNFINISHED:
+            return each.start < own_start
+        return each.status in (Status.FAILED, Status.REMOVED)
+
+    return [each for each in checkpoints if is_leftover(each) and not each.is_users_copy]
 
 
 def choose_early_leftovers(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
     """Return the leftovers that a start deletes before it saves.
 
     It may be only an evaluation beside the job, so it leaves alone the last start that has begun a save.
+    An alias stays until the first save, so that a user who has removed a checkpoint by mistake can be told.
     """
-    return choose_leftovers(checkpoints, max((each.start for each in checkpoints), default=0))
+    leftovers = choose_leftovers(checkpoints, max((each.start for each in checkpoints), default=0))
+    return [each for each in leftovers if each.status is not Status.REMOVED]
 
 
 def choose_surplus(
@@ -125,20 +138,27 @@ def choose_surplus(
 ) -> list[Checkpoint]:
     """Return what exceeds the limit ``keep`` when the training has reached ``step``.
 
-    The newest and the best checkpoints always stay, and count towards the limit. Abandoned ones count as the oldest.
-    What is ahead of ``step``, and what a slow rank may still be ``loading``, stays in addition.
+    The limit counts steps. The newest and the best ones always stay, and abandoned ones count as the oldest.
+    An earlier save of a kept step stays until ``keep`` saves have followed it. What is ahead of ``step``, and what
+    a slow rank may still be ``loading``, stays in addition.
     """
-    history = [each for each in list_history(checkpoints, own_start) if each.step <= step]
+    own = [each for each in checkpoints if not each.is_users_copy]
+    history = [each for each in list_history(own, own_start) if each.step <= step]
     if not history:
         return []
-    abandoned = sorted((each for each in checkpoints if each.status is Status.ABANDONED), key=lambda each: -each.step)
+    abandoned = sorted((each for each in own if each.status is Status.ABANDONED), key=lambda each: -each.step)
     needed = [each for each in history if each is history[0] or each.step in best_steps]
     others = [each for each in history + abandoned if each not in needed]
     kept = (needed + others)[: max(keep, len(needed))]
+    kept_steps = {each.step for each in kept if each.status is Status.COMPLETE}
+    latest_saves = [each for each in list_complete(own, own_start) if each.step <= step and not each.is_alias][:keep]
 
     def is_surplus(each: Checkpoint) -> bool:
         if each.status is Status.COMPLETE:
-            return each.step <= step and each not in loading
-        return each.status is Status.ABANDONED or (len(history) >= keep and each.step < history[keep - 1].step)
+            is_spare = each.step in kept_steps and (each.is_alias or each in latest_saves)
+            return each.step <= step and not is_spare and each not in loading
+        if each.status in (Status.DAMAGED, Status.UNFINISHED):
+            return len(history) >= keep and each.step < history[keep - 1].step and each.step not in best_steps
+        return each.status is Status.ABANDONED
 
-    return [each for each in checkpoints if each not in kept and is_surplus(each)]
+    return [each for each in own if each not in kept and is_surplus(each)]

@@ -55,11 +55,15 @@ class Process(threading.Thread):
 
 
 class Volume:
-    """Replaces ``os.fsync``. It takes renames and deletions to be stored at once, but not contents and new entries."""
+    """Replaces ``fsync`` and ``syncfs``. It stores renames and deletions at once, but not contents and new entries.
+
+    Each ``Process`` runs on a machine of its own, so it cannot store what another one has written.
+    """
 
     def __init__(self, root):
         self.root, self.capacity = root, None  # The capacity counts the files that are named part-*.
         self._sizes, self._entries, self._held = {}, set(), {}
+        self._writers = {}
 
     def _identify(self, name, folder=None):
         """Return the number of a file, which is held open so that no other file gets that number."""
@@ -68,16 +72,35 @@ class Volume:
             self._held[inode] = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=folder)
         return inode
 
+    def _hold(self, descriptor):
+        if (inode := os.fstat(descriptor).st_ino) not in self._held:
+            self._held[inode] = os.dup(descriptor)
+        return inode
+
     def fsync(self, descriptor):
         profile, status = sys.getprofile(), os.fstat(descriptor)
         sys.setprofile(None)
         if stat.S_ISDIR(status.st_mode):
             self._entries.update(self._identify(name, descriptor) for name in os.listdir(descriptor))
-        else:
-            self._sizes[status.st_ino] = status.st_size
-            if status.st_ino not in self._held:
-                self._held[status.st_ino] = os.dup(descriptor)
+        elif self._writers.get(status.st_ino) in (None, threading.current_thread()):
+            self._sizes[self._hold(descriptor)] = status.st_size
         sys.setprofile(profile)
+
+    def syncfs(self, _descriptor):
+        for inode, writer in self._writers.items():
+            if writer is threading.current_thread():
+                self._sizes[inode] = os.fstat(self._held[inode]).st_size
+        return True
+
+    def rename_file_by_file(self, source, target, rename=os.rename):
+        """Rename as a mounted bucket does."""
+        if not os.path.isdir(source) or os.path.islink(source):
+            return rename(source, target)
+        os.mkdir(target)
+        self._entries.add(self._identify(target))
+        for name in sorted(os.listdir(source)):
+            self.rename_file_by_file(os.path.join(source, name), os.path.join(target, name))
+        return os.rmdir(source)
 
     def _walk(self):
         return [
@@ -109,6 +132,7 @@ class Volume:
             raise OSError(errno.ENOSPC, "No space left on device")
         file.parent.mkdir(parents=True, exist_ok=True)
         with file.open("wb") as stream:
+            self._writers[self._hold(stream.fileno())] = threading.current_thread()
             os.write(stream.fileno(), text.encode())
 
     def close(self):

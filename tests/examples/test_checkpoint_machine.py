@@ -1,5 +1,6 @@
 """A state machine saves into a real folder, through kills, stale workers, power cuts, full volumes and rollbacks.
 
+Its user also copies the folder badly, damages and protects checkpoints, and may have mounted a bucket.
 It uses only the public functions, so it also runs on the module of 0.3.6, where it must find the known faults.
 Each file of a checkpoint names the save that wrote it, and the machine remembers every save.
 """
@@ -7,9 +8,10 @@ Each file of a checkpoint names the save that wrote it, and the machine remember
 import errno
 import json
 import os
+import re
 import shutil
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
@@ -32,12 +34,23 @@ from hypothesis.stateful import (
 from samples import sized
 
 from rallypoint import checkpoints
+from rallypoint.impl.checkpoints import files, marks
+from rallypoint.impl.checkpoints.owner import Owner
+from rallypoint.model.checkpoints import choice
 
 pytestmark = pytest.mark.ci
 RELEASED = Path(__file__).with_name("released_checkpoints.py")
 STATE = "trainer_state.json"
-OPERATIONS = st.sampled_from(range(48))  # A save makes fewer file operations.
+OPERATIONS = st.sampled_from(range(96))  # Most saves make fewer file operations.
+FAULTS = ("kill", "stale", "power", "full", "move", "rollback", "copy", "damage", "protection", "bucket")
 LOST_ENTRIES = {"none": lambda _: False, "all": lambda _: True, "data": lambda name: name.startswith("part-")}
+LOST_FILES = {
+    "empty ones": lambda _, file: not file.stat().st_size,
+    "the last ones": lambda is_late, _: is_late,
+    "the first ones": lambda is_late, _: not is_late,
+    "the marks": lambda is_late, file: is_late and file.name.startswith("saved-by"),
+    "the records": lambda _, file: file.parent.name == "_starts",
+}
 
 
 @cache
@@ -101,10 +114,12 @@ class Save:
     launch: Launch
     step: int
     best_step: int | None
+    is_complete: bool = False  # All ranks have been told so.
+    is_given_up: bool = False  # The user has rolled back to before it.
 
 
 class CheckpointMachine(RuleBasedStateMachine):
-    def __init__(self, source=checkpoints.__file__, faults=("kill", "stale", "power", "full", "move", "rollback")):
+    def __init__(self, source=checkpoints.__file__, faults=FAULTS):
         super().__init__()
         self.source, self.faults, self.user = source, faults, load_module(source)
         self.cleanup = ExitStack()
@@ -113,6 +128,9 @@ class CheckpointMachine(RuleBasedStateMachine):
         self.volume.root.mkdir()
         self.cleanup.callback(self.volume.close)
         self.cleanup.enter_context(mock.patch("os.fsync", self.volume.fsync))
+        self.cleanup.enter_context(mock.patch.object(files, "syncfs", self.volume.syncfs))
+        self.known_parts, self.protected = set(), []
+        self.is_intact = True  # The user has removed nothing, so the best checkpoint and each rollback must be there.
         self.saves, self.launches, self.stale, self.copies = [], [], [], []
         self.job = None
         self.safe_step = 0  # The job has been told that this step is saved.
@@ -121,9 +139,18 @@ class CheckpointMachine(RuleBasedStateMachine):
     def teardown(self):
         self.cleanup.close()
 
-    @initialize(size=st.sampled_from([None, 1, 2, 3]), keep=st.integers(1, 3), uses_trainer=st.booleans())
-    def begin(self, size, keep, uses_trainer):
+    @initialize(
+        size=st.sampled_from([None, 1, 2, 3]),
+        keep=st.integers(1, 3),
+        uses_trainer=st.booleans(),
+        is_bucket=st.booleans(),
+    )
+    def begin(self, size, keep, uses_trainer, is_bucket=False):
         self.keep, self.uses_trainer, self.size = keep, uses_trainer, 1 if uses_trainer else size
+        self.is_bucket = is_bucket and "bucket" in self.faults
+        if self.is_bucket:
+            no_link = mock.Mock(side_effect=OSError(errno.ENOTSUP, "Operation not supported"))
+            self.cleanup.enter_context(mock.patch.multiple(os, rename=self.volume.rename_file_by_file, link=no_link))
         self.launch()
 
     def spawn(self, function):
@@ -138,7 +165,7 @@ class CheckpointMachine(RuleBasedStateMachine):
         self.launches.append(job)
         if self.uses_trainer:
             job.trainer = SmallTrainer(self.folder, self.keep)
-            chosen = job.modules[0].prepare_trainer(job.trainer)
+            chosen = self.prepare_trainer(job)
             job.trainer._inner_training_loop(resume_from_checkpoint=checkpoint or chosen)
         else:
             sent = []
@@ -148,6 +175,17 @@ class CheckpointMachine(RuleBasedStateMachine):
             resumed = self.load(checkpoint or chosen)
             job.step, job.best_step = resumed.step, resumed.best_step
 
+    def prepare_trainer(self, job):
+        """If Trainer finds only broken checkpoints, the user follows the error's advice and takes them away."""
+        try:
+            return job.modules[0].prepare_trainer(job.trainer)
+        except RuntimeError as error:
+            broken = Path(re.match("cannot resume from (.*?), because", str(error))[1])
+            assert not self.is_intact, error  # noqa: PT017
+            with self.acting_as_the_user():
+                shutil.rmtree(broken)
+            return self.prepare_trainer(job)
+
     def find_checkpoint(self, rank, sent):
         def broadcast(values):
             values[:] = sent[:] = sent or values
@@ -156,11 +194,20 @@ class CheckpointMachine(RuleBasedStateMachine):
         with mock.patch.multiple(dist, broadcast_object_list=broadcast, **group):
             return self.job.modules[rank].find_checkpoint(self.folder)
 
+    def find_writer(self, file):
+        return self.saves[int(text)] if file.name.startswith("part-") and (text := file.read_text()) else None
+
+    def find_whole_save(self, checkpoint):
+        """Return the save of which this folder has all files, or None."""
+        writers = [self.find_writer(part) for part in Path(checkpoint).glob("part-*")]
+        save = next(iter(writers), None)
+        is_whole = save and writers == [save] * 2 * len(save.launch.modules)
+        return save if is_whole and (not self.uses_trainer or Path(checkpoint, STATE).exists()) else None
+
     def load(self, checkpoint):
         """Return the save that has written this checkpoint, which must be whole."""
-        parts = [part.read_text() for part in Path(checkpoint).glob("part-*")]
-        save = self.saves[int(parts[0])] if parts and parts[0] else None
-        assert save and parts == parts[:1] * 2 * len(save.launch.modules), f"{checkpoint} is not complete"  # noqa: PT018
+        save = self.find_whole_save(checkpoint)
+        assert save, f"{checkpoint} is not complete"
         assert save.step == self.user.step_of(checkpoint)
         return save
 
@@ -193,6 +240,7 @@ class CheckpointMachine(RuleBasedStateMachine):
         for process in processes[::order]:
             process.advance()
         errors = [process.error for process in processes if process.error]
+        launch.save.is_complete = not errors
         if launch is self.job and not errors:
             self.safe_step = max(self.safe_step, launch.step)
         return errors
@@ -201,7 +249,7 @@ class CheckpointMachine(RuleBasedStateMachine):
     def save(self, steps=1, is_best=False, order=1):
         self.begin_save(self.job, steps, is_best)
         assert self.end_save(self.job, order) == []
-        if self.uses_trainer and self.source != RELEASED:
+        if self.uses_trainer and self.source != RELEASED and not self.protected:
             assert self.load(self.folder / f"checkpoint-{self.job.step}") is self.job.save
 
     @rule(operations=st.lists(OPERATIONS, min_size=3, max_size=3), steps=st.integers(0, 1), is_best=st.booleans())
@@ -267,13 +315,76 @@ class CheckpointMachine(RuleBasedStateMachine):
     @rule(links=st.sampled_from(["kept", "dropped"]))
     def move_the_folder(self, links):
         self.stale.clear()
-        self.folder = self.folder.rename(self.folder.with_name(f"moved-{len(self.launches)}"))
+        self.unprotect()
+        os.replace(self.folder, moved := self.folder.with_name(f"moved-{len(self.launches)}"))
+        self.folder = moved
         for link in [path for path in self.folder.rglob("*") if path.is_symlink() and links == "dropped"]:
             link.unlink()
         self.volume.sync_all()
         self.launch()
 
-    @precondition(lambda self: "rollback" in self.faults and self.safe_step)
+    @contextmanager
+    def acting_as_the_user(self):
+        """What the user removes is not the package's fault. What remains usable must still be resumed."""
+        self.nothing_is_deleted_too_early()
+        self.unprotect()
+        self.stale.clear()
+        yield
+        self.is_intact, self.known_parts = False, self.list_parts()
+        self.extra_room += len({part.parent for part in self.volume.list_parts()})
+        usable = [save.step for save in self.list_usable() if save.is_complete and not save.is_given_up]
+        self.safe_step = min(self.safe_step, max(usable, default=0))
+        self.volume.sync_all()
+
+    @precondition(lambda self: "copy" in self.faults)
+    @rule(lost=st.sampled_from(list(LOST_FILES)), first=st.integers(0, 12), is_repeated=st.booleans())
+    def copy_the_folder_badly(self, lost, first, is_repeated):
+        """The job goes on in a copy that lacks some files. The user may notice that, and copy the folder again."""
+        self.save()
+        original, safe_step = self.root / f"original-{len(self.launches)}", self.safe_step
+        with self.acting_as_the_user():
+            os.replace(self.folder, original)
+            self.copy(original, lambda number, file: LOST_FILES[lost](number >= first, file))
+        self.launch()
+        if is_repeated:
+            with self.acting_as_the_user():
+                self.copy(original, lambda *_: False)
+            self.safe_step = safe_step
+            self.launch()
+
+    def copy(self, original, is_lost):
+        for number, file in enumerate(sorted(filter(Path.is_file, original.rglob("*")))):
+            save = self.find_writer(file)  # A save that was killed before it could list its files cannot be checked.
+            if not is_lost(number, file) or (save and not save.is_complete):
+                (copy := self.folder / file.relative_to(original)).parent.mkdir(parents=True, exist_ok=True)
+                copy.unlink(missing_ok=True)
+                shutil.copyfile(file, copy)
+
+    @precondition(lambda self: "damage" in self.faults)
+    @rule(name=st.sampled_from(["part-model-0", "part-optimizer-*", "saved-by-*"]), is_truncated=st.booleans())
+    def damage_the_newest_checkpoint(self, name, is_truncated):
+        self.save()
+        if self.load(newest := self.user.newest_checkpoint(self.folder)).is_complete:
+            with self.acting_as_the_user():
+                file = max(newest.glob(name))
+                os.truncate(file, 0) if is_truncated and name.startswith("part") else file.unlink()
+            self.launch()
+
+    @precondition(lambda self: "protection" in self.faults)
+    @rule()
+    def protect_the_newest_checkpoint(self):
+        self.save()
+        (newest := self.user.newest_checkpoint(self.folder)).chmod(0o555)
+        self.protected.append((newest, self.load(newest)))
+        self.extra_room += 2  # A Trainer cannot publish another save of that step.
+
+    def unprotect(self):
+        while self.protected:
+            checkpoint, save = self.protected.pop()
+            assert self.load(checkpoint) is save, "a protected checkpoint was changed"
+            checkpoint.chmod(0o755)
+
+    @precondition(lambda self: "rollback" in self.faults and self.safe_step and not self.is_moving())
     @rule()
     def copy_the_newest_and_the_best_checkpoint(self):
         newest, archive = self.user.newest_checkpoint(self.folder), self.root / f"archive-{len(self.copies)}"
@@ -287,6 +398,7 @@ class CheckpointMachine(RuleBasedStateMachine):
     def roll_back(self, index, uses_original, killed_after):
         original, checkpoint = self.copies[index % len(self.copies)]
         wanted = self.load(checkpoint)
+        self.give_up_from(wanted.best_step or wanted.step)
         if killed_after is not None:  # The user sees that, and repeats the command.
             self.spawn(partial(self.user.roll_back, self.folder, checkpoint)).advance(killed_after)
         elif uses_original and original in self.find_saved(wanted.step) and self.load(original) is wanted:
@@ -303,12 +415,19 @@ class CheckpointMachine(RuleBasedStateMachine):
     @rule(index=st.integers(0, 3))
     def resume_from_a_copy(self, index):
         """A plain loop does not tell what it has loaded, so only a save below the offered step shows a rollback."""
-        offered_step = self.user.step_of(self.user.newest_checkpoint(self.folder))
-        self.launch(self.copies[index % len(self.copies)][1])
+        self.launch()
+        offered_step, copy = self.job.step, self.copies[index % len(self.copies)][1]
+        self.give_up_from(self.load(copy).step)
+        self.launch(copy)
         self.save(is_best=True)
         if self.uses_trainer or self.job.step < offered_step:
             self.abandon(self.launches[:-1], self.job.step)
         self.safe_step = self.job.step
+
+    def give_up_from(self, step):
+        self.unprotect()
+        for save in self.saves:
+            save.is_given_up |= save.step >= step
 
     def abandon(self, launches, first_step):
         for launch in launches:
@@ -316,7 +435,8 @@ class CheckpointMachine(RuleBasedStateMachine):
 
     def find_saved(self, step):
         places = (f"{parent}checkpoint-{step}/saved-by-0-*" for parent in ("", "start-*/", "_starts/start-*/"))
-        return [mark.parent for place in places for mark in sorted(self.folder.glob(place))]
+        found = [mark.parent for place in places for mark in sorted(self.folder.glob(place))]
+        return [checkpoint for checkpoint in found if self.find_whole_save(checkpoint)]
 
     def has_best(self, save):
         return save.best_step is None or any(map(self.load, self.find_saved(save.best_step)))
@@ -324,20 +444,53 @@ class CheckpointMachine(RuleBasedStateMachine):
     def check_choice(self, chosen):
         save = chosen and self.load(chosen)
         assert (save.step if save else 0) >= self.safe_step, "the last complete checkpoint is lost"
-        if save:
+        if save and self.is_intact:
             assert save.step < save.launch.abandoned_from, f"{chosen} is of an abandoned history"
             assert self.has_best(save), "the best checkpoint is lost"
 
     @invariant()
     def the_choice_is_safe(self):
-        self.check_choice(self.user.newest_checkpoint(self.folder))
+        if not self.is_moving():  # Otherwise the next launch first finishes the move.
+            self.check_choice(self.user.newest_checkpoint(self.folder))
+
+    def is_moving(self):
+        return self.is_bucket and any(self.folder.glob("_starts/moving-*"))
+
+    def list_parts(self):
+        return {(save, part.name) for part in self.folder.rglob("part-*") if (save := self.find_writer(part))}
+
+    def list_usable(self):
+        """Return the saves that lie whole in the folder, with the marks of all ranks."""
+        found = ((it, self.find_whole_save(it)) for it in self.folder.rglob("checkpoint-*"))
+        return {save for it, save in found if save and len(list(it.glob("saved-by-*"))) == len(save.launch.modules)}
+
+    @invariant()
+    def nothing_is_deleted_too_early(self):
+        """A complete save loses no file, unless ``keep`` newer usable ones exist or the user has rolled back.
+
+        A Trainer counts its best checkpoint towards that limit, and replaces a save of the same step.
+        """
+        if self.is_moving():
+            return
+        parts, usable = self.list_parts(), self.list_usable()
+        for save in {save for save, _ in self.known_parts - parts if save.is_complete and not save.is_given_up}:
+            newer = [each for each in usable if each.step >= save.step and each is not save]
+            needed = self.keep
+            if self.uses_trainer:
+                needed -= len({each.best_step for each in newer if each.best_step and each.best_step < save.step})
+                needed *= all(each.step != save.step for each in self.saves if each is not save)
+            assert len(newer) >= max(needed, 1), f"a file of step {save.step} was deleted too early"
+        self.known_parts = parts
 
     @invariant()
     def the_space_is_bounded(self):
-        """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one."""
+        """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one.
+
+        A step that was saved several times may also keep its earlier saves.
+        """
         stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
         if "kill" in self.faults:  # Otherwise the search is for another fault of the earlier release.
-            assert len(stored) <= self.keep + 3 + self.extra_room, "the space is not bounded"
+            assert len(stored) <= 2 * self.keep + 2 + self.extra_room, "the space is not bounded"
 
 
 def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
@@ -367,12 +520,35 @@ def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
         ("rollback", "is of an abandoned history"),
         ("power", "is not complete|the last complete checkpoint is lost"),
         ("kill", "the space is not bounded"),
+        ("damage", "is not complete"),
+        ("copy", "is not complete|deleted too early|is lost"),
     ],
 )
 def test_the_machine_finds_the_faults_of_the_earlier_release(fault, finding):
     search = settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
     with pytest.raises(AssertionError, match=finding):
         run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, [fault]), settings=search)
+
+
+def take_unmarked_for_unfinished(checkpoints, _own_start):
+    return [each for each in checkpoints if each.status is not choice.Status.COMPLETE]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("faults", "planted", "finding"),
+    [
+        (["copy"], (choice, "choose_leftovers", take_unmarked_for_unfinished), "deleted too early"),
+        (["damage"], (marks, "find_damage", lambda _: None), "is not complete"),
+        (["power"], (files, "sync_local_writes", lambda _: None), "is not complete|is lost"),
+        (["bucket", "kill"], (Owner, "_finish_moves", lambda _: None), "is lost|cannot resume"),
+        (["protection", "move"], (marks, "erase", shutil.rmtree), "is not complete|deleted too early|not bounded"),
+    ],
+)
+def test_the_machine_finds_a_planted_fault(faults, planted, finding):
+    search = settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
+    with mock.patch.object(*planted), pytest.raises(AssertionError, match=finding):
+        run_state_machine_as_test(lambda: CheckpointMachine(faults=faults), settings=search)
 
 
 @pytest.mark.slow

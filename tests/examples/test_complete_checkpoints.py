@@ -438,12 +438,17 @@ def test_a_start_that_only_reads_does_not_disturb_a_save(tmp_path):
     assert latest_parts(tmp_path) == ["job 10"] * 2
 
 
-def test_a_failed_sync_fails_the_save(tmp_path):
-    (worker,) = start(tmp_path, "first", size=1)
-    worker.save(10)
-    with mock.patch("os.fsync", side_effect=OSError(errno.EIO, "I/O error")), pytest.raises(OSError, match="part-0"):
-        worker.save(20, keep=1)
-    assert latest_parts(tmp_path) == ["first 10"]
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_failed_sync_fails_the_save(size, tmp_path):
+    save(workers := start(tmp_path, "first", size), 10)
+
+    def fsync(descriptor):
+        if os.readlink(f"/proc/self/fd/{descriptor}").endswith("checkpoint-20/part-0"):
+            raise OSError(errno.EIO, "I/O error")
+
+    with mock.patch("os.fsync", fsync), pytest.raises(OSError, match="part-0"):
+        save(workers, 20)
+    assert latest_parts(tmp_path) == ["first 10"] * size
 
 
 def test_a_file_system_that_can_neither_rename_nor_sync_keeps_the_limit_and_goes_back(tmp_path):

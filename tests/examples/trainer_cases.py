@@ -172,7 +172,8 @@ def observe(prepares, options, killed_after, second_folder):
         first = train("out", prepares[0], killed_after=killed_after, samples=3, **options)
         os.rename("out", second_folder)
         second = train(second_folder, prepares[1], samples=3, **options)
-        build(second_folder).push_to_hub()
+        prepares[1](uploader := build(second_folder))
+        uploader.push_to_hub()
     return [first, second, uploads], list_steps(second_folder)
 
 
@@ -226,9 +227,8 @@ def case_a_moved_folder_of_the_earlier_release_keeps_its_best_model_and_its_path
     os.rename("old", "out")
     result = train(**BEST)
     assert (result["first_step"], result["weights"]) == (6, train("plain", plain, **BEST)["weights"])
-    assert all(name.startswith(("_", "checkpoint-")) for name in list_files("out"))
-    for path in map(Path, ["out/start-000001/checkpoint-4", "out/start-000002/checkpoint-8"]):
-        assert (path / "model.safetensors").samefile(f"out/{path.name}/model.safetensors")
+    assert Path("out/start-000001/checkpoint-4/model.safetensors").exists()
+    assert Path("out/start-000002/checkpoint-8/model.safetensors").samefile("out/checkpoint-8/model.safetensors")
     assert train(prepare=RELEASED, max_steps=10)["first_step"] == 8
 
 
@@ -240,6 +240,76 @@ def case_an_archive_of_the_earlier_releases_path_has_the_data():
     train()
     assert Path("archive/model.safetensors").read_bytes() == weights
     assert not list(Path("out").rglob("checkpoint-4"))
+
+
+def case_a_copy_of_a_start_or_of_one_of_its_checkpoints_resumes():
+    train(killed_after=7)
+    for folder, part in [("one", "start-000001/checkpoint-6"), ("all", "start-000001")]:
+        shutil.copytree(f"out/{part}", f"{folder}/{part}", symlinks=True)
+        assert train(folder)["first_step"] == 6
+    shutil.copytree("out", "partial", ignore=lambda top, _: ["checkpoint-6"] * (top == "out"))
+    assert train("partial")["first_step"] == 6
+
+
+def case_removing_the_starts_leaves_the_published_checkpoints():
+    train(killed_after=7)
+    for start in Path("out").glob("start-*"):
+        shutil.rmtree(start)
+    assert train()["first_step"] == 6
+
+
+def case_removing_the_newest_checkpoint_goes_back_to_the_one_before():
+    train(killed_after=7)
+    shutil.rmtree("out/checkpoint-6")
+    assert train()["first_step"] == 4
+
+
+def case_a_checkpoint_that_the_earlier_release_has_deleted_as_a_duplicate_resumes_from_its_alias():
+    train(killed_after=3)
+    RELEASED(build())
+    shutil.rmtree("out/checkpoint-2")
+    assert train()["first_step"] == 2
+
+
+def case_a_damaged_checkpoint_is_passed_over_and_not_overwritten():
+    expected = train("plain", plain)["weights"]
+    train(killed_after=7, save_total_limit=2)
+    os.truncate("out/checkpoint-6/optimizer.pt", 10)
+    result = train(save_total_limit=2)
+    assert (result["first_step"], result["weights"], list_steps("out")) == (4, expected, [6, 8])
+    assert list(Path("out").glob("_superseded/*/checkpoint-6/model.safetensors"))
+
+
+def case_a_callback_may_remove_files_from_a_checkpoint():
+    class Strip(TrainerCallback):
+        def on_save(self, args, state, control, **_):
+            os.unlink(f"out/checkpoint-{state.global_step}/training_args.bin")
+
+    trainer = build(save_total_limit=2)
+    trainer.add_callback(Strip())
+    trainer.train(resume_from_checkpoint=prepare_trainer(trainer))
+    assert (list_steps("out"), newest_checkpoint("out")) == ([6, 8], Path("out/checkpoint-8"))
+    assert not list(Path("out").glob("*/checkpoint-*/training_args.bin"))
+
+
+def case_a_death_within_a_rename_on_a_bucket_loses_nothing_and_no_deletion_copies():
+    rename, copied = os.rename, []
+
+    def rename_file_by_file(source, target):
+        os.mkdir(target)
+        for name in sorted(os.listdir(source)):
+            if len(copied) == last_file:
+                raise Killed
+            copied.append(name)
+            rename(Path(source, name), Path(target, name))
+        os.rmdir(source)
+
+    for last_file in (0, 3, 5, 7, None):
+        copied.clear()
+        with mock.patch.multiple(os, rename=rename_file_by_file, link=mock.Mock(side_effect=PermissionError)):
+            train(str(last_file), save_total_limit=1)
+        assert train(str(last_file), killed_after=2)["first_step"] == (8 if last_file is None else 2)
+    assert copied.count("optimizer.pt") == 4
 
 
 def case_a_copy_that_follows_the_links_resumes_and_shrinks_again():
@@ -265,7 +335,7 @@ def case_the_best_checkpoint_is_that_of_the_resumed_training():
 
 
 def case_a_file_system_without_links_works():
-    with mock.patch("os.symlink", side_effect=PermissionError):
+    with mock.patch("os.symlink", side_effect=PermissionError), mock.patch("os.link", side_effect=PermissionError):
         train(killed_after=7, save_total_limit=1, **BEST)
         assert train(save_total_limit=1, **BEST)["weights"][0] == 4
     assert sorted(map(str, Path("out").rglob("checkpoint-*"))) == ["out/checkpoint-4", "out/checkpoint-8"]

@@ -1,0 +1,178 @@
+"""People copy, damage, protect and share a folder of checkpoints. None of that lets a good checkpoint be deleted."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from test_complete_checkpoints import PACKAGED, RELEASED, latest_parts, parts, save, start, stored
+
+from benchmarks.checkpoint_operations import count_operations
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, roll_back
+from rallypoint.impl.checkpoints import files
+
+NOBODY = 65534
+
+
+def copy_without_empty_files(source, target):
+    shutil.copytree(source, target)
+    for file in target.rglob("*"):
+        if file.is_file() and not file.stat().st_size:
+            file.unlink()
+    return target
+
+
+def follow_advice(log):
+    subprocess.run(re.search(r"\(cd .*\)", log)[0], shell=True, check=True)
+
+
+def test_a_copy_without_empty_files_resumes(tmp_path):
+    save(start(tmp_path / "job", "first"), 10, 20)
+    assert latest_parts(copy_without_empty_files(tmp_path / "job", tmp_path / "copy")) == ["first 20"] * 2
+
+
+@pytest.mark.parametrize("remedy", ["copy again", "accept"])
+def test_checkpoints_that_have_lost_their_marks_stay_and_are_named(remedy, tmp_path, caplog):
+    save(start(tmp_path / "job", "first", source=RELEASED), 100)
+    copy = copy_without_empty_files(tmp_path / "job", tmp_path / "a copy")
+    workers = start(copy, "second")
+    assert workers[0].resumed is None
+    save(workers, 10, 20, 30)
+    if remedy == "accept":
+        follow_advice(caplog.text)
+    else:
+        shutil.copytree(tmp_path / "job", copy, dirs_exist_ok=True)
+    assert latest_parts(copy) == ["first 100"] * 2
+
+
+@pytest.mark.parametrize("record", ["discarded", "begun"])
+def test_no_record_outranks_a_complete_checkpoint(record, tmp_path):
+    save(start(tmp_path, "first"), 10)
+    (tmp_path / f"_starts/{record}-start-000001-10").touch()
+    save(start(tmp_path, "second"), 20)
+    assert parts(tmp_path / "start-000001/checkpoint-10") == ["first 10"] * 2
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 0, 2)])
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 1)], ids=["missing", "truncated"])
+def test_damage_to_the_part_of_any_rank_shows(order, damage, tmp_path, caplog):
+    workers = start(tmp_path, "first", size=3)
+    save([workers[rank] for rank in order], 10, 20)
+    damage(tmp_path / "start-000001/checkpoint-20/part-2")
+    assert latest_parts(tmp_path) == ["first 10"] * 3
+    assert "part-2" in caplog.text
+    with pytest.raises(ValueError, match="not a complete checkpoint"):
+        roll_back(tmp_path, tmp_path / "start-000001/checkpoint-20")
+    follow_advice(caplog.text)
+    assert newest_checkpoint(tmp_path).name == "checkpoint-20"
+
+
+def test_a_damaged_checkpoint_does_not_count_towards_the_limit(tmp_path):
+    save(workers := start(tmp_path, "first"), 10, 20)
+    (tmp_path / "start-000001/checkpoint-20/part-1").unlink()
+    save(workers, 30)
+    assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["10", "20", "30"]
+    save(workers, 40)
+    assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["30", "40"]
+
+
+def test_a_file_that_was_added_or_has_grown_is_no_damage(tmp_path):
+    save(start(tmp_path, "first"), 10)
+    (newest_checkpoint(tmp_path) / "notes.txt").write_text("a good one")
+    (newest_checkpoint(tmp_path) / "part-1").write_text("first 10, and more")
+    assert newest_checkpoint(tmp_path).name == "checkpoint-10"
+
+
+@pytest.mark.parametrize("place", ["checkpoint-10.tar", "run/start-000001/checkpoint-10", "old/checkpoint-10"])
+def test_a_start_at_step_0_names_what_looks_like_a_checkpoint(place, tmp_path, caplog):
+    (tmp_path / place).mkdir(parents=True)
+    assert find_checkpoint(tmp_path) is None
+    assert place in caplog.text
+
+
+@pytest.mark.parametrize("linked", ["start-000001", "*"])
+def test_nothing_is_deleted_through_a_link(linked, tmp_path):
+    original, fork = tmp_path / "original", tmp_path / "fork"
+    save(workers := start(original, "original"), 10, 20)
+    workers[0].save(30)
+    fork.mkdir()
+    for path in original.glob(linked):
+        (fork / path.name).symlink_to(path)
+    before = set(original.rglob("*"))
+    save(start(fork, "fork"), 30, 40, 50)
+    assert set(original.rglob("*")) == before
+    assert stored(fork) == ["start-000002/checkpoint-40", "start-000002/checkpoint-50"]
+
+
+def test_a_protected_checkpoint_stays_and_the_others_are_deleted(tmp_path, caplog):
+    save(workers := start(tmp_path, "first"), 10)
+    (protected := newest_checkpoint(tmp_path)).chmod(0o555)
+    save(workers, 20, 30, 40, 50)
+    assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["10", "40", "50"]
+    assert caplog.text.count(str(protected)) == 1
+    assert parts(protected) == ["first 10"] * 2
+
+
+AS_ANOTHER_USER = f"""
+import os, sys
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint
+os.setuid({NOBODY})
+find_checkpoint(sys.argv[1])
+for step in (20, 30, 40):
+    with new_checkpoint(sys.argv[1], step) as checkpoint:
+        (checkpoint / "part-0").write_text("second")
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="not checked: a second user, which needs root")
+@pytest.mark.parametrize(("mode", "records_mode"), [(0o777, None), (0o1777, None), (0o777, 0o755)])
+def test_a_second_user_goes_on_in_a_folder_that_all_may_write(mode, records_mode):
+    with tempfile.TemporaryDirectory() as name:
+        (folder := Path(name)).chmod(mode)
+        save(start(folder, "first"), 10)
+        if records_mode:  # Release 0.4.0 has created them for their owner alone.
+            (folder / "_starts").chmod(records_mode)
+        output = subprocess.check_output([sys.executable, "-c", AS_ANOTHER_USER, folder], text=True)
+        assert "checkpoint-10" in output
+        assert [name.rpartition("-")[2] for name in stored(folder)] == ["10", "30", "40"]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_child", [False, True])
+def test_one_step_can_be_saved_any_number_of_times(is_child, tmp_path):
+    (worker,) = start(tmp_path, "first", size=1, source=PACKAGED)
+    for number in range(50):
+        worker.save(1, str(number))
+        if is_child:  # What a forked child saves, its parent does not remember.
+            worker.module["_starts"][tmp_path].saves.clear()
+        assert parts(newest_checkpoint(tmp_path)) == [str(number)]
+    assert sorted(part.read_text() for part in tmp_path.rglob("part-0")) == ["48", "49"]
+
+
+def test_a_rank_that_cannot_sync_its_file_system_syncs_the_files(tmp_path):
+    synced = []
+    fsync = mock.Mock(side_effect=lambda descriptor: synced.append(os.readlink(f"/proc/self/fd/{descriptor}")))
+    with mock.patch.object(files, "syncfs", return_value=False), mock.patch("os.fsync", fsync):
+        start(tmp_path, "first")[1].save(10)
+    names = [Path(path).name for path in synced]
+    assert names.index("part-1") < names.index("saved-by-1-of-2")
+
+
+def test_the_first_start_in_a_new_folder_warns_of_nothing(tmp_path, caplog):
+    find_checkpoint(tmp_path)
+    with new_checkpoint(tmp_path, 1) as checkpoint:
+        (checkpoint / "model.pt").write_text("1")
+    find_checkpoint(tmp_path)
+    assert not caplog.text
+
+
+@pytest.mark.ci
+def test_the_work_of_a_rank_does_not_grow_with_the_job(tmp_path):
+    small, medium, large = (count_operations(tmp_path / str(size), size) for size in (4, 14, 24))
+    assert max(large[1:]) == max(small[1:])
+    assert large[0] - medium[0] <= medium[0] - small[0]
