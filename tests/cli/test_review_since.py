@@ -10,12 +10,14 @@ from dataclasses import replace
 from subprocess import PIPE
 
 import pytest
+from samples import slow_except
 
 from rallypoint.cli.main import main
-from rallypoint.cli.review import changes, execution, graphs, impact, plan, quick_tests
+from rallypoint.cli.review import changes, execution, graphs, impact, plan, quick_tests, traces
 from rallypoint.cli.review.results import Results
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
+from rallypoint.spec.protocols import JOB, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import Expected, load_manifest
 
@@ -81,6 +83,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
 
 @pytest.mark.ci
 def test_a_failure_is_printed_with_its_message_while_other_tests_still_run(clone):
+    (clone / "tools/generate.py").write_text("")  # This saves seconds.
     (clone / "tests/model/test_a.py").write_text(
         "import pathlib, time\n"
         "def test_fails(): assert False, 'the rank is taken'\n"
@@ -100,6 +103,7 @@ def test_a_failure_is_printed_with_its_message_while_other_tests_still_run(clone
 
 @pytest.mark.ci
 def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
+    (clone / "tools/generate.py").write_text("")  # This saves seconds.
     (clone / ".coveragerc").write_text("[run]\nomit = *\n")
     (clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
     (clone / "tests/model/test_a.py").write_text(
@@ -211,6 +215,34 @@ def test_a_bug_in_the_model_alone_is_found(clone):
     assert verdicts(report, "TLC") == {"holds"}
     assert "violated" in verdicts(report, "TLC = model")
     assert "The shortest violation is that of `OwnWriteIsSuccess`" in markdown
+
+
+@pytest.mark.slow
+def test_a_specification_that_admits_too_many_nodes_fails_the_search_and_the_proof(clone):
+    code, report, _ = review(clone, ("tla/Rendezvous.tla", "MaxOf(x) - x.seen.size)]", "MaxOf(x))]"))
+    assert code == 1
+    assert any(row["part"] == "TLC" and "WorldBounds violated" in row["detail"] for row in report["checks"])
+    assert verdicts(report, "proof") == {"violated"}
+    assert verdicts(report, "trace")
+
+
+@pytest.mark.slow
+def test_generated_files_fail_while_they_are_stale_and_pass_once_they_are_rewritten(clone):
+    code, _, markdown = review(clone, ("tla/manifest.toml", "{ Crashes = 1 }", "{ Crashes = 2 }"))
+    assert code == 1
+    assert "`tla/MCCrash.cfg`: it is out of date; run `python -m tools.generate`" in markdown
+    environment = {**os.environ, "PYTHONPATH": str(clone)}
+    subprocess.run([sys.executable, "-m", "tools.generate", "--since=HEAD"], cwd=clone, env=environment, check=True)
+    code, report, _ = review(clone)
+    assert (code, verdicts(report, "generated"), verdicts(report, "TLC = model")) == (0, {"holds"}, {"holds"})
+
+
+@pytest.mark.parametrize("protocol", slow_except([*PROTOCOLS, JOB], PROTOCOLS[0]), ids=lambda protocol: protocol.name)
+@pytest.mark.ci
+def test_the_trace_of_a_review_holds_for_the_unchanged_code(protocol):
+    results = Results()
+    traces.validate_trace(protocol, results)
+    assert [(row.verdict, row.detail) for row in results.rows] == [("holds", "")]
 
 
 @pytest.mark.slow

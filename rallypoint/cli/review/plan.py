@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 
 from rallypoint.cli.check.formal import is_refinement
+from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.impact import Impact, evaluates
 from rallypoint.tla.tools.manifest import Config, Counts, changed
 from rallypoint.tla.tools.modules import settable, sources
@@ -56,23 +57,38 @@ def make_plan(impact: Impact, old_manifest: Sequence[Config], *, everything: boo
     edited = [config for config in touched if _edits(config, old.get(config.name)) - tried]
     affordable = [config for config in edited if config.expected.property or 0 < size(config) <= MAX_GRAPH_STATES]
     run = [config for config in touched if everything or config.time != "long" or config in affordable]
-    unused = [change for change in impact.tla if not any(evaluates(config, change) for config in usual)]
-
-    def needs_tlc(config: Config) -> bool:
-        if everything or config in edited or is_refinement(config) or not config.expected.property:
-            return True
-        return config.expected.property in impact.properties or any(evaluates(config, change) for change in unused)
-
+    needed = [*edited, *_violations_to_repeat(impact, run, usual)]
+    for_tlc = [it for it in run if everything or it in needed or is_refinement(it) or not it.expected.property]
     crowded = _crowded(impact, old) if impact.python or impact.tla else []
     return Plan(
         impact,
         old,
         crowded,
         for_model=[*crowded, *(config for config in run if not is_refinement(config))],
-        for_tlc=[*crowded, *sorted(filter(needs_tlc, run), key=size)],
+        for_tlc=[*crowded, *sorted(for_tlc, key=size)],
         too_long=[config for config in edited if config not in run],
         long=[config for config in touched if config not in run and config not in edited],
     )
+
+
+def _violations_to_repeat(impact: Impact, configs: Sequence[Config], holding: Sequence[Config]) -> Iterator[Config]:
+    """Yield the configurations that use a changed definition in a way in which the ``holding`` ones do not."""
+    properties = impact.properties
+    yield from (config for config in configs if config.expected.property in properties)
+    for change in impact.tla:
+        for uses in (evaluates, _mentions):
+            if not any(uses(config, change) for config in holding):
+                yield from (config for config in configs if uses(config, change))
+        text = change.after.text if change.after else ""
+        yield from (config for config in configs if any(f'"{rule}"' in text for rule in config.without))
+    if impact.tla:  # A module that extends a changed one may no longer parse.
+        parsed = {config.module for config in holding}
+        yield from {config.module: config for config in reversed(configs) if config.module not in parsed}.values()
+
+
+def _mentions(config: Config, change: Change) -> bool:
+    """Does the configuration's cfg file name the definition? That also holds for one that is replaced, or is gone."""
+    return change.name in (*config.replaced, *config.replaced.values(), *config.invariants, *config.properties)
 
 
 def _is_touched(config: Config, impact: Impact) -> bool:
