@@ -44,7 +44,9 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, load_clauses
+from rallypoint.spec.declarations import find_obstacles
 from rallypoint.spec.definitions import REST
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
 
@@ -109,6 +111,8 @@ def review_since(
         runs = choose_tests(changes, files, filter(clauses.code, named | (_tests_of(known) - _tests_of(old_clauses))))
         tests = partial(run_tests, runs, edited_tests(files, old_root), results, everything=everything)
         plans = [make_plan(impact, old_manifest, everything=everything) for impact in impacts]
+        if not _check_declarations(results):
+            return review
         if files:
             _run_checks(review, plans, tests, on_progress)
     results.rows += list(_unchecked_rows(written, changes, results))
@@ -128,6 +132,16 @@ def _check_names(known: Sequence[Clause], results: Results) -> None:
             lost += [] if clauses.predicate(name, clause.protocol) else [f"the predicate {name}"]
         for name in lost:
             results.add(Row("clauses", clause.id, "", VIOLATED, detail=f"it names {name}, which does not exist"))
+
+
+def _check_declarations(results: Results) -> bool:
+    """Add a row for each name that only TLA+ or only Python has. Return whether the two sides can be compared."""
+    obstacles = [(protocol, *found) for protocol in MODELLED for found in find_obstacles(protocol).items()]
+    for protocol, name, sentence in obstacles:
+        results.add(Row("declarations", name, "", VIOLATED, detail=sentence, subject=protocol.title))
+    if obstacles:
+        results.skip("changed code", COVERAGE, "all other checks", "TLA+ and Python must first declare the same names")
+    return not obstacles
 
 
 def _run_checks(
