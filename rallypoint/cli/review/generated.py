@@ -32,16 +32,25 @@ def generated_among(files: Iterable[str], manifest: Sequence[Config]) -> set[str
 
 
 def check_generated(results: Results) -> None:
-    """Add a row for each generated file that is stale, or one that says that none is."""
+    """Add a row for each stale file, or for each name that keeps the files from being generated, or one that holds."""
     command = [sys.executable, "-m", "tools.generate", "--check", "--no-search"]  # The review searches by itself.
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     except subprocess.TimeoutExpired as error:
         results.add(Row(KIND, GENERATE, "", HARNESS_FAILED, detail=str(error), subject=SUBJECT))
         return
+    for what, verdict, detail in _read_outcome(done):
+        results.add(Row(KIND, what, "", verdict, detail=detail, subject=SUBJECT))
+
+
+def _read_outcome(done: subprocess.CompletedProcess[str]) -> list[tuple[str, str, str]]:
+    """Return what each row is about, its verdict and its detail."""
     stale = [line.removeprefix("stale ") for line in done.stdout.splitlines() if line.startswith("stale ")]
-    for file in stale:
-        results.add(Row(KIND, file, "", VIOLATED, detail=f"it is out of date; run `{GENERATE}`", subject=SUBJECT))
-    if not stale:
-        verdict, said = (HARNESS_FAILED, done.stderr.strip().rpartition("\n")[2]) if done.returncode else (HOLDS, "")
-        results.add(Row(KIND, f"{GENERATE} --check", "", verdict, detail=said, subject=SUBJECT))
+    if stale:
+        return [(file, VIOLATED, f"it is out of date; run `{GENERATE}`") for file in stale]
+    said = done.stderr.strip().splitlines()
+    if not done.returncode:
+        return [(f"{GENERATE} --check", HOLDS, "")]
+    if done.returncode == 1 and said and "Traceback" not in done.stderr:  # Each line is a name that one side lacks.
+        return [("the names of TLA+ and Python", VIOLATED, line) for line in said]
+    return [(f"{GENERATE} --check", HARNESS_FAILED, "".join(said[-1:]))]
