@@ -29,6 +29,7 @@ from rallypoint.impl.checkpoints.folder import (
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import PUBLISHED, Checkpoint, Phase, Rollback, Status
 
+_MENTIONED_START = re.compile("(?:[a-z]+-start|rollback|owner)-([0-9]{6})")
 _MOVE = re.compile(2 * r"((?:[\w-]+/)*checkpoint-[0-9]+)\n")
 
 
@@ -166,7 +167,9 @@ def _take_number(folder: Path) -> int:
     _create_shared(records := folder / RECORDS)
     if records.is_symlink() or not os.access(records, os.W_OK, effective_ids=True):
         _replace_records(records)
-    number = read_last_number(folder)
+    # A partial copy may have other records of a start whose number it lacks.
+    mentioned = [int(found[1]) for name in files.list_names(records) if (found := _MENTIONED_START.match(name))]
+    number = max([read_last_number(folder), *mentioned])
     while True:
         number += 1
         with suppress(FileExistsError):

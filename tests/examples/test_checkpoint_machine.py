@@ -117,6 +117,10 @@ class Save:
     is_complete: bool = False  # All ranks have been told so.
     is_given_up: bool = False  # The user has rolled back to before it.
 
+    @property
+    def is_promised(self):
+        return self.is_complete and not self.is_given_up and self.step < self.launch.abandoned_from
+
 
 class CheckpointMachine(RuleBasedStateMachine):
     def __init__(self, source=checkpoints.__file__, faults=FAULTS):
@@ -248,7 +252,7 @@ class CheckpointMachine(RuleBasedStateMachine):
     @rule(steps=st.sampled_from([1, 2, 0]), is_best=st.booleans(), order=st.sampled_from([1, -1]))
     def save(self, steps=1, is_best=False, order=1):
         self.begin_save(self.job, steps, is_best)
-        assert self.end_save(self.job, order) == []
+        assert not (errors := self.end_save(self.job, order)), errors
         if self.uses_trainer and self.source != RELEASED and not self.protected:
             assert self.load(self.folder / f"checkpoint-{self.job.step}") is self.job.save
 
@@ -332,7 +336,7 @@ class CheckpointMachine(RuleBasedStateMachine):
         yield
         self.is_intact, self.known_parts = False, self.list_parts()
         self.extra_room += len({part.parent for part in self.volume.list_parts()})
-        usable = [save.step for save in self.list_usable() if save.is_complete and not save.is_given_up]
+        usable = [save.step for save in self.list_usable() if save.is_promised]
         self.safe_step = min(self.safe_step, max(usable, default=0))
         self.volume.sync_all()
 
@@ -473,7 +477,7 @@ class CheckpointMachine(RuleBasedStateMachine):
         if self.is_moving():
             return
         parts, usable = self.list_parts(), self.list_usable()
-        for save in {save for save, _ in self.known_parts - parts if save.is_complete and not save.is_given_up}:
+        for save in {save for save, _ in self.known_parts - parts if save.is_promised}:
             newer = [each for each in usable if each.step >= save.step and each is not save]
             needed = self.keep
             if self.uses_trainer:
