@@ -41,7 +41,7 @@ def find_mismatches(protocol: Protocol) -> dict[str, str]:
     """Return each name that one side of a protocol lacks, with a sentence that says where to add it."""
     sides = _Sides(protocol)
     found: dict[str, str] = {}
-    for name, sentence in (*sides.constants(), *sides.rules(), *sides.operators(), *sides.properties()):
+    for name, sentence in (*sides.constants(), *sides.types(), *sides.rules(), *sides.operators(), *sides.properties()):
         found.setdefault(name, sentence)
     return found
 
@@ -105,6 +105,15 @@ class _Sides:
             if name not in settable(self._source):
                 todo = f"add {name} to the CONSTANTS of {self._module}"
                 yield name, f"The constant {place} is only in Python: {todo}."
+
+    def types(self) -> Iterator[tuple[str, str]]:
+        """Check that the proof knows each constant. The prover would say so only when it gets to its first use."""
+        file = f"tla/{self._protocol.module}Proof.tla"
+        given = parse_definitions(file, read_source(ROOT / file)).get("Given") if (ROOT / file).is_file() else None
+        for name in declared(uncommented(self._texts[self._module])):
+            if given and name not in given.uses:
+                todo = f"add a conjunct such as `{name} \\in Nat` to Given in {file}"
+                yield f"the type of {name}", f"The constant {name} has no type in the proof: {todo}."
 
     def rules(self) -> Iterator[tuple[str, str]]:
         variants = f"model/{self._protocol.name}/variants.py"

@@ -289,8 +289,9 @@ def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], 
 
 
 def test_every_language_has_a_test() -> None:
-    """Output and grammars are plain text, and need none."""
-    assert {one.language for one in BLOCKS} <= {"sh", "python", "tla", "mermaid", "text", ""}
+    """Output and grammars are plain text, and need none. test_worked_change.py has the diffs and their commands."""
+    others = [one for one in BLOCKS if one.page != "CONTRIBUTING.md" or one.language not in {"diff", "console"}]
+    assert {one.language for one in others} <= {"sh", "python", "tla", "mermaid", "text", ""}
 
 
 @pytest.mark.parametrize("block", in_language("tla"))

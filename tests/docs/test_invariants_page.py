@@ -14,5 +14,5 @@ def test_each_exception_has_an_explanation_and_a_name_of_its_own():
 
 
 def test_the_page_is_up_to_date():
-    remedy = "run: python -m tools.invariants_page > docs/verification/invariants.md"
+    remedy = "run: python -m tools.generate"
     assert PAGE.read_text(encoding="utf-8") == as_markdown(), remedy

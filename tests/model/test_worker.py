@@ -119,7 +119,8 @@ def test_every_invariant_is_checked_and_all_but_the_listed_ones_are_violated_som
     checked = {name for config in ALL for name in config.invariants if config.expected.verdict == "holds"}
     assert checked == set(INVARIANTS)
     violated = {config.expected.property for config in ALL}
-    assert set(INVARIANTS) - violated == {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
+    never_violated = {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
+    assert set(INVARIANTS) - violated == never_violated, "add a configuration that violates it to tla/manifest.toml"
 
 
 # --- each hardening rule is needed, and each defect of PyTorch's class is fixed -----------------------------------
@@ -152,7 +153,10 @@ def test_every_hardening_rule_has_a_configuration_that_fails_without_it() -> Non
     off = {name: switched_off(config) for name, config in KILLS.items()}
     # The rule early_lease needs owned_slots.
     alone = {switch: {switch, "early_lease"} if switch == "owned_slots" else {switch} for switch in HARDENING}
-    assert off == {"without-" + switch.replace("_", "-"): switches for switch, switches in alone.items()}
+    needed = {"without-" + switch.replace("_", "-"): switches for switch, switches in alone.items()}
+    assert off == needed, (
+        "each rule needs a configuration without-NAME in tla/manifest.toml, which lacks only that rule"
+    )
     assert {config.expected.verdict for config in KILLS.values()} == {"violated"}
 
 

@@ -66,6 +66,8 @@ def test_the_defaults_of_the_manifests_are_those_of_the_models():
 def test_a_constant_and_an_invariant_that_only_tla_has_are_errors(protocol, edit):
     edit(f"tla/{protocol.module}.tla", "\nVARIABLE", "\nCONSTANT BatchSize\nIsSmall == BatchSize < 3\nVARIABLE")
     found = declarations.find_mismatches(protocol)
+    if (ROOT / (proof := f"tla/{protocol.module}Proof.tla")).is_file():
+        assert f"Given in {proof}" in found.pop("the type of BatchSize")
     assert list(found) == ["BatchSize", "IsSmall"]
     assert "`batch_size`" in found["BatchSize"]
     assert f"in model/{protocol.name}/" in found["BatchSize"]
@@ -106,6 +108,7 @@ def test_a_rule_is_not_switched_off_silently_by_stale_defaults(edit):
 def test_a_new_field_reaches_the_model_the_manifest_and_the_traces(protocol, edit, monkeypatch, tmp_path):
     rules = add_field(protocol, monkeypatch, "batch_size", 1)
     edit(f"tla/{protocol.module}.tla", "    Min, Max, ", "    BatchSize, Min, Max, ")
+    edit(f"tla/{protocol.module}Proof.tla", "Given ==\n", "Given ==\n    /\\ BatchSize \\in Nat\n")
     monkeypatch.setattr(trace, "SPEC_DIR", tmp_path / "tla")
     assert declarations.find_mismatches(protocol) == {}
     assert "\nBatchSize = 1\n" in defaults.files()[tmp_path / declarations.manifest_file(protocol)]

@@ -115,12 +115,11 @@ def test_rank_0_for_all_violates_RankUnique(name: str, module: str, old: str, ne
 
 @pytest.mark.slow
 def test_an_invariant_in_the_mc_files_of_a_copy_is_checked(tmp_path: Path) -> None:
-    assert main(["tlc", "dynamic-crash", "--write", str(tmp_path)]) == 0
-    [invariant] = re.findall(r"Mine == .*", (SPEC_DIR / "README.md").read_text())
-    edit(tmp_path / "MCDynamicCrash.tla", "====", f"{invariant}\n====")
-    edit(tmp_path / "MCDynamicCrash.cfg", "INVARIANT TypeOK", "INVARIANT TypeOK Mine")
-    assert check_copy(tmp_path, "dynamic-crash") == (1, "Mine")
-    assert check_copy(tmp_path, "MCDynamicCrash.tla", "--set", "Min=2") == (0, None)
+    assert main(["tlc", "crash", "--write", str(tmp_path)]) == 0
+    edit(tmp_path / "MCCrash.tla", "====", "Mine == \\A i \\in Members : w[i].world = 2\n====")
+    edit(tmp_path / "MCCrash.cfg", "INVARIANT TypeOK", "INVARIANT TypeOK Mine")
+    assert check_copy(tmp_path, "crash") == (0, None)
+    assert check_copy(tmp_path, "MCCrash.tla", "--set", "Min=1") == (1, "Mine")
 
 
 def test_a_copy_has_the_proofs(tmp_path: Path) -> None:
