@@ -34,9 +34,8 @@ from hypothesis.stateful import (
 from samples import sized
 
 from rallypoint import checkpoints
-from rallypoint.impl.checkpoints import files, marks
-from rallypoint.impl.checkpoints.owner import Owner
-from rallypoint.model.checkpoints import choice
+from rallypoint.impl.checkpoints import files, marks, owner
+from rallypoint.model.checkpoints.choice import Status
 
 pytestmark = pytest.mark.ci
 RELEASED = Path(__file__).with_name("released_checkpoints.py")
@@ -268,6 +267,18 @@ class CheckpointMachine(RuleBasedStateMachine):
         for _ in range(times):
             self.save_in_part([operations] * 3, 1, is_best)
             self.launch()
+
+    @precondition(lambda self: self.is_bucket and self.uses_trainer)
+    @rule(operations=st.integers(0, 12), steps=st.integers(0, 1))
+    def die_in_a_move(self, operations, steps):
+        """Only a complete checkpoint is moved, so the next launch must resume from it."""
+        self.begin_save(self.job, steps)
+        (process,) = self.job.processes
+        while not process.has_ended and not self.is_moving():
+            process.advance(1)
+        process.advance(operations)
+        self.safe_step = max(self.safe_step, self.job.step)
+        self.launch()
 
     @precondition(lambda self: "kill" in self.faults)
     @rule(operations=OPERATIONS)
@@ -534,19 +545,20 @@ def test_the_machine_finds_the_faults_of_the_earlier_release(fault, finding):
         run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, [fault]), settings=search)
 
 
-def take_unmarked_for_unfinished(checkpoints, _own_start):
-    return [each for each in checkpoints if each.status is not choice.Status.COMPLETE]
+def take_unmarked_for_unfinished(checkpoint, read_status=marks.read_status):
+    status = read_status(checkpoint)
+    return Status.UNFINISHED if status in (Status.UNKNOWN, Status.DAMAGED) else status
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "planted", "finding"),
     [
-        (["copy"], (choice, "choose_leftovers", take_unmarked_for_unfinished), "deleted too early"),
+        (["copy"], (marks, "read_status", take_unmarked_for_unfinished), "deleted too early"),
         (["damage"], (marks, "find_damage", lambda _: None), "is not complete"),
         (["power"], (files, "sync_local_writes", lambda _: None), "is not complete|is lost"),
-        (["bucket", "kill"], (Owner, "_finish_moves", lambda _: None), "is lost|cannot resume"),
-        (["protection", "move"], (marks, "erase", shutil.rmtree), "is not complete|deleted too early|not bounded"),
+        (["bucket"], (owner, "_move_remaining_files", lambda *_: None), "is lost|cannot resume"),
+        (["protection", "move"], (marks, "erase", shutil.rmtree), "is not complete|deleted too early"),
     ],
 )
 def test_the_machine_finds_a_planted_fault(faults, planted, finding):
