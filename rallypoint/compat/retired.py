@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
-from typing import TYPE_CHECKING
+from dataclasses import fields
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from rallypoint.testing.results import Result
 
 Progressing = Callable[[str], None]
+
+LATER = frozenset({"closed_named", "members_decide", "outcome"})
 
 # What PyTorch's dynamic handler reads, and what its backends read.
 HANDLER_OPTIONS = frozenset(
@@ -107,3 +110,25 @@ def play_jobs_profile(examples: int, seed: int, tell: Callable[[str], object]) -
     from rallypoint.testing.campaign import summarize
 
     return summarize(search_all_backends(examples, seed), tell)
+
+
+def budget(kind: Any, constants: Mapping[str, Any]) -> Any:
+    """Build a budget of the class ``kind`` from the constants. For example, LostReplies sets ``lost_replies``."""
+    return kind(**{field.name: constants[field.name.title().replace("_", "")] for field in fields(kind)})
+
+
+def sizes(kind: Any, constants: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that all protocols' configurations have besides the rules. ``kind`` is the budget's class."""
+    others = {"others": tuple(constants["Others"]), "other_bounds": (constants["OtherMin"], constants["OtherMax"])}
+    return {"workers": constants["N"], "budget": budget(kind, constants), **others}
+
+
+def generous(budget: Any) -> dict[str, int]:
+    """Return a constant that never limits a recorded run for each field of a model's ``Budget``."""
+    return {field.name.title().replace("_", ""): 1_000 for field in fields(budget)}
+
+
+def bounds(trace: Any) -> dict[str, int]:
+    """Return a run's bounds on the world size, and those of the nodes that were started with other rules."""
+    pairs = [(rules.min_workers, rules.max_workers) for rules in (trace.rules, *trace.others.values())]
+    return dict(zip(("Min", "Max", "OtherMin", "OtherMax"), (*pairs[0], *pairs[-1]), strict=True))
