@@ -99,7 +99,7 @@ def test_a_rule_names_each_place_that_lacks_it(protocol, edit, monkeypatch):
 
 
 def test_a_rule_is_not_switched_off_silently_by_stale_defaults(edit):
-    edit("tla/manifest.toml", ', "members_decide"]', "]")
+    edit("tla/manifest.toml", 'Rules = ["owned_slots", ', "Rules = [")
     with pytest.raises(UnusableError, match=r"run `python -m tools\.generate`"):
         declarations.require_agreement(ETCD)
 
