@@ -124,13 +124,15 @@ def test_a_new_field_reaches_the_model_the_manifest_and_the_traces(protocol, edi
     assert "BatchSize <- 3" in trace.modules(recorded.specification, [run])[trace.MODULE]
 
 
-def test_a_stored_trace_lacks_a_new_field_and_still_opens(monkeypatch):
+@pytest.mark.parametrize(("default", "assumed"), [(2, 2), (True, False)], ids=["constant", "rule"])
+def test_a_stored_trace_has_the_default_of_a_new_constant_and_lacks_a_new_rule(default, assumed, monkeypatch):
     stored = next((ROOT / "tests/live/trace/fe4b8a2").glob("*.jsonl"))
     recorded = of(files.read(stored).rules)
     protocol = next(it for it in PROTOCOLS if recorded.rules in it.twin.CONSTANTS.kinds)
     opening = json.loads(stored.read_text().partition("\n")[0])
-    monkeypatch.setattr(recorded, "rules", add_field(protocol, monkeypatch, "batch_size", 1))
-    assert files._opened(opening)[1].batch_size == 1
+    monkeypatch.setattr(recorded, "rules", add_field(protocol, monkeypatch, "new_field", default))
+    _, rules = files._opened(opening)
+    assert (rules.new_field, rules.members_decide) == (assumed, True)
     del opening["rules"]["keep_alive_ttl"]
     with pytest.raises(ValueError, match="missing or unknown fields: keep_alive_ttl"):
         files._opened(opening)

@@ -37,6 +37,7 @@ JOIN_TIMEOUT_S = 60
 SIMULATED_JOBS = 2
 STORED_TRACES = ROOT / "tests/live/trace"
 """Its folders hold traces of earlier releases, which must stay valid."""
+KEEP_OLD_STEPS = ". An earlier release took these steps: see 'Stored traces' in CONTRIBUTING.md for how to keep them"
 
 
 def record_run(protocol: str, folder: Path) -> None:
@@ -70,7 +71,8 @@ def validate_rendezvous(protocol: str) -> Row:
         if one.verdict != HOLDS:
             what = what if one.run is run else str(one.run.sources[0].path.parent.relative_to(ROOT))
             detail = one.rejection.found if one.rejection else one.model.reason or one.tlc.reason
-            return Row("trace", what, "", one.verdict, detail=detail)
+            advice = KEEP_OLD_STEPS if one.rejection and one.run is not run else ""
+            return Row("trace", what, "", one.verdict, detail=detail + advice)
     return Row("trace", what, f"{sum(len(one.timeline.trace.items) for one in judged)} events", HOLDS)
 
 

@@ -43,6 +43,8 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
 LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
 MAX_FILE_BYTES = 256 << 20
 ADVICE = "name the folder of RALLYPOINT_TRACE, or .jsonl files in it (spec/TRACE_FORMAT.md)"
+ASSUMED_RULES = frozenset({"closed_named", "members_decide"})
+"""The traces that lack these two switches have always been validated with these rules. This never grows."""
 
 
 @dataclass(slots=True)
@@ -290,8 +292,13 @@ def _checked(number: int, line: bytes) -> dict[str, Any]:
 
 
 def _built(protocol: Protocol, kind: Any, data: dict[str, Any]) -> Any:
-    """Create a protocol's rules or node. A field that the first release did not write may be missing."""
-    return built(kind, data, {it.name for it in fields(kind)} - set(protocol.first_fields.split()))
+    """Create a protocol's rules or node. A field that the first release did not write may be missing.
+
+    A release that did not write the switch of a rule did not have that rule, so its runs are validated without it.
+    """
+    later = {it.name for it in fields(kind)} - set(protocol.first_fields.split())
+    lacking = [it.name for it in fields(kind) if it.default is True and it.name in later - ASSUMED_RULES]
+    return built(kind, dict.fromkeys(lacking, False) | data, later)
 
 
 def _opened(event: dict[str, Any]) -> tuple[str, Any]:

@@ -125,7 +125,7 @@ class Protocol(ABC):
     first_fields: str
     """The fields of ``rules`` and ``worker`` that the first release wrote, with blanks between them. This never grows.
 
-    A trace may lack any other field, whose default must therefore describe the releases that did not have it.
+    A trace may lack any other field, whose default must then describe the earlier releases, unless it is a switch.
     """
     past: type[InferredStore]
     """The class that replays the records on the model's store."""
