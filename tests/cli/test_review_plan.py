@@ -81,6 +81,12 @@ def test_a_variant_goes_to_tlc_when_an_operator_that_it_needs_is_gone():
     assert config in plan_for(replace(change_of("tla/Job.tla", name), after=None)).for_tlc
 
 
+def test_a_branch_that_only_a_violation_takes_goes_to_tlc():
+    reading = (name for name, found in definitions_in("tla/Job.tla").items() if "UnguardedBlocks" in found.uses)
+    name = next(name for name in reading if name.isidentifier() and name != "UnguardedBlocks")
+    assert "job-unguarded-block" in names(plan_for(change_of("tla/Job.tla", name)).for_tlc)
+
+
 def test_an_edited_entry_that_is_too_long_does_not_pass():
     [config] = select(MANIFEST, ["three-faults"])
     manifest, results = edited(config.name, constants={**config.constants, "Crashes": 9}), Results()

@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields, replace
 from rallypoint.cli.check.formal import is_refinement
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.impact import Impact, evaluates
+from rallypoint.spec.definitions import REST
 from rallypoint.tla.tools.manifest import Config, Counts, changed
 from rallypoint.tla.tools.modules import settable, sources
 
@@ -79,11 +80,19 @@ def _violations_to_repeat(impact: Impact, configs: Sequence[Config], holding: Se
         for uses in (evaluates, _mentions):
             if not any(uses(config, change) for config in holding):
                 yield from (config for config in configs if uses(config, change))
-        text = change.after.text if change.after else ""
-        yield from (config for config in configs if any(f'"{rule}"' in text for rule in config.without))
+        yield from (config for config in configs if _takes_own_branch(config, change, holding))
     if impact.tla:  # A module that extends a changed one may no longer parse.
         parsed = {config.module for config in holding}
         yield from {config.module: config for config in reversed(configs) if config.module not in parsed}.values()
+
+
+def _takes_own_branch(config: Config, change: Change, holding: Sequence[Config]) -> bool:
+    """Does the definition read a rule that the configuration lacks, or a constant with a value that is only its own?"""
+    if change.after is None or change.name == REST:
+        return False
+    read = change.after.uses & config.constants.keys()
+    has_own_value = any(all(it.constants.get(name) != config.constants[name] for it in holding) for name in read)
+    return has_own_value or any(f'"{rule}"' in change.after.text for rule in config.without)
 
 
 def _mentions(config: Config, change: Change) -> bool:
