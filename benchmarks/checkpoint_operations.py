@@ -2,14 +2,17 @@
 
     python benchmarks/checkpoint_operations.py [--folder .] [--ranks 8 80 800]
 
-The ranks take turns in this process, on a real folder, and rank 0 finishes last. Each writes one file, as with a
-sharded checkpoint. The third save is counted, because it also deletes the first. A listing counts once for each name.
+The ranks take turns in this process, on a real folder, and each writes one file, as with a sharded checkpoint.
+The third save is counted, because it also deletes an earlier one. A listing counts once for each name.
+Rank 0 finishes either last, or so long before the others that it leaves the list of files to the last of them.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
+import statistics
 import sys
 import tempfile
 from collections.abc import Callable
@@ -56,14 +59,15 @@ def count_calls(action: Callable[[], None]) -> int:
     return count
 
 
-def count_operations(folder: Path, size: int) -> list[int]:
+def count_operations(folder: Path, size: int, *, is_rank_0_last: bool = True) -> list[int]:
     """Return the file operations of each rank in one save."""
     first = Start.begin(folder.resolve())
-    starts = [replace(first, group=Group(rank, size), saves=[]) for rank in reversed(range(size))]
+    order = -1 if is_rank_0_last else 1
+    starts = [replace(first, group=Group(rank, size), saves=[]) for rank in range(size)[::order]]
     for step in (1, 2):
         for start in starts:
             save(start, step)
-    return [count_calls(partial(save, start, 3)) for start in starts][::-1]
+    return [count_calls(partial(save, start, 3)) for start in starts][::order]
 
 
 def main() -> None:
@@ -71,11 +75,13 @@ def main() -> None:
     parser.add_argument("--folder", default=".", help="a folder on the file system to use")
     parser.add_argument("--ranks", type=int, nargs="+", default=[8, 80, 800])
     args = parser.parse_args()
-    for size in args.ranks:
+    for is_rank_0_last, size in itertools.product((True, False), args.ranks):
         with tempfile.TemporaryDirectory(dir=args.folder) as folder:
-            counts = count_operations(Path(folder), size)
-        first, *others = counts
-        print(f"{size} ranks: rank 0 makes {first}, any other at most {max(others, default=0)}, all {sum(counts)}")
+            first, *others = count_operations(Path(folder), size, is_rank_0_last=is_rank_0_last)
+        print(
+            f"{size} ranks, rank 0 is {'last' if is_rank_0_last else 'first'}: it makes {first}, "
+            f"and the others {statistics.median(others):.0f} (median) and at most {max(others)}"
+        )
 
 
 if __name__ == "__main__":

@@ -108,11 +108,16 @@ def check_files(folder: Path, checkpoints: Sequence[Checkpoint]) -> list[Checkpo
 
 def find_newest(folder: Path, checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
     """Return the newest checkpoint whose files are whole, and warn of the damaged ones that it passes over."""
+    newest = None
     for checkpoint in choice.list_complete(checkpoints):
         if not (damage := marks.find_damage(folder / checkpoint.path)):
-            return checkpoint
+            newest = checkpoint
+            break
         _warn_of(folder / checkpoint.path, damage)
-    return None
+    for each in checkpoints:
+        if each.status is Status.UNKNOWN and (newest is None or each.step > newest.step):
+            files.list_names(folder / each.path)  # This raises an error if it is unreadable, as it may be the newest.
+    return newest
 
 
 def explain_choice(

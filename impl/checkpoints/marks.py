@@ -29,7 +29,10 @@ _OPEN_BUT_DELETED = (".nfs", ".fuse_hidden")  # Files with these names vanish wh
 
 
 def list_marks(checkpoint: Path, outcome: str = "") -> list[str]:
-    return [name for name in files.list_names(checkpoint) if name.startswith(outcome) and files.MARK.fullmatch(name)]
+    """List the marks that this user can see. An unreadable checkpoint has none, so it is never deleted."""
+    with suppress(PermissionError):
+        return [name for name in filter(files.MARK.fullmatch, files.list_names(checkpoint)) if name.startswith(outcome)]
+    return []
 
 
 def _cover_all_ranks(marks: list[str]) -> bool:
@@ -70,7 +73,7 @@ def find_damage(checkpoint: Path) -> str | None:
 
 def describe_acceptance(checkpoint: Path) -> str:
     """Return the shell command with which a user declares a checkpoint complete."""
-    return f"(cd {shlex.quote(str(checkpoint))} && rm -f *-by-*-of-* && echo accepted > {SOLE_MARK})"
+    return f"(cd {shlex.quote(str(checkpoint))} && rm -f saved-by-* failed-by-* && echo accepted > {SOLE_MARK})"
 
 
 def _read_file_list(checkpoint: Path) -> dict[str, int]:
@@ -102,6 +105,7 @@ def list_stored_files(checkpoint: Path) -> str:
 
 
 def create_mark(mark: Path, file_list: str = "") -> None:
+    mark.unlink(missing_ok=True)  # The script may have copied an earlier checkpoint into this one.
     files.create(mark, _FIRST_LINE + file_list)
 
 

@@ -85,6 +85,10 @@ class Owner:
     def is_latest(self) -> bool:
         return read_last_number(self.folder) == self.number
 
+    def removes_records(self) -> bool:
+        """Tell whether this start's rank 0 is known to run a release that removes ``Record.BEGUN``."""
+        return bool((self.folder / RECORDS / f"number-{self.number:06d}").stat().st_size)
+
     def delete(self, checkpoint: Checkpoint) -> None:
         _delete(self.fenced("."), checkpoint)
 
@@ -120,11 +124,14 @@ class Owner:
     def set_aside(self, path: Path, place: str) -> None:
         """Move a checkpoint into ``place``, which is ``ABANDONED`` or ``SUPERSEDED``."""
         parent = Path(place, "-".join((f"{self.number:06d}", *path.parent.parts)))
-        _create_shared(self.folder / place)
-        (self.folder / parent).mkdir(exist_ok=True)
-        files.sync(self.folder / place, self.folder)
-        self.move(path, parent / path.name)
-        logger.warning("%s has left the training's history, and is now in %s", self.folder / path, self.folder / parent)
+        try:
+            _create_shared(self.folder / place)
+            (self.folder / parent).mkdir(exist_ok=True)
+            files.sync(self.folder / place, self.folder)
+            self.move(path, target := parent / path.name)
+        except PermissionError:  # A folder that this user cannot change can only get a new name where it is.
+            self.move(path, target := path.with_name(f"{place}-{self.number:06d}-{path.name}"))
+        logger.warning("%s has left the training's history, and is now %s", self.folder / path, self.folder / target)
 
     def record(self, rollback: Rollback) -> None:
         files.create(self.fenced(name_rollback_record(rollback)), "Some copies drop empty files.\n")
@@ -153,7 +160,11 @@ class Owner:
 
     def _abandon(self, checkpoint: Checkpoint, place: str) -> None:
         try:
-            if checkpoint.start == PUBLISHED or not (checkpoint.is_users_copy or checkpoint.is_alias):
+            if checkpoint.is_users_copy and checkpoint.start != PUBLISHED:
+                return
+            if checkpoint.is_alias and marks.is_whole(self.folder / Path(checkpoint.path).name):
+                self.delete(checkpoint)
+            else:
                 self.set_aside(Path(checkpoint.path), place)
         except OSError as error:
             if checkpoint.start == PUBLISHED:  # The rollback's record keeps only the others out of the history.
@@ -174,7 +185,9 @@ def _take_number(folder: Path) -> int:
         number += 1
         with suppress(FileExistsError):
             (folder / start_name(number)).mkdir()
-            (records / f"number-{number:06d}").touch(exist_ok=False)  # A bucket stores no empty folder.
+            (record := records / f"number-{number:06d}").touch(exist_ok=False)  # A bucket stores no empty folder.
+            with suppress(OSError):
+                record.write_text("Rank 0 of this start removes the record of each save that becomes complete.\n")
             (records / f"owner-{number:06d}").mkdir()
             return number
 
@@ -189,13 +202,19 @@ def _create_shared(folder: Path) -> None:
 
 def _replace_records(records: Path) -> None:
     """Go on with a copy of records that belong to another user or to another folder."""
-    earlier = records.rename(records.with_name(f"{RECORDS}.{secrets.token_hex(4)}"))
-    _create_shared(records)
-    for name in files.list_names(earlier):
+    earlier, copy = (records.with_name(f"{RECORDS}.{secrets.token_hex(4)}") for _ in range(2))
+    _create_shared(copy)
+    for name in files.list_names(records):
         if START.fullmatch(name):
-            (records / name).symlink_to(Path("..", earlier.name, name))
-        elif (earlier / name).is_file():
-            shutil.copyfile(earlier / name, records / name)
+            (copy / name).symlink_to(Path("..", earlier.name, name))
+        elif (records / name).is_file():
+            shutil.copyfile(records / name, copy / name)
+    try:
+        records.rename(earlier)
+    except PermissionError as error:  # The folder has the sticky bit.
+        shutil.rmtree(copy)
+        raise PermissionError(error.errno, f"{records} is another user's. Ask for: chmod a+rwx {records}") from None
+    copy.rename(records)
 
 
 def _delete(folder: Path, checkpoint: Checkpoint) -> None:

@@ -16,7 +16,7 @@ from rallypoint.impl.checkpoints.folder import SUPERSEDED, Record, identify, log
 from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.impl.checkpoints.trainer_files import INCOMPLETE
 from rallypoint.model.checkpoints import choice
-from rallypoint.model.checkpoints.choice import PUBLISHED, Checkpoint
+from rallypoint.model.checkpoints.choice import Checkpoint
 
 
 def publish(owner: Owner, starts: set[int], unusable_steps: set[int]) -> None:
@@ -32,8 +32,7 @@ def publish(owner: Owner, starts: set[int], unusable_steps: set[int]) -> None:
     except OSError as error:  # The save has succeeded, and can be resumed where it is.
         logger.warning("moving no checkpoints to %s: %s", owner.folder, error)
         return
-    usable = [each for each in checkpoints if each.start != PUBLISHED or each.step not in unusable_steps]
-    for each in choice.list_history(usable, owner.number):
+    for each in choice.list_history(checkpoints, owner.number):
         path = Path(each.path)
         try:
             if each.start in starts and not each.is_users_copy and not marks.find_damage(owner.folder / path):
@@ -51,12 +50,12 @@ def _clear_place(owner: Owner, checkpoint: Checkpoint, *, is_unusable: bool) -> 
     Record.LINKED.locate(owner.fenced("."), source).unlink(missing_ok=True)
     if not os.path.lexists(target := owner.fenced(name)):
         return
-    if checkpoint.repetition or not marks.is_marked(target):  # Callbacks may have put files there.
-        files.copy_missing_data(target, source)
-        (source / INCOMPLETE).unlink(missing_ok=True)
     if is_unusable:
         owner.set_aside(Path(name), SUPERSEDED)
         return
+    if checkpoint.repetition or not marks.is_marked(target):  # Callbacks may have put files there.
+        files.copy_missing_data(target, source)
+        (source / INCOMPLETE).unlink(missing_ok=True)
     aliases = _find_aliases(owner, name)
     marks.erase(target)  # Trainer, too, replaces an earlier save of the same step.
     for alias in aliases:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +38,7 @@ class Start:
     group: Group
     resumed: Path | None
     saves: list[int] = field(default_factory=list)  # The steps that this rank has begun to save.
-    undeletable: set[str] = field(default_factory=set)  # The checkpoints of which it has warned.
+    warned: set[Checkpoint] = field(default_factory=set)
 
     @classmethod
     def begin(cls, folder: Path, prepare: Callable[[Owner], dict[int, str]] = lambda _: {}) -> Start:
@@ -87,8 +90,9 @@ class Start:
     @contextmanager
     def writing(self, checkpoint: Path) -> Iterator[None]:
         """Create the checkpoint's folder. After the block, store this rank's part, and then add its mark."""
-        with suppress(FileNotFoundError, PermissionError):  # Rank 0 may run a release that has no records.
-            files.create(Record.BEGUN.locate(self.folder, checkpoint))
+        with suppress(FileNotFoundError, PermissionError):
+            if self.group.rank == 0 or self.owner.removes_records():
+                files.create(Record.BEGUN.locate(self.folder, checkpoint))
         with suppress(FileNotFoundError):  # Rank 0 may just remove the empty folder of a repetition.
             checkpoint.mkdir(parents=True, exist_ok=True)
         checkpoint.mkdir(parents=True, exist_ok=True)
@@ -120,30 +124,23 @@ class Start:
 
         That is rank 0, unless it would have to wait long. It then leaves a record, which only one rank can remove.
         """
-        record = Record.DELEGATED.locate(self.folder, checkpoint)
+        record, size = Record.DELEGATED.locate(self.folder, checkpoint), self.group.size
+        timeout_s = _NEXT_MARK_TIMEOUT_S if self.group.token else 0  # Without a store, the others may not run at all.
+
+        def has_marked(rank: int) -> bool:
+            os.scandir(checkpoint).close()  # Opening a folder lets NFS check what it has cached of it.
+            return (checkpoint / f"saved-by-{rank}-of-{size}").exists()
+
         with suppress(OSError):
             if self.group.rank == 0:
-                if self._wait_for_marks(checkpoint):
+                if all(wait_until(partial(has_marked, rank), timeout_s) for rank in range(1, size)):
                     return True
                 record.touch()
-            if record.exists() and marks.is_marked(checkpoint):
+            # In a random order, a rank that is not the last soon finds a missing mark.
+            if record.exists() and all(map(has_marked, random.Random().sample(range(size), size))):
                 record.unlink()
                 return True
         return False
-
-    def _wait_for_marks(self, checkpoint: Path) -> bool:
-        """Wait for the other ranks for as long as their marks keep coming, and tell whether all have saved."""
-        timeout_s = _NEXT_MARK_TIMEOUT_S if self.group.token else 0  # Without a store, they may not run at all.
-        count = 0
-
-        def has_more() -> bool:
-            nonlocal count
-            before, count = count, len(marks.list_marks(checkpoint))
-            return count > before
-
-        while count < self.group.size and wait_until(has_more, timeout_s):
-            pass
-        return marks.is_marked(checkpoint)
 
     def _finish(self, checkpoint: Path) -> None:
         """Add the file list to a checkpoint that has just become complete, and forget that its save has begun."""
@@ -191,14 +188,21 @@ class Start:
             try:
                 self.owner.delete(checkpoint)
             except OSError as error:
-                if checkpoint.path not in self.undeletable and self.owner.is_latest():
-                    logger.warning("cannot delete %s: %s", self.folder / checkpoint.path, error.strerror or error)
-                self.undeletable.add(checkpoint.path)
+                if self.owner.is_latest():
+                    self._warn_once(checkpoint, f"it cannot be deleted: {error.strerror or error}")
+
+    def _warn_once(self, checkpoint: Checkpoint, reason: str) -> None:
+        if checkpoint not in self.warned:
+            logger.warning("%s stays in addition to the limit, because %s", self.folder / checkpoint.path, reason)
+            self.warned.add(checkpoint)
 
     def _delete_surplus(
         self, checkpoints: Sequence[Checkpoint], step: int, keep: int, find_best: Callable[[Path], set[int]]
     ) -> None:
-        checkpoints = check_files(self.folder, checkpoints)
+        marked, checkpoints = checkpoints, check_files(self.folder, checkpoints)
+        for each in set(checkpoints).difference(marked):
+            damage, command = marks.find_damage(path := self.folder / each.path), marks.describe_acceptance(path)
+            self._warn_once(each, f"{damage}. If your program has changed it on purpose, let it run: {command}")
         if not (history := choice.list_history(checkpoints, self.number)):
             return
         surplus = choice.choose_surplus(

@@ -170,6 +170,7 @@ class SafeTrainer:
         if self.start.group.rank == 0:
             if not files.list_data(checkpoint):  # A subclass may have built its path from output_dir.
                 files.copy_missing_data(published, checkpoint)
+                self._unusable_steps.discard(trainer.state.global_step)
             if self.resizing and files.list_data(checkpoint):
                 self.resizing.write_note(checkpoint)
 

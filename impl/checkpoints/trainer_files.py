@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import zipfile
 from pathlib import Path
@@ -77,7 +78,7 @@ def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> dict[int, str]:
     """
     _set_aside_ignored(owner, needs_optimizer=needs_optimizer)
     defects: dict[int, str] = {}
-    for path in files.list_checkpoints(owner.folder):
+    for path in _list_readable(owner.folder):
         if defect := _adopt(path, needs_optimizer=needs_optimizer):
             defects[files.parse_step(path) or 0] = defect
     if defects and not choice.list_complete(check_files(owner.folder, read_checkpoints(owner.folder))):
@@ -87,6 +88,10 @@ def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> dict[int, str]:
             f"train from step 0. If you know that it is whole as it is, run: {marks.describe_acceptance(path)}"
         )
     return defects
+
+
+def _list_readable(folder: Path) -> list[Path]:
+    return [path for path in files.list_checkpoints(folder) if os.access(path, os.R_OK, effective_ids=True)]
 
 
 def _adopt(checkpoint: Path, *, needs_optimizer: bool) -> str | None:
@@ -112,7 +117,7 @@ def _set_aside_ignored(owner: Owner, *, needs_optimizer: bool) -> None:
     history = choice.list_history(read_checkpoints(owner.folder))
     if not history or (newest := history[0]).start == PUBLISHED:
         return
-    paths = {files.parse_step(it) or 0: it for it in files.list_checkpoints(owner.folder) if not marks.list_marks(it)}
+    paths = {files.parse_step(it) or 0: it for it in _list_readable(owner.folder) if not marks.list_marks(it)}
     older = {step for step, path in paths.items() if _is_older(path, owner.folder / newest.path)}
     whole = {step for step, path in paths.items() if not find_defect(path, needs_optimizer=needs_optimizer)}
     for step in sorted(choice.choose_superseded_steps(history, whole=whole, older=older)):

@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -34,6 +35,26 @@ def follow_advice(log):
 def test_a_copy_without_empty_files_resumes(tmp_path):
     save(start(tmp_path / "job", "first"), 10, 20)
     assert latest_parts(copy_without_empty_files(tmp_path / "job", tmp_path / "copy")) == ["first 20"] * 2
+
+
+def test_a_partial_copy_does_not_let_an_old_rollback_abandon_new_checkpoints(tmp_path):
+    save(start(tmp_path, "first"), 10, 20)
+    start(tmp_path, "second")
+    roll_back(tmp_path, tmp_path / "start-000001/checkpoint-10")
+    for path in [*tmp_path.glob("start-00000[23]"), *tmp_path.glob("_starts/[no]*")]:
+        (shutil.rmtree if path.is_dir() else os.unlink)(path)
+    save(start(tmp_path, "third"), 20, 30)
+    assert latest_parts(tmp_path) == ["third 30"] * 2
+
+
+def test_a_save_that_copies_the_checkpoint_before_it_gets_a_list_of_its_own(tmp_path):
+    (worker,) = start(tmp_path, "first", size=1)
+    worker.save(10, "a long text")
+    before = newest_checkpoint(tmp_path)
+    with worker.saving(20) as checkpoint:
+        shutil.copytree(before, checkpoint, dirs_exist_ok=True)
+        (checkpoint / "part-0").write_text("short")
+    assert latest_parts(tmp_path) == ["short"]
 
 
 @pytest.mark.parametrize("remedy", ["copy again", "accept"])
@@ -72,11 +93,12 @@ def test_damage_to_the_part_of_any_rank_shows(order, damage, tmp_path, caplog):
     assert newest_checkpoint(tmp_path).name == "checkpoint-20"
 
 
-def test_a_damaged_checkpoint_does_not_count_towards_the_limit(tmp_path):
+def test_a_damaged_checkpoint_does_not_count_towards_the_limit(tmp_path, caplog):
     save(workers := start(tmp_path, "first"), 10, 20)
     (tmp_path / "start-000001/checkpoint-20/part-1").unlink()
     save(workers, 30)
     assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["10", "20", "30"]
+    assert "part-1 is missing" in caplog.text
     save(workers, 40)
     assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["30", "40"]
 
@@ -134,12 +156,13 @@ for step in (20, 30, 40):
 def test_a_second_user_goes_on_in_a_folder_that_all_may_write(mode, records_mode):
     with tempfile.TemporaryDirectory() as name:
         (folder := Path(name)).chmod(mode)
-        save(start(folder, "first"), 10)
+        save(start(folder, "first"), 5, 10)
+        (folder / "start-000001/checkpoint-5").chmod(0o700)
         if records_mode:  # Release 0.4.0 has created them for their owner alone.
             (folder / "_starts").chmod(records_mode)
         output = subprocess.check_output([sys.executable, "-c", AS_ANOTHER_USER, folder], text=True)
         assert "checkpoint-10" in output
-        assert [name.rpartition("-")[2] for name in stored(folder)] == ["10", "30", "40"]
+        assert [name.rpartition("-")[2] for name in stored(folder)] == ["10", "5", "30", "40"]
 
 
 @pytest.mark.ci
@@ -175,4 +198,5 @@ def test_the_first_start_in_a_new_folder_warns_of_nothing(tmp_path, caplog):
 def test_the_work_of_a_rank_does_not_grow_with_the_job(tmp_path):
     small, medium, large = (count_operations(tmp_path / str(size), size) for size in (4, 14, 24))
     assert max(large[1:]) == max(small[1:])
+    assert statistics.median(count_operations(tmp_path / "late", 24, is_rank_0_last=False)) < 2 * max(small[1:])
     assert large[0] - medium[0] <= medium[0] - small[0]

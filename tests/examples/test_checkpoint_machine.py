@@ -114,7 +114,7 @@ class Save:
     step: int
     best_step: int | None
     is_complete: bool = False  # All ranks have been told so.
-    is_given_up: bool = False  # The user has rolled back to before it.
+    is_given_up: bool = False  # The user has removed it, or has rolled back to before it.
 
     @property
     def is_promised(self):
@@ -187,6 +187,8 @@ class CheckpointMachine(RuleBasedStateMachine):
             assert not self.is_intact, error  # noqa: PT017
             with self.acting_as_the_user():
                 shutil.rmtree(broken)
+                for save in self.saves:  # Its alias goes with it.
+                    save.is_given_up |= save.step == self.user.step_of(broken)
             return self.prepare_trainer(job)
 
     def find_checkpoint(self, rank, sent):

@@ -280,6 +280,28 @@ def case_a_damaged_checkpoint_is_passed_over_and_not_overwritten():
     assert list(Path("out").glob("_superseded/*/checkpoint-6/model.safetensors"))
 
 
+def case_a_broken_checkpoint_gives_no_file_to_the_next_save_of_its_step():
+    train(prepare=plain, killed_after=5)
+    os.truncate("out/checkpoint-4/optimizer.pt", 10)
+    train(killed_after=5, save_only_model=True)
+    assert not Path("out/checkpoint-4/optimizer.pt").exists()
+
+
+def case_a_rollback_passes_a_checkpoint_that_cannot_leave_its_folder():
+    def rename(source, target, plain_rename=os.rename):
+        if "checkpoint-8" in str(source) and "_abandoned/" in str(target):
+            raise PermissionError
+        plain_rename(source, target)
+
+    train()
+    with mock.patch("os.rename", rename), mock.patch("logging.Logger.warning") as warn:
+        roll_back("out", "out/checkpoint-4")
+        warn.reset_mock()
+        assert prepare_trainer(build()) == "out/checkpoint-4"
+    assert not any("not resuming" in call.args[0] for call in warn.call_args_list)
+    assert list(Path("out").glob("_abandoned-*checkpoint-8/optimizer.pt"))
+
+
 def case_a_callback_may_remove_files_from_a_checkpoint():
     class Strip(TrainerCallback):
         def on_save(self, args, state, control, **_):
