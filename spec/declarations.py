@@ -7,7 +7,7 @@ from Python. A name that only one side has would be ignored by the other, so eac
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import fields
 from importlib import import_module
 from typing import Any
@@ -117,16 +117,33 @@ class _Sides:
 
     def rules(self) -> Iterator[tuple[str, str]]:
         variants = f"model/{self._protocol.name}/variants.py"
-        if not (ROOT / variants).is_file() or not (ROOT / self._manifest).is_file():
-            return
+        has_variants = (ROOT / variants).is_file() and (ROOT / self._manifest).is_file()
+        places = self._places_with_variants(variants) if has_variants else self._places_without_variants()
+        for name in sorted({name for names in places.values() for name in names}):
+            if lacking := [place for place, names in places.items() if name not in names]:
+                yield name, f"The rule {name} is incomplete: add it to {', and to '.join(lacking)}."
+
+    def _places_with_variants(self, variants: str) -> Mapping[str, Collection[str]]:
         of_model = import_module(f"rallypoint.model.{self._protocol.name}.variants").VARIANTS
         of_tla = _read_manifest(self._protocol).get("variants", {}).keys() - _OF_PYTORCH
         places = {f"VARIANTS in {variants}": of_model, f"[variants] in {self._manifest}": of_tla}
         if fields_ := switches(self._protocol):
             places = {f"Rules in model/{self._protocol.name}/rules.py, as a bool that is True": fields_, **places}
-        for name in sorted({name for names in places.values() for name in names}):
-            if lacking := [place for place, names in places.items() if name not in names]:
-                yield name, f"The rule {name} is incomplete: add it to {', and to '.join(lacking)}."
+        return places
+
+    def _places_without_variants(self) -> Mapping[str, Collection[str]]:
+        """The register's configurations list their rules. One that none of them lists would be off in every search."""
+        rules = next((kind for kind in self._protocol.twin.CONSTANTS.kinds if kind.__name__ == "Rules"), None)
+        if rules is None:
+            return {}
+        holding = (config for config in self._configs if not config.expected.property)
+        return {
+            f"Rules in {self._file_of(rules)}, as a bool that is True": switches(self._protocol),
+            f'{self._module}, as `"NAME" \\in Rules`': re.findall(r'"(\w+)" +\\(?:not)?in +Rules\b', self._source),
+            f"`Rules` in the configurations of {self._protocol.module} that must hold": {
+                rule for config in holding for rule in config.constants.get("Rules", ())
+            },
+        }
 
     def operators(self) -> Iterator[tuple[str, str]]:
         """Check the operators that the variants replace, and those that replace them."""

@@ -98,6 +98,17 @@ def test_a_rule_names_each_place_that_lacks_it(protocol, edit, monkeypatch):
     assert f"[variants] in {manifest}" in declarations.find_mismatches(protocol)["other_rule"]
 
 
+def test_a_rule_of_the_register_is_not_left_out_of_the_searches(edit, monkeypatch):
+    [register] = (protocol for protocol in MODELLED if protocol.name == "register")
+    add_field(register, monkeypatch, "of_python", True)
+    edit("tla/Register.tla", '"read_back" \\in Rules', '"read_back" \\in Rules /\\ "of_tla" \\in Rules')
+    found = declarations.find_mismatches(register)
+    assert list(found) == ["of_python", "of_tla"]
+    assert "tla/Register.tla" in found["of_python"]
+    assert "model/register/operation.py" in found["of_tla"]
+    assert all("configurations" in sentence for sentence in found.values())
+
+
 def test_a_rule_is_not_switched_off_silently_by_stale_defaults(edit):
     edit("tla/manifest.toml", 'Rules = ["owned_slots", ', "Rules = [")
     with pytest.raises(UnusableError, match=r"run `python -m tools\.generate`"):
