@@ -296,6 +296,38 @@ def test_the_indentation_of_tla_is_part_of_its_meaning():
     assert meanings(text) != meanings(text.replace("     \\/ y", "  \\/ y"))
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "is_change"),
+    [
+        ("MODULE A", "MODULE Z", True),
+        ("====\n", "", True),
+        ("B == 1\nC == B\n", "C == B\nB == 1\n", True),
+        ("(* one *)", "(* one", True),
+        ("(* one *)", "(* other\nwords *)", False),
+        ("C == B\n", "\n--------\n\\* A note.\nC == B  \\* Another.\n", False),
+    ],
+)
+def test_a_module_can_change_although_none_of_its_definitions_does(old, new, is_change, tmp_path, monkeypatch):
+    text = "---- MODULE A ----\n(* one *)\n(* two *)\nB == 1\nC == B\n====\n"
+    for root, content in (("old", text), ("new", text.replace(old, new))):
+        (tmp_path / root / "tla").mkdir(parents=True)
+        (tmp_path / root / "tla/A.tla").write_text(content)
+    monkeypatch.setattr(changes, "ROOT", tmp_path / "new")
+    monkeypatch.setattr(changes, "definitions_in", lambda file: parse_definitions(file, text.replace(old, new)))
+    assert bool(changes.changed_definitions(["tla/A.tla"], tmp_path / "old", [])) == is_change
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("typo", ["unheard_of", "deff f(): pass"])
+def test_a_typo_in_a_model_is_one_line_with_its_place(clone, typo):
+    file = "model/register/operation.py"
+    line = (clone / file).read_text().splitlines().index("HARDENED = Rules()") + 1
+    with start_review(clone, (file, "HARDENED = Rules()", f"{typo}\nHARDENED = Rules()")) as process:
+        errors = process.communicate(timeout=60)[1]
+    assert (process.returncode, len(errors.splitlines())) == (2, 1)
+    assert f"({file}:{line})" in errors
+
+
 @pytest.mark.ci
 def test_each_rule_of_the_dynamic_protocol_has_a_twin_and_a_clause():
     known = load_clauses()

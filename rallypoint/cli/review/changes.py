@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import difflib
 import io
+import re
 import subprocess
 import tarfile
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from rallypoint.spec.sources import IS_CLONE, ROOT
 GIT_TIMEOUT_S = 60
 CONTEXT_LINES = 8
 REVIEWED_FOLDERS = ("model/", "spec/", "tla/", "impl/", "rallypoint/")
+_WITHOUT_EFFECT_IN_TLA = re.compile(r"\\\*.*|\(\*(?:(?!\(\*)(?s:.))*?\*\)|^-{4,} *$", re.M)
+"""Comments and separators. Comments nest in TLA+, so one that lacks its end does not match."""
 
 
 @dataclass(frozen=True)
@@ -125,14 +128,23 @@ def edited_tests(files: Sequence[str], old_root: Path) -> list[str]:
     return [test for test in dict.fromkeys(tests) if test.partition("::")[2].startswith(("test", "Test"))]
 
 
-def _changes_in(file: str, old_root: Path) -> Iterator[Change]:
+def _changes_in(file: str, old_root: Path) -> list[Change]:
     old_file = old_root / file
     try:
         old = parse_definitions(file, old_file.read_text(encoding="utf-8")) if old_file.is_file() else {}
         new = definitions_in(file)
     except (SyntaxError, ValueError) as error:
         raise UnusableError(f"{file} cannot be parsed", str(error), "correct the file") from error
-    for name in sorted({**new, **old}, key=lambda name: name == REST):
-        before, after = old.get(name), new.get(name)
-        if before is None or after is None or before.meaning != after.meaning:
-            yield Change(file, name, before, after)
+    names = sorted({**new, **old}, key=lambda name: name == REST)
+    pairs = [Change(file, name, old.get(name), new.get(name)) for name in names]
+    changes = [it for it in pairs if not (it.before and it.after and it.before.meaning == it.after.meaning)]
+    if changes or not (file.endswith(".tla") and old):
+        return changes
+    # A module also breaks if its first or last line is wrong, or if a definition moves below its first use.
+    before, after = _whole_module(file, old_root), _whole_module(file, ROOT)
+    return [] if before.text == after.text else [Change(file, REST, before, after)]
+
+
+def _whole_module(file: str, root: Path) -> Definition:
+    lines = _WITHOUT_EFFECT_IN_TLA.sub("", (root / file).read_text(encoding="utf-8")).splitlines()
+    return Definition(file, REST, 1, "\n".join(line.rstrip() for line in lines if line.strip()))

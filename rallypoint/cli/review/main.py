@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import traceback
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -130,7 +131,8 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
             protocol.load()
         from rallypoint.cli.review import since
     except Exception as error:
-        raise UnusableError("the models cannot be loaded", repr(error), "correct the code") from error
+        what = f"the models cannot be loaded: {type(error).__name__}: {getattr(error, 'msg', error)}"
+        raise UnusableError(what, _place_of(error), "correct the code") from error
     console = wide_console()
 
     def print_failure(row: Row) -> None:
@@ -145,6 +147,16 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
         write_text(markdown, document.to_markdown(blocks), "the review")
     write_json(json_file, since.to_json(reviewed))
     return 0 if reviewed.holds else 1
+
+
+def _place_of(error: Exception) -> str:
+    """Return the last line of our own code that has led to an error, as FILE:LINE."""
+    places = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
+    if isinstance(error, SyntaxError) and error.filename:
+        places.append((error.filename, error.lineno))
+    files = [(Path(name).resolve(), line) for name, line in places]
+    own = [(file, line) for file, line in files if file.is_relative_to(ROOT) and file.is_file()]
+    return next((f"{file.relative_to(ROOT)}:{line}" for file, line in reversed(own)), str(ROOT))
 
 
 def _print_gaps(console: Console, reviewed: Sequence[Reviewed]) -> None:

@@ -179,10 +179,9 @@ def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: Re
     if not results.execution.can_measure:
         reason = "it is unknown whether a check has executed these changed lines; run `pip install coverage`"
     gaps = {f"{file}:{format_ranges(lines)}": reason for file, lines in results.execution.unexecuted.items()}
+    todo = "first correct the failures" if results.has_failed else "let a configuration use it"
     for change in _unused_tla(changes, results):
-        gaps[change.reference] = (
-            "no run of TLC and no proof has used this changed definition; let a configuration use it"
-        )
+        gaps[change.reference] = f"no run of TLC and no proof has used this changed definition; {todo}"
     stale = {row.what for row in results.rows if row.part == generated.KIND}
     for file in files:
         is_other = file.startswith(REVIEWED_FOLDERS) and not any(map(Path(file).match, READ_BY_THE_REVIEW))
