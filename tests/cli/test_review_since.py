@@ -256,6 +256,23 @@ def test_a_weakened_invariant_gets_a_warning_and_no_longer_catches_its_bug(clone
 
 
 @pytest.mark.slow
+def test_a_formula_that_changes_without_its_predicate_is_not_checked(clone):
+    code, _, markdown = review(clone, ("tla/Register.tla", "\nNoLostUpdate ==\n", "\nNoLostUpdate ==\n    /\\ N > 0\n"))
+    assert code == 1
+    assert "not checked: coverage, `NoLostUpdate`" in markdown
+
+
+@pytest.mark.slow
+def test_a_changed_action_that_no_run_takes_is_not_checked(clone):
+    manifest = clone / "tla/manifest.toml"
+    manifest.write_text(manifest.read_text().replace("Vanishings = 1, GiveUps = 1", "Vanishings = 1, GiveUps = 0"))
+    subprocess.run([sys.executable, "-m", "tools.generate", "--since", "HEAD"], cwd=clone, check=True, timeout=600)
+    code, _, markdown = review(clone, FORGET_TOKEN_IN_TLA)
+    assert code == 1
+    assert "no compared run takes GiveUp" in markdown
+
+
+@pytest.mark.slow
 def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
     docstring = ("model/register/operation.py", "Return the client's state after", "Return the next state after")
     code, report, _ = review(clone, docstring, ("tla/Register.tla", "\nGiveUp(i) ==", "\n\\* Stop.\nGiveUp(i) =="))

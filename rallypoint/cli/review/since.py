@@ -37,6 +37,7 @@ from rallypoint.cli.review.impact import (
     protocol_warnings,
 )
 from rallypoint.cli.review.lines import format_ranges
+from rallypoint.cli.review.pairs import pairing
 from rallypoint.cli.review.plan import Plan, make_plan
 from rallypoint.cli.review.quick_tests import choose_tests, run_tests
 from rallypoint.cli.review.results import GraphChange, Results
@@ -116,6 +117,7 @@ def review_since(
         if files:
             _run_checks(review, plans, tests, on_progress)
     results.rows += list(_unchecked_rows(written, changes, results))
+    results.rows += [row for impact in impacts for row in _uncompared_rows(impact, results)]
     results.left_out += _unread_files(written)
     return review
 
@@ -191,6 +193,23 @@ def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: Re
         yield Row(COVERAGE, place, "", NOT_CHECKED, detail=detail, subject="changed code")
 
 
+def _uncompared_rows(impact: Impact, results: Results) -> Iterator[Row]:
+    """Yield a row for each change of the specification that equal state graphs say nothing about."""
+    protocol, gaps = impact.protocol, {}
+    in_python = {name for change in impact.python for name in impact.properties_changed_by(change)}
+    for name in impact.properties:
+        if name != "TypeOK" and name not in in_python and clauses.predicate(name, protocol):
+            gaps[name] = "only its formula has changed, and no search can compare that with its predicate; change both"
+    searches = (results.searches.get(config.name) for config in results.tlc_runs)
+    taken = {action for found in searches if found for action in found.actions}
+    for change in impact.tla if not results.has_failed else ():
+        actions = [action.name for action in pairing(protocol).actions_using(change.after)] if change.after else []
+        if actions and taken.isdisjoint(actions):
+            gaps[change.reference] = f"no compared run takes {actions[0]}; add a configuration that does, or `--all`"
+    for place, detail in gaps.items():
+        yield Row(COVERAGE, place, "", NOT_CHECKED, detail=detail, subject=protocol.title)
+
+
 def _unread_files(files: Sequence[str]) -> list[str]:
     """Name the changed files that are neither the product nor its tests, such as the manual."""
     others = [file for file in files if not file.startswith(REVIEWED_FOLDERS) and not Path(file).match("test_*.py")]
@@ -249,7 +268,7 @@ def to_blocks(review: ChangeReview) -> Iterator[Block]:
     yield from _check_blocks(review.results, has_tla_changed=any(impact.changes_tla_steps for impact in review.impacts))
     yield from _graph_blocks(review.results.graphs)
     if review.results.left_out:
-        yield from (Heading("Not run here"), Bullets(review.results.left_out))
+        yield from (Heading("Not checked here"), Bullets(review.results.left_out))
 
 
 def _definition_blocks(review: ChangeReview) -> Iterator[Block]:
