@@ -477,9 +477,9 @@ class CheckpointMachine(RuleBasedStateMachine):
         return {(save, part.name) for part in self.folder.rglob("part-*") if (save := self.find_writer(part))}
 
     def list_usable(self):
-        """Return the saves that lie whole in the folder, with the marks of all ranks."""
-        found = ((it, self.find_whole_save(it)) for it in self.folder.rglob("checkpoint-*"))
-        return {save for it, save in found if save and len(list(it.glob("saved-by-*"))) == len(save.launch.modules)}
+        """Return the saves that lie whole in the folder, with all of their marks. A rollback's copy has only one."""
+        found = ((list(it.glob("saved-by-*")), self.find_whole_save(it)) for it in self.folder.rglob("checkpoint-*"))
+        return {save for present, save in found if save and present and present[0].name.endswith(f"-of-{len(present)}")}
 
     @invariant()
     def nothing_is_deleted_too_early(self):
@@ -506,8 +506,9 @@ class CheckpointMachine(RuleBasedStateMachine):
         A step that was saved several times may also keep its earlier saves.
         """
         stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
+        earlier_saves = min(len(stored) - len({checkpoint.name for checkpoint in stored}), self.keep - 1)
         if "kill" in self.faults:  # Otherwise the search is for another fault of the earlier release.
-            assert len(stored) <= 2 * self.keep + 2 + self.extra_room, "the space is not bounded"
+            assert len(stored) - earlier_saves <= self.keep + 3 + self.extra_room, "the space is not bounded"
 
 
 def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
