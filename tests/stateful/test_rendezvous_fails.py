@@ -1,6 +1,8 @@
 """The state machine of test_rendezvous.py can fail, its failures repeat, and others can point it at their classes."""
 
 import importlib
+import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -180,6 +182,28 @@ def test_a_bug_that_the_model_and_the_live_code_share_is_found(monkeypatch):
     state.newcomers_wait_in_vain(1, "die")
     with pytest.raises(Violation, match="CountMatchesWaiters"):
         state.teardown()
+
+
+def test_a_failure_of_our_own_node_says_what_was_expected_and_names_no_defect_of_pytorch():
+    with closing(with_bug(EtcdMachine, "never_told")()) as state:
+        (node,) = state.run_begins((1, 1), 0, ROUND, "simulated")
+        state.node_is_paused_beyond_its_lease(node, ROUND)
+        with pytest.raises(Violation) as raised:
+            state.zero_promises_are_broken()
+    assert raised.value.summary.startswith(
+        "Told: expected num_nodes_waiting to return at least 1, but it has returned 0"
+    )
+    assert "the run is final in round" in raised.value.summary
+    assert not defect_of(raised.value)
+
+
+def test_a_deviation_from_the_model_names_the_node_and_both_results():
+    with closing(with_bug(Etcd3Machine, "ranks_rotated")()) as state:
+        state.run_begins((2, 2), 0, ROUND, "simulated")
+        first_line = state.run.compare_with_model().splitlines()[0]
+    assert re.fullmatch(
+        r"expected node N0 to return rank \d of 2 .*, but .* has returned rank \d of 2 in round \d+", first_line
+    )
 
 
 def test_a_fault_that_strikes_a_lone_node_has_no_effect():

@@ -25,15 +25,39 @@ class RejectedError(Exception):
 
     ``slot`` and ``number`` locate the record. ``guard`` is the name of the violated invariant, or of the check that
     failed: "request", "reply", "outcome", "order", "start", "step" or "return". ``possible`` says what the model allows
-    there, and ``line`` is the state of the node's machine.
+    there, and ``line`` is the state of the node's machine. ``summary`` leaves out the raw values of ``found``, and
+    completes the sentence "expected the node ...".
     """
 
-    def __init__(self, where: Where, found: str, guard: str, possible: str = "", line: str = "") -> None:
+    def __init__(
+        self,
+        where: Where,
+        found: str,
+        guard: str,
+        possible: str = "",
+        line: str = "",
+        summary: str = "to record its steps in an order that is possible, but it has not",
+    ) -> None:
+        self.found = found
+        self.summary = summary
         self.slot, self.number = where
         self.guard = guard
         self.line = line
         self.possible = possible
         super().__init__(f"node {self.slot}, record {self.number}{found}")
+
+
+def describe_briefly(message: object) -> str:
+    """Name a request or a reply by its kind, with the end of its key or with its error code."""
+    if isinstance(key := getattr(message, "key", None), str):
+        return f"{type(message).__name__} on {key.rpartition('/')[2]}"
+    return f"{type(message).__name__} {getattr(message, 'code', '')}".rstrip()
+
+
+def describe_instead(found: object, expected: object) -> str:
+    """Name what was found so that it differs from the name of what was expected."""
+    name = describe_briefly(found)
+    return "one with other values" if name == describe_briefly(expected) else name
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +107,16 @@ class InferredStore(ABC):
                 f", {self.index} {record.index}: expected {reply}, found {record.reply} in reply to {record.request}",
                 "outcome",
                 str(reply),
+                summary=f"to get the reply {describe_briefly(reply)} to {describe_briefly(record.request)}, as from the"
+                f" model of the store, but it has got {describe_instead(record.reply, reply)}",
             )
         self.store = after
         if record.kind == MEET or event.worker.pc == "crashed":
             self.workers[event.slot] = event.worker
         for name in self.broken(before):
             text = f", {self.index} {record.index}: expected {name} to hold after {record.request}"
-            raise RejectedError(event.where, text, name)
+            summary = f"to keep the invariant {name}, but that is broken after its {describe_briefly(record.request)}"
+            raise RejectedError(event.where, text, name, summary=summary)
 
     @abstractmethod
     def broken(self, before: Any) -> Iterator[str]:

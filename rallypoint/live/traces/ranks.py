@@ -16,17 +16,20 @@ def find_rank_violations(
 
     ``sizes`` is the minimum and the maximum of nodes. ``before`` has the earlier results, each with its node's number.
     """
-    what = f"node {number} joined version {one.version} as rank {one.rank} of {one.world}"
+    what = f"node {number} has joined round {one.version} as rank {one.rank} of {one.world}"
     if not sizes[0] <= one.world <= sizes[1]:
-        yield "WorldBounds", f"{what}, not of {sizes[0]} to {sizes[1]}"
+        yield "WorldBounds", f"expected a world size of {sizes[0]} to {sizes[1]}, but {what}"
     if not 0 <= one.rank < one.world:
-        yield "RanksDense", what
+        yield "RanksDense", f"expected a rank from 0 to {one.world - 1}, but {what}"
     for other, theirs in before:
         if theirs.version != one.version:
             continue
         if theirs.rank == one.rank:
-            yield "RankUnique", f"{what}, and so did node {other}"
+            yield "RankUnique", f"expected unique ranks, but {what}, and so has node {other}"
         if theirs.world != one.world:
-            yield "WorldAgree", f"{what}, node {other} as one of {theirs.world}"
+            yield "WorldAgree", f"expected one world size, but {what}, and node {other} as one of {theirs.world}"
         if theirs.address != one.address:
-            yield "OneAddress", f"{what} at {one.address}, node {other} at {theirs.address}"
+            yield (
+                "OneAddress",
+                f"expected one address, but {what} at {one.address}, and node {other} at {theirs.address}",
+            )

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
-from rallypoint.live.traces.protocol import WRITE, Event, RejectedError, Where
+from rallypoint.live.traces.protocol import WRITE, Event, RejectedError, Where, describe_briefly, describe_instead
 from rallypoint.live.traces.protocols import of
 from rallypoint.live.traces.record import (
     ASK,
@@ -121,7 +121,9 @@ def _check_start(rules: Any, where: Where, before: Any, attempt: Attempt) -> Any
             expected += protocol.starts(rules, protocol.worker(found.id), found.id, False)
     if found not in expected:
         text = f": expected the attempt to start as {expected[0]}, found {found}"
-        raise RejectedError(where, text, "start", f"an attempt from line {expected[0].pc}")
+        summary = f"to begin its attempt in the model's state {expected[0].pc!r}, but it has begun "
+        summary += "there with other values" if found.pc == expected[0].pc else f"in {found.pc!r}"
+        raise RejectedError(where, text, "start", f"an attempt from line {expected[0].pc}", summary=summary)
     return found
 
 
@@ -129,11 +131,14 @@ def _replay_query(rules: Any, where: Where, worker: Any, record: Record) -> Any:
     """Check a request that the node has made outside its state machine, and return the node after it."""
     protocol = of(rules)
     if due := protocol.instead(rules, worker, record):
-        raise RejectedError(where, f": expected {due}, found {record.request} and {record.reply}", "request", due)
+        text = f": expected {due}, found {record.request} and {record.reply}"
+        summary = f"to follow the model between its joins, but its {describe_briefly(record.request)} deviates from it"
+        raise RejectedError(where, text, "request", due, summary=summary)
     try:
         return protocol.noticed(rules, worker, record) if worker.pc == protocol.machine.MEMBER else worker
     except BrokenDocumentError as error:
-        raise RejectedError(where, f": {error}", "reply") from error
+        summary = "to read a valid state from the store, but it has read a broken one"
+        raise RejectedError(where, f": {error}", "reply", summary=summary) from error
 
 
 def _check_outcome(rules: Any, where: Where, worker: Any, met: Met) -> None:
@@ -142,6 +147,8 @@ def _check_outcome(rules: Any, where: Where, worker: Any, met: Met) -> None:
     found = (met.version, met.rank, met.world, met.address)
     is_member = worker.pc == of(rules).machine.MEMBER
     if not is_member or expected != found:
+        returned = "rank {1} of {2} in round {0}" + " at {3}" * (expected[3] != found[3])
+        due = f"return {returned.format(*expected)}" if is_member else f"go on from the state {worker.pc!r}"
         raise RejectedError(
             where,
             f": expected {worker.pc} with (version, rank, world size, address) {expected}, "
@@ -149,6 +156,7 @@ def _check_outcome(rules: Any, where: Where, worker: Any, met: Met) -> None:
             "return",
             f"return {expected}" if is_member else f"go on at line {worker.pc}",
             worker.pc,
+            f"to {due}, as the model does, but next_rendezvous has returned {returned.format(*found)}",
         )
 
 
@@ -192,6 +200,11 @@ def _position(worker: Any) -> MachinePosition:
     return MachinePosition(worker.pc, worker.version, worker.rank)
 
 
+def _describe(position: MachinePosition) -> str:
+    state, version, rank = position
+    return repr(state) + f" in round {version}" * (version is not None) + f" as rank {rank}" * (rank is not None)
+
+
 def _replay_timer(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool, ending: str) -> Any:
     """Return the node after the event that explains a move without a reply. Getting an address needs no event.
 
@@ -203,7 +216,8 @@ def _replay_timer(rules: Any, where: Where, worker: Any, moved: Moved, cut: bool
             return after
     text = f": expected to go on from line {worker.pc} as time passes, found {tuple(moved.after)}"
     possible = "; ".join(f"line {after.pc}" for after in options)
-    raise RejectedError(where, text, "step", possible, worker.pc)
+    summary = f"to leave the state {worker.pc!r} only as the model can, but it has moved to {_describe(moved.after)}"
+    raise RejectedError(where, text, "step", possible, worker.pc, summary)
 
 
 def _check_request(rules: Any, where: Where, worker: Any, request: Any, cut: bool) -> Any:
@@ -211,7 +225,8 @@ def _check_request(rules: Any, where: Where, worker: Any, request: Any, cut: boo
     machine = of(rules).machine
     if worker.pc in machine.ENDED:
         text = f": expected no request, the node is {worker.pc}; found {request}"
-        raise RejectedError(where, text, "request", "nothing: the attempt has ended")
+        summary = f"to send nothing in the state {worker.pc!r}, but it has sent {describe_briefly(request)}"
+        raise RejectedError(where, text, "request", "nothing: the attempt has ended", summary=summary)
     found = asking(rules, worker, request, cut=cut)
     if found is None:
         wanted = machine.want(rules, worker)
@@ -219,9 +234,10 @@ def _check_request(rules: Any, where: Where, worker: Any, request: Any, cut: boo
             f"{of(rules).table[ready.pc].action}{f' after {event}' if event else ''}: {machine.want(rules, ready)}"
             for event, ready in ways(rules, worker, cut=cut)
         )
-        raise RejectedError(
-            where, f": expected ({worker.pc}) {wanted}, found {request}", "request", possible, worker.pc
-        )
+        text = f": expected ({worker.pc}) {wanted}, found {request}"
+        summary = f"to send {describe_briefly(wanted)}, as the model does in the state {worker.pc!r},"
+        summary += f" but it has sent {describe_instead(request, wanted)}"
+        raise RejectedError(where, text, "request", possible, worker.pc, summary)
     return found[1]
 
 
@@ -231,10 +247,14 @@ def _replay_reply(rules: Any, where: Where, ready: Any, record: Record) -> Any:
         after = of(rules).machine.step(rules, ready, record.reply)
     except (AssertionError, ValueError) as error:
         text = f": expected a reply to {record.request}, found {record.reply} ({error or 'no possible reply'})"
-        raise RejectedError(where, text, "reply", "a reply of etcd to this request", ready.pc) from error
+        summary = f"to get a possible reply to {describe_briefly(record.request)},"
+        summary += f" but the model cannot take this {describe_briefly(record.reply)}"
+        raise RejectedError(where, text, "reply", "a reply of etcd to this request", ready.pc, summary) from error
     if record.after is not None and record.after != _position(after):
         text = f": expected to be at {tuple(_position(after))} after {record.reply}, found {tuple(record.after)}"
-        raise RejectedError(where, text, "state after it", f"line {after.pc}", ready.pc)
+        summary = f"to reach the state {_describe(_position(after))} after the reply {describe_briefly(record.reply)},"
+        summary += f" as the model does, but it has reached {_describe(record.after)}"
+        raise RejectedError(where, text, "state after it", f"line {after.pc}", ready.pc, summary)
     return after
 
 
@@ -245,7 +265,12 @@ def _check_order(events: Sequence[Event], kind: str) -> None:
         if event.place < before.place:
             least = before.record.index
             text = f": expected an index from {least} on, found {event.record.index}"
-            raise RejectedError(event.where, text, "order", f"an index from {least} on")
+            summary = f"to see the store's index {least} or a later one, but it has gone back to {event.record.index}"
+            if event.record.index == least:
+                summary = (
+                    f"to advance the store's index by {describe_briefly(event.record.request)}, but it is still {least}"
+                )
+            raise RejectedError(event.where, text, "order", f"an index from {least} on", summary=summary)
 
 
 # --- all together -------------------------------------------------------------------------------------------------
@@ -261,9 +286,9 @@ def _replay_store(rules: Any, slots: int, events: Sequence[Event]) -> Replayed:
         if event.place[1] == WRITE:
             if event.record.index == written:
                 text = f": expected a write with an index of its own, found index {written} again"
-                raise RejectedError(
-                    event.where, f"{text} for {event.record.request}", "order", f"an index above {written}"
-                )
+                text += f" for {event.record.request}"
+                summary = f"to write at an index of its own, but another write has the index {written}, too"
+                raise RejectedError(event.where, text, "order", f"an index above {written}", summary=summary)
             written = event.record.index
         past.take(event)
     return Replayed(len(placed), past.expiries, past.inferred)

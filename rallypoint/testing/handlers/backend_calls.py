@@ -44,13 +44,13 @@ def find_deviation(calls: Sequence[BackendCall]) -> str:
                     stores[token] = after
                     winners.add(call)
         if token not in stores:
-            return f"the state with token {token} has replaced that with token {latest}, but no call may have done so"
+            return f"expected the state with token {latest} to last, as no call may replace it, but it became {token}"
         latest = token
     for call in calls:
         if call.has_returned and call not in winners:
             _, expected = _call_model(stores[call.result[1] if call.result else None], call)
             if call.result != expected:
-                return f"{call} has returned {_describe(call.result)}, and the model {_describe(expected)}"
+                return f"expected {call} to return {_describe(expected)}, but it has returned {_describe(call.result)}"
     return ""
 
 

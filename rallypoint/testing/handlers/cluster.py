@@ -242,7 +242,8 @@ class HandlerCluster(Cluster):
         timeout_s = CALL_TIMEOUT_S + (start_allowance(self._hosts.device) if method == "gather" else self.slack_s)
         self.wait_until(lambda: not any(node.call for node in nodes), timeout_s)
         for node in nodes:
-            self.monitor.expect("BoundedCalls", not node.call, f"after {timeout_s:g} s, {node}", node)
+            problem = f"expected {node.call} to end within {timeout_s:g} s, but it has not; {node}"
+            self.monitor.expect("BoundedCalls", not node.call, problem, node)
 
     def begin_join(self, node: HandlerNode, timeout_s: float = 0) -> None:
         arguments = (timeout_s,) if timeout_s and node.is_ours else ()
@@ -258,7 +259,8 @@ class HandlerCluster(Cluster):
         node.release_request()
         node.send(Invocation(method, arguments, in_other_thread=True))
         has_answered = self.wait_until(lambda: not (node.is_asked and node.is_alive), CALL_TIMEOUT_S + self.slack_s)
-        self.monitor.expect("BoundedCalls", has_answered, f"node {node.name}: {method} does not end", node)
+        problem = f"expected {method} of node {node.name} to end within {CALL_TIMEOUT_S:g} s, but it has not"
+        self.monitor.expect("BoundedCalls", has_answered, problem, node)
         return node.answer
 
     def read_backend_calls(self) -> list[BackendCall]:
@@ -422,5 +424,6 @@ class HandlerCluster(Cluster):
         node.departures.append(node.trace_lengths())
         self.log(node.name, f"exit code {node.exit_code}")
         if not node.was_killed:
-            problem = f"{node} with code {node.exit_code}; the nodes have printed: {self._hosts.output()}"
+            problem = f"expected the process to live on, but {node} with code {node.exit_code}"
+            problem += f"\nThe nodes have printed: {self._hosts.output()}"
             self.monitor.expect("OnlyDocumented", False, problem, node)

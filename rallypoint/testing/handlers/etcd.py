@@ -104,24 +104,27 @@ class EtcdMonitor(Monitor):
             self._is_published = False
         elif purpose == "publish":
             is_new = number not in self._published_rounds
-            self._expect_of_write("VersionNeverReused", is_new, f"published round {number} again", node, number)
+            problem = f"expected a new number for each round, but node {node.name} has published round {number} again"
+            self._expect_of_write("VersionNeverReused", is_new, problem, node, number)
             self._waiters.pop(number, None)
             self._published_rounds.add(number)
             self._is_published = True
         elif purpose == "join" and node.is_ours:  # Our leader admits others, and records whose each place is.
             is_unique = len(set(state.get("owners", {}).values())) == len(state.get("owners", {}))
-            self._expect_of_write("JoinOnce", is_unique, f"gave a node two places in round {number}", node, number)
+            problem = f"expected one place for each node in round {number}, but node {node.name} has given a node two"
+            self._expect_of_write("JoinOnce", is_unique, problem, node, number)
         elif purpose == "join":
             self._joins_per_call[number, node, node.calls] += 1
             count = self._joins_per_call[number, node, node.calls]
-            self._expect_of_write("JoinOnce", count == 1, f"joined round {number} {count} times", node, number)
+            problem = f"expected node {node.name} to join round {number} once, but it has joined {count} times"
+            self._expect_of_write("JoinOnce", count == 1, problem, node, number)
         elif purpose == "announce":
             self._waiters.setdefault(number, []).append(node)
 
-    def _expect_of_write(self, invariant: str, holds: bool, action: str, node: HandlerNode, number: int) -> None:
+    def _expect_of_write(self, invariant: str, holds: bool, problem: str, node: HandlerNode, number: int) -> None:
         if not holds and not node.is_ours:
             self.corrupted_rounds.add(number)
-        self.expect(invariant, holds, f"node {node.name} {action}", node)
+        self.expect(invariant, holds, problem, node)
 
     def check_snapshot(self, snapshot: Snapshot, now: float) -> None:
         has_changed = snapshot.text != self.snapshot.text
@@ -130,10 +133,11 @@ class EtcdMonitor(Monitor):
             return
         state, node = json.loads(snapshot.text), self.last_writer
         number, confirmed, size = int(state["version"]), len(set(state["keep_alives"])), len(state["participants"])
-        action = f"made round {number} final when {confirmed} of {size} participants had confirmed"
-        self._expect_of_write("FinalAllConfirmed", confirmed == size, action, node, number)
+        problem = f"expected round {number} to be final only when its {size} participants have confirmed,"
+        problem += f" but node {node.name} has made it final after {confirmed}"
+        self._expect_of_write("FinalAllConfirmed", confirmed == size, problem, node, number)
         if not node.is_ours:
-            problem = f"round {number} counts {snapshot.waiting} waiting nodes, and node {node.name} more than once"
+            problem = f"expected round {number} to count node {node.name} as waiting once, but it counts it again"
             waiters = set(self._waiters.get(number, ()))
             self.expect("CountMatchesWaiters", snapshot.waiting <= len(waiters), problem, node)
 
@@ -143,11 +147,11 @@ class EtcdMonitor(Monitor):
         dead = [node for node in waiters if not node.is_alive]
         if dead and not any(node.is_ours for node in waiters):
             holds = snapshot.waiting <= len(set(waiters) - set(dead))
-            problem = f"node {dead[0].name} is dead, and still counts as waiting: {snapshot.text}"
+            problem = f"expected the dead node {dead[0].name} not to count as waiting, but the run is {snapshot}"
             self.expect("CountMatchesWaiters", holds, problem, dead[0], concerns_dead_node=True)
         for node in self.joiners_of(snapshot.round):
             if not node.is_ours and node.member and node.can_reach_store and not node.was_away:
-                problem = f"node {node.name} reaches etcd, but {node.lease} is gone"
+                problem = f"expected node {node.name} to keep its lease while it reaches etcd, but {node.lease} is gone"
                 self.expect("LeaseKept", has_lease(node.lease), problem, node)
         super().check_leases(nodes, has_lease)
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection
 from functools import partial
 
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.cluster import CALL_TIMEOUT_S, HandlerCluster
-from rallypoint.testing.handlers.monitor import CLOSED, FINAL, CallError
+from rallypoint.testing.handlers.monitor import CLOSED, FINAL, CallError, describe_answers, describe_outcome
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.schedule import Ask, AwaitTimeout, End, Ending, Idle, Leave, Method
 
@@ -75,7 +75,9 @@ class Interface:
                 self._expect_answer("CountMatchesWaiters", node, Method.COUNT_WAITING, allowed, is_slow=True)
         after = cluster.check_store()
         is_same = self._members_of_whole_round() == members and all(node.call for node in waiting)
-        problem = f"no member has failed or left, but the run has changed from {before} to {after}"
+        problem = f"expected the run to stay {before}, as no node has failed or left, but it is {after}"
+        problem += "".join(f", and node {node.name} has stopped waiting" for node in waiting if not node.call)
+        problem += "".join(f", and {node}" for node in members if not (node.member and node.is_ready))
         was_cut = self._monitor.store_restarted or any(node.cuts for node in members)
         self._monitor.expect("ToldForNothing", is_same, problem, members[0], round_broke_after_cut=was_cut)
         cluster.counts["idle rounds"] += 1
@@ -123,7 +125,9 @@ class Interface:
         answer = self._cluster.ask(node, "await_missing_key", seconds)
         waited_s = self._cluster.now - began_at
         holds = isinstance(answer, CallError) and (waited_s < seconds - POLL_S) == is_round_over
-        problem = f"{node}, and its wait of {seconds:g} s for a key has ended after {waited_s:.1f} s with {answer}"
+        when = "early, as its round is over" if is_round_over else "only at its timeout"
+        problem = f"expected a wait of {seconds:g} s for a missing key to fail {when}, but after {waited_s:.1f} s it"
+        problem += f" {describe_outcome(answer)}; {node}"
         self._monitor.expect("Told" if is_round_over else "ToldForNothing", holds, problem, node)
 
     def _possible_counts(self, node: HandlerNode) -> range:
@@ -138,12 +142,14 @@ class Interface:
         """
         answer = self._cluster.ask(node, "count_in_store")
         if isinstance(answer, CallError):
-            self._monitor.expect("Group", False, f"{node}, and its store has raised {answer}", node)
+            problem = f"expected the store of node {node.name} to add to a key, but it has raised {answer}"
+            self._monitor.expect("Group", False, problem, node)
         elif answer is not None:
             number, total = answer
             self._store_counters[number] += 1
-            problem = f"the store of round {number} counts {total} after {self._store_counters[number]} calls of add"
-            self._monitor.expect("Group", total == self._store_counters[number], problem, node)
+            calls = self._store_counters[number]
+            problem = f"expected the store of round {number} to count its {calls} calls of add, but it counts {total}"
+            self._monitor.expect("Group", total == calls, problem, node)
 
     def _leave(self, node: HandlerNode) -> None:
         """Let the node leave, and check that the others need not wait for its lease."""
@@ -153,7 +159,7 @@ class Interface:
             while node.call and not cluster.ask(node, "interrupt") and cluster.now < began_at + CALL_TIMEOUT_S:
                 cluster.wait_until(lambda: node.request or not node.call, POLL_S)  # It is still creating its handler.
             has_ended = cluster.wait_until(lambda: not node.call, CALL_TIMEOUT_S + cluster.slack_s)
-            self._monitor.expect("BoundedCalls", has_ended, f"{node}, although it was interrupted", node)
+            self._monitor.expect("BoundedCalls", has_ended, f"expected Ctrl-C to end the call, but {node}", node)
             cluster.counts["departures"] += node.member is None
         if node.is_ready and node.member:
             cluster.call([node], Method.LEAVE)
@@ -161,7 +167,7 @@ class Interface:
 
     def _expect_no_lease(self, node: HandlerNode, leaving_since: float) -> None:
         if node.is_ours and node.lease and self._cluster.now - leaving_since < QUICK_LEAVE_S:
-            problem = f"node {node.name} has left, but the store still has {node.lease}"
+            problem = f"expected node {node.name} to remove its lease as it left, but the store still has {node.lease}"
             self._monitor.expect("LeavingLeaves", not self._cluster.protocol.has_lease(node.lease), problem, node)
 
     def _await_timeout(self, node: HandlerNode) -> None:
@@ -171,7 +177,9 @@ class Interface:
             node.release_request()
             limit_s = node.join_deadline - node.join_began_at + WITHDRAWAL_S + cluster.slack_s
             has_ended = cluster.wait_until(lambda: not node.call, limit_s)
-            self._monitor.expect("BoundedCalls", has_ended, f"{node}, although its timeout is over", node)
+            self._monitor.expect(
+                "BoundedCalls", has_ended, f"expected the join to end at its timeout, but {node}", node
+            )
             # For the sake of PyTorch's nodes, a member that joins again leaves its old keep-alive to the TTL.
             is_mixed = not all(each.is_ours for each in cluster.nodes.values())
             if node.member is None and not (node.dropped_replies or is_mixed):
@@ -185,15 +193,20 @@ class Interface:
         has_outcome = how in (Ending.SUCCEEDED, Ending.FAILED)
         if node.call or (has_outcome and not node.is_ours) or cluster.check_store().status == CLOSED:
             return
-        before, members, caller = monitor.snapshot, self._members_of_whole_round(), str(node)
+        before, members, role = monitor.snapshot, self._members_of_whole_round(), self._role_of(node)
         must_close = self._must_close(node, how, members)
         monitor.closing_since = cluster.now
         result = self._call_ending(node, how)
         is_closed = cluster.check_store().status == CLOSED
         holds = must_close in (None, is_closed) and result == (is_closed if has_outcome else None)
-        problem = (
-            f"{caller}; {how.value} has returned {result}, and changed the run from {before} to {monitor.snapshot}"
-        )
+        effect = {True: "close the run", False: "leave the run open", None: "close the run or leave it open"}[
+            must_close
+        ]
+        problem = f"expected {how.value} to {effect}, but the run is {monitor.snapshot}"
+        if has_outcome:
+            problem = f"expected end_job({how.value!r}) to {effect} and to return whether it has closed it,"
+            problem += f" but it {describe_outcome(result)}, and the run is {monitor.snapshot}"
+        problem += f"; the caller was node {node.name}, {role}, and the run was {before}"
         monitor.expect("ClosingCloses", holds, problem, node)
         cluster.counts["closings"] += is_closed
         if not is_closed:
@@ -241,7 +254,7 @@ class Interface:
         invariant: str,
         node: HandlerNode,
         method: str,
-        allowed: Callable[[], Container[object]],
+        allowed: Callable[[], Collection[object]],
         *,
         is_slow: bool = False,
     ) -> None:
@@ -256,7 +269,9 @@ class Interface:
             if not (has_raised or is_slow) and cluster.check_store() != snapshot:
                 return
             if answer in expected or is_last_try or has_raised:
-                problem = f"{node}, and {name} returns {answer}, which is not in {expected}; the run is {snapshot}"
+                call = "(get_backend, get_run_id, use_agent_store)" if name == "describe" else name
+                problem = f"expected {call} to return {describe_answers(expected)}, but it {describe_outcome(answer)}"
+                problem += f" while {node} and the run is {snapshot}"
                 self._monitor.expect(
                     "OnlyDocumented" if has_raised else invariant,
                     answer in expected,

@@ -242,7 +242,7 @@ class RendezvousMachine(MachineBase):
     def ranks_are_unique(self) -> None:
         """No two nodes of a round have got the same rank, and no worker has gathered one twice."""
         for view in self.cluster.monitor.views_of_rounds():
-            assert len(set(view.ranks)) == len(view.ranks), f"a rank occurs twice: {view}"
+            assert len(set(view.ranks)) == len(view.ranks), f"expected unique ranks, but a rank occurs twice: {view}"
 
     @invariant()
     def world_size_agrees(self) -> None:
@@ -251,9 +251,11 @@ class RendezvousMachine(MachineBase):
         for view in monitor.views_of_rounds():
             nodes = monitor.stored_sizes.get(view.round, view.world_sizes[0] // view.ranks_per_node)
             size = nodes * view.ranks_per_node
-            assert set(view.world_sizes) == {size}, f"not every world size is {size}: {view}"
-            assert job.min_nodes <= nodes <= job.max_nodes, f"the world size is out of bounds: {view}"
-            assert set(view.ranks) <= set(range(size)), f"a rank lies outside of the world: {view}"
+            assert set(view.world_sizes) == {size}, f"expected the world size {size} everywhere, but {view}"
+            assert job.min_nodes <= nodes <= job.max_nodes, (
+                f"expected {job.min_nodes} to {job.max_nodes} nodes, but {view}"
+            )
+            assert set(view.ranks) <= set(range(size)), f"expected ranks from 0 to {size - 1}, but {view}"
 
     @precondition(lambda self: not self.cluster.is_simulated)  # A simulated run is compared once, at its end.
     @invariant()
@@ -279,7 +281,7 @@ class RendezvousMachine(MachineBase):
         if not self.passed_over:
             self.run.play_to_end()
             was_compared = self.cluster.counts["requests replayed"] or self.kind is NodeKind.PYTORCH_HANDLER
-            assert was_compared, "the nodes have recorded nothing to compare with the model"
+            assert was_compared, "expected requests to compare with the model, but the nodes have recorded none"
 
 
 class EtcdMachine(RendezvousMachine):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple
 
@@ -33,6 +34,11 @@ class Snapshot(NamedTuple):
     size: int = 0
     """The number of nodes with which the round has become final, or 0 if the store does not tell."""
 
+    def __str__(self) -> str:
+        if self.status == FINAL:
+            return f"final in round {self.round} (members with a lease: {self.live_members}, waiting: {self.waiting})"
+        return self.status if self.round is None or self.status == CLOSED else f"{self.status} in round {self.round}"
+
 
 class RoundView(NamedTuple):
     """The ranks and world sizes of one round, as one source reports them."""
@@ -51,6 +57,20 @@ class CallError(NamedTuple):
     name: str
     text: str
     is_documented: bool = True
+
+    def __str__(self) -> str:
+        return f"{self.name}: {self.text}" if self.text else self.name
+
+
+def describe_outcome(outcome: object) -> str:
+    """Say how a call has ended, as the predicate of a sentence."""
+    return f"has raised {outcome}" if isinstance(outcome, CallError) else f"has returned {outcome}"
+
+
+def describe_answers(allowed: Collection[object]) -> str:
+    if isinstance(allowed, range) and len(allowed) > 1:
+        return f"at least {allowed.start}" if allowed.stop == sys.maxsize else f"{allowed.start} to {allowed[-1]}"
+    return " or ".join(map(str, allowed))
 
 
 class Circumstances(NamedTuple):
@@ -105,12 +125,14 @@ class Monitor:
     def expect(self, invariant: str, holds: object, problem: str, node: HandlerNode | None, **facts: Any) -> None:
         """Record one observation. After the first violation nothing is recorded, because it may be a consequence.
 
+        ``problem`` is the first line of a failure, so it has the form "expected this, but that has happened".
         ``facts`` are further ``Circumstances``, and ``round`` if a corruption of that round is an excuse.
         """
         if self.violation is not None or invariant not in self.invariants:
             return
         is_corrupted, defect = facts.pop("round", None) in self.corrupted_rounds, ""
-        if node is not None and not holds:
+        blames_pytorch = node is not None and not node.is_ours
+        if node is not None and blames_pytorch and not holds:
             known = self.circumstances(node)._replace(**facts)
             defect = next(
                 (name for broken, name, fits in self.known_defects if broken == invariant and fits(known)), ""
@@ -119,7 +141,6 @@ class Monitor:
             if invariant == "CountMatchesWaiters":  # The wrong count stays, and would look like another defect later.
                 self.invariants = set(self.invariants) - {invariant}
             return
-        blames_pytorch = node is not None and not node.is_ours
         observation = Observation(invariant, "" if holds else problem, blames_pytorch, is_corrupted, defect)
         self.observations.by_invariant[invariant].append(observation)
         if not holds and not any(excuse.applies(self.observations, observation) for excuse in EXCUSES):
@@ -156,12 +177,13 @@ class Monitor:
             self.stored_sizes[snapshot.round] = snapshot.size
         since = self.closing_since
         if was_closed and since is not None and now - since < self._closed_ttl_s - EARLY_EXPIRY_S:
-            problem = f"the run was closed, and is {snapshot.status} again"
+            problem = f"expected the run to stay closed for its closed_ttl, but it is {snapshot}"
             self.expect("ClosedIsFinal", snapshot.status == CLOSED, problem, self.last_writer)
 
     def check_run_id_is_free(self) -> None:
         is_free = self.snapshot.status != CLOSED
-        self.expect("ClosedExpires", is_free, "the run id is still closed after closed_ttl", self.last_writer)
+        problem = "expected the run id to be free after closed_ttl, but it is still closed"
+        self.expect("ClosedExpires", is_free, problem, self.last_writer)
         if is_free:
             self.closing_since = None
 
@@ -169,7 +191,9 @@ class Monitor:
         """Call this when more than the TTL of a lease has passed."""
         for node in nodes:
             if node.is_ours and node.abandoned_lease:
-                problem = f"node {node.name} has left, and keeps {node.abandoned_lease} alive"
+                problem = (
+                    f"expected the lease of node {node.name} to end after it left, but {node.abandoned_lease} lives"
+                )
                 self.expect("LeavingLeaves", not has_lease(node.abandoned_lease), problem, node)
 
     def check_join(self, node: HandlerNode, join: Met) -> None:
@@ -191,41 +215,50 @@ class Monitor:
         """
         joined = f"node {node.name} has joined round {join.version}"
         if self.closing_since is not None and now - self.closing_since < self._closed_ttl_s - EARLY_EXPIRY_S:
-            self.expect("ClosedIsFinal", (node.join_began_at or 0) <= self.closed_at, f"{joined} of a closed run", node)
-        self.expect("OneAddress", join.address.startswith(f"{LOCAL_ADDR}:"), f"{joined} at {join.address}", node)
+            problem = f"expected the closed run to admit nobody, but {joined}"
+            self.expect("ClosedIsFinal", (node.join_began_at or 0) <= self.closed_at, problem, node)
+        problem = f"expected a master address on local_addr {LOCAL_ADDR}, but {joined} at {join.address}"
+        self.expect("OneAddress", join.address.startswith(f"{LOCAL_ADDR}:"), problem, node)
         *earlier, _ = (result.version for other, result in self.joins if other is node)
         if earlier and node.is_ours and not self._state_was_lost and not self.closed_rounds:
-            self.expect("VersionNeverReused", join.version > earlier[-1], f"{joined} after round {earlier[-1]}", node)
+            problem = f"expected a node's rounds to count up, but {joined} after round {earlier[-1]}"
+            self.expect("VersionNeverReused", join.version > earlier[-1], problem, node)
         if len(self.joins) == 1 and self.job.min_nodes <= join.world < self.job.max_nodes:
             waited_s = now - self.join_times[: self.job.min_nodes][-1]
-            has_waited = waited_s >= float(self.job.conf.get("last_call_timeout", 0))
-            self.expect("WorldBounds", has_waited, f"{joined}, whose last call took only {waited_s:.2f} s", node)
+            last_call_s = float(self.job.conf.get("last_call_timeout", 0))
+            problem = f"expected a last call of {last_call_s:g} s, but {joined} after only {waited_s:.2f} s"
+            self.expect("WorldBounds", waited_s >= last_call_s, problem, node)
 
     def check_outcome(self, node: HandlerNode, outcome: object, now: float = 0.0) -> None:
         """Check the end of the node's call: a ``CallError``, or what it has returned."""
         error = outcome if isinstance(outcome, CallError) else CallError("", "")
-        ending = f"raised {error.name}: {error.text}" if error.name else f"returned {outcome}"
-        problem = f"node {node.name}: {node.call} {ending}"
+
+        def expect(invariant: str, holds: bool, expected: str, **facts: Any) -> None:
+            problem = f"expected {node.call} of node {node.name} {expected}, but it {describe_outcome(outcome)}"
+            self.expect(invariant, holds, problem, node, **facts)
+
         if node.call in (Method.CLOSE, Method.SHUTDOWN):
-            is_absent = self.snapshot.status == ABSENT
-            self.expect("ClosingCloses", outcome in (None, True), problem, node, state_is_absent=is_absent)
+            expect(
+                "ClosingCloses", outcome in (None, True), "to succeed", state_is_absent=self.snapshot.status == ABSENT
+            )
             return
         fatal_errors = ["RendezvousStateError", "RendezvousError"]
         may_time_out = node.call == Method.JOIN and now >= node.join_deadline
         if node.is_ours and not may_time_out:
             fatal_errors.append("RendezvousConnectionError")
-        self.expect("OnlyDocumented", error.is_documented, problem, node)
-        self.expect("NoFatalRace", error.name not in fatal_errors, problem, node)
-        self.expect("BoundedCalls", error.name != "RendezvousTimeoutError" or may_time_out, problem, node)
+        expect("OnlyDocumented", error.is_documented, "to raise nothing but a RendezvousError")
+        expect("NoFatalRace", error.name not in fatal_errors, "to survive races and passing faults")
+        expect("BoundedCalls", error.name != "RendezvousTimeoutError" or may_time_out, "not to time out yet")
         if may_time_out and (stated := re.search(r"timed out after ([\d.]+) s", error.text)):
-            is_true = math.isclose(float(stated[1]), node.join_deadline - (node.join_began_at or 0), abs_tol=0.01)
-            self.expect("BoundedCalls", is_true, f"{problem}, but that was not its timeout", node)
+            timeout_s = node.join_deadline - (node.join_began_at or 0)
+            is_true = math.isclose(float(stated[1]), timeout_s, abs_tol=0.01)
+            expect("BoundedCalls", is_true, f"to name its timeout of {timeout_s:g} s")
         if error.name == "JobSucceededError":
-            self.expect("ClosedIsFinal", "succeeded" in self.outcomes, f"{problem}, but no node has said so", node)
+            expect("ClosedIsFinal", "succeeded" in self.outcomes, "to report no success before a node has declared one")
         if error.name == "RendezvousClosedError":
             has_lost_success = node.is_ours and "succeeded" in self.outcomes and self.snapshot.status == CLOSED
-            self.expect("ClosedIsTold", not has_lost_success, f"{problem}, but the job has succeeded", node)
-            self.expect("ClosedIsFinal", self.closing_since is not None, f"{problem}, but nobody has closed it", node)
+            expect("ClosedIsTold", not has_lost_success, "to raise JobSucceededError after the job's success")
+            expect("ClosedIsFinal", self.closing_since is not None, "to find the run open, as nobody has closed it")
 
     def check_group(self, members: Sequence[HandlerNode], round_number: int) -> bool:
         """Return whether all members have gathered what they should."""
@@ -236,9 +269,12 @@ class Monitor:
                 self._gathered.append(RoundView(source, round_number, ranks, world_sizes, self.job.workers))
         size, world = len(members), len(members) * self.job.workers
         expected = {"rows": [[round_number, rank, world] for rank in range(world)], "sum": size * (size + 1) // 2}
-        wrong = "; ".join(f"node {node.name} has {node.result}" for node in members if node.result != expected)
+        wrong = "; ".join(_describe_gather(node) for node in members if node.result != expected)
         responsible = next((node for node in members if node.is_ours), members[0])
-        self.expect("Group", not wrong, f"round {round_number} should gather {expected}, but {wrong}", responsible)
+        problem = (
+            f"expected the {world} workers of round {round_number} to gather each of their ranks once, but {wrong}"
+        )
+        self.expect("Group", not wrong, problem, responsible)
         return not wrong
 
     def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
@@ -260,8 +296,9 @@ class Monitor:
 
     def check_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot, expected: bool) -> None:
         holds = bool(node.result) == expected
-        state = f"{snapshot.status} (round {snapshot.round}, {snapshot.live_members} members live)"
-        problem = f"{node}, and {method.value} returns {node.result} while the run is {state}"
+        right = expected if method is Method.IS_CLOSED else "at least 1" if expected else 0
+        problem = f"expected {method.value} to return {right}, but it has returned {node.result}"
+        problem += f" while {node} and the run is {snapshot}"
         if method is Method.IS_CLOSED:
             self.expect("ClosedIsTold", holds, problem, node)
         elif expected:
@@ -271,3 +308,10 @@ class Monitor:
             self.expect("ToldForNothing", holds, f"{problem}, and the node is cut off", node)
         else:
             self.expect("ToldForNothing", holds, problem, node, round=snapshot.round)
+
+
+def _describe_gather(node: HandlerNode) -> str:
+    if not isinstance(node.result, dict):
+        return f"a worker of node {node.name} {describe_outcome(node.result)}"
+    rows, total = node.result["rows"], node.result["sum"]
+    return f"node {node.name} has gathered {rows} as [round, rank, world size], and {total} as the sum of rank + 1"

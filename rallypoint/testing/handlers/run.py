@@ -16,6 +16,7 @@ from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.interface import Interface
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.handlers.traces import describe_rejection
 from rallypoint.testing.invariants.history import History, Incident, Node
 from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
@@ -129,7 +130,7 @@ class HandlerRun(JobRun):
             try:
                 self._replay(recorded, is_mixed=len(kinds) > 1)
             except RejectedError as error:
-                deviation = str(error)
+                deviation = describe_rejection(error, recorded)
         else:
             return ""
         self.monitor.expect("Model", not deviation, deviation, None)
@@ -362,8 +363,9 @@ class HandlerRun(JobRun):
             if problem := self._act_as_agents():
                 self._check_members_learn_of_deaths(broken_since, asked_at)
             if not problem or is_last_try:
-                state = "; ".join([problem, monitor.snapshot.text, *map(str, cluster.nodes.values())])
-                monitor.expect("EventuallyFinal", not problem, f"after {RECOVERY_TIMEOUT_S:g} s, {state}", None)
+                first_line = f"expected the job to recover within {RECOVERY_TIMEOUT_S:g} s, but {problem}"
+                lines = [first_line, *map(str, cluster.nodes.values()), f"the store holds: {monitor.snapshot.text}"]
+                monitor.expect("EventuallyFinal", not problem, "\n".join(lines), None)
                 break
         cluster.hold_all()
 
@@ -387,7 +389,8 @@ class HandlerRun(JobRun):
                 continue
             if not all(other.is_alive for other in self.monitor.joiners_of(node.member.version)):
                 waited_s = asked_at - since.setdefault((node, node.member.version), self.cluster.now)
-                problem = f"{node}, and has not learned of a dead member within {limit_s:g} s"
+                problem = f"expected num_nodes_waiting to report a dead member within {limit_s:g} s, but it returns 0"
+                problem += f" while {node}"
                 self.monitor.expect("EventuallyTold", waited_s <= limit_s, problem, node)
 
     def _act_as_agents(self) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from rallypoint.live.traces.files import Source, parse
+from rallypoint.live.traces.protocol import RejectedError
 from rallypoint.live.traces.record import History, Killed, Record
 from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.testing.cluster import ClusterError
@@ -29,6 +30,11 @@ def read_at_one_moment(read: Callable[[], _T]) -> _T:
             return current
         previous = current
     raise ClusterError(f"the records of the nodes have changed between each two of {MAX_READS} reads")
+
+
+def describe_rejection(error: RejectedError, run: RecordedRun) -> str:
+    """Say in one line how a node has deviated from the model, and in another one how exactly."""
+    return f"expected {run.lanes[error.slot]} {error.summary}\nIn record {error.number} of its trace{error.found}"
 
 
 class Recording:
