@@ -205,12 +205,14 @@ class Start:
             self._warn_once(each, f"{damage}. If your program has changed it on purpose, let it run: {command}")
         if not (history := choice.list_history(checkpoints, self.number)):
             return
+        # The next start prefers a published save of the newest step, which may be protected and name another best one.
+        newest = {history[0], choice.list_history(checkpoints)[0]}
         surplus = choice.choose_surplus(
             checkpoints,
             own_start=self.number,
             step=step,
             keep=keep,
-            best_steps=find_best(self.folder / history[0].path),
+            best_steps={best for each in newest for best in find_best(self.folder / each.path)},
             loading=() if self._has_completed(history) else self._find_resumed(checkpoints),
         )
         if surplus:  # Another rank may not have stored its mark yet, and earlier releases have stored nothing.

@@ -525,6 +525,18 @@ def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
         state.teardown()
 
 
+def test_a_protected_checkpoint_keeps_its_best_one_when_its_step_is_saved_again():
+    state = CheckpointMachine()
+    try:
+        state.begin(size=1, uses_trainer=True, keep=1)
+        state.save(is_best=True)
+        state.protect_the_newest_checkpoint()
+        state.save(is_best=True, steps=0)
+        state.the_choice_is_safe()
+    finally:
+        state.teardown()
+
+
 def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
     size = settings(max_examples=sized(ci=8, slow=300), stateful_step_count=25)
     run_state_machine_as_test(CheckpointMachine, settings=size)
