@@ -94,6 +94,10 @@ class InferredStore(ABC):
         self.expiries = 0
         self.inferred = 0
 
+    def lost_before(self, index: int) -> list[Record]:
+        """Return the lost records whose writes can have taken effect by this index, because they were sent in time."""
+        return [record for record in self.lost if record.sent_after < index]
+
     def take(self, event: Event) -> None:
         """Apply the next record, and check its reply and the invariants. Raises RejectedError."""
         record = event.record

@@ -6,8 +6,9 @@ import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import product
-from typing import Any
+from functools import reduce
+from itertools import chain
+from typing import Any, NamedTuple
 
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.live.traces.protocol import LOOK, WRITE, InferredStore, Protocol
@@ -26,6 +27,20 @@ from rallypoint.tla.tools.trace_etcd import ETCD
 
 _VERSION = re.compile(r"/v_\d+")
 _LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
+_MOST_LOST_WRITES = 3  # One reply is explained by no more than this many.
+
+
+class _Explanation(NamedTuple):
+    """The store after some steps that no node has recorded."""
+
+    store: Store
+    writes: tuple[Record, ...]
+    expiries: int
+
+    def without(self, *keys: str) -> _Explanation:
+        """Let those of the keys expire that have a TTL."""
+        expiring = [key for key in keys if (node := self.store.get(key)) is not None and node.ttl]
+        return _Explanation(reduce(etcd.expire, expiring, self.store), self.writes, self.expiries + len(expiring))
 
 
 class _InferredEtcd(InferredStore):
@@ -58,27 +73,43 @@ class _InferredEtcd(InferredStore):
         return reply == found
 
     def proved(self, record: Record) -> Store:
-        """Expire the keys that the reply shows to be gone. If that is not enough, also apply one lost write."""
-        store = self.store
-        for key in _absent(store, record.request, _found(record)):
-            node = store.get(key)
-            if node is not None and node.ttl:
-                store = etcd.expire(store, key)
-                self.expiries += 1
-        if self.same(record, self.answer(store, record)[1]):
-            return store
-        document = machine.active_version_key(self.rules)
-        node = store.get(document)
-        bases = [store, etcd.expire(store, document)] if node is not None and node.ttl else [store]
-        for lost, base in product(self.lost, bases):
-            after = etcd.apply(base, lost.request)[0]
-            if self.same(record, self.answer(after, record)[1]):
-                if base is not store:
-                    self.expiries += 1
-                self.lost.remove(lost)
-                self.inferred += 1
-                return after
-        return store
+        """Apply the fewest lost writes that explain the reply, and expire the keys that it shows to be gone.
+
+        A refusal may say which value was in the way. An explanation that leaves this very value is preferred.
+        """
+        fitting = (each for each in self._explanations(record) if self.same(record, self.answer(each.store, record)[1]))
+        if (chosen := next(fitting, None)) is None:
+            return self.store
+        if isinstance(record.reply, etcd.Failed) and (value := record.reply.value) is not None:
+            exact = (each for each in chain([chosen], fitting) if each.store.value(record.request.key) == value)
+            chosen = next(exact, chosen)
+        for lost in chosen.writes:
+            self.lost.remove(lost)
+        self.inferred += len(chosen.writes)
+        self.expiries += chosen.expiries
+        return chosen.store
+
+    def _explanations(self, record: Record) -> Iterator[_Explanation]:
+        """Yield what may have happened before this record without a trace, with the fewest lost writes first."""
+        lost_writes = [lost for lost in self.lost_before(record.index) if _is_about(lost.request.key, record.request)]
+        level = [_Explanation(self.store, (), 0)]
+        for _ in range(_MOST_LOST_WRITES + 1):
+            yield from (each.without(*_absent(each.store, record.request, _found(record))) for each in level)
+            level = [
+                _Explanation(after, (*base.writes, lost), base.expiries)
+                for each in level
+                for lost in {it.request: it for it in lost_writes if it not in each.writes}.values()
+                for base in dict.fromkeys((each, each.without(lost.request.key)))
+                if (after := etcd.apply(base.store, lost.request)[0]) != base.store
+            ]
+
+
+def _is_about(key: str, request: Request) -> bool:
+    """Return whether the reply to this request can depend on this key."""
+    if isinstance(request, etcd.Await):
+        is_in_crowd = request.crowd is not None and key.startswith(request.crowd.prefix)
+        return is_in_crowd or key in (request.key, request.until, *request.alive)
+    return key == request.key or key.startswith(request.key + "/")
 
 
 def _found(record: Record) -> Reply:

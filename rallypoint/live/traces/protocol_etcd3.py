@@ -52,8 +52,12 @@ class _InferredEtcd3(InferredStore):
         self._created_keys = {
             (node.key, node.created) for record in records for node in getattr(record.reply, "view", ())
         }
-        self._lost_writes = [request for request in lost if isinstance(request, Txn) and request.then]
-        self._unclaimed = sorted(_unclaimed(records).items()) if self._lost_writes else []
+        self._unclaimed = sorted(_unclaimed(records).items()) if self.lost else []
+
+    def _lost_writes(self, revision: int) -> list[Txn]:
+        """Return the transactions without a reply that were sent before this revision."""
+        requests = dict.fromkeys(record.request for record in self.lost_before(revision))
+        return [request for request in requests if isinstance(request, Txn) and request.then]
 
     def take(self, event: Event) -> None:
         """First apply the lost writes whose revisions are due before this record, and which some node has seen."""
@@ -63,7 +67,7 @@ class _InferredEtcd3(InferredStore):
 
     def _write_late(self, revision: int, shown: set[tuple[str, str | None]]) -> None:
         """Apply a lost write that explains the keys and values which were ``shown`` with this revision."""
-        for held, request in product((False, True), self._lost_writes):
+        for held, request in product((False, True), self._lost_writes(revision)):
             record = Record(0, MEET, replace(request, read=None), Done(held), revision)
             for before in (self.store, *(store for store, _, _ in self._vanished(record))):
                 after = self.answer(replace(before, revision=revision - 1), record)[0]
@@ -110,21 +114,22 @@ class _InferredEtcd3(InferredStore):
 
         A lost deletion is tried first, because a lease that was taken for expired cannot come back.
         """
-        for store in (*self._after_late(Delete), self.store):
+        for store in (*self._after_late(Delete, record), self.store):
             ended = set(_expired_leases(store, record)) & set(store.leases)
             yield reduce(etcd.expire, ended, store), 0 if store is self.store else 1, len(ended)
 
     def _refusing(self, record: Record) -> Iterator[tuple[Store, int, int]]:
         """Yield the same for a failed comparison, whose reply does not say what had changed."""
         if isinstance(record.request, Txn) and record.reply == Done(held=False):
-            yield from ((store, 1, 0) for store in self._after_late(Put))
+            yield from ((store, 1, 0) for store in self._after_late(Put, record))
             nodes = (self.store.get(compare.key) for compare in record.request.compare)
             yield from ((etcd.expire(self.store, node.lease), 0, 1) for node in nodes if node and node.lease)
 
-    def _after_late(self, kind: type) -> Iterator[Store]:
-        """Yield the store after each lost write of this kind that would change it."""
+    def _after_late(self, kind: type, record: Record) -> Iterator[Store]:
+        """Yield the store after each lost write of this kind that would change it, and can precede the record."""
         before = replace(self.store, leases=tuple({*self.store.leases, *self._granted}))
-        stores = (etcd.apply(before, request)[0] for request in self._lost_writes if isinstance(request.then[0], kind))
+        writes = (request for request in self._lost_writes(record.index) if isinstance(request.then[0], kind))
+        stores = (etcd.apply(before, request)[0] for request in writes)
         return (store for store in stores if store != before)
 
 

@@ -48,6 +48,8 @@ class Record:
     """Orders the records with the same index, where their contents do not."""
     overlap: int = 0
     """How many items other threads added to the history while the request was in flight."""
+    sent_after: int = 0
+    """Without a reply: an index that the store had reached before the request was sent. The replay fills it in."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,11 +100,19 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
         else:
             worker = _replay_query(rules, where, worker, item)
         if isinstance(item, Record):
-            events.append(Event(slot, item, worker, (item.index, protocol.order(item), slot, item.number)))
+            record = item if item.reply is not None else replace(item, sent_after=_index_before(item, events))
+            events.append(Event(slot, record, worker, (item.index, protocol.order(item), slot, item.number)))
     if not protocol.tells_late:
         _check_order(events, MEET)
         _check_order(events, ASK)
     return events
+
+
+def _index_before(record: Record, events: Sequence[Event]) -> int:
+    """Return the index of the last reply that the record's sender had before it sent this request, or 0."""
+    earlier = (event.record for event in reversed(events[: max(len(events) - record.overlap, 0)]))
+    of_sender = (each for each in earlier if (each.kind, each.by) == (record.kind, record.by))
+    return next((each.index for each in of_sender if each.reply is not None and each.index), 0)
 
 
 def _check_start(rules: Any, where: Where, before: Any, attempt: Attempt) -> Any:
