@@ -10,15 +10,17 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
 from difflib import get_close_matches
 from functools import wraps
+from types import FunctionType
 from typing import Any, ClassVar, TypeAlias
 
 from hypothesis import currently_in_test_context, event
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, multiple, precondition
+from hypothesis.stateful import Bundle, RuleBasedStateMachine, multiple, precondition
 from hypothesis.strategies._internal.featureflags import FeatureFlags
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing.cluster import JobSpec, NodeKind, NodeSpec
+from rallypoint.testing.handlers.monitor import AssignedRank
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import HandlerRun
 from rallypoint.testing.handlers.subclasses import Subclass, locate_subclass
@@ -107,9 +109,10 @@ class MachineBase(RuleBasedStateMachine):
             where, todo = f"known_defects = {cls.known_defects!r}", f"give a set of these ids: {known}"
             raise UnusableError("this machine does not recognize such a defect", where, todo)
         inherited = dir(next(each for each in cls.__mro__ if MachineBase in each.__bases__))
+        settable = [name for name in inherited if not inspect.isfunction(getattr(MachineBase, name, None))]
         for name in sorted(set(dir(cls)).difference(inherited)):
-            is_setting = not (name.startswith("_") or inspect.isfunction(getattr(cls, name)))
-            if is_setting and (meant := get_close_matches(name, inherited, n=1, cutoff=0.75)):
+            is_setting = not (name.startswith("_") or isinstance(getattr(cls, name), FunctionType | Bundle))
+            if is_setting and (meant := get_close_matches(name, settable, n=1, cutoff=0.75)):
                 raise UnusableError("this machine has no such attribute", name, f"write {meant[0]}")
         join = getattr(cls.handler_class, "next_rendezvous", None)
         if join and getattr(cls, "join_times_out", None) and len(inspect.signature(join).parameters) == 1:
@@ -133,6 +136,14 @@ class MachineBase(RuleBasedStateMachine):
         """The known defect that has stopped this example, if any. What follows one could be its consequence."""
         violation = self.cluster.monitor.violation
         return violation.defect if violation and violation.defect in self.known_defects else ""
+
+    def assigned_ranks(self) -> list[AssignedRank]:
+        """Return each result of ``next_rendezvous`` in this example so far, the oldest first."""
+        return self.cluster.monitor.assigned_ranks()
+
+    def complete_round(self) -> None:
+        """Let the nodes go on until they have completed a round, unless the run is closed or too few are awake."""
+        self._go_on("complete a round")
 
     def count(self, outcome: str) -> None:
         """Add to the result, and to what ``--hypothesis-show-statistics`` prints."""

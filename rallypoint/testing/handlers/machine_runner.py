@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import itertools
 import os
-from collections import deque
+import warnings
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from unittest import mock
@@ -21,10 +22,10 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
 from rallypoint.testing.handlers.machine_base import EFFECT
-from rallypoint.testing.handlers.target import HandlerTarget, SimulatedSession
+from rallypoint.testing.handlers.machine_steps import LimitedRules, count_steps, find_added_rules
+from rallypoint.testing.handlers.target import HandlerTarget, Session, SimulatedSession
 from rallypoint.testing.results import Result
 
-SIMULATED_STEPS = 20
 SHRINKING_S = {"simulated": 45, "real": 300}
 MAX_DEVICES = 8
 
@@ -48,7 +49,7 @@ def run_machine(
     ``on_example`` gets the number of each example as it begins.
 
     Raises the error of the smallest example that fails, and UnusableError if the machine's attributes, etcd or the
-    devices cannot be used.
+    devices cannot be used. Warns if a rule has had no effect in any example.
     """
     if not (isinstance(machine, type) and issubclass(machine, RendezvousMachine)):
         raise UnusableError("this is no machine", repr(machine), "pass a class that derives from RendezvousMachine")
@@ -67,7 +68,7 @@ def run_machine(
         resources.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from", _do_not_mutate))
         chosen = settings(
             max_examples=examples,
-            stateful_step_count=1 + (len(machine.rules_with_effect(session)) if cluster == "real" else SIMULATED_STEPS),
+            stateful_step_count=count_steps(machine, session),
             deadline=None,
             database=None,
             phases=[Phase.generate, Phase.shrink] if shrinks else [Phase.generate],
@@ -76,12 +77,14 @@ def run_machine(
             suppress_health_check=list(HealthCheck),
         )
         numbers = itertools.count(1)
+        calls: Counter[str] = Counter()
         last_failure: deque[AssertionError] = deque(maxlen=1)
 
         @hypothesis.seed(f"{machine.__name__} {seed}")
         def create_machine() -> RendezvousMachine:
             on_example(next(numbers))
             state = machine(session)
+            state._rules_strategy = LimitedRules(state, calls)
             state.on_failure = last_failure.append
             return state
 
@@ -90,11 +93,20 @@ def run_machine(
         except FlakyStrategyDefinition as error:
             # With real timing, a repeated example can fail at another step. hypothesis then drops the failure.
             raise (last_failure[0] if last_failure else error) from None
+    _check_coverage(machine, session, calls)
+    return session.results
+
+
+def _check_coverage(machine: type[RendezvousMachine], session: Session, calls: Counter[str]) -> None:
+    """Fail a run that has checked nothing, and warn of one that has not checked all rules."""
     if not any(result.counts["groups"] for result in session.results):
         raise AssertionError("the nodes have not completed a round in any example")
     if machine.known_defects and not any(result.counts["complete examples"] for result in session.results):
         raise AssertionError("every example has stopped at a known defect: run more examples, or leave out a rule")
-    return session.results
+    unused = [rule.function.__name__ for rule in find_added_rules(machine) if not calls[rule.function.__name__]]
+    if idle := [*find_rules_without_effect(session.results, session.max_nodes), *unused]:
+        problem = f"{machine.__name__} has passed, but these rules have had no effect: {', '.join(idle)}"
+        warnings.warn(f"{problem}. Run more examples, or set such a rule to None.", stacklevel=3)
 
 
 def _do_not_mutate(*_: object) -> None:

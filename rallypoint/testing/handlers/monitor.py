@@ -53,6 +53,17 @@ class RoundView(NamedTuple):
         return f"in round {self.round}, {self.source} the ranks {self.ranks} and the world sizes {self.world_sizes}"
 
 
+class AssignedRank(NamedTuple):
+    """What one call of ``next_rendezvous`` has returned."""
+
+    node: str
+    round: int
+    rank: int
+    world_size: int
+    is_current: bool
+    """Whether this is the store's final round, and the node has not died, left or begun to join again."""
+
+
 class CallError(NamedTuple):
     name: str
     text: str
@@ -151,6 +162,17 @@ class Monitor:
 
     def joiners_of(self, round_number: int | None) -> list[HandlerNode]:
         return [node for node, join in self.joins if join.version == round_number]
+
+    def assigned_ranks(self) -> list[AssignedRank]:
+        """Return the results of all joins, except those of a round that a node of PyTorch has corrupted."""
+        current = self.snapshot.round if self.snapshot.status == FINAL else None
+        return [
+            AssignedRank(
+                node.name, join.version, join.rank, join.world, node.member is join and join.version == current
+            )
+            for node, join in self.joins
+            if join.version not in self.corrupted_rounds
+        ]
 
     def views_of_rounds(self) -> Iterator[RoundView]:
         """Yield what ``next_rendezvous`` has returned in each round so far, and then what each worker has gathered.
