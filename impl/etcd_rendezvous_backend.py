@@ -1,5 +1,7 @@
 """The shared state of a rendezvous as one compare-and-set register in etcd: drop-in for torch's module of this name.
 
+The state machine in ``model/register`` chooses each request and the result of each call. This module performs them.
+
 On the wire as upstream: ``PREFIX/RUN-ID`` holds the base64 of the state, with a TTL; the token is its modifiedIndex.
 Upstream's state is a pickle, and upstream's handler loads whatever it finds: who can write this key runs code in every
 agent, defect D-L. Give the key to nobody else: etcd users, a network of its own. Agents of
@@ -25,7 +27,7 @@ from torch.distributed.elastic.rendezvous.api import (
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.etcd.exactly_once import HistoryLostError, is_absent, retry_until_answered, write_once
+from rallypoint.impl.etcd.exactly_once import HistoryLostError, perform_write, retry_until_answered, step_client
 from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
 from rallypoint.impl.etcd.pytorch_errors import also, pytorch_errors
 from rallypoint.impl.etcd_store import EtcdStore
@@ -34,7 +36,9 @@ from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, EtcdUnavai
 from rallypoint.impl.transport.etcd_http import READ_TIMEOUT, Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND
+from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND, Create, Get
+from rallypoint.model.register import operation as register
+from rallypoint.model.register.operation import ABSENT, FOUND, IDLE, WRITTEN, Client
 
 if TYPE_CHECKING:
     import etcd
@@ -106,7 +110,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
             RendezvousStateError: The stored state is corrupt.
         """
         with _rendezvous_errors():
-            return self._read(self._deadline())
+            return self._returned_state(*self._run(register.start_get(Client())))
 
     @pytorch_errors()
     def set_state(self, state: bytes, token: Any = None) -> tuple[bytes, int, bool] | None:
@@ -119,46 +123,57 @@ class EtcdRendezvousBackend(RendezvousBackend):
             token: The token of the state to replace, or None to create the first state.
 
         Returns:
-            The current state, its token, and whether this call has written it. None if there is no state afterwards.
+            The current state, its token, and whether this call has written it. None if a token was given, but there is
+            no state.
 
         Raises:
             RendezvousConnectionError: etcd cannot be reached or used.
             RendezvousStateError: The stored state is corrupt.
         """
+        client = register.start_set(register.HARDENED, Client(), _encoded(state), _parse_token(token))
         with _rendezvous_errors():
-            deadline = self._deadline()
-            was = self._find_absence(deadline) if token is None else _parse_token(token)
-            if was is not None and isinstance(reply := self._write(state, was, deadline), Answer):
-                return state, reply.node.modified, True
-            current = self._read(deadline)
-            return None if current is None else (*current, False)
+            client, reply = self._run(client)
+        if client.result in (WRITTEN, FOUND):
+            assert client.token is not None
+            return state, client.token, True
+        current = self._returned_state(client, reply)
+        return None if current is None else (*current, False)
 
-    def _find_absence(self, deadline: float) -> tuple[int, int] | None:
-        """Return the condition with which ``write_once`` creates the state, or None if a state exists."""
-        before = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
-        if not is_absent(before):
-            return None
-        if self.before_creation is not None:
-            self.before_creation(before.index, deadline)
-        return 0, before.index
+    def _run(self, client: Client) -> tuple[Client, Answer | Refusal]:
+        """Perform the client's requests until its call has ended. Return the client, and etcd's last reply."""
+        deadline, absent_at = self._deadline(), 0
+        while True:
+            if isinstance(register.want(client), Get):
+                reply = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
+                client = step_client(client, reply)
+                if client.pc != IDLE and isinstance(register.want(client), Create):
+                    absent_at = absent_at or reply.index
+                    if self.before_creation is not None:
+                        self.before_creation(reply.index, deadline)
+            else:
+                client, reply = self._write(client, absent_at, deadline)
+            if client.pc == IDLE:
+                return client, reply
 
-    def _write(self, state: bytes, was: tuple[int, int], deadline: float) -> Answer | Refusal:
-        params = {"value": _encoded(state), "ttl": str(self._ttl)}
-        reply = write_once(self._http, self._key, params, was, deadline)
+    def _write(self, client: Client, absent_at: int, deadline: float) -> tuple[Client, Answer | Refusal]:
+        """Perform the client's write, and raise for the refusals that the model does not know."""
+        client, reply = perform_write(self._http, self._key, {"ttl": str(self._ttl)}, client, absent_at, deadline)
         if isinstance(reply, Refusal) and reply.code == TOO_LARGE:
-            raise _refusal(f"The state of {len(state)} bytes is too large for etcd (10 MB as base64).")
+            size = len(b64decode(client.value or ""))
+            raise _refusal(f"The state of {size} bytes is too large for etcd (10 MB as base64).")
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
             raise _refusal(f"etcd refuses the key {self._key}: {reply.cause}")
-        return reply
+        return client, reply
 
-    def _read(self, deadline: float) -> Current | None:
-        reply = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
-        if is_absent(reply):
+    def _returned_state(self, client: Client, reply: Answer | Refusal) -> Current | None:
+        """Return the state and the token of a call that has ended with this read."""
+        if client.result == ABSENT:
             return None
         if isinstance(reply, Refusal) or reply.node.value is None:
             refusal = _refusal(f"The key {self._key} cannot hold a state: a directory is in its place.")
             raise also(refusal, AttributeError)
-        return _decoded(reply.node.value), reply.node.modified
+        assert client.token is not None
+        return _decoded(reply.node.value), client.token
 
     def _deadline(self) -> float:
         return time.monotonic() + self._timeout + self._http.slack
@@ -227,13 +242,15 @@ def _old_key_remover(space: KeyValue, run_id: str) -> Callable[[int, float], Non
     return partial(space.remove_older, lambda key: of_this_run.match(key) is not None)
 
 
-def _parse_token(token: object) -> tuple[int, int] | None:
-    """Return the condition for ``write_once`` that a token stands for, or None if it cannot be a modifiedIndex."""
+def _parse_token(token: object) -> int | None:
+    """Return a token as the model takes it: None, a modifiedIndex, or 0 for anything that cannot be one."""
+    if token is None:
+        return None
     if isinstance(token, int | str | bytes) and not isinstance(token, bool):
         with suppress(ValueError):
             if 0 < (index := int(token)) < 1 << 63:
-                return index, index
-    return None
+                return index
+    return 0
 
 
 def _refusal(message: str) -> Exception:

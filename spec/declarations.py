@@ -172,7 +172,7 @@ class _Sides:
     def _unused(self) -> list[str]:
         """Return the main module's formulas that nothing refers to. They can only be meant as properties."""
         used = {name for it in self._definitions for name in it.uses - {it.name}}
-        used |= {name for config in self._configs for name in (config.specification, *config.properties)}
+        used |= {name for config in self._configs for name in (config.specification, *config.tlc_properties)}
         used |= {name for config in self._configs for name in (config.symmetry, config.view, config.constraint)}
         formulas = re.findall(r"^(\w+) *==", uncommented(self._texts[self._module]), re.M)
         return [name for name in formulas if name not in (*used, *_FORMULAS, REST)]

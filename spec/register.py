@@ -49,12 +49,21 @@ def vanished_is_told(config: Config, state: State) -> bool:
     return all(client.result != register.ERROR for _, client in state.workers)
 
 
+def creation_returns_state(config: Config, state: State) -> bool:
+    """A write without a token never returns None: it creates the state, or returns the one that exists."""
+    return not any(
+        client.result == register.ABSENT and client.value is not None and client.given is None
+        for _, client in state.workers
+    )
+
+
 INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "NoLostUpdate": no_lost_update,
     "TokenNeverCreates": token_never_creates,
     "OwnWriteIsSuccess": own_write_is_success,
     "VanishedIsTold": vanished_is_told,
+    "CreationReturnsState": creation_returns_state,
 }
 
 

@@ -1,141 +1,236 @@
 ------------------------------ MODULE Register ------------------------------
-(***************************************************************************)
-(* EtcdRendezvousBackend's register: one key of etcd, replaced by          *)
-(* compare-and-swap on its modifiedIndex, under lost replies, requests     *)
-(* that arrive late and a state that vanishes.  Twin of model/register/operation.py  *)
-(* and model/register/system.py: actions and operators bear their names,   *)
-(* and the state graphs are compared, edge by edge.                        *)
-(***************************************************************************)
+(**************************************************************************************************)
+(* EtcdRendezvousBackend: a compare-and-set register in one key of etcd's v2 API. PyTorch's       *)
+(* dynamic rendezvous keeps its shared state there, and so does the backend rallypoint-etcd-v2.   *)
+(*                                                                                                *)
+(* A client is one backend object. A token is the modifiedIndex of the key. Without faults, the   *)
+(* calls go like this:                                                                            *)
+(*                                                                                                *)
+(*   - get_state reads the key, and returns the state with its token (Get).                       *)
+(*   - set_state with a token writes on the condition that the token is still current (Swap).     *)
+(*   - set_state without a token reads the key (Look), and creates it if it is missing (Create).  *)
+(*   - If the write is not possible, set_state reads and returns the current state (Current).     *)
+(*                                                                                                *)
+(* A write without a reply may have taken effect, or may still do so. The client repeats it, and  *)
+(* if the repetition is refused, it searches etcd's history for the first attempt (Find). It also *)
+(* searches before it repeats a creation (Settle), which could otherwise take effect twice.       *)
+(*                                                                                                *)
+(* The module implements AtomicRegister, which says what callers can rely on. It abstracts from   *)
+(* the following:                                                                                 *)
+(*                                                                                                *)
+(*   - One step is one etcd request, and etcd is linearizable. A read without a reply is          *)
+(*     repeated, so it needs no step. A write that never arrives is a Delay without an Arrive.    *)
+(*   - A search of the history is one step, and is always right. The real one takes a read and    *)
+(*     some watches. It fails the call if it needs more than the 1000 events that etcd keeps, and *)
+(*     takes half a second without an event to mean that a missing key was not created.           *)
+(*   - All values differ. Real clients that write equal bytes with the same token, or while one   *)
+(*     of them creates the state, can take each other's write for their own after a lost reply.   *)
+(*   - A client keeps only a state's token. The real one takes the value from the same reply.     *)
+(*   - A caller passes no token, one that cannot be an index, or the latest that it has received. *)
+(*     It makes one call at a time, and a crash is a GiveUp without a further call.               *)
+(*   - Time is not modelled: a call may time out, and the state may vanish, at any moment. There  *)
+(*     is no liveness property.                                                                   *)
+(*   - Unless LateCreates is set, the state does not vanish while a creation is delayed or is     *)
+(*     being repeated. etcd cannot tell one absence of a key from the next, so such a creation    *)
+(*     can take effect twice, or after its call has reported a failure.                           *)
+(*   - etcd never loses its data or its index, and only these clients write the key. So there are *)
+(*     no corrupt states and no directories, and no write is refused for its size or its user.    *)
+(*   - There are no other keys. Before a creation, the real backend removes those of an old run.  *)
+(*   - Endpoints, the pauses between attempts, the TTL's length and base64 are left out.          *)
+(*                                                                                                *)
+(* Faults and calls are steps, and a constant limits the number of each kind. Throughout, x is    *)
+(* the state of a client, and i its slot. The Python model in model/register/ has the same state  *)
+(* graph, and the real backend runs that model.                                                   *)
+(**************************************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
-    N,                  \* number of clients
-    Rules,              \* the switches of model/register/operation.py that are on
-    LateCreates,        \* the state may vanish while a delayed creation is under way
-    Sets, Gets,         \* how many calls of each kind a run may contain
-    LostReplies, Delays, Vanishings, GiveUps
-                        \* how many of each fault
+    N,                  \* the number of clients. Each has a slot from 0 to N - 1
+    Rules,              \* the names of the rules that the clients follow. PyTorch's backend has none of them
+    LateCreates         \* whether the state may vanish while a creation is delayed or is being repeated
+
+\* How often each of these may happen in one behaviour.
+CONSTANTS
+    Sets,               \* a client calls set_state
+    Gets,               \* a client calls get_state
+    LostReplies,        \* etcd handles a write, but its reply is lost
+    Delays,             \* a write is held up in the network, and its sender goes on without a reply
+    Vanishings,         \* the state expires, or is deleted
+    GiveUps             \* a call times out
 
 VARIABLES
-    store,              \* etcd: the state, its modifiedIndex (0: there is none), etcd's index
-    effects,            \* the writes that were carried out: <<index, value, index of what it replaced>>
-    c,                  \* the clients, by slot
-    flying,             \* requests that are still under way: <<number, what, given, value>>
-    left                \* how many of each call and fault may still happen
+    store,              \* the key's value, its modifiedIndex (0 if it is missing), and etcd's index
+    effects,            \* etcd's history of writes: <<index, value, index of the replaced state or 0>>
+    c,                  \* the state of each client, with the fields of Fresh
+    flying,             \* the delayed writes: <<a number of its own, "create" or "swap", token, value>>
+    left                \* how many calls and faults of each kind may still happen
 
+\* All variables of the module.
 vars == <<store, effects, c, flying, left>>
 
+\* If a write is refused after a lost reply, the client searches etcd's history for it.
 ReadBack == "read_back" \in Rules
+
+\* The client reads before a creation, and searches for a lost creation before it repeats it.
 SettleFirst == "settle_first" \in Rules
+
+\* A token that cannot be an index counts as stale, and not as missing.
 StrictTokens == "strict_tokens" \in Rules
+
+\* The reply "not found" to a swap means that there is no state, and not that etcd has failed.
 VanishedIsAbsent == "vanished_is_absent" \in Rules
 
-Slots == 0 .. (N - 1)
-None == <<>>            \* no value
-NoToken == -1           \* 0 stands for every token that is no index
+\* A refused creation is repeated if the state that was in its way has vanished before it could be read.
+CreateAgain == "create_again" \in Rules
 
-\* A value names its author, the call, and the token that came with it.
+\* Each client has one of these slots.
+Slots == 0 .. (N - 1)
+
+\* These stand for Python's None as a value and as a token. The token 0 stands for all that cannot be an index.
+None == <<>>
+NoToken == -1
+
+\* A value is <<its author's slot, the number of the call, the token that came with it>>.
 Given(value) == value[3]
 
 -----------------------------------------------------------------------------
-(* What etcd makes of a write, whose kind is the pc of its sender *)
+(* What etcd does with a write. Its kind, "create" or "swap", is the pc of its sender. *)
 
+\* Does the condition of a write hold? A creation needs a missing key, and a swap the state of its token.
 Fits(what, given) == IF what = "create" THEN store.modified = 0 ELSE store.modified = given /\ given > 0
 
+\* The key is missing, so there is no state.
 Absent == store.modified = 0
 
+\* The store after a write of this value. Each change of the key takes etcd's next index.
 Written(value) == [value |-> value, modified |-> store.index + 1, index |-> store.index + 1]
 
+\* etcd applies a write if its condition holds, and otherwise refuses it.
 Carried(what, given, value) ==
     IF Fits(what, given)
     THEN /\ store' = Written(value)
          /\ effects' = Append(effects, <<store.index + 1, value, store.modified>>)
     ELSE UNCHANGED <<store, effects>>
 
-Found(value) == \E k \in DOMAIN effects : effects[k][2] = value
+\* The indices at which client x's write has taken effect: with its value, and on the state of its token.
+OwnWrites(x) ==
+    {effects[k][1] : k \in {m \in DOMAIN effects :
+        effects[m][2] = x.value /\ effects[m][3] = IF x.given = NoToken THEN 0 ELSE x.given}}
 
-FoundAt(value) ==
-    LET k == CHOOSE k \in DOMAIN effects :
-                 effects[k][2] = value /\ \A m \in DOMAIN effects : effects[m][2] = value => k <= m
-    IN  effects[k][1]
+\* Has the write of client x taken effect, and at which index did it first do so?
+Found(x) == OwnWrites(x) # {}
+FoundAt(x) == CHOOSE index \in OwnWrites(x) : \A other \in OwnWrites(x) : index <= other
 
 -----------------------------------------------------------------------------
 (* What a client decides (model/register/operation.py) *)
 
-Fresh == [pc |-> "idle", token |-> NoToken, value |-> None, given |-> NoToken,
-          unsure |-> FALSE, result |-> ""]
+\* A client before its first call.
+Fresh ==
+    [pc |-> "idle",         \* which request comes next
+     token |-> NoToken,     \* the latest token that the client has received
+     value |-> None,        \* the value that set_state is to write
+     given |-> NoToken,     \* the token that was passed to set_state
+     unsure |-> FALSE,      \* whether an earlier attempt of this write may have taken effect
+     result |-> ""]         \* how the latest call has ended, as TypeOK lists it
 
+\* The call returns to its caller, with this result and this token.
 Ended(x, result, token) ==
     [x EXCEPT !.pc = "idle", !.token = token, !.unsure = FALSE, !.result = result]
 
+\* The client goes on with another request.
 At(x, pc) == [x EXCEPT !.pc = pc]
 
+\* The first request of set_state depends on its token. A token that cannot be an index needs no write.
 Begun(x, value, given) ==
     [Fresh EXCEPT !.token = x.token, !.value = value, !.given = given,
         !.pc = IF given > 0 THEN "swap"
                ELSE IF given = 0 /\ StrictTokens THEN "current"
                ELSE IF SettleFirst THEN "look" ELSE "create"]
 
+\* A write has got no reply. The client repeats a swap at once, but first searches for a creation.
 Lost(x) == [x EXCEPT !.unsure = TRUE, !.pc = IF @ = "create" /\ SettleFirst THEN "settle" ELSE @]
 
+\* etcd has refused the write. After a lost reply, the reason may be that the first attempt has succeeded.
 Refused(x) ==
     IF x.pc = "swap" /\ Absent /\ ~VanishedIsAbsent THEN Ended(x, "error", x.token)
     ELSE At(x, IF x.unsure /\ ReadBack THEN "find" ELSE "current")
 
+\* The client gets the reply to its write.
 OnWrite(x) == IF Fits(x.pc, x.given) THEN Ended(x, "written", store.index + 1) ELSE Refused(x)
 
+\* The call has succeeded if etcd's history has its write. If not, the client goes on at `otherwise`.
 OnFind(x, otherwise) ==
-    IF Found(x.value) THEN Ended(x, "found", FoundAt(x.value)) ELSE At(x, otherwise)
+    IF Found(x) THEN Ended(x, "found", FoundAt(x)) ELSE At(x, otherwise)
 
+\* The call ends with what a read has found.
 OnRead(x, result) == IF Absent THEN Ended(x, "absent", NoToken) ELSE Ended(x, result, store.modified)
+
+\* The client returns the state that is in the way of its write. If there is none, only a write with a token has failed.
+OnCurrent(x) == IF Absent /\ x.given = NoToken /\ CreateAgain THEN At(x, "create") ELSE OnRead(x, "refused")
 
 -----------------------------------------------------------------------------
 (* Calls and requests *)
 
+\* The step uses up one call or fault of this kind.
 Pay(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
 
+\* Client i gets the state x.
 Become(i, x) == c' = [c EXCEPT ![i] = x]
 
+\* The step changes neither etcd nor the network.
 Quiet == UNCHANGED <<store, effects, flying>>
 
+\* An idle client calls get_state.
 StartGet(i) ==
     /\ c[i].pc = "idle"
     /\ Pay("gets")
     /\ Become(i, [Fresh EXCEPT !.pc = "get", !.token = c[i].token])
     /\ Quiet
 
+\* An idle client calls set_state with a new value, and with no token, an impossible one, or its latest.
 StartSet(i) ==
     /\ c[i].pc = "idle"
     /\ Pay("sets")
     /\ \E given \in {NoToken, 0, c[i].token} : Become(i, Begun(c[i], <<i, left.sets, given>>, given))
     /\ Quiet
 
+\* get_state reads the key, and returns what it finds.
 Get(i) == c[i].pc = "get" /\ Become(i, OnRead(c[i], "read")) /\ Quiet /\ UNCHANGED left
 
+\* set_state without a token reads the key. The real client notes etcd's index, from which a search would start.
 Look(i) ==
     /\ c[i].pc = "look"
     /\ Become(i, At(c[i], IF Absent THEN "create" ELSE "current"))
     /\ Quiet /\ UNCHANGED left
 
+\* etcd handles the write that client i sends.
 Write(i) == Carried(c[i].pc, c[i].given, c[i].value) /\ UNCHANGED flying
 
+\* The client creates the key unless it exists, and gets the reply.
 Create(i) == c[i].pc = "create" /\ Write(i) /\ Become(i, OnWrite(c[i])) /\ UNCHANGED left
 
+\* The client replaces the state of its token, and gets the reply.
 Swap(i) == c[i].pc = "swap" /\ Write(i) /\ Become(i, OnWrite(c[i])) /\ UNCHANGED left
 
+\* The client searches for its creation that got no reply, and repeats the creation only if it finds none.
 Settle(i) == c[i].pc = "settle" /\ Become(i, OnFind(c[i], "create")) /\ Quiet /\ UNCHANGED left
 
+\* The repetition of a write was refused, so the client searches for the earlier attempts.
 Find(i) == c[i].pc = "find" /\ Become(i, OnFind(c[i], "current")) /\ Quiet /\ UNCHANGED left
 
-Current(i) == c[i].pc = "current" /\ Become(i, OnRead(c[i], "refused")) /\ Quiet /\ UNCHANGED left
+\* The write was not possible, so the client reads the state that it has to return.
+Current(i) == c[i].pc = "current" /\ Become(i, OnCurrent(c[i])) /\ Quiet /\ UNCHANGED left
 
 -----------------------------------------------------------------------------
 (* Faults *)
 
+\* The next request of client i is a write.
 Writing(i) == c[i].pc \in {"create", "swap"}
 
+\* etcd applies or refuses a write, but the client gets no reply.
 LoseReply(i) == Writing(i) /\ Pay("lost_replies") /\ Write(i) /\ Become(i, Lost(c[i]))
 
+\* A write is held up in the network. To the client, this looks like a lost reply.
 Delay(i) ==
     /\ Writing(i)
     /\ Pay("delays")
@@ -143,22 +238,26 @@ Delay(i) ==
     /\ Become(i, Lost(c[i]))
     /\ UNCHANGED <<store, effects>>
 
+\* The call times out and raises RendezvousConnectionError. Its delayed writes stay in the network.
 GiveUp(i) ==
     /\ c[i].pc # "idle"
     /\ Pay("give_ups")
     /\ Become(i, Ended(c[i], "unknown", c[i].token))
     /\ Quiet
 
+\* A delayed write reaches etcd. Nobody waits for its reply any more.
 Arrive ==
     \E late \in flying :
         /\ Carried(late[2], late[3], late[4])
         /\ flying' = flying \ {late}
         /\ UNCHANGED <<c, left>>
 
+\* A creation is delayed, or a client is about to repeat one.
 Creating ==
     \/ \E late \in flying : late[2] = "create"
     \/ \E i \in Slots : c[i].pc = "create" /\ c[i].unsure
 
+\* The state expires, or somebody deletes it.
 Vanish ==
     /\ ~Absent
     /\ Creating => LateCreates
@@ -167,6 +266,7 @@ Vanish ==
     /\ UNCHANGED <<effects, c, flying>>
 
 -----------------------------------------------------------------------------
+\* At first there is no state, and all clients are idle.
 Init ==
     /\ store = [value |-> None, modified |-> 0, index |-> 0]
     /\ effects = <<>>
@@ -175,6 +275,7 @@ Init ==
     /\ left = [sets |-> Sets, gets |-> Gets, lost_replies |-> LostReplies, delays |-> Delays,
                vanishings |-> Vanishings, give_ups |-> GiveUps]
 
+\* Each action has a line of its own, so that TLC names it in a counterexample.
 Next ==
     \/ \E i \in Slots : StartGet(i)
     \/ \E i \in Slots : StartSet(i)
@@ -191,13 +292,18 @@ Next ==
     \/ Arrive
     \/ Vanish
 
+\* The behaviours of the register, without any fairness.
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
 (* What must hold (spec/register.py) *)
 
+\* The values that etcd has stored so far.
 Values == {effects[k][2] : k \in DOMAIN effects}
 
+\* The indices in the history grow, and each client is at a known request, or idle with a known result.
+\* "found" is a success that a search has shown, "absent" returns None, and "unknown" is a timeout. "error" is a
+\* connection error although etcd has answered.
 TypeOK ==
     /\ \A k \in DOMAIN effects : \A m \in DOMAIN effects : k < m => effects[k][1] < effects[m][1]
     /\ \A i \in Slots :
@@ -205,29 +311,77 @@ TypeOK ==
         /\ c[i].pc = "idle" => c[i].result \in
             {"", "written", "found", "refused", "absent", "error", "unknown", "read"}
 
+\* A write takes effect at most once, and only on what its author has seen: the state of its token, or none.
 NoLostUpdate ==
     /\ Cardinality(Values) = Len(effects)
     /\ \A k \in DOMAIN effects :
         effects[k][3] = IF Given(effects[k][2]) = NoToken THEN 0 ELSE Given(effects[k][2])
 
+\* A write that has a token, however wrong, never creates a state.
 TokenNeverCreates ==
     \A k \in DOMAIN effects : effects[k][3] # 0 \/ Given(effects[k][2]) = NoToken
 
+\* Unless it times out, set_state reports success if and only if its write has taken effect.
 OwnWriteIsSuccess ==
     \A i \in Slots :
         c[i].value # None /\ c[i].result \notin {"", "unknown"} =>
             (c[i].value \in Values <=> c[i].result \in {"written", "found"})
 
+\* A state that has vanished is reported as missing, and never as a connection error.
 VanishedIsTold == \A i \in Slots : c[i].result # "error"
 
------------------------------------------------------------------------------
-(* What must be violated: situations that the above is about *)
+\* A write without a token never returns None: it creates the state, or returns the one that exists.
+CreationReturnsState == \A i \in Slots : ~(c[i].result = "absent" /\ c[i].value # None /\ c[i].given = NoToken)
 
+-----------------------------------------------------------------------------
+(* The refinement of AtomicRegister. A write takes effect when etcd applies it, whether or not its client learns of *)
+(* that. A read, or a write that fails, takes effect with the call's last read.                                     *)
+
+\* The state that was written at this index, as AtomicRegister has it.
+StateAt(index) ==
+    LET writes == {k \in DOMAIN effects : effects[k][1] = index}
+    IN  IF writes = {} THEN [value |-> None, token |-> NoToken]
+        ELSE [value |-> effects[CHOOSE k \in writes : TRUE][2], token |-> index]
+
+\* The latest call of client x. Once it has ended, only what the client returns to its caller counts.
+CallOf(x) ==
+    LET Call(status, index) ==
+            [arguments |-> [value |-> x.value, token |-> x.given], status |-> status, returns |-> StateAt(index)]
+    IN  CASE x.pc # "idle" -> IF Found(x) THEN Call("written", FoundAt(x)) ELSE Call("pending", NoToken)
+          [] x.result = "" -> Call("none", NoToken)
+          [] x.result = "found" -> Call("written", x.token)
+          [] x.result = "absent" -> Call(IF x.value = None THEN "read" ELSE "refused", NoToken)
+          [] x.result = "unknown" -> Call("unknown", NoToken)
+          [] OTHER -> Call(x.result, x.token)
+
+\* The delayed writes that have outlived their calls, and that etcd would still apply.
+Abandoned ==
+    {late \in flying : Fits(late[2], late[3]) /\ \A i \in Slots : c[i].pc = "idle" \/ c[i].value # late[4]}
+
+\* The atomic register that the variables of this module stand for.
+Atomic == INSTANCE AtomicRegister WITH
+    Clients <- Slots,
+    Values <- Slots \X Nat \X Int,
+    state <- [value |-> store.value, token |-> IF Absent THEN NoToken ELSE store.modified],
+    last <- IF effects = <<>> THEN 0 ELSE effects[Len(effects)][1],
+    calls <- [i \in Slots |-> CallOf(c[i])],
+    late <- {[value |-> write[4], token |-> write[3]] : write \in Abandoned}
+
+\* Each step is a step of the atomic register, or changes nothing that it speaks of.
+ImplementsAtomicRegister == Atomic!Spec
+
+-----------------------------------------------------------------------------
+(* What must be violated, to show that the situations which the invariants are about can be reached *)
+
+\* No write is refused because its token is out of date.
 NeverStale == \A i \in Slots : ~(c[i].result = "refused" /\ c[i].given > 0)
 
+\* No token is used after its state has vanished.
 NeverVanished == \A i \in Slots : ~(c[i].result = "absent" /\ c[i].given > 0)
 
+\* No client finds its write in etcd's history.
 NeverFound == \A i \in Slots : c[i].result # "found"
 
+\* No write takes effect although its call times out.
 NeverLate == \A i \in Slots : ~(c[i].result = "unknown" /\ c[i].value \in Values)
 =============================================================================

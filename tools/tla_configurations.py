@@ -13,7 +13,7 @@ from rallypoint.tla.tools.editor import files
 from rallypoint.tla.tools.manifest import Config, load_manifest, select
 
 READY = (
-    *("dynamic-crash", "dynamic-without-roster", "job-crash", "v3-lost-reply"),
+    *("dynamic-crash", "dynamic-without-roster", "job-crash", "v3-lost-reply", "register-lost-reply"),
     *("lost-reply", "lost-reply-upstream", "crash", "dead-participant"),
 )
 """The configurations that have MC files in ``tla/``. ``MCMeeting`` is not in a manifest, and is not generated."""

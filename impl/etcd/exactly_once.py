@@ -2,6 +2,7 @@
 
 A write is repeated only in a form that can take effect once: create-only, or on the modifiedIndex that was read. When a
 repetition is refused, etcd's own history (its last 1000 events) tells whether it was the first attempt that did it.
+The state machine in ``model/register`` decides when to repeat a write and when to search, and ``perform_write`` obeys.
 """
 
 from __future__ import annotations
@@ -14,9 +15,12 @@ from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_w
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keyspace import retry_with_backoff
-from rallypoint.model.etcd.store import NOT_FOUND
+from rallypoint.model.etcd.store import NOT_FOUND, CasIndex, Done, Failed, Get
+from rallypoint.model.register import operation as register
+from rallypoint.model.register.operation import IDLE, Client, Find
 
 HISTORY_WAIT_S = 0.5  # seconds without an event after which an absent key is taken to have no further history
+_IF_ABSENT = {"prevExist": "false"}
 
 
 class HistoryLostError(Exception):
@@ -63,18 +67,54 @@ def write_once(
     Raises HistoryLostError when that cannot be told, OutOfTimeError, or UnusableError.
     """
     modified, index = was
-    value = params["value"]
-    if not modified:  # a created key may have been deleted since: creating it again would be a second effect
+    client = register.start_set(register.HARDENED, Client(), params["value"], modified or None)
+    if isinstance(register.want(client), Get):  # The caller has already made this read, and found no key.
+        client = step_client(client, None)
+    return perform_write(http, key, params, client, index, deadline)[1]
 
-        def created() -> Answer | None:
-            return find_value(http, key, value, index, deadline)
 
-        outcome = retry_until_answered(http, "PUT", key, {**params, "prevExist": "false"}, deadline, settled=created)
-        return outcome.reply if isinstance(outcome.reply, Answer) or not outcome.unsure else created() or outcome.reply
-    outcome = retry_until_answered(http, "PUT", key, {**params, "prevIndex": str(modified)}, deadline)
-    if isinstance(outcome.reply, Answer) or not outcome.unsure:
-        return outcome.reply
-    return _find_own_swap(http, key, value, modified, deadline) or outcome.reply
+def perform_write(
+    http: EtcdHttp, key: str, params: Mapping[str, str], client: Client, since: int, deadline: float
+) -> tuple[Client, Answer | Refusal]:
+    """Send the writes and searches that a client of the register's model wants, until it is idle or wants a read.
+
+    ``params`` are added to each write. ``since`` is an index at which the key was absent, if the client creates it.
+    Return the client, and the write that took effect or else etcd's refusal. Raises as ``write_once`` does.
+    """
+    replies: list[Answer | Refusal] = []
+
+    def attempt(unsure: bool) -> None:
+        nonlocal client
+        if unsure:  # Only a write can have failed, because a search repeats its own requests.
+            client = register.lost(register.HARDENED, client)
+        while client.pc != IDLE and not isinstance(request := register.want(client), Get):
+            reply: Answer | Refusal | None
+            if isinstance(request, Find):
+                reply = _find_write(http, key, request, since, deadline)
+            else:
+                check = {"prevIndex": str(request.prev_index)} if isinstance(request, CasIndex) else _IF_ABSENT
+                reply = http.call("PUT", key, {"value": request.value, **params, **check}, deadline)
+            if reply is not None:
+                replies.append(reply)
+            client = step_client(client, reply)
+
+    retry_with_backoff(attempt, deadline, writes=True)
+    return client, replies[-1]
+
+
+def step_client(client: Client, reply: Answer | Refusal | None) -> Client:
+    """Pass etcd's reply to a client of the register's model. None means that nothing was found."""
+    if isinstance(reply, Answer):
+        answer = register.Answer(Done(reply.node.value), reply.node.modified)
+    else:
+        answer = register.Answer(Failed(NOT_FOUND if reply is None else reply.code), 0)
+    return register.step(register.HARDENED, client, answer)
+
+
+def _find_write(http: EtcdHttp, key: str, wanted: Find, since: int, deadline: float) -> Answer | None:
+    if wanted.over:
+        return _find_own_swap(http, key, wanted.value, wanted.over, deadline)
+    return find_value(http, key, wanted.value, since, deadline)
 
 
 def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline: float) -> Answer | None:

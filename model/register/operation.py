@@ -7,8 +7,9 @@ be true even if a reply is lost, so the client then searches etcd's history for 
 ``start_get`` and ``start_set`` begin a call. A driver sends the request that ``want`` returns, and passes the answer to
 ``step``, until the client is idle again. It calls ``lost`` if no reply comes, and ``give_up`` when the call times out.
 
-``HARDENED`` selects the rules of ``impl/etcd_rendezvous_backend.py``, and ``UPSTREAM`` those of PyTorch's class. The
-model leaves out that etcd keeps only 1000 events; a real client that needs older ones gives up.
+``impl/etcd_rendezvous_backend.py`` is that driver, with the rules ``HARDENED``. It puts its own key and TTL into the
+requests, and gives up by raising an error. ``UPSTREAM`` selects the rules of PyTorch's class. The header of
+``tla/Register.tla`` lists what the model leaves out.
 """
 
 from __future__ import annotations
@@ -36,10 +37,12 @@ class Rules:
     """A token that cannot be an index counts as stale, and not as missing (B-B)."""
     vanished_is_absent: bool = True
     """The reply "not found" means that there is no state, and not that etcd has failed (B-H)."""
+    create_again: bool = True
+    """Repeat a refused creation if the state that was in its way has vanished before it could be read."""
 
 
 HARDENED = Rules()
-UPSTREAM = Rules(read_back=False, settle_first=False, strict_tokens=False, vanished_is_absent=False)
+UPSTREAM = Rules(read_back=False, settle_first=False, strict_tokens=False, vanished_is_absent=False, create_again=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +50,8 @@ class Find:
     """Search etcd's history for the write of this value, and return its index."""
 
     value: str
+    over: int = 0
+    """The token of the state that the write must have replaced, or 0 for a creation."""
 
 
 Request: TypeAlias = Get | Create | CasIndex | Find
@@ -169,9 +174,11 @@ def _on_find(rules: Rules, client: Client, answer: Answer) -> Client:
     return replace(client, pc="current") if _is_absent(answer) else _ended(client, FOUND, answer.modified)
 
 
-# TLA+: OnRead
 def _on_current(rules: Rules, client: Client, answer: Answer) -> Client:
-    return _ended(client, ABSENT, None) if _is_absent(answer) else _ended(client, REFUSED, answer.modified)
+    """Return the state that is in the way of the write. If there is none, only a write with a token has failed."""
+    if not _is_absent(answer):
+        return _ended(client, REFUSED, answer.modified)
+    return replace(client, pc="create") if client.given is None and rules.create_again else _ended(client, ABSENT, None)
 
 
 # --- the table ------------------------------------------------------------------------------------------------------
@@ -200,7 +207,7 @@ def _want_get(client: Client) -> Request:
 
 
 def _want_find(client: Client) -> Request:
-    return Find(_value(client))
+    return Find(_value(client), client.given or 0)
 
 
 def _want_create(client: Client) -> Request:

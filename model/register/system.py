@@ -120,11 +120,11 @@ def given(value: str) -> int | None:
     return None if text == "-" else int(text)
 
 
-# TLA+: Carried, Found, FoundAt
+# TLA+: Carried, OwnWrites
 def apply(store: Etcd, request: Request) -> tuple[Etcd, Answer]:
     """Carry out a request, and add it to etcd's history if it writes. Return the store after it, and the answer."""
     if isinstance(request, Find):
-        found = next((effect for effect in store.effects if effect.value == request.value), None)
+        found = next((it for it in store.effects if (it.value, it.over) == (request.value, request.over)), None)
         return store, Answer(Failed(NOT_FOUND), 0) if found is None else Answer(Done(found.value), found.modified)
     before = store.keys.get(KEY)
     keys, reply = etcd.apply(store.keys, request)

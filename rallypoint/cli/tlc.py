@@ -151,6 +151,8 @@ def command(
     if distributed and (temporal := [config.name for config in chosen if config.properties]):
         where = f"temporal properties of {', '.join(temporal)}"
         raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
+    if distributed:
+        chosen = [replace(config, refines="") for config in chosen]
     java, jar = find_java(), find_jar()
     # Quick configurations run side by side with one thread each, and then the long ones in turn with all threads.
     # Simulations all run side by side, because only a single thread gives the same behaviours for the same seed.
@@ -274,7 +276,7 @@ def _config_json(config: Config) -> dict[str, Any]:
         "class": config.time,
         "constants": dict(config.constants),
         "invariants": list(config.invariants),
-        "properties": list(config.properties),
+        "properties": list(config.tlc_properties),
         "expected": asdict(config.expected) | asdict(config.counts),
     }
 
@@ -321,7 +323,7 @@ def _describe_checked(outcomes: Sequence[Outcome], subject: str) -> Iterator[str
     """Name what the runs without a violation have checked. TLC stops at a violation, so the others show no more."""
     passed = [outcome for outcome in outcomes if outcome.result.verdict == "holds"]
     invariants = dict.fromkeys(name for outcome in passed for name in outcome.config.invariants)
-    properties = dict.fromkeys(name for outcome in passed for name in outcome.config.properties)
+    properties = dict.fromkeys(name for outcome in passed for name in outcome.config.tlc_properties)
     for kind, names in ("invariants", invariants), ("temporal properties", properties):
         if names:
             yield f"{subject}: {kind} checked ({passed[0].verdict}): {', '.join(names)}"
@@ -360,7 +362,7 @@ def _outcome_json(outcome: Outcome | None) -> dict[str, Any]:
     return {
         "verdict": outcome.verdict,
         "invariants": list(config.invariants),
-        "properties": list(config.properties),
+        "properties": list(config.tlc_properties),
         "property": config.violated(result),
         "steps": result.steps if result.verdict == "violated" else None,
         "states": result.states,

@@ -6,7 +6,7 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError
 
 from rallypoint.impl import etcd_rendezvous_backend
-from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
+from rallypoint.live.mutants.faults import _written_without_token
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.model.register import operation
 from rallypoint.testing.linearizability import Call, Result, is_linearizable
 
 CALLS = 8  # per client
@@ -118,24 +118,17 @@ def test_concurrent_calls_on_a_bad_network_are_linearizable(etcd_server: EtcdSer
     assert any(call.end is None for call in seen)
 
 
-def _believes_the_refusal(
-    http: EtcdHttp, key: str, params: Mapping[str, str], was: tuple[int, int], deadline: float
-) -> Answer | Refusal:
-    """Plant defect B-A: a write counts as failed if its repetition is refused."""
-    condition = {"prevIndex": str(was[0])} if was[0] else {"prevExist": "false"}
-    return retry_until_answered(http, "PUT", key, {**params, **condition}, deadline).reply
-
-
-def _writes_anyway(
-    http: EtcdHttp, key: str, params: Mapping[str, str], was: tuple[int, int], deadline: float
-) -> Answer | Refusal:
-    return retry_until_answered(http, "PUT", key, params, deadline).reply
-
-
-@pytest.mark.parametrize("planted", [_believes_the_refusal, _writes_anyway])
+@pytest.mark.parametrize(
+    "planted",
+    [
+        (operation, "HARDENED", operation.Rules(read_back=False, settle_first=False)),
+        (etcd_rendezvous_backend, "perform_write", _written_without_token),
+    ],
+    ids=["believes the refusal", "writes anyway"],
+)
 def test_a_wrong_backend_is_noticed(
-    planted: Callable[..., object], etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
+    planted: tuple[object, str, object], etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_rendezvous_backend, "write_once", planted)
+    monkeypatch.setattr(*planted)
     faults = [(Fault.DROP_REPLY, is_write, nth) for nth in (1, 3, 5)]
     assert not all(is_linearizable(played(etcd_server, 3, seed, faults, 0)) for seed in range(30))

@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
     "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),
-    "impl/etcd": (*BASE, "model.etcd", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
+    "impl/etcd": (*BASE, "model.etcd", "model.register", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
     "impl/etcd3": (*BASE, "model.etcd3", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
     "npu": ("model",),
     "live": (*VERIFICATION, "impl", "npu"),

@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import event, settings
+from hypothesis import currently_in_test_context, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from samples import sized
@@ -54,7 +54,7 @@ class LossyNetwork(FaultProxy):
                 yield
         finally:
             self._loss = None
-        if self.has_lost:
+        if self.has_lost and currently_in_test_context():
             event(f"lost: {message}")
 
     @contextmanager

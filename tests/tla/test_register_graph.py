@@ -15,7 +15,7 @@ from rallypoint.model.register.system import Config as ModelConfig
 from rallypoint.spec.register import INVARIANTS, NEVER
 from rallypoint.tla.tools import twin_register as register_twin
 from rallypoint.tla.tools.graph import Graph, compare
-from rallypoint.tla.tools.manifest import Config, load_manifest
+from rallypoint.tla.tools.manifest import Config, load_manifest, select
 from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import run_all, state_graph
 from rallypoint.tla.tools.twin import model_graph
@@ -31,6 +31,7 @@ NEEDED = {
     "settle_first": ("NoLostUpdate", Budget(sets=1, lost_replies=1, vanishings=1), True),
     "strict_tokens": ("TokenNeverCreates", Budget(sets=1), False),
     "vanished_is_absent": ("VanishedIsTold", Budget(sets=2, vanishings=1), False),
+    "create_again": ("CreationReturnsState", Budget(sets=2, vanishings=1), False),
 }
 """For each switch, the property that is violated without it, and the settings that show the violation."""
 
@@ -38,7 +39,7 @@ NEEDED = {
 @cache
 def tlc_graph(name: str) -> tuple[TlcResult, Graph]:
     """Return TLC's result for a configuration. It is computed once for all tests."""
-    result, graph = state_graph(CONFIGS[name].job(checking=False))
+    result, graph = state_graph(CONFIGS[name].job())
     assert graph is not None, result
     return result, graph
 
@@ -82,6 +83,18 @@ def test_tlc_has_the_verdicts_of_the_manifest(configs: list[Config]) -> None:
     assert odd == {}
 
 
+@pytest.mark.parametrize("name", slow_except(["register-stale-read", "register-empty-read"], "register-stale-read"))
+def test_a_wrong_read_violates_the_refinement_and_no_invariant(name: str) -> None:
+    [config] = select(load_manifest(), [name])
+    config = replace(config, invariants=tuple(INVARIANTS))
+    [(_, result)] = run_all([config.job()], parallel=1)
+    assert config.surprises(result) == []
+
+
+def test_each_configuration_of_our_rules_that_holds_checks_the_refinement() -> None:
+    assert {config.refines for config in HOLDING if config.constants["Rules"]} == {"ImplementsAtomicRegister"}
+
+
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=lambda config: config.name)
 def test_the_model_has_the_verdicts_of_the_manifest(config: Config) -> None:
     checks = {name: {**INVARIANTS, **NEVER}[name] for name in config.invariants}
@@ -110,6 +123,7 @@ def test_the_defects_of_upstream_have_shortest_runs() -> None:
         "OwnWriteIsSuccess": ["StartSet", "LoseReply", "Create", "Current"],  # B-A
         "NoLostUpdate": ["StartSet", "LoseReply", "Vanish", "Create"],
         "VanishedIsTold": ["StartSet", "Create", "StartSet", "Vanish", "Swap"],  # B-H
+        "CreationReturnsState": ["StartSet", "LoseReply", "Create", "Vanish", "Current"],
     }
 
 

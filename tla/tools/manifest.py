@@ -11,6 +11,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
     invariants = ["TypeOK", "RankUnique"]
     properties = ["EventuallyFinal"]   # optional; to learn *which* one failed, list a liveness property alone
+    refines = "ImplementsOther"        # optional: a refinement that TLC checks, too; the model checks the rest
     specification = "Spec"             # optional, as are symmetry, view, constraint (names) and deadlock = true
     model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }                 # optional
     expected = { verdict = "violated", property = "RankUnique", steps = 17 }     # or { verdict = "holds" }
@@ -98,6 +99,12 @@ class Config:
     view: str = ""
     constraint: str = ""
     deadlock: bool = False
+    refines: str = ""
+
+    @property
+    def tlc_properties(self) -> tuple[str, ...]:
+        """The temporal formulas that TLC checks."""
+        return (*self.properties, self.refines) if self.refines else self.properties
 
     def source(self) -> str:
         """Return the text of the module and its dependencies without comments, or "" if the module is missing."""
@@ -113,7 +120,7 @@ class Config:
         lines += [f"{keyword} {name}" for keyword, name in named.items() if name]
         if checking:
             lines += [f"INVARIANT {name}" for name in self.invariants]
-            lines += [f"PROPERTY {name}" for name in self.properties]
+            lines += [f"PROPERTY {name}" for name in self.tlc_properties]
         return "\n".join(lines) + "\n"
 
     def job(self, *, workers: int = 1, checking: bool = True) -> Job:
@@ -142,8 +149,8 @@ class Config:
 
     def violated(self, result: TlcResult) -> str | None:
         """Return the name of the violated property. TLC names no temporal property, but a single one is inferred."""
-        if result.violates == TEMPORAL and len(self.properties) == 1:
-            return self.properties[0]
+        if result.violates == TEMPORAL and len(self.tlc_properties) == 1:
+            return self.tlc_properties[0]
         return result.violates
 
     def _undefined(self) -> Iterator[str]:

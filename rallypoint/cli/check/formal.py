@@ -25,8 +25,8 @@ MAX_GROWTH = 4  # A bug can make a state space infinite, so a search ends at thi
 
 
 def is_refinement(config: Config) -> bool:
-    """Does this configuration check a protocol's steps against Meeting.tla? That module has no model in Python."""
-    return "Meeting" in sources(config.spec_dir, config.module)
+    """Does this configuration only check the steps against an abstract module, which has no model in Python?"""
+    return "ImplementsAtomicRegister" in config.properties or "Meeting" in sources(config.spec_dir, config.module)
 
 
 def why_not_modelled(config: Config) -> str:
@@ -119,4 +119,4 @@ def _claim(config: Config) -> str:
         steps = "" if want.steps is None else f", in {want.steps} steps"
         return f"{config.name}: {want.property} is violated{steps}, as it must be"
     invariants = [f"{len(config.invariants)} invariants"] if config.invariants else []
-    return f"{config.name}: {', '.join((*invariants, *config.properties))}"
+    return f"{config.name}: {', '.join((*invariants, *config.tlc_properties))}"

@@ -61,7 +61,7 @@ class Impact:
         return sorted({name for change in (*self.python, *self.tla) for name in self.properties_changed_by(change)})
 
     def properties_changed_by(self, change: Change) -> set[str]:
-        names = {name for config in self.configs for name in (*config.invariants, *config.properties)}
+        names = {name for config in self.configs for name in (*config.invariants, *config.tlc_properties)}
         if change.is_tla and not _affects_steps(change, self.configs):
             modules = {config.module for config in self.configs}
             return {name for name in names if any(change.name in _tla_uses(module, name) for module in modules)}
@@ -140,7 +140,7 @@ def _affects_steps(change: Change, configs: Iterable[Config]) -> bool:
 
 def evaluates(config: Config, change: Change) -> bool:
     """Does TLC need this changed definition for the configuration?"""
-    roots = (config.specification, *config.replaced.values(), *config.invariants, *config.properties)
+    roots = (config.specification, *config.replaced.values(), *config.invariants, *config.tlc_properties)
     return change.name not in config.replaced and _is_used(change, config.module, roots)
 
 
@@ -238,7 +238,7 @@ def _differences(old: Config, new: Config | None) -> Iterator[str]:
     if new is None:
         yield "Removed from the manifest"
         return
-    for name in sorted({*old.invariants, *old.properties} - {*new.invariants, *new.properties}):
+    for name in sorted({*old.invariants, *old.tlc_properties} - {*new.invariants, *new.tlc_properties}):
         yield f"`{name}` is no longer checked in"
     if old.expected.property != new.expected.property:
         yield "The manifest expects another verdict for"

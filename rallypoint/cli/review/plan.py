@@ -97,7 +97,7 @@ def _takes_own_branch(config: Config, change: Change, holding: Sequence[Config])
 
 def _mentions(config: Config, change: Change) -> bool:
     """Does the configuration's cfg file name the definition? That also holds for one that is replaced, or is gone."""
-    return change.name in (*config.replaced, *config.replaced.values(), *config.invariants, *config.properties)
+    return change.name in (*config.replaced, *config.replaced.values(), *config.invariants, *config.tlc_properties)
 
 
 def _is_touched(config: Config, impact: Impact) -> bool:

@@ -18,7 +18,7 @@ from rallypoint.impl.core import leases
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.rendezvous import DynamicRendezvous
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.etcd.exactly_once import retry_until_answered
+from rallypoint.impl.etcd.exactly_once import retry_until_answered, step_client
 from rallypoint.impl.etcd.rendezvous import Driver
 from rallypoint.impl.etcd3 import client as etcd3_client
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
@@ -78,9 +78,10 @@ def _uncompared(perform: Any, request: etcd.Request, deadline: float) -> Any:
     return perform(request, deadline)
 
 
-def _written_without_token(http: Any, key: str, params: Any, was: object, deadline: float) -> Any:
+def _written_without_token(http: Any, key: str, params: Any, client: Any, since: int, deadline: float) -> Any:
     """Overwrite the backend's state, whichever token the caller has given."""
-    return retry_until_answered(http, "PUT", key, params, deadline).reply
+    reply = retry_until_answered(http, "PUT", key, {"value": client.value, **params}, deadline).reply
+    return step_client(client, reply), reply
 
 
 def _refusal_ignored(perform: Any, request: etcd.Request, deadline: float) -> Any:
@@ -112,7 +113,7 @@ FAULTS: dict[str, Fault] = {
     "confirm_skipped": _unsent(etcd.Cas, lambda request: docs.FROZEN in request.prev and "alive_" in request.value),
     "compare_dropped": [
         *_around(EtcdV2, "perform", _uncompared),
-        (etcd_rendezvous_backend, "write_once", _written_without_token),
+        (etcd_rendezvous_backend, "perform_write", _written_without_token),
         (etcd3_client, "_compare", lambda _: _ALWAYS),
         *_around(StateClient, "_write", lambda write, *asked: write(*asked) or write(*asked)),
     ],
