@@ -135,6 +135,10 @@ def _pip(arguments: Sequence[str]) -> None:
     assert all(re.search(rf"^{extra} = \[", declared, re.M) for extra in ",".join(extras).split(",") if extra)
 
 
+def _crosshair(arguments: Sequence[str]) -> None:
+    assert (ROOT / arguments[-1]).is_file()
+
+
 def _foreign(arguments: Sequence[str]) -> None:
     """Accept the arguments of a program that is neither ours nor installed for the tests."""
 
@@ -146,6 +150,7 @@ PARSERS: dict[str, Callable[[Sequence[str]], None]] = {
     "python": _python,
     "etcd": _etcd,
     "pip": _pip,
+    "crosshair": _crosshair,
     **dict.fromkeys(("cd", "do", "done", "export", "for", "kill", "source", "wait"), _foreign),
     **dict.fromkeys(
         ("accelerate", "sbatch", "torchx", "curl", "etcdctl", "etcdutl", "git", "java", "kubectl"), _foreign

@@ -6,7 +6,13 @@ CrossHair searches and proves nothing. Its budget is small, and ``pytest -s`` pr
 from __future__ import annotations
 
 import importlib.util
+import os
+import re
+import shutil
+import subprocess
+import sys
 import time
+from pathlib import Path
 
 import pytest
 from contract import Contract, Plant
@@ -18,6 +24,7 @@ from samples import sized
 from rallypoint.model.workers import hangs
 from rallypoint.testing.contracts import workers
 
+ROOT = Path(__file__).parents[2]
 MIN_EXAMPLES = sized(ci=0, slow=150)
 CROSSHAIR_BUDGET_S = sized(ci=2.0, slow=10.0)  # This is processor time, for each model.
 LEAST_TRIED = 5  # So many contracts of each model are tried, however slow the processor is.
@@ -89,3 +96,21 @@ def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monke
     monkeypatch.setattr(plant.owner, plant.name, plant.make(getattr(plant.owner, plant.name)))
     verdict = run_contract(contract, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError), f"{plant.about}: not found in {verdict.tried} calls"
+
+
+@needs_crosshair
+@pytest.mark.slow
+def test_the_manuals_crosshair_line_checks_each_contract_and_reports_only_a_planted_bug(tmp_path: Path) -> None:
+    for folder in ("rallypoint", "tests/model"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    with (tmp_path / "rallypoint/model/workers/hangs.py").open("a") as file:
+        file.write("_right = count_time\n")
+        file.write("count_time = lambda seconds, timeout: timeout if seconds == 7351 else _right(seconds, timeout)\n")
+    [line] = re.findall(r"^crosshair check .*", (ROOT / "docs/verification/tests.md").read_text(), re.M)
+    command, environment = [sys.executable, "-m", *line.split()], {**os.environ, "PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    reports = done.stdout.splitlines()
+    assert len(reports) == sum(it.symbolic for some in CONTRACTS.values() for it in some), done.stdout + done.stderr
+    [error] = [report for report in reports if not report.endswith(("Not confirmed.", "Confirmed over all paths."))]
+    assert re.search(r"error: AssertionError.* a_suspension_is_no_hang\((seconds ?= ?)?7351,", error)
+    assert done.returncode == 1
