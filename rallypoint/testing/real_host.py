@@ -270,6 +270,7 @@ class Host:
         self._observe()
 
     def take_snapshot(self) -> Snapshot:
+        self._rig.check_devices()
         new_logs, self._new_logs = self._new_logs, []
         return Snapshot(self._workers, self._exit_codes, self._store_node, new_logs, self._starved_s)
 

@@ -14,7 +14,7 @@ from backend_machine import BackendMachine
 from samples import sized, slow_except
 from store_machine import DynamicStoreMachine, Etcd2StoreMachine, Etcd3StoreMachine
 
-from rallypoint.cli.check.devices import find_devices
+from rallypoint.cli.check.devices import describe_duration, find_devices
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
 from rallypoint.npu.pool import VISIBLE
@@ -36,15 +36,25 @@ def pytest_generate_tests(metafunc):
 
 
 @pytest.fixture
-def run(machine, pytestconfig, record_property, capfd):
-    def run_examples(cluster, examples, *where):
+def tell(machine, capfd):
+    """Print a line at once, also from a process of pytest-xdist."""
+
+    def print_line(text):
+        with capfd.disabled():
+            print(f"{machine.__name__}: {text}\n", end="", file=sys.stderr)
+
+    return print_line
+
+
+@pytest.fixture
+def run(machine, pytestconfig, record_property, tell):
+    def run_examples(cluster, examples, *where, **callbacks):
         def show_progress(number):
             if cluster == "real" or number % 25 == 0:
-                with capfd.disabled():
-                    print(f"{machine.__name__}: {cluster} example {number}", file=sys.stderr)
+                tell(f"{cluster} example {number}")
 
         seed = pytestconfig.option.hypothesis_seed or 0
-        results = run_machine(machine, examples, seed, *where, cluster=cluster, on_example=show_progress)
+        results = run_machine(machine, examples, seed, *where, cluster=cluster, on_example=show_progress, **callbacks)
         record_property(f"{cluster} examples", len(results))
         return results
 
@@ -56,15 +66,25 @@ def test_simulated(run, pytestconfig):
     assert len(run("simulated", examples)) >= examples
 
 
-def test_rendezvous(run, pytestconfig, record_property):
-    option = pytestconfig.option
+def test_rendezvous(run, request, record_property, tell):
+    option = request.config.option
+    examples = option.examples or 2
+
+    def tell_duration(group_s):
+        tests = [item for item in request.session.items if getattr(item, "function", None) is test_rendezvous]
+        machines = [test.callspec.params["machine"] for test in tests]
+        processes = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+        duration = describe_duration(machines, examples, group_s, devices.members, processes)
+        tell(f"a plain hccl group has formed in {group_s:.0f} s. {duration}")
+
     if option.device == "cuda":
         pytest.fail("this test has no workers for GPUs: pass --device cpu or --device npu", pytrace=False)
     try:
         is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
         devices = find_devices(option.device, MAX_DEVICES * len(MACHINES) if is_emulated else None)  # No backend waits.
         record_property("devices", devices.text)
-        results = run("real", option.examples or 2, devices.kind, devices.environment, option.endpoint)
+        where = devices.kind, devices.environment, option.endpoint
+        results = run("real", examples, *where, on_first_group=tell_duration)
     except UnusableError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     assert find_rules_without_effect(results, devices.members) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
@@ -14,8 +14,8 @@ import click
 from rich.console import Console
 from rich.text import Text
 
-from rallypoint.cli.check.devices import Devices, find_devices
-from rallypoint.cli.check.parts import PARTS, Options, Task
+from rallypoint.cli.check.devices import Devices, describe_duration, find_devices, time_first_group
+from rallypoint.cli.check.parts import PARTS, Options, Part, Task
 from rallypoint.cli.check.proof_cache import REUSED
 from rallypoint.cli.check.report import page
 from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
@@ -26,6 +26,7 @@ from rallypoint.cli.shared.progress import activity
 from rallypoint.live.processes.parallel import NoResultError, run_as_completed
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
+from rallypoint.testing.handlers.machine import MACHINES
 
 BASE_TIMEOUT_S = 3600.0
 TASKS_AT_ONCE = (os.cpu_count() or 1) + 2
@@ -100,7 +101,10 @@ def command(
     devices = find_devices(device, nproc)
     console.print(devices.text)
     started = time.monotonic()
-    planned = [step for part in parts.values() for step in part.plan(Options(examples, seed, devices))]
+    options = Options(examples, seed, devices)
+    if device == "npu":
+        _try_npus(parts, options, console)
+    planned = [step for part in parts.values() for step in part.plan(options)]
     timeout_s = (BASE_TIMEOUT_S + 120 * examples) * devices.slowdown
     results = _run_tasks([step for step in planned if isinstance(step, Task)], timeout_s, console)
     checked = join([*results, Checked([step for step in planned if isinstance(step, Row)])])
@@ -124,6 +128,18 @@ def command(
     report = {"holds": holds, "parts": list(parts), "tools": tools, "checks": [asdict(row) for row in rows]}
     write_json(json_file, {**report, "boundary": boundary, "devices": devices.text})
     return 0 if holds else 1
+
+
+def _try_npus(parts: Mapping[str, Part], options: Options, console: Console) -> None:
+    """Form a plain group if a part needs the NPUs, and say what its time means. Raises UnusableError."""
+    if not (users := [name for name, part in parts.items() if part.uses_devices]):
+        return
+    group_s, count = time_first_group(options.devices), options.devices.members
+    console.print(f"A plain hccl group of size {count} has formed in {group_s:.0f} s.")
+    if "stateful" in users:
+        console.print(describe_duration(MACHINES.values(), options.machine_examples, group_s, count, TASKS_AT_ONCE))
+        if others := [name for name in users if name != "stateful"]:
+            console.print(f"The jobs of {' and '.join(others)} need the same NPUs, so their time comes on top.")
 
 
 def _boundary(rows: Sequence[Row], devices: Devices, left_out: Sequence[str]) -> dict[str, str]:

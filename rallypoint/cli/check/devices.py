@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 
 import click
 
 from rallypoint.cli.shared.progress import activity
-from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, start_timeout
+from rallypoint.live.processes.fork_server import ForkServer
+from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, lease_devices, start_timeout
+from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.generator import MAX_HANDLERS
+from rallypoint.testing.handlers.machine import RendezvousMachine
+from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
+from rallypoint.testing.handlers.target import SimulatedSession
+
+# These are the averages of the default run on the emulation, with two cores.
+GROUPS_PER_RULE = 0.6
+RULE_WITHOUT_GROUPS_S = 4.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,3 +55,30 @@ def find_devices(kind: str, nproc: int | None) -> Devices:
     slowdown = 10 * max(1, start_timeout() / DEFAULT_TIMEOUT_S)
     left = "real NPUs: memory, streams, speed and HCCL's own network" if cann.emulated else "more NPUs than these"
     return Devices(kind, "hccl", cann.devices, cann.text, left, dict(cann.environment), slowdown)
+
+
+def time_first_group(devices: Devices) -> float:
+    """Return the seconds that all NPUs take to form a plain hccl group. Raises UnusableError if they cannot."""
+    with (
+        activity("forming a plain hccl group"),
+        lease_devices(devices.environment, devices.members) as environment,
+        closing(ForkServer(devices.kind, environment)) as fork_server,
+    ):
+        return form_first_group(fork_server, devices.members)
+
+
+def describe_duration(
+    machines: Collection[type[RendezvousMachine]], examples: int, group_s: float, devices: int, processes: int
+) -> str:
+    """Say how long so many ``processes`` will need for the machines' real examples, if a group takes ``group_s``."""
+    rule_s = GROUPS_PER_RULE * group_s + RULE_WITHOUT_GROUPS_S
+    seconds = [group_s + examples * rule_s * len(machine.rules_with_effect(SimulatedSession())) for machine in machines]
+    at_once = max(1, min(devices // MAX_DEVICES, processes))
+    lanes = [0.0] * at_once
+    for each in seconds:
+        lanes[lanes.index(min(lanes))] += each
+    minutes = math.ceil(max(lanes) / 60)
+    text = f"The real examples of the state machine will take about {minutes} minute{'s' * (minutes > 1)} in all"
+    return text + (
+        f", because the backends take turns on the NPUs ({at_once} at a time)." if at_once < len(machines) else "."
+    )

@@ -43,6 +43,10 @@ class Options:
     seed: int
     devices: Devices
 
+    @property
+    def machine_examples(self) -> int:
+        return max(1, self.examples // 10)
+
 
 class Priority(IntEnum):
     """Tasks start in this order.
@@ -81,6 +85,7 @@ class Part:
     """Yields the tasks, and a "not checked" row for each thing that this machine cannot run."""
     find_tools: Callable[[], dict[str, str]] = dict
     """Returns the versions of the programs that the part needs. Raises UnusableError if one is missing."""
+    uses_devices: bool = False
 
 
 def not_checked(kind: str, what: str, reason: str, subject: str = "") -> Row:
@@ -105,7 +110,7 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
 
 def _plan_stateful(options: Options) -> Iterator[Task]:
     for name in MACHINES:
-        run = partial(check_machine, name, max(1, options.examples // 10), options.seed, options.devices)
+        run = partial(check_machine, name, options.machine_examples, options.seed, options.devices)
         yield Task(f"state machine on real etcd, {name}", run, "live", priority=Priority.STATE_MACHINE)
 
 
@@ -193,10 +198,10 @@ def _find_etcd_and_tlc() -> dict[str, str]:
 
 PARTS = {
     "model": Part(_plan_model),
-    "live": Part(_plan_live, _find_etcd_and_tlc),
-    "stateful": Part(_plan_stateful, _find_etcd),
+    "live": Part(_plan_live, _find_etcd_and_tlc, uses_devices=True),
+    "stateful": Part(_plan_stateful, _find_etcd, uses_devices=True),
     "simulation": Part(_plan_simulation),
     "tlc": Part(_plan_tlc, _find_tlc),
-    "torchrun": Part(_plan_torchrun, _find_etcd),
+    "torchrun": Part(_plan_torchrun, _find_etcd, uses_devices=True),
     "proof": Part(_plan_proofs, _find_tlc),
 }

@@ -9,7 +9,7 @@ from rallypoint.spec.protocols import REGISTER
 from rallypoint.testing.cluster import ClusterError, NodeKind
 from rallypoint.testing.handlers.machine import MACHINES
 from rallypoint.testing.handlers.machine_runner import find_rules_without_effect, find_violation, run_machine
-from rallypoint.testing.results import Result, describe_count
+from rallypoint.testing.results import Result, Violation, describe_count
 
 COUNTS = ("examples", "processes", "departures", "kills", "stops", "replies lost", "restarts")
 
@@ -28,7 +28,7 @@ def check_machine(name: str, examples: int, seed: int, devices: Devices) -> Chec
             results = run_machine(machine, examples, seed, devices.kind, devices.environment)
         except Exception as error:
             violation, example = find_violation(error), getattr(error, "__notes__", ())
-            if violation is None or not example:
+            if violation is None or not (example or isinstance(violation, Violation)):
                 raise
             row.detail = "\n".join([str(violation), *example])
         else:

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.jobs.worker import DEVICE_ERRORS
 from rallypoint.live.processes import tree
 from rallypoint.live.processes.child import FORK, wait_until
 from rallypoint.live.processes.fork_server import ENVIRONMENT
@@ -161,6 +162,15 @@ class Cluster:
     def touch(self, name: str) -> None:
         """Create one of the files that the workers obey."""
         (self.path / name).touch()
+
+    def check_devices(self) -> None:
+        """Raise UnusableError if a worker could not open its NPU, because the job is not to blame for what follows."""
+        file = self.path / DEVICE_ERRORS
+        if file.exists() and (lines := file.read_text().split("\n")[:-1]):
+            from rallypoint.npu.worker import DeviceError
+
+            is_slow = lines[0].startswith("Timeout (")  # faulthandler has written this.
+            raise DeviceError(lines[0], is_slow).explain("a worker cannot open its NPU")
 
     def log(self, node: str) -> str:
         file = self.path / f"{node}.log"

@@ -155,6 +155,7 @@ def run_job(
             job.start(node)
         ended = job.let_go(timeout)
         if any(codes := tuple(ended.get(node, -1) for node in names)):
+            job.check_devices()
             return f"agents ended with exit codes {codes}: " + " | ".join(job.log(node)[-600:] for node in names)
         workers = {one.node: one for one in job.told()}.values()
     if (ranks := sorted(one.rank for one in workers)) != list(range(nodes)):

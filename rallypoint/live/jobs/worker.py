@@ -11,6 +11,7 @@ so it needs nothing of rallypoint except on NPUs.
 from __future__ import annotations
 
 import ctypes
+import faulthandler
 import fcntl
 import gc
 import json
@@ -27,6 +28,7 @@ from typing import NoReturn
 PR_SET_PDEATHSIG = 1
 STEP_S = 0.05
 TOKEN_BYTES = 3  # A float32 holds such a number exactly.
+DEVICE_ERRORS = "device-errors"
 RECORDED = ("JOB_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "RALLYPOINT_")
 
 
@@ -84,6 +86,24 @@ def _connect(address: str) -> socket.socket:
     return connection
 
 
+def open_npu(rank: int) -> None:
+    """Open the device. If that fails or takes too long, leave the reason in ``DEVICE_ERRORS`` for the test."""
+    from rallypoint.npu.pool import release_time, start_timeout
+    from rallypoint.npu.worker import DeviceError, prepare, select_device
+
+    prepare("npu")
+    with open(DEVICE_ERRORS, "a") as file:
+        # A timer in Python would never fire, because torch_npu keeps the GIL while it opens a device.
+        faulthandler.dump_traceback_later(start_timeout() + release_time(), file=file)
+        try:
+            select_device(rank)
+        except DeviceError as error:
+            print(error, file=file)
+            raise
+        finally:
+            faulthandler.cancel_dump_traceback_later()
+
+
 def torch_group(rank: int, device: str) -> Callable[[int], int]:
     """Form a group with gloo or hccl, and return a collective that gives everyone the sum of all numbers."""
     gc.disable()  # Collecting among torch's objects, now and at the exit, would take a quarter of a short job's time.
@@ -93,9 +113,7 @@ def torch_group(rank: int, device: str) -> Callable[[int], int]:
     gc.freeze()
     gc.enable()
     if device == "npu":
-        from rallypoint.npu.worker import select_device
-
-        select_device(rank)
+        open_npu(rank)
     timeout = timedelta(seconds=seconds) if (seconds := collective_timeout_s()) else None
     dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device], timeout=timeout)
 

@@ -19,6 +19,7 @@ from rallypoint.live.proxies import proxy
 from rallypoint.live.proxies.gate import HeldRequest
 from rallypoint.live.traces.record import Met
 from rallypoint.npu.pool import start_allowance
+from rallypoint.npu.worker import DeviceError
 from rallypoint.testing.cluster import (
     Cluster,
     Fault,
@@ -43,6 +44,7 @@ from rallypoint.testing.schedule import Method
 BLOCK_TIMEOUT_S = 3.0  # PyTorch's handlers sleep for a second now and then.
 NEEDLESS_WAIT_S = 0.02  # A wait for something that has already happened ends within this time.
 CALL_TIMEOUT_S = 15.0  # for a call that waits for no other node
+NPU_CONF = dict.fromkeys(("timeout", "join_timeout"), 86_400)  # A standby waits while many groups open their devices.
 NODE_FAULTS = (
     *(FaultKind.KILL, FaultKind.PAUSE, FaultKind.CUT_STORE, FaultKind.RESET),
     *(FaultKind.LOSE_REPLY, FaultKind.LOSE_REQUEST, FaultKind.DELAY_REPLY),
@@ -73,6 +75,7 @@ class HandlerCluster(Cluster):
         self._subclass = subclass
         self._backend_calls: list[BackendCall] = []
         self._gathering_s = 0.0
+        self._devices_used_at = 0.0
         self._log: list[LogLine] = []
         self._reported_numbers: dict[int, int] = {}  # what the members of each unique round call it
         self._resources = ExitStack()
@@ -140,6 +143,8 @@ class HandlerCluster(Cluster):
         protocol, job = self.protocol, self.job
         address = {"backend": job.backend, "endpoint": endpoint, "run_id": protocol.run_id}
         parameters = {**protocol.conf, **address, "min_nodes": job.min_nodes, "max_nodes": job.max_nodes}
+        if self._hosts.device == "npu" and parameters.keys().isdisjoint(NPU_CONF):
+            parameters |= NPU_CONF
         # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
         environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is not NodeKind.PYTORCH_HANDLER))}
         bug = "" if kind is NodeKind.PYTORCH_HANDLER else job.bug
@@ -239,7 +244,8 @@ class HandlerCluster(Cluster):
         """Make a call that waits for no other nodes than these, and wait for its end."""
         for node in nodes:
             node.begin_call(method, *arguments)
-        timeout_s = CALL_TIMEOUT_S + (start_allowance(self._hosts.device) if method == "gather" else self.slack_s)
+        # A process can need as long to give up its device as to open it.
+        timeout_s = CALL_TIMEOUT_S + (2 * start_allowance(self._hosts.device) if method == "gather" else self.slack_s)
         self.wait_until(lambda: not any(node.call for node in nodes), timeout_s)
         for node in nodes:
             problem = f"expected {node.call} to end within {timeout_s:g} s, but it has not; {node}"
@@ -292,8 +298,15 @@ class HandlerCluster(Cluster):
                 continue
             self.gathered_rounds.add(number)
             began_at = self.now
-            self.call(members, "gather_with_dead_peer" if killed else "gather")
+            if killed:
+                self.call(members, "gather_with_dead_peer")
+            else:
+                self.call(members, "gather", began_at - self._devices_used_at)
+            self._devices_used_at = self.now
             self._gathering_s += self.now - began_at
+            for node in members:
+                if isinstance(node.result, DeviceError) and not self.monitor.violation:
+                    raise node.result.explain("an NPU has failed in a round whose ranks and store work with gloo")
             if not killed and not any(node.call for node in members):
                 self.counts["groups"] += self.monitor.check_group(members, self._reported_numbers[number])
                 self.counts["mixed groups"] += len({node.kind for node in members}) > 1

@@ -87,7 +87,7 @@ class MachineBase(RuleBasedStateMachine):
         self._outcomes = Counter({name + EFFECT: 0 for name in self.uses_left})
         self._started: Counter[str] = Counter()
         self._counted_groups = 0
-        self.on_failure: Callable[[AssertionError], object] = lambda _: None
+        self.on_failure: Callable[[AssertionError | UnusableError], object] = lambda _: None
         self._callers_error = sys.exc_info()[1]
         self._resources = ExitStack()
         weakref.finalize(self, self._resources.close)  # A pasted example that fails never gets to its teardown.
@@ -158,7 +158,8 @@ class MachineBase(RuleBasedStateMachine):
                 self.count(f"stopped at {self.passed_over}" if self.passed_over else "complete examples")
                 self.session.results.append(Result(self.run.counts) + Result(self._outcomes))
         finally:
-            if isinstance(error := sys.exc_info()[1], AssertionError) and error is not self._callers_error:
+            error = sys.exc_info()[1]
+            if isinstance(error, AssertionError | UnusableError) and error is not self._callers_error:
                 self.on_failure(error)
             self.close()
 

@@ -20,6 +20,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.pool import pool_size
+from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
 from rallypoint.testing.handlers.machine_base import EFFECT
 from rallypoint.testing.handlers.machine_steps import LimitedRules, count_steps, find_added_rules
@@ -41,12 +42,14 @@ def run_machine(
     cluster: str = "real",
     shrinks: bool = True,
     on_example: Callable[[int], object] = int,
+    on_first_group: Callable[[float], object] = float,
 ) -> list[Result]:
     """Let hypothesis run so many examples of a machine, and return what has happened in each.
 
     ``cluster`` is "real" or "simulated". Only the real one uses the next three arguments: for NPU workers, ``device``
     is "npu" and ``environment`` that of ``find_cann``, and without an ``endpoint`` it starts an etcd of its own.
-    ``on_example`` gets the number of each example as it begins.
+    ``on_example`` gets the number of each example as it begins. Before the first one, NPUs form a plain hccl group, and
+    ``on_first_group`` gets the seconds that this has taken.
 
     Raises the error of the smallest example that fails, and UnusableError if the machine's attributes, etcd or the
     devices cannot be used. Warns if a rule has had no effect in any example.
@@ -59,6 +62,8 @@ def run_machine(
             devices = min(MAX_DEVICES, pool_size(environment)) if device == "npu" else MAX_NODES
             target = HandlerTarget(machine.backend, endpoint, device, environment, max_nodes=devices)
             session = resources.enter_context(target.open_session())
+            if device == "npu":
+                on_first_group(form_first_group(session.fork_server, devices))
         else:
             session = SimulatedSession()
             resources.enter_context(silence_logs())
@@ -79,20 +84,32 @@ def run_machine(
         numbers = itertools.count(1)
         calls: Counter[str] = Counter()
         last_failure: deque[AssertionError] = deque(maxlen=1)
+        unusable: list[UnusableError] = []
+
+        def note_failure(error: AssertionError | UnusableError) -> None:
+            if isinstance(error, UnusableError):
+                unusable.append(error)
+            else:
+                last_failure.append(error)
 
         @hypothesis.seed(f"{machine.__name__} {seed}")
         def create_machine() -> RendezvousMachine:
+            if unusable:  # This keeps hypothesis from repeating and shrinking the example.
+                raise unusable[0]
             on_example(next(numbers))
             state = machine(session)
             state._rules_strategy = LimitedRules(state, calls)
-            state.on_failure = last_failure.append
+            state.on_failure = note_failure
             return state
 
         try:
             run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
-        except FlakyStrategyDefinition as error:
+        except Exception as error:
+            if not (unusable or isinstance(error, FlakyStrategyDefinition)):
+                raise
             # With real timing, a repeated example can fail at another step. hypothesis then drops the failure.
-            raise (last_failure[0] if last_failure else error) from None
+            causes: list[Exception] = [*last_failure, *unusable, error]
+            raise causes[0] from None
     _check_coverage(machine, session, calls)
     return session.results
 

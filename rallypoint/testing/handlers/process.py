@@ -30,7 +30,7 @@ from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousPara
 from rallypoint.impl.core import trace
 from rallypoint.live.mutants.faults import inject_fault
 from rallypoint.npu.pool import start_allowance
-from rallypoint.npu.worker import prove
+from rallypoint.npu.worker import DeviceError, prove
 from rallypoint.testing.cluster import Fault, KillPoint, NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.dynamic import create_dynamic_handler
@@ -43,6 +43,11 @@ from rallypoint.testing.schedule import Ending
 
 GATHER_TIMEOUT_S = {"cpu": 8.0, "npu": 12.0}
 BROKEN_GATHER_TIMEOUT_S = 1.0
+
+
+def gather_timeout(device: str) -> float:
+    """Return the seconds in which a worker must have opened its device and gathered the ranks."""
+    return GATHER_TIMEOUT_S[device] + start_allowance(device)
 
 
 class HandlerConfig(NamedTuple):
@@ -228,8 +233,18 @@ class HandlerProcess:
             self._module("signal").pthread_kill(self._module("threading").main_thread().ident, signal.SIGINT)
         return is_joining
 
-    def gather(self) -> dict[str, Any]:
-        return self._run_workers(GATHER_TIMEOUT_S[self._config.device] + start_allowance(self._config.device))
+    def gather(self, idle_s: float = 0.0) -> dict[str, Any] | DeviceError:
+        """Sum up the nodes' ranks by gloo, and then run the workers, whose devices have been idle for ``idle_s``.
+
+        The sum shows that the round's ranks and store can form a group. So a later error of CANN is the device's own.
+        """
+        seconds = gather_timeout(self._config.device)
+        self._reconnect_store()
+        total = self._sum_ranks(seconds)
+        try:
+            return {"rows": self._run_workers(seconds, idle_s), "sum": total}
+        except DeviceError as error:
+            return error
 
     def gather_with_dead_peer(self) -> None:
         """Run the workers although a peer is dead.
@@ -237,27 +252,37 @@ class HandlerProcess:
         The attempt must end, and leave the process fit for its next group.
         """
         with suppress(RuntimeError, LookupError, ValueError):
+            self._reconnect_store()
             self._run_workers(BROKEN_GATHER_TIMEOUT_S)
 
-    def _run_workers(self, seconds: float) -> dict[str, Any]:
-        """All-gather each worker's (round, rank, world size), and all-reduce each node's rank + 1."""
-        info, workers = self._info, self._config.workers
+    def _reconnect_store(self) -> None:
         with suppress(dist.DistNetworkError):
-            info.store.check(["any"])  # The client of a TCPStore notices a reset only at its next request.
+            self._info.store.check(["any"])  # The client of a TCPStore notices a reset only at its next request.
+
+    def _run_workers(self, seconds: float, idle_s: float = 0.0) -> list[list[int]]:
+        """All-gather each worker's round, rank and world size."""
+        info, workers, device = self._info, self._config.workers, self._config.device
 
         def run_worker(local_rank: int) -> list[list[int]]:
             rank, world_size = info.rank * workers + local_rank, info.world_size * workers
-            return list(map(list, prove(self._config.device, info.store, rank, world_size, self._round, seconds)))
+            return list(map(list, prove(device, info.store, rank, world_size, self._round, seconds, idle_s)))
 
         with ThreadPoolExecutor(workers) as pool:
             results = [pool.submit(run_worker, local_rank) for local_rank in range(workers)]
-            rows, *others = (result.result() for result in as_completed(results))  # The first error is the cause.
+            errors = [error for result in as_completed(results) if (error := result.exception())]
+        if errors:  # The first error is the cause, unless the others have waited for a device.
+            raise next((error for error in errors if isinstance(error, DeviceError)), errors[0])
+        rows, *others = (result.result() for result in results)
         assert all(other == rows for other in others), f"its workers have gathered {[rows, *others]}"
-        timeout = timedelta(seconds=seconds)
+        return rows
+
+    def _sum_ranks(self, seconds: float) -> int:
+        """All-reduce each node's rank + 1."""
+        info, timeout = self._info, timedelta(seconds=seconds)
         group: Any = dist.ProcessGroupGloo(PrefixStore("sum", info.store), info.rank, info.world_size, timeout)
         total = torch.tensor([info.rank + 1])
         group.allreduce([total]).wait()
-        return {"rows": rows, "sum": int(total.item())}
+        return int(total.item())
 
     def count_in_store(self) -> tuple[int, int] | None:
         """Add 1 to a key in the last store that this node has got, if any. Return that store's round, and the sum."""

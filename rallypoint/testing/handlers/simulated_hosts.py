@@ -14,7 +14,7 @@ from rallypoint.impl.core.trace import TraceFormat
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode
-from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, observe_handlers
+from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, gather_timeout, observe_handlers
 from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.handlers.simulated_gate import GatedEtcd, SimulatedGate
 from rallypoint.testing.handlers.subclasses import Subclass
@@ -26,7 +26,16 @@ from rallypoint.testing.simulation.requests import MemoryTrace
 
 
 class _SimulatedHandler(HandlerProcess):
-    def _run_workers(self, seconds: float) -> dict[str, Any]:
+    def gather(self, idle_s: float = 0.0) -> dict[str, Any]:
+        return self._exchange_ranks(gather_timeout("cpu"))
+
+    def _run_workers(self, seconds: float, idle_s: float = 0.0) -> list[list[int]]:
+        return list(self._exchange_ranks(seconds)["rows"])
+
+    def _reconnect_store(self) -> None:
+        """Do nothing, because only the client of a TCPStore needs this."""
+
+    def _exchange_ranks(self, seconds: float) -> dict[str, Any]:
         """Stand in for the workers' collectives.
 
         gloo cannot run on the virtual clock, so the members exchange the same numbers through the round's store.

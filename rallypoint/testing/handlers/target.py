@@ -69,11 +69,11 @@ class Session:
         self.results: list[Result] = []
         """The state machine adds one for each example that has passed."""
         self._server = server
-        self._fork_server = fork_server
+        self.fork_server = fork_server
         self._numbers = itertools.count(1)
 
     def create_cluster(self, job: JobSpec, subclass: Subclass | None = None) -> HandlerCluster:
-        hosts = RealHosts(self._server, self._fork_server, self.device)
+        hosts = RealHosts(self._server, self.fork_server, self.device)
         return HandlerCluster(job, hosts, f"{self._server.run_name}-{next(self._numbers)}", subclass)
 
 
