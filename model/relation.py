@@ -93,6 +93,11 @@ def next_id(worker: Named) -> str:
     return f"{slot}.{int(incarnation) + 1}"
 
 
+def address_of(worker: Named) -> str:
+    """Return the address at which the node would serve the workers' store. Its host is the node's id."""
+    return f"{worker.id}:1"
+
+
 def pay(left: T, cost: str | None) -> T | None:
     """Return the budget after a step with this cost, or None if the budget does not allow the step."""
     if cost is None:

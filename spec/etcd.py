@@ -24,6 +24,7 @@ from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
+    have_address_of_rank0,
     members_of,
     never_at,
     never_two_versions,
@@ -61,13 +62,36 @@ def type_ok(config: Config, state: State) -> bool:
     )
 
 
+def _promised(config: Config, state: State) -> list[Worker]:
+    """Return the members, without those of PyTorch in a mixed group."""
+    return [worker for worker in members_of(state) if not config.theirs or slot_of(worker) not in config.theirs]
+
+
+def address_of_rank0(config: Config, state: State) -> bool:
+    """The address that a member gets with the final document is that of its round's rank 0."""
+    return have_address_of_rank0(config, _promised(config, state))
+
+
+def _no_key_was_lost(config: Config, state: State) -> bool:
+    return state.left.lost_leases == config.budget.lost_leases and state.left.lost_runs == config.budget.lost_runs
+
+
+def _has_lasted(config: Config, state: State, key: str) -> bool:
+    """Return whether the key has been there since its node created it. A late write can bring back one that was not."""
+    if state.store.get(key) is None:
+        return False
+    if state.left.delays == config.budget.delays:
+        return True
+    return key in system.held_keys(config, state.workers) and _no_key_was_lost(config, state)
+
+
 def final_all_confirmed(config: Config, state: State) -> bool:
     """In a final round, every participant has confirmed exactly once, and the leader has waited for each of ours."""
     document = _final_document(config, state)
     if document is None:
         return True
     follower_keys = owned_keys(config.rules, document)[1:] if config.rules.led else ()
-    all_were_ready = all((node := state.store.get(key)) is None or node.value == READY for key in follower_keys)
+    all_were_ready = all(state.store.value(key) == READY for key in follower_keys if _has_lasted(config, state, key))
     none_repeated = len(document.keep_alives or ()) == docs.size(document)
     return all_were_ready and docs.is_fully_confirmed(document) and none_repeated
 
@@ -106,8 +130,8 @@ def told_if_room(config: Config, state: State) -> bool:
         return True
     return not any(
         docs.size(document) >= system.rules_of(config, worker).max_workers and system.told(config, state, worker)
-        for worker in members_of(state)
-        if worker.version == document.version and not (config.theirs and slot_of(worker) in config.theirs)
+        for worker in _promised(config, state)
+        if worker.version == document.version
     )
 
 
@@ -129,9 +153,7 @@ def one_slot_each(config: Config, state: State) -> bool:
 
 def lease_kept(config: Config, state: State) -> bool:
     """Every member's keep-alive exists, unless a lease has expired early or etcd has lost the run's keys."""
-    if state.left.lost_leases < config.budget.lost_leases or state.left.lost_runs < config.budget.lost_runs:
-        return True
-    return all(
+    return not _no_key_was_lost(config, state) or all(
         state.store.get(machine.keep_alive_key(system.rules_of(config, worker), worker)) is not None
         for worker in members_of(state)
     )
@@ -159,8 +181,7 @@ def failure_is_told(config: Config, state: State) -> bool:
     document = system.document(config.rules, state.store)
     if document is None or document.outcome != FAILED:
         return True
-    ours = [worker for worker in members_of(state) if not config.theirs or slot_of(worker) not in config.theirs]
-    return all(system.told(config, state, worker) for worker in ours)
+    return all(system.told(config, state, worker) for worker in _promised(config, state))
 
 
 INVARIANTS: dict[str, Check] = {
@@ -169,6 +190,7 @@ INVARIANTS: dict[str, Check] = {
     "RanksDense": ranks_dense,
     "WorldAgree": world_agree,
     "WorldBounds": world_bounds,
+    "AddressOfRank0": address_of_rank0,
     "FinalAllConfirmed": final_all_confirmed,
     "OneLiveVersion": one_live_version,
     "VersionNeverReused": version_never_reused,
@@ -344,6 +366,8 @@ NEVER: dict[str, Check] = {
     "NeverMixed": lambda config, state: not any(worker.mixed for worker in state.workers),
     "NeverReopened": _never_document(_reopened),
     "NeverAddressed": _never_addressed,
+    "NeverGivenAddress": lambda config, state: not any(worker.rank and worker.address for worker in members_of(state)),
+    "NeverRenumbered": lambda config, state: not any(worker.reserved for worker in state.workers),
     "NeverOverruled": never_at("overruled"),
 }
 """Each must be violated. If its state were never reached, a property above would hold without showing anything."""

@@ -22,6 +22,7 @@ from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
+    have_address_of_rank0,
     members_of,
     never_at,
     never_two_versions,
@@ -62,13 +63,21 @@ def type_ok(config: Config, state: State) -> bool:
     return all(worker.pc in machine.TABLE or worker.pc in machine.ENDED for worker in state.workers)
 
 
+def address_of_rank0(config: Config, state: State) -> bool:
+    """The address that a member gets with the final document is that of its round's rank 0."""
+    return have_address_of_rank0(config, members_of(state))
+
+
 def final_all_confirmed(config: Config, state: State) -> bool:
     """A round becomes final only when every member that is still registered has confirmed its list of members.
 
-    This is not required once a lease has expired early, because a node may then have confirmed under its previous
-    lease.
+    This is not required once a lease has expired early or a grant is late, because a node may then have confirmed
+    under its previous lease.
     """
-    return not state.history.unconfirmed or state.left.lost_leases < config.budget.lost_leases
+    left, budget = state.left, config.budget
+    return (
+        not state.history.unconfirmed or left.lost_leases < budget.lost_leases or left.late_grants < budget.late_grants
+    )
 
 
 def version_never_reused(config: Config, state: State) -> bool:
@@ -149,6 +158,7 @@ INVARIANTS: dict[str, Check] = {
     "RanksDense": ranks_dense,
     "WorldAgree": world_agree,
     "WorldBounds": world_bounds,
+    "AddressOfRank0": address_of_rank0,
     "FinalAllConfirmed": final_all_confirmed,
     "FinalStays": final_stays,
     "OneLiveVersion": one_live_version,

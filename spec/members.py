@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import combinations
+from itertools import combinations, product
 from typing import Any
 
 from rallypoint.model.explorer import Check
-from rallypoint.model.relation import relation
+from rallypoint.model.relation import address_of, relation
 
 
 def members_of(state: Any) -> list[Any]:
@@ -35,6 +35,15 @@ def world_bounds(config: Any, state: Any) -> bool:
     """Every member's world size is between its minimum and its maximum."""
     sizes = ((relation(config).rules_of(config, worker), worker.world or 0) for worker in members_of(state))
     return all(rules.min_workers <= world <= rules.max_workers for rules, world in sizes)
+
+
+def have_address_of_rank0(config: Any, members: list[Any]) -> bool:
+    """Return whether each of these members has the address of another exactly if that is the rank 0 of its round."""
+    return all(
+        (worker.address == address_of(other)) == (config.addresses and other.rank == 0)
+        for worker, other in product(members, repeat=2)
+        if worker.version == other.version
+    )
 
 
 def one_live_version(config: Any, state: Any) -> bool:

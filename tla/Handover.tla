@@ -13,6 +13,10 @@
 (* A worker may lose its round or its process at any step.  So a vote can  *)
 (* reach some members and not others, and a worker of an old round can     *)
 (* still commit while a later round runs.                                  *)
+(*                                                                         *)
+(* Left out are the contents of a state and how it is copied, checkpoints, *)
+(* time, and the guesses about work in the body of the training loop.  A   *)
+(* plan is chosen as it is without after_step and prefer_furthest.         *)
 (***************************************************************************)
 EXTENDS Integers, Sequences
 

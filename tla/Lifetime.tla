@@ -14,6 +14,9 @@
 (* seconds of the member's clock, and the successor's clock is always as   *)
 (* fast as it may be, which is the worst case.  The variables hold         *)
 (* durations and no moments, so a finite search covers runs of any length. *)
+(*                                                                         *)
+(* Left out are further members and successors, the death of the guard, a  *)
+(* loss of the store, and the rest of the job record.  Job.tla has those.  *)
 (***************************************************************************)
 EXTENDS Integers
 

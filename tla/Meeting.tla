@@ -13,6 +13,8 @@
 (* It implements this module if each of its steps is one of these actions, *)
 (* or leaves the variables of this module unchanged.                       *)
 (*                                                                         *)
+(* Left out are nodes that wait, addresses, stores, outcomes and time.     *)
+(*                                                                         *)
 (* x' is the value of x after the step.  /\ is "and", \/ is "or".          *)
 (***************************************************************************)
 EXTENDS Integers, Sequences

@@ -33,16 +33,32 @@
 (* A node decides by the document that it has just read, in which it finds its own name. That is  *)
 (* why a repeated write does no harm.                                                             *)
 (*                                                                                                *)
+(* The address at which rank 0 serves the workers' store comes with its confirmation (Addresses). *)
+(* If rank 0 is one of PyTorch's nodes, the others wait for it under a key (Bootstrap).           *)
+(*                                                                                                *)
+(* A write that gets no reply has taken effect already (LoseReply), or stays in flight (Delay).   *)
+(* It may then take effect at any time (Arrive): after its repetition, or after its sender has    *)
+(* timed out or died.                                                                             *)
+(*                                                                                                *)
 (* The module abstracts from the following:                                                       *)
 (*                                                                                                *)
 (*   - One step is one etcd request, together with the node's local work before and after it. A   *)
-(*     lost request is retried, so it needs no step. A lost reply is the step LoseReply.          *)
+(*     read without a reply is repeated, so it needs no step.                                     *)
 (*   - A watch and the read after it are one step, which is enabled once the watched keys have    *)
 (*     changed. A watch that returns without a change is WakeEarly.                               *)
-(*   - Renewing a key changes nothing that a node reads. A renewal that comes too late is         *)
-(*     LoseLease or ExpireDocument.                                                               *)
+(*   - Renewing a key changes nothing that a node reads, even if that request is delayed. A       *)
+(*     renewal that comes too late is LoseLease or ExpireDocument.                                *)
+(*   - A member's question is no step. MembershipStatus answers it from one state of etcd, whereas *)
+(*     a real member reads the document and then the keys.                                        *)
+(*   - A node that is shut down deletes its key. Here that is Crash, and then ExpireKey.          *)
 (*   - Time is not modelled: any timeout may fire at any moment. Liveness assumes that timeouts   *)
 (*     fire only when no node can act.                                                            *)
+(*   - An address is the name of its node, and one key stands for PyTorch's host and port. Rank 0 *)
+(*     can always serve. The workers' store and a version's extra data are left out.              *)
+(*   - etcd is one linearizable store, without endpoints, users or quotas. Nobody restores a      *)
+(*     backup, other programs write nothing, and old versions' directories are never removed.     *)
+(*   - The agent, which decides when to rejoin and can end or extend a last call, is in Job.      *)
+(*                                                                                                *)
 (*                                                                                                *)
 (* Faults are steps, too, and a constant limits the number of each kind. To read the module,      *)
 (* begin with the types, then Dispatch, Want and Apply, then the actions and the invariants.      *)
@@ -58,13 +74,15 @@ CONSTANTS
     Min, Max,           \* the bounds of the world size, as in --nnodes=Min:Max
     Others,             \* the slots of the nodes that were started with another --nnodes,
     OtherMin, OtherMax, \* and their bounds
-    Bootstrap           \* whether the members also agree on the address of rank 0
+    Addresses,          \* whether our rank 0 puts its address into its confirmation, as it does in a real job
+    Bootstrap           \* whether members that lack the address wait for it under a key, as they do in a real job
 
 \* How often each of these may happen in one behaviour.
 CONSTANTS
     Crashes,            \* a node dies
     Restarts,           \* a dead node is started again
     LostReplies,        \* a write takes effect, but its reply is lost
+    Delays,             \* a write gets no reply, and stays in flight
     Expiries,           \* a document with a TTL expires
     LostLeases,         \* the key of a live node expires
     Rejoins,            \* an agent calls next_rendezvous() again
@@ -77,7 +95,7 @@ CONSTANTS
 ASSUME Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax
 
 VARIABLES
-    store,              \* the keys in etcd: see StoreType
+    store,              \* the keys in etcd, and the writes on their way there: see StoreType
     w,                  \* w[i] is the state of the node in slot i: see NodeType
     left,               \* how many faults and choices of each kind may still happen
     hist                \* what the invariants need to know about the past: see HistoryType
@@ -103,7 +121,7 @@ NodeId == Slots \X Nat
 \* A key with a TTL is <<its kind, its version, its node>>. PyTorch's nodes name a keep-alive by their rank instead.
 KeyType == ({"alive", "waiter"} \X Nat \X NodeId) \cup ({"rank"} \X Nat \X Int)
 
-\* The shared document. PyTorch's handler does not know its last five fields.
+\* The shared document. PyTorch's handler does not know its last seven fields.
 DocumentType ==
     [status : {"absent", "setup", "joinable", "frozen", "final", "closed"},
      version : Nat,                             \* the number of the version, or 0
@@ -114,8 +132,15 @@ DocumentType ==
      bounds : {None} \cup (Nat \X Nat),         \* the --nnodes of its creator
      owners : Seq({None} \cup NodeId),          \* the participants in the order of their ranks; None for PyTorch's
      creator : {None} \cup NodeId,              \* the author of a placeholder
+     serial : Nat,                              \* tells the placeholders of one author apart
+     address : {None} \cup NodeId,              \* the address of rank 0, if that is one of our nodes
      waiters : Seq(NodeId),                     \* our nodes among those that wait
      outcome : {"", "succeeded", "failed"}]     \* why the run was closed
+
+\* A request to etcd. The operators from OfDoc to OfKey say which fields each kind uses.
+RequestType ==
+    [op : STRING, on : STRING, prev : DocumentType, new : DocumentType, m : Int, n : Int,
+     key : {None} \cup KeyType, ttl : BOOLEAN]
 
 \* The keys of the run.
 StoreType ==
@@ -126,7 +151,8 @@ StoreType ==
      keys : SUBSET KeyType,                     \* the keep-alives and the waiters' keys
      ready : SUBSET KeyType,                    \* the keep-alives that acknowledge a frozen version
      addresses : SUBSET Nat,                    \* the versions whose rank 0 has published its address
-     floor : Nat]                               \* the highest count so far. etcd's index is never below it
+     floor : Nat,                               \* the highest count so far. etcd's index is never below it
+     late : SUBSET RequestType]                 \* the writes in flight for whose reply nobody waits any more
 
 \* The local state of a node.
 NodeType ==
@@ -139,6 +165,9 @@ NodeType ==
      lease : {None} \cup KeyType,               \* the key that it renews
      guests : Seq(NodeId),                      \* the nodes that it is about to admit, as the leader
      mixed : BOOLEAN,                           \* whether it is a member together with one of PyTorch's nodes
+     address : {None} \cup NodeId,              \* the address of rank 0, if it is a member and the document had it
+     serial : Nat,                              \* the serial number of the next placeholder that it tries to create
+     reserved : Nat,                            \* that of the placeholder that it has last created or found
      outcome : STRING]                          \* the outcome with which it closes the run, or has found it closed
 
 \* What has happened to the document. No action depends on it.
@@ -171,7 +200,7 @@ TypeOK ==
 \* What a node reads if there is no document.
 NoDoc == [status |-> "absent", version |-> 0, size |-> 0, bounds |-> None, owners |-> None,
           frozen |-> FALSE, keeps |-> None, waiting |-> -1,
-          creator |-> None, waiters |-> None, outcome |-> ""]
+          creator |-> None, serial |-> 0, address |-> None, waiters |-> None, outcome |-> ""]
 
 \* The elements of a sequence.
 Elements(seq) == {seq[k] : k \in DOMAIN seq}
@@ -183,7 +212,10 @@ Owner(x) == x.id
 Bounds(x) == <<MinOf(x), MaxOf(x)>>
 
 \* The placeholder, which keeps other nodes from opening a version while node x takes a number.
-Setup(x) == [NoDoc EXCEPT !.status = "setup", !.creator = Owner(x)]
+Setup(x) == [NoDoc EXCEPT !.status = "setup", !.creator = Owner(x), !.serial = x.reserved]
+
+\* Node x once it holds its placeholder with this serial number.
+Holding(x, serial) == [x EXCEPT !.reserved = serial]
 
 \* A new version without participants.
 Joinable(v, bounds) == [NoDoc EXCEPT !.status = "joinable", !.version = v, !.bounds = bounds]
@@ -221,6 +253,9 @@ ConfirmedBy(d, keys) ==
     LET IsNew(key) == key \notin Elements(d.keeps)
         c == [d EXCEPT !.keeps = @ \o SelectSeq(keys, IsNew)]
     IN  IF IsFullyConfirmed(c) THEN Final(c) ELSE c
+
+\* Rank 0 adds its address to the document that it confirms.
+WithAddress(d, x) == IF Addresses /\ x.rank = 0 THEN [d EXCEPT !.address = x.id] ELSE d
 
 \* Add node x as a waiter, but only once.
 Announced(d, x) ==
@@ -274,20 +309,23 @@ Watched(x, d) ==
 -----------------------------------------------------------------------------
 (* Requests, and what etcd does with them *)
 
+\* A request in which only the operation and its target are set.
+Request(op, on) == [op |-> op, on |-> on, prev |-> NoDoc, new |-> NoDoc, m |-> 0, n |-> 0, key |-> None, ttl |-> FALSE]
+
 \* A request about the document. A write replaces prev with new, and ttl says whether the new document can expire.
-OfDoc(op, prev, new, ttl) == [op |-> op, on |-> "doc", prev |-> prev, new |-> new, ttl |-> ttl]
+OfDoc(op, prev, new, ttl) == [Request(op, "doc") EXCEPT !.prev = prev, !.new = new, !.ttl = ttl]
 
 \* A request about the version counter. A compare-and-swap replaces m with n.
-OfCount(op, m, n) == [op |-> op, on |-> "count", m |-> m, n |-> n]
+OfCount(op, m, n) == [Request(op, "count") EXCEPT !.m = m, !.n = n]
 
 \* A request about the directory of version v.
-OfDir(op, v) == [op |-> op, on |-> "dir", n |-> v]
+OfDir(op, v) == [Request(op, "dir") EXCEPT !.n = v]
 
 \* A request about the address of rank 0 in version v.
-OfAddress(op, v) == [op |-> op, on |-> "address", n |-> v]
+OfAddress(op, v) == [Request(op, "address") EXCEPT !.n = v]
 
 \* A request about a keep-alive or a waiter's key.
-OfKey(op, key) == [op |-> op, on |-> "key", key |-> key, ttl |-> op \in {"create", "put", "cas"}]
+OfKey(op, key) == [Request(op, "key") EXCEPT !.key = key, !.ttl = op \in {"create", "put", "cas"}]
 
 \* Can the request change the store?
 IsWrite(r) == r.op \notin {"get", "await", "list", "none"}
@@ -302,8 +340,8 @@ No == [store |-> store, ok |-> FALSE]
 \* Write the version counter.
 Counted(n) == [store EXCEPT !.count = n, !.floor = IF n > @ THEN n ELSE @]
 
-\* Write a key with a TTL. That also creates its version's directory, if it is missing.
-Leased(key) == [store EXCEPT !.keys = @ \cup {key}, !.dirs = @ \cup {key[2]}]
+\* Write a key with a TTL. That replaces a mark of "ready", and creates the version's directory if it is missing.
+Leased(key) == [store EXCEPT !.keys = @ \cup {key}, !.ready = @ \ {key}, !.dirs = @ \cup {key[2]}]
 
 \* Delete a key.
 Without(key) == [store EXCEPT !.keys = @ \ {key}, !.ready = @ \ {key}]
@@ -330,12 +368,13 @@ Apply(r) ==
 
 \* A node that knows only its name.
 Blank(id) == [id |-> id, pc |-> "create", seen |-> NoDoc, version |-> 0, rank |-> -1,
-              world |-> 0, lease |-> None, guests |-> <<>>, mixed |-> FALSE, outcome |-> ""]
+              world |-> 0, lease |-> None, guests |-> <<>>, mixed |-> FALSE, address |-> None,
+              serial |-> 0, reserved |-> 0, outcome |-> ""]
 
-\* The node at another pc. It keeps only its name, and no longer renews a key.
-Idle(x, pc) == [Blank(x.id) EXCEPT !.pc = pc]
+\* The node at another pc. It keeps only its name and its serial numbers, and no longer renews a key.
+Idle(x, pc) == [Blank(x.id) EXCEPT !.pc = pc, !.serial = x.serial, !.reserved = x.reserved]
 
-\* The node at another pc. It keeps its name and its key.
+\* Like Idle, and it keeps its key.
 At(x, pc) == [Idle(x, pc) EXCEPT !.lease = x.lease]
 
 \* Like At, and it remembers the document d and its version.
@@ -398,13 +437,18 @@ ToConfirm(x, d) ==
 \* The next pc of a node behind a final version. It writes its key first, so that it stops counting when it dies.
 ToAnnounce(x) == IF x.lease = None THEN "queue" ELSE "announce"
 
-\* If Bootstrap is set, a new member first publishes or waits for the address of rank 0.
+\* Must a new member use the key with the address of rank 0? PyTorch's nodes write and read only that key.
+NeedsAddressKey(x) == x.address = None \/ (x.mixed /\ x.rank = 0)
+
+\* If Bootstrap is set, such a member first publishes or waits for the address.
 StartAddressExchange(x) ==
-    IF Bootstrap THEN [x EXCEPT !.pc = IF x.rank = 0 THEN "publish_address" ELSE "await_address"] ELSE x
+    IF Bootstrap /\ NeedsAddressKey(x) THEN [x EXCEPT !.pc = IF x.rank = 0 THEN "publish_address" ELSE "await_address"]
+    ELSE x
 
 \* A participant sees its version final. It is a member if all have confirmed, and otherwise deletes the version.
 BecomeMember(x, d) ==
-    IF AllConfirmed(x, d) THEN StartAddressExchange([Phase(x, "member") EXCEPT !.world = d.size, !.mixed = IsMixed(d)])
+    IF AllConfirmed(x, d)
+    THEN StartAddressExchange([Phase(x, "member") EXCEPT !.world = d.size, !.mixed = IsMixed(d), !.address = d.address])
     ELSE Seeing(x, "destroy", d)
 
 \* What a node does that is not a participant of d.
@@ -425,7 +469,8 @@ DecideAsOutsider(x, d, missing) ==
 Dispatch(x, d, missing) ==
     IF d = NoDoc THEN Enter(x)
     ELSE IF d.status = "closed" THEN ClosedAs(x, d.outcome)
-    ELSE IF d.status = "setup" THEN (IF d.creator = x.id THEN At(x, "counter") ELSE [At(x, "wait") EXCEPT !.seen = d])
+    ELSE IF d.status = "setup"
+         THEN IF d.creator = x.id THEN At(Holding(x, d.serial), "counter") ELSE [At(x, "wait") EXCEPT !.seen = d]
     ELSE LET inside == [x EXCEPT !.version = d.version, !.rank = Rank(x, d)]
          IN  IF inside.rank = -1 THEN DecideAsOutsider(x, d, missing)
              ELSE IF d.status = "final" THEN BecomeMember(inside, d)
@@ -491,6 +536,9 @@ Answered(x) ==
 \* The compare-and-swap that replaces the document that node x has seen with d.
 SwapDocument(x, d) == OfDoc("cas", x.seen, d, Hurried(d, x))
 
+\* A node creates its keep-alive. A plain write that arrives after its repetition would erase the mark of "ready".
+Registration(x) == OfKey("create", KeepAliveKey(x, x.version))
+
 \* A closed document expires, so that the run's id can be used again.
 ClosedTtl == TRUE
 
@@ -498,16 +546,16 @@ ClosedTtl == TRUE
 Want(x) ==
     CASE x.pc \in Waits -> OfDoc("await", x.seen, NoDoc, FALSE)
       [] x.pc \in {"read", "close_read"} -> OfDoc("get", NoDoc, NoDoc, FALSE)
-      [] x.pc = "create" -> OfDoc("create", NoDoc, Setup(x), TRUE)
+      [] x.pc = "create" -> OfDoc("create", NoDoc, Setup(Holding(x, x.serial)), TRUE)
       [] x.pc = "counter" -> OfCount("get", 0, 0)
       [] x.pc = "recount" -> OfCount("create", 0, x.version)
       [] x.pc = "bump" -> OfCount("cas", x.seen.version, x.version)
       [] x.pc = "publish" -> OfDoc("cas", Setup(x), Opened(x), Hurried(Opened(x), x))
-      [] x.pc = "register" -> OfKey("create", KeepAliveKey(x, x.version))
+      [] x.pc = "register" -> Registration(x)
       [] x.pc = "join" -> SwapDocument(x, Joined(x.seen, x))
       [] x.pc = "freeze" -> SwapDocument(x, Frozen(x.seen))
       [] x.pc = "ready" -> OfKey("cas", KeepAliveKey(x, x.version))
-      [] x.pc = "confirm" -> SwapDocument(x, ConfirmedBy(x.seen, Vouched(x, x.seen)))
+      [] x.pc = "confirm" -> SwapDocument(x, WithAddress(ConfirmedBy(x.seen, Vouched(x, x.seen)), x))
       [] x.pc = "publish_address" -> OfAddress("put", x.version)
       [] x.pc = "await_address" -> OfAddress("await", x.version)
       [] x.pc = "alive" -> OfDir("list", x.version)
@@ -518,6 +566,10 @@ Want(x) ==
       [] x.pc = "close" -> OfDoc("cas", x.seen, ClosedOf(x.seen, x.outcome), ClosedTtl)
       [] x.pc = "close_create" -> OfDoc("create", NoDoc, ClosedOf(NoDoc, x.outcome), ClosedTtl)
       [] OTHER -> OfKey("none", None)
+
+\* The node after its request has got no reply. If that creates or replaces its placeholder, it may still take effect, so
+\* the node never creates the same placeholder again. Otherwise an old number could open a version.
+Unanswered(x) == IF x.pc \in {"create", "publish"} THEN [x EXCEPT !.serial = @ + 1] ELSE x
 
 -----------------------------------------------------------------------------
 (* What a member learns when its agent asks *)
@@ -602,7 +654,7 @@ Read(i) == w[i].pc = "read" /\ Get(i, Dispatch(w[i], store.doc, {}))
 Wait(i) == w[i].pc = "wait" /\ Await(i, Dispatch(w[i], store.doc, {}))
 
 \* The node tries to create the placeholder. If there is a document already, it reads that.
-Create(i) == w[i].pc = "create" /\ Write(i, At(w[i], "counter"), At(w[i], "read"))
+Create(i) == w[i].pc = "create" /\ Write(i, At(Holding(w[i], w[i].serial), "counter"), At(w[i], "read"))
 
 \* The node is about to take the number after last. It keeps the counter's value in seen.version, to compare with.
 Bumping(x, last) == [At(x, "bump") EXCEPT !.seen.version = store.count, !.version = last + 1]
@@ -770,13 +822,30 @@ Pay(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
 \* A node takes a new name when it rejoins or is restarted.
 NextId(x) == <<x.id[1], x.id[2] + 1>>
 
+\* The node under its next name, which no placeholder has had yet.
+Renamed(x) == [x EXCEPT !.id = NextId(x), !.serial = 0, !.reserved = 0]
+
 \* etcd carries out a write, but the node gets no reply. It keeps its pc, and so will repeat the request.
 LoseReply(i) ==
     /\ Pay("lost_replies")
     /\ store' = Apply(Want(w[i])).store
     /\ store' # store
     /\ hist' = Remember(store')
-    /\ UNCHANGED w
+    /\ w' = [w EXCEPT ![i] = Unanswered(w[i])]
+
+\* The node stops waiting for the reply to a write that is still on its way to etcd. It will repeat the request.
+Delay(i) ==
+    /\ Pay("delays")
+    /\ \E r \in {Want(w[i])} : IsWrite(r) /\ store' = [store EXCEPT !.late = @ \cup {r}]
+    /\ w' = [w EXCEPT ![i] = Unanswered(w[i])]
+    /\ UNCHANGED hist
+
+\* Such a write reaches etcd, and nobody gets the reply. One that is lost on its way never arrives.
+Arrive ==
+    \E r \in store.late :
+        /\ store' = [Apply(r).store EXCEPT !.late = @ \ {r}]
+        /\ hist' = Remember(store')
+        /\ UNCHANGED <<w, left>>
 
 \* The node's process dies. Its key stays until it expires.
 Crash(i) ==
@@ -791,7 +860,7 @@ Restart(i) ==
     /\ Become(i, Fresh(NextId(w[i])))
 
 \* A member starts over, under a new name.
-MeetsAgain(i) == Become(i, Reenter([w[i] EXCEPT !.id = NextId(w[i])]))
+MeetsAgain(i) == Become(i, Reenter(Renamed(w[i])))
 
 \* The agent calls next_rendezvous() again, for example because its workers have failed.
 Rejoin(i) ==
@@ -868,15 +937,15 @@ DocumentExpires ==
 \* As a fault, that can happen at any moment.
 ExpireDocument == Pay("expiries") /\ DocumentExpires
 
-\* The store without any key of the run.
-Empty(floor) == [doc |-> NoDoc, ttl |-> FALSE, count |-> NoCount, dirs |-> {}, keys |-> {}, ready |-> {},
-                 addresses |-> {}, floor |-> floor]
+\* The store before any node has written to it.
+Empty == [doc |-> NoDoc, ttl |-> FALSE, count |-> NoCount, dirs |-> {}, keys |-> {}, ready |-> {}, addresses |-> {},
+          floor |-> 0, late |-> {}]
 
-\* The run's directory expires, or somebody deletes it. Only etcd's index remains.
+\* The run's directory expires, or somebody deletes it. Only etcd's index and the writes in flight remain.
 LoseRun ==
-    /\ store # Empty(store.floor)
     /\ Pay("lost_runs")
-    /\ store' = Empty(store.floor)
+    /\ store' = [Empty EXCEPT !.floor = store.floor, !.late = store.late]
+    /\ store' # store
     /\ hist' = Remember(store')
     /\ UNCHANGED w
 
@@ -885,9 +954,9 @@ LoseRun ==
 
 \* etcd is empty, and no node has read it yet.
 Init ==
-    /\ store = Empty(0)
+    /\ store = Empty
     /\ w = [i \in Slots |-> Fresh(<<i, 0>>)]
-    /\ left = [crashes |-> Crashes, restarts |-> Restarts, lost_replies |-> LostReplies,
+    /\ left = [crashes |-> Crashes, restarts |-> Restarts, lost_replies |-> LostReplies, delays |-> Delays,
                expiries |-> Expiries, lost_leases |-> LostLeases, rejoins |-> Rejoins,
                closes |-> Closes, deadlines |-> Deadlines, early_wakes |-> EarlyWakes,
                outages |-> Outages, lost_runs |-> LostRuns]
@@ -915,7 +984,7 @@ Decision(i) == Succeed(i) \/ FailForGood(i)
 
 \* The faults of node i, and what its agent or its user decides. None of these has to happen.
 Mishap(i) ==
-    \/ LoseReply(i) \/ Crash(i) \/ Deadline(i) \/ WakeEarly(i) \/ Outage(i)
+    \/ LoseReply(i) \/ Delay(i) \/ Crash(i) \/ Deadline(i) \/ WakeEarly(i) \/ Outage(i)
     \/ Restart(i) \/ StartClosing(i) \/ Decision(i)
 
 \* A step of a node, of a timer, or of etcd.
@@ -925,6 +994,7 @@ Next ==
     \/ \E i \in Slots : OthersStay(i)
     \/ \E i \in Slots : Mishap(i)
     \/ \E i \in Slots : Rejoin(i)
+    \/ Arrive
     \/ ExpireKey
     \/ LoseLease
     \/ ExpireDocument
@@ -938,6 +1008,9 @@ Spec == Init /\ [][Next]_vars
 
 \* The nodes for which next_rendezvous() has returned.
 Members == {i \in Slots : w[i].pc = "member"}
+
+\* The members that the properties of the address and of num_nodes_waiting() are about. In a mixed group, only ours.
+Promised == Members
 
 \* No two members of one version have the same rank.
 RankUnique ==
@@ -953,8 +1026,19 @@ WorldAgree == \A i, j \in Members : w[i].version = w[j].version => w[i].world = 
 \* Each member's world size is within its own --nnodes.
 WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i]) .. MaxOf(w[i])
 
+\* A member of ours has the address of a member of its version exactly if that is rank 0, and has an address to give.
+AddressOfRank0 ==
+    \A i, j \in Promised :
+        w[i].version = w[j].version => ((w[i].address = w[j].id) <=> (Addresses /\ w[j].rank = 0))
+
+\* No key of a live node has been lost.
+NoKeyWasLost == left.lost_leases = LostLeases /\ left.lost_runs = LostRuns
+
+\* Has this key been there ever since its node created it? A late write can bring back one that was deleted or lost.
+HasLasted(key) == key \in store.keys /\ (left.delays = Delays \/ (Held(key) /\ NoKeyWasLost))
+
 \* A final version has exactly one confirmation for each participant. Each of our participants but the leader has itself
-\* said that it is ready, unless its keep-alive is gone.
+\* said that it is ready, unless its keep-alive has been gone since.
 FinalAllConfirmed ==
     store.doc.status = "final" =>
         /\ IsFullyConfirmed(store.doc)
@@ -962,7 +1046,7 @@ FinalAllConfirmed ==
         /\ Leader(store.doc) # None =>
               \A k \in 2 .. Len(Owned(store.doc)) :
                   LET key == AliveKey(store.doc.version, Owned(store.doc)[k])
-                  IN  key \in store.keys => key \in store.ready
+                  IN  HasLasted(key) => key \in store.ready
 
 \* If there are members of two versions, those of the older one are told to rejoin as soon as they ask.
 OneLiveVersion ==
@@ -992,9 +1076,6 @@ CountMatchesWaiters ==
                                           w[i].pc = "monitor" /\ w[i].lease \in store.keys \cup {None}})
         IN  CountWaiting(store.doc) \in announced .. (IF live > leased THEN live ELSE leased)
 
-\* The members that the properties of num_nodes_waiting() are about. In a mixed group, these are only ours.
-Promised == Members
-
 \* The members of a healthy version are told to rejoin only if there is room for another node.
 ToldIfRoom ==
     \A i \in Promised :
@@ -1012,9 +1093,7 @@ OneSlotEach ==
           k # m => store.doc.owners[k] = None \/ store.doc.owners[k] # store.doc.owners[m]
 
 \* Without a lost lease or lost keys, each member's keep-alive exists.
-LeaseKept ==
-    left.lost_leases = LostLeases /\ left.lost_runs = LostRuns =>
-        \A i \in Members : KeepAliveKey(w[i], w[i].version) \in store.keys
+LeaseKept == NoKeyWasLost => \A i \in Members : KeepAliveKey(w[i], w[i].version) \in store.keys
 
 \* No node ends with an exception.
 NoFatalRace == \A i \in Slots : w[i].pc # "fatal"
@@ -1062,7 +1141,7 @@ MeetAgain(i) == w[i].pc = "member" /\ MembershipStatus(w[i]) > 0 /\ MeetsAgain(i
 Calm(i) == Progress(i) \/ LastCallEnds(i) \/ OthersHaveStayed(i)
 
 \* The steps that need not happen.
-Unfair == (\E i \in Slots : Mishap(i) \/ Rejoin(i) \/ MeetAgain(i)) \/ LoseLease \/ ExpireDocument \/ LoseRun
+Unfair == (\E i \in Slots : Mishap(i) \/ Rejoin(i) \/ MeetAgain(i)) \/ Arrive \/ LoseLease \/ ExpireDocument \/ LoseRun
 
 \* Each node keeps going.
 CalmFairness == \A i \in Slots : WF_vars(Calm(i))
@@ -1183,8 +1262,14 @@ NeverReopened ==
     \/ store.doc.status # "joinable"
     \/ \E i \in Slots : w[i].pc \in {"close_read", "close", "close_create"}
 
-\* Violated when rank 0 publishes its address.
+\* Violated when rank 0 publishes its address under a key.
 NeverAddressed == store.addresses = {}
+
+\* Violated when a member other than rank 0 has got that node's address with the final document.
+NeverGivenAddress == \A i \in Members : w[i].rank = 0 \/ w[i].address = None
+
+\* Violated when a node holds a placeholder that it has created after an unanswered write.
+NeverRenumbered == \A i \in Slots : w[i].reserved = 0
 
 \* Violated when a job goes on without a member that wanted to close it.
 NeverOverruled == \A i \in Slots : w[i].pc # "overruled"

@@ -26,10 +26,29 @@
 (* created its document, so no number is used twice. A key with a lease of its own, the closed    *)
 (* mark, ends the run and says how the job has ended.                                             *)
 (*                                                                                                *)
-(* One step of this module is one request to etcd, together with the node's local work before and *)
-(* after it. A write whose reply is lost stays in flight, and may arrive at any later time. Time  *)
-(* is not modelled: any timeout may fire at any moment. Faults are steps, too, and a constant     *)
-(* limits the number of each kind.                                                                *)
+(* The write that makes a version final also has the address at which rank 0 serves the workers'  *)
+(* store (Addresses). A write whose reply is lost stays in flight, and may arrive at any later    *)
+(* time (LoseReply, Arrive). So may the grant of a node's lease (DelayGrant). Faults are steps,   *)
+(* and a constant limits the number of each kind.                                                 *)
+(*                                                                                                *)
+(* The module abstracts from the following:                                                       *)
+(*                                                                                                *)
+(*   - One step is one request to etcd, together with the node's local work before and after it. A *)
+(*     read without a reply is repeated, so it needs no step.                                     *)
+(*   - A watch is one step, which returns the keys as they are now. A real one may tell of an     *)
+(*     earlier state, which only Rendezvous3Trace allows.                                         *)
+(*   - Renewing a lease is no step. A renewal that comes too late is LoseLease. The grant of a    *)
+(*     closed mark's lease is never late, which would only leave a lease without a key.           *)
+(*   - A member's question is no step. MembershipStatus answers it from the current state of etcd. *)
+(*   - A node that is shut down revokes its lease. Here that is Crash, and then ExpireLease.      *)
+(*   - Time is not modelled: any timeout may fire at any moment. Liveness assumes that timeouts   *)
+(*     fire only when no node can act.                                                            *)
+(*   - An address is the name of its node, and rank 0 can always serve. The workers' store and a  *)
+(*     version's extra data are left out.                                                         *)
+(*   - etcd is one linearizable store, without endpoints, users or quotas. Nobody restores a      *)
+(*     backup, and other programs write nothing.                                                  *)
+(*   - The agent, which decides when to rejoin and can end or extend a last call, is in Job.      *)
+(*                                                                                                *)
 (*                                                                                                *)
 (* To read the module, begin with the types, then Apply (etcd), Dispatch (any node) and           *)
 (* DecideAsLeader, then the actions and the invariants. Throughout, d is a document, s a store, v *)
@@ -43,13 +62,15 @@ CONSTANTS
     N,                  \* the number of nodes. Each has a slot from 0 to N - 1, which it keeps when it is restarted
     Min, Max,           \* the bounds of the world size, as in --nnodes=Min:Max
     Others,             \* the slots of the nodes that were started with another --nnodes,
-    OtherMin, OtherMax  \* and their bounds
+    OtherMin, OtherMax, \* and their bounds
+    Addresses           \* whether rank 0 puts its address into the final document, as it does in a real job
 
 \* How often each of these may happen in one behaviour.
 CONSTANTS
     Crashes,            \* a node dies
     Restarts,           \* a dead node is started again
     LostReplies,        \* a write gets no reply, and stays in flight
+    LateGrants,         \* the grant of a node's lease gets no reply, and stays in flight
     Expiries,           \* the closed mark expires
     LostLeases,         \* the lease of a live node expires
     Rejoins,            \* an agent calls next_rendezvous() again
@@ -110,6 +131,7 @@ DocumentType ==
      modified : Nat,                            \* the revision of its last write
      leader : {None} \cup NodeId,
      members : Seq(NodeId),                     \* the members in the order of their ranks; empty while it is joinable
+     address : {None} \cup NodeId,              \* the address of rank 0, once it is final
      waiting : Nat]                             \* how many nodes wait to be admitted
 
 \* The closed mark is <<its lease, the job's outcome, the version in which the job has ended>>.
@@ -126,9 +148,9 @@ StoreType ==
      leases : SUBSET (NodeId \cup MarkLease)]
 
 \* A write. "join" registers a node, "write" and "drop" replace and delete the document, "confirm" confirms its list,
-\* "revoke" ends a lease, and "close" writes the closed mark.
+\* "grant" and "revoke" begin and end a lease, and "close" writes the closed mark.
 RequestType ==
-    [what : {"join", "write", "drop", "confirm", "revoke", "close"},
+    [what : {"join", "write", "drop", "confirm", "grant", "revoke", "close"},
      by : {None} \cup NodeId,                   \* the node whose lease it uses
      rev : Nat,                                 \* the revision that the document must still have
      doc : DocumentType,                        \* the new document
@@ -144,6 +166,7 @@ NodeType ==
      rank : Int,                                \* its rank as a member, or -1
      world : Nat,                               \* the number of members, or 0
      lease : {None} \cup NodeId,                \* the lease that it renews
+     address : {None} \cup NodeId,              \* the address of rank 0 that it has got as a member
      then : STRING,                             \* its pc after "leave"
      outcome : STRING]                          \* the outcome with which it closes the run, or has found it closed
 
@@ -179,7 +202,8 @@ TypeOK ==
 (* What etcd does with a request *)
 
 \* What a node reads if there is no document.
-NoDoc == [status |-> "absent", created |-> 0, modified |-> 0, leader |-> None, members |-> <<>>, waiting |-> 0]
+NoDoc == [status |-> "absent", created |-> 0, modified |-> 0, leader |-> None, members |-> <<>>,
+          address |-> None, waiting |-> 0]
 
 \* The number of a version.
 Number(d) == d.created
@@ -253,7 +277,8 @@ NoLease(s, r) ==
 \* The store after the request.
 Apply(s, r) ==
     IF NoLease(s, r) THEN s
-    ELSE CASE r.what = "revoke" -> EndLease(s, r.by)
+    ELSE CASE r.what = "grant" -> [s EXCEPT !.leases = @ \cup {r.by}]
+           [] r.what = "revoke" -> EndLease(s, r.by)
            [] r.what = "close" ->
                 LET version == IF r.outcome = Untold THEN -1 ELSE IF s.doc = NoDoc THEN 0 ELSE Number(s.doc)
                 IN  IF Holds(s, r) THEN [s EXCEPT !.closed = <<ClosingLease(r.by), r.outcome, version>>] ELSE s
@@ -277,13 +302,13 @@ NoView == RunView([doc |-> [NoDoc EXCEPT !.status = "unseen"]])
 
 \* A node that has just been started, or starts over.
 Fresh(id) == [id |-> id, pc |-> "grant", seen |-> NoView, version |-> 0, rank |-> -1, world |-> 0,
-              lease |-> None, then |-> "", outcome |-> ""]
+              lease |-> None, address |-> None, then |-> "", outcome |-> ""]
 
 \* A node takes a new name when it rejoins or is restarted.
 NextId(x) == <<x.id[1], x.id[2] + 1>>
 
-\* The node at another pc. It keeps only its name and its lease.
-At(x, pc) == [Fresh(x.id) EXCEPT !.pc = pc, !.lease = x.lease]
+\* The node at another pc. It keeps only its name, its lease and the address.
+At(x, pc) == [Fresh(x.id) EXCEPT !.pc = pc, !.lease = x.lease, !.address = x.address]
 
 \* The node goes on at the pc then. It revokes its lease first, so that its peers need not wait for the TTL.
 Leaving(x, then) == IF x.lease = None THEN At(x, then) ELSE [At(x, "leave") EXCEPT !.then = then]
@@ -303,7 +328,8 @@ Dispatch(x, s) ==
         ELSE IF d = NoDoc \/ x.version \notin {0, Number(d)} THEN At(x, "join")
         ELSE IF d.leader = x.id /\ d.status # "final" THEN [here EXCEPT !.pc = "gather"]
         ELSE IF d.status = "final" /\ x.id \in Elements(d.members)
-             THEN [here EXCEPT !.pc = "member", !.rank = PlaceOf(d.members, x.id) - 1, !.world = Len(d.members)]
+             THEN [here EXCEPT !.pc = "member", !.rank = PlaceOf(d.members, x.id) - 1, !.world = Len(d.members),
+                               !.address = d.address]
         \* The leader has another --nnodes. It may be dead, so the node waits.
         ELSE IF ~Agree(x.id, d.leader) THEN [here EXCEPT !.pc = "foreign", !.seen = RunView(s)]
         ELSE IF d.status = "frozen" /\ x.id \in Elements(d.members)
@@ -359,7 +385,7 @@ Want(x) ==
           [] x.pc = "freeze" ->
                 Write([d EXCEPT !.status = "frozen", !.members = First(Candidates(x, x.seen), MaxOf(x.id))])
           [] x.pc = "thaw" -> Write([d EXCEPT !.status = "joinable", !.members = <<>>])
-          [] x.pc = "finalise" -> Write([d EXCEPT !.status = "final"])
+          [] x.pc = "finalise" -> Write([d EXCEPT !.status = "final", !.address = IF Addresses THEN x.id ELSE None])
           [] x.pc = "leave" -> Request("revoke", x.lease, 0, NoDoc)
           [] x.pc = "close" -> Marking(x)
 
@@ -528,7 +554,10 @@ OthersStay(i) ==
     /\ Quietly /\ UNCHANGED left
 
 \* A member revokes its lease and starts over, under a new name.
-MeetsAgain(i) == w[i].pc = "member" /\ Become(i, Leaving([w[i] EXCEPT !.id = NextId(w[i])], "grant")) /\ Quietly
+MeetsAgain(i) ==
+    /\ w[i].pc = "member"
+    /\ Become(i, Leaving([w[i] EXCEPT !.id = NextId(w[i]), !.address = None], "grant"))
+    /\ Quietly
 
 \* The agent calls next_rendezvous() again, for example because its workers have failed.
 Rejoin(i) == Pay("rejoins") /\ MeetsAgain(i)
@@ -590,6 +619,13 @@ LoseReply(i) ==
        \/ \E r \in Upkeep(w[i]) : late' = late \cup {r}
     /\ UNCHANGED <<store, w, hist>>
 
+\* The grant of a node's lease gets no reply. If it arrives after that lease has ended, the lease is back, without keys.
+DelayGrant(i) ==
+    /\ w[i].pc = "grant"
+    /\ Pay("late_grants")
+    /\ late' = late \cup {Request("grant", w[i].id, 0, NoDoc)}
+    /\ UNCHANGED <<store, w, hist>>
+
 \* A write that was in flight arrives.
 Arrive == \E r \in late : Becomes(Apply(store, r)) /\ late' = late \ {r} /\ UNCHANGED <<w, left>>
 
@@ -631,7 +667,7 @@ Init ==
     /\ w = [i \in Slots |-> Fresh(<<i, 0>>)]
     /\ left = [crashes |-> Crashes, restarts |-> Restarts, lost_replies |-> LostReplies, expiries |-> Expiries,
                lost_leases |-> LostLeases, rejoins |-> Rejoins, closes |-> Closes, deadlines |-> Deadlines,
-               compactions |-> Compactions, lost_runs |-> LostRuns]
+               compactions |-> Compactions, lost_runs |-> LostRuns, late_grants |-> LateGrants]
     /\ hist = [published |-> 0, reused |-> FALSE, unconfirmed |-> FALSE, reopened |-> FALSE]
 
 \* The steps that node i takes by itself, without a timer.
@@ -657,6 +693,7 @@ Progress(i) ==
 \* The faults of node i, and what its agent or its user decides. None of these has to happen.
 Mishap(i) ==
     \/ LoseReply(i)
+    \/ DelayGrant(i)
     \/ Crash(i)
     \/ Restart(i)
     \/ StartClosing(i)
@@ -698,9 +735,14 @@ WorldAgree == \A i, j \in Members : w[i].version = w[j].version => w[i].world = 
 \* Each member's world size is within its own --nnodes.
 WorldBounds == \A i \in Members : w[i].world \in MinOf(w[i].id) .. MaxOf(w[i].id)
 
+\* A member has the address of a member of its version exactly if that is rank 0, and has an address to give.
+AddressOfRank0 ==
+    \A i, j \in Members :
+        w[i].version = w[j].version => ((w[i].address = w[j].id) <=> (Addresses /\ w[j].rank = 0))
+
 \* A version becomes final only when each member that is still there has confirmed its list. This is not claimed after a
-\* live node has lost its lease, because the node may have confirmed under that lease.
-FinalAllConfirmed == left.lost_leases = LostLeases => ~hist.unconfirmed
+\* live node has lost its lease, or a late grant has brought one back, because the node may have confirmed before that.
+FinalAllConfirmed == left.lost_leases = LostLeases /\ left.late_grants = LateGrants => ~hist.unconfirmed
 
 \* A version that has a member never becomes joinable or frozen again.
 FinalStays ==

@@ -8,6 +8,7 @@ EXTENDS Rendezvous3, ProofTypes
 
 Given ==
     /\ N \in Nat /\ Min \in Nat /\ Max \in Nat /\ Others \in SUBSET Nat /\ OtherMin \in Nat /\ OtherMax \in Nat
+    /\ Addresses \in BOOLEAN /\ LateGrants \in Nat
     /\ Crashes \in Nat /\ Restarts \in Nat /\ LostReplies \in Nat /\ Expiries \in Nat /\ LostLeases \in Nat
     /\ Rejoins \in Nat /\ Closes \in Nat /\ Deadlines \in Nat /\ Compactions \in Nat /\ LostRuns \in Nat
     /\ Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax
@@ -15,13 +16,13 @@ Given ==
 Small(n) == N = n /\ Max \in 1 .. n /\ OtherMax \in 1 .. n
 
 Ids == Int \X Int
-Docs == [status : STRING, created : Nat, modified : Nat, leader : Any, members : Seq(Ids), waiting : Any]
+Docs == [status : STRING, created : Nat, modified : Nat, leader : Any, members : Seq(Ids), address : Any, waiting : Any]
 
 Types ==
     /\ store \in [rev : Nat, doc : Docs, closed : Any, workers : Seq(Ids), asked : Any, confirmed : Any, leases : Any]
     /\ late \in FiniteSubsets([what : STRING, by : {None} \cup Ids, rev : Nat, doc : Docs, outcome : Any])
     /\ w \in [Slots -> [id : Ids, pc : STRING, version : Nat, rank : Int, world : Nat, lease : {None} \cup Ids,
-                        then : STRING, outcome : Any,
+                        address : Any, then : STRING, outcome : Any,
                         seen : [doc : Docs, workers : Seq(Ids), asked : Any, confirmed : Any]]]
     /\ left \in Any
     /\ hist \in [published : Nat, reused : BOOLEAN, unconfirmed : Any, reopened : BOOLEAN]
@@ -36,7 +37,9 @@ Orderly ==
           /\ w[i].id[1] = i
           /\ w[i].then \notin Attempting \cup {"member"}
           /\ w[i].pc \in Attempting => w[i].lease # None
-    /\ \A r \in late : r.what \in {"join", "write", "confirm", "drop", "revoke", "close"} /\ (r.what = "join" => r.by # None)
+    /\ \A r \in late :
+          /\ r.what \in {"join", "write", "confirm", "drop", "grant", "revoke", "close"}
+          /\ r.what = "join" => r.by # None
 
 \* The numbers of versions come from etcd's revision, so the next one is new.
 NumbersAreNew ==

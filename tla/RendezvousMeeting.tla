@@ -23,6 +23,7 @@ Noting(x) ==
 
 NextNoted ==
     \/ \E i \in Slots : (Progress(i) \/ LastCallOver(i) \/ OthersStay(i) \/ Mishap(i) \/ Rejoin(i)) /\ Noting(w[i])
+    \/ Arrive /\ Noting(Blank(Leader(store.doc)))  \* Of our nodes, only the leader confirms.
     \/ (ExpireKey \/ LoseLease \/ ExpireDocument \/ LoseRun) /\ Noting(None)
 
 Noted == Init /\ took = <<>> /\ said = {} /\ top = 0 /\ [][NextNoted]_<<vars, took, said, top>>

@@ -186,6 +186,7 @@ EitherReplied(i, ok, done, refused) ==
 EitherReenter(x) == IF IsTheirs(x) THEN StartOver(x) ELSE Ours!Reenter(x)
 EitherTimedOut(x) == IF IsTheirs(x) THEN TheirTimedOut(x) ELSE Ours!TimedOut(x)
 EitherCutOff(x) == IF IsTheirs(x) THEN TheirCutOff(x) ELSE Ours!CutOff(x)
+EitherUnanswered(x) == IF IsTheirs(x) THEN x ELSE Ours!Unanswered(x)
 EitherKeepAliveKey(x, v) == IF IsTheirs(x) THEN RankKey(x, v) ELSE Ours!KeepAliveKey(x, v)
 EitherStanding(x) == IF IsTheirs(x) THEN TheirStanding ELSE Ours!MembershipStatus(x)
 EitherMayFinish(x) == ~IsTheirs(x) /\ Ours!MayFinish(x)

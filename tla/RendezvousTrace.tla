@@ -4,7 +4,8 @@
 (* Init chooses the trace, each step explains its next event by an action  *)
 (* of Rendezvous, or is a step that nobody recorded and that the next      *)
 (* event proves: a TTL that ran out, a write whose reply was lost, a last  *)
-(* call or a deadline that was over.                                       *)
+(* call or a deadline that was over.  Addresses are left out: the replay   *)
+(* on the Python model compares them.                                      *)
 (*                                                                         *)
 (* The generated module (trace.py) gives Events and Traces, and has one    *)
 (* instance of this one for each set of parameters.  A trace is accepted   *)
@@ -23,16 +24,10 @@ VARIABLES
 
 Whatever == -9       \* a number that nobody else has seen
 
-\* An event's request has all fields, also those that mean nothing for it.
-Unsaid == [key |-> None, prev |-> NoDoc, new |-> NoDoc, m |-> 0, n |-> 0, ttl |-> FALSE]
+\* Of the releases that lack the switch keep_alive_created, the later ones create their keep-alives all the same.
+Sent(x, ask) == IF x.pc = "register" /\ ask.op = "create" THEN [Want(x) EXCEPT !.op = "create"] ELSE Want(x)
 
-\* Earlier releases register with a plain write, which also succeeds if the keep-alive exists.
-IsPlainRegistration(x, ask) == x.pc = "register" /\ ask.op = "put"
-
-Asks(x, ask) ==
-    \E r \in {Want(x)} : \A field \in DOMAIN ask :
-        IF (field = "n" /\ ask.n = Whatever) \/ (field = "op" /\ IsPlainRegistration(x, ask)) THEN TRUE
-        ELSE ask[field] = IF field \in DOMAIN r THEN r[field] ELSE Unsaid[field]
+Asks(x, ask) == \E r \in {Sent(x, ask)} : ask = IF ask.n = Whatever THEN [r EXCEPT !.n = Whatever] ELSE r
 
 -----------------------------------------------------------------------------
 (* What an event says of the store before it, and of the worker *)
@@ -71,9 +66,10 @@ WrongLook(e) ==
       [] OTHER -> Unless(e.ask.n \notin store.dirs, "keys of the version")
 
 WrongWrite(x, e) ==
-    LET done == IF e.ask.op = "delete" THEN e.ask.key \in store.keys ELSE IsPlainRegistration(x, e.ask) \/ Apply(Want(x)).ok
+    LET done == IF e.ask.op = "delete" THEN e.ask.key \in store.keys ELSE Apply(Sent(x, e.ask)).ok
     IN  Unless(done = e.ok, "outcome")
         \cup Unless(e.ok \/ e.ask.on # "doc" \/ e.ask.op = "create" \/ (store.doc = NoDoc) = e.none, "refusal")
+        \cup Unless(e.doc \in {NoDoc, store.doc}, "document in the refusal")
 
 \* A waiter of an earlier release does not watch its own key.
 Unnoticed(x, e) == IF x.pc = "monitor" THEN {x.lease} \ e.keys ELSE {}
@@ -113,7 +109,7 @@ Woke(i) == Look(i, TheirStep(w[i], TRUE, store.doc, FALSE))
 
 \* Rejoin; also of a member that has left, and after an attempt that failed, which may have a lease to give up.
 Again(i, hasLeft) ==
-    LET next == [w[i] EXCEPT !.id = NextId(w[i])]
+    LET next == Renamed(w[i])
         kept == ~hasLeft /\ w[i].pc = "member" /\ w[i].lease \in store.keys
         leases == IF kept THEN {w[i].lease} ELSE {w[i].lease, None}
     IN  \E lease \in leases : Become(i, Reenter([next EXCEPT !.lease = lease])) /\ UNCHANGED left
@@ -127,6 +123,7 @@ Move(e) ==
                  THEN Woke(i)
                  ELSE IF e.guests # <<>> THEN Look(i, [AdmitOrConfirm(w[i]) EXCEPT !.guests = e.guests])
                  ELSE Progress(i)
+          [] e.kind = "lost" /\ IsWrite(e.ask) -> Delay(i)
           [] e.kind = "key" /\ e.ask.op = "delete" /\ e.ok -> Drop(e.ask.key) /\ UNCHANGED left
           [] e.kind = "attempt" -> Again(i, e.has_left)
           [] e.kind = "close" ->
@@ -161,16 +158,30 @@ Elapse(e) ==
     /\ \/ (LastCallOver(e.slot) \/ Deadline(e.slot)) /\ UNCHANGED owed
        \/ owed[e.slot] /\ IsTheirs(w[e.slot]) /\ Outage(e.slot) /\ owed' = [owed EXCEPT ![e.slot] = FALSE]
 
+\* The writes in flight that bear on the event's reply. A reply that has a placeholder shows whose write it was.
+Suspects(e) ==
+    {r \in store.late :
+        CASE r.on = "doc" -> e.ask.on = "doc" /\ (r.new.status = "setup" /\ e.doc.status = "setup" => r.new = e.doc)
+          [] r.on = "key" -> r.key = e.ask.key \/ r.key[2] = (IF e.ask.on = "dir" THEN e.ask.n ELSE e.doc.version)
+          [] OTHER -> r.on = e.ask.on}
+
+\* Does the event show that something has happened in etcd without a reply?
+IsSurprising(e) == e.kind \in {"meet", "look", "key", "extend"} /\ Wrong(e) \ {"request"} # {}
+
 Hide ==
     LET e == Event
     IN  \/ Elapse(e)
         \/ /\ \/ Gone(e) # {} /\ Expire(CHOOSE key \in Gone(e) : TRUE)
-              \/ (NoDocument(e) \/ \E i \in Slots : owed[i] /\ w[i].pc = "create") /\ ExpireDocument
+              \/ (NoDocument(e) \/ (IsSurprising(e) /\ \E r \in Suspects(e) : r.op = "create")) /\ ExpireDocument
               \/ e.kind = "attempt" /\ SeeClosed(e.slot)
            /\ UNCHANGED owed
 
-\* A write whose reply was lost is carried out: now, or later.
-CarryOut == \E i \in Slots : owed[i] /\ LoseReply(i) /\ owed' = [owed EXCEPT ![i] = FALSE]
+\* A write without a reply arrives, as late as possible. It stays in flight, because it may have been sent many times.
+CarryOut ==
+    /\ store.late # {} /\ IsSurprising(Event)
+    /\ \E r \in Suspects(Event) : store' = Apply(r).store
+    /\ hist' = Remember(store')
+    /\ UNCHANGED <<w, left, owed>>
 
 Started(k) ==
     /\ trace = k

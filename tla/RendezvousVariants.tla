@@ -47,4 +47,10 @@ FatalDeadline(x) == IF x.pc = "await_address" THEN TheirTimedOut(x) ELSE EitherT
 
 \* closing_always_closes
 CannotClose(x) == [x EXCEPT !.pc = "fatal"]
+
+\* keep_alive_created
+PlainRegistration(x) == OfKey("put", KeepAliveKey(x, x.version))
+
+\* unique_placeholders
+Unaware(x) == x
 =============================================================================

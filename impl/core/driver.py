@@ -157,7 +157,9 @@ class ProtocolDriver(Generic[R, W]):
                     continue
                 until = min(until, ends_at)
             reply = self._perform_watched(worker, until)
-            if reply is not None:
+            if reply is None:
+                worker = self._note_no_reply(worker)
+            else:
                 worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)
         self._log_wait(worker)
         return worker
@@ -249,6 +251,10 @@ class ProtocolDriver(Generic[R, W]):
     def _apply_local_event(self, worker: W) -> W | None:
         """Return the node's state after an event that is not a reply, or None if there was none."""
         return None
+
+    def _note_no_reply(self, worker: W) -> W:
+        """Return the node after its request has got no reply. It stays at the same step, with the same leases."""
+        return worker
 
     def _perform_watched(self, worker: W, until: float) -> Any:
         """Perform the node's next request, and feed the agent's watchdog.

@@ -98,6 +98,9 @@ class Driver(ProtocolDriver[Rules, Worker]):
             return machine.addressed(worker, self.agent_store.address())
         return None
 
+    def _note_no_reply(self, worker: Worker) -> Worker:
+        return machine.unanswered(self.rules, worker)
+
     def _perform(self, worker: Worker, until: float) -> requests.Reply | None:
         if self._refusals and isinstance(machine.want(self.rules, worker), requests.Cas | requests.Cad):
             self._back_off(until)

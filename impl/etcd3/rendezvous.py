@@ -85,7 +85,7 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _apply_local_event(self, worker: Worker) -> Worker | None:
         if self.lease_lost() and (after := machine.lease_lost(self.rules, worker)) != worker:
             return after
-        if worker.pc == "finalise" and not worker.address:
+        if machine.lacks_address(worker):
             assert self.agent_store is not None
             return machine.addressed(worker, self.agent_store.address())
         return None

@@ -102,6 +102,8 @@ class Document:
     """SUCCEEDED or FAILED, if the run was closed with an outcome. Any other text has no meaning."""
     extra: tuple[tuple[str, str], ...] = ()
     """The fields that this release does not know, as pairs of a name and a JSON text."""
+    serial: int | None = None
+    """In the status "setup": a number above 0 that tells this reservation from earlier ones of its creator."""
 
 
 # --- the JSON text ------------------------------------------------------------------------------------------------
@@ -204,6 +206,7 @@ def parse(text: str) -> Document:
         waiters=_list(fields, "waiters", str),
         address=_address(fields),
         outcome=_text(fields, "outcome"),
+        serial=_int(fields, "serial"),
         extra=tuple(sorted((name, json.dumps(value)) for name, value in fields.items())),
     )
     for waiter in document.waiters or ():
@@ -247,9 +250,9 @@ def _expect(document: Document, *statuses: Status) -> None:
         raise ValueError(f"a {document.status} document does not allow this; it must be {' or '.join(statuses)}")
 
 
-def setup(creator: str | None) -> Document:
+def setup(creator: str | None, serial: int = 0) -> Document:
     """Return the reservation of the next round. The name of its ``creator`` lets it recognise its own write."""
-    return Document(SETUP, creator=creator)
+    return Document(SETUP, creator=creator, serial=serial or None)
 
 
 # TLA+: Joinable

@@ -108,6 +108,10 @@ class Worker:
     """At "confirm": the address that rank 0 publishes. For a member: rank 0's address, if the document had it."""
     outcome: str = ""
     """The job's outcome with which the node closes the run, or has found it closed. It is empty if unknown."""
+    serial: int = 0
+    """The serial number of the next reservation that the node tries to create."""
+    reserved: int = 0
+    """The serial number of the reservation that it has last created or found."""
 
     def is_at(self, *states: NodeState) -> bool:
         """Return whether the node is in one of these states. Unlike ``in``, this lets mypy check their spelling."""
@@ -158,9 +162,15 @@ def owner_name(worker: Worker) -> str | None:
     return worker.id
 
 
+# TLA+: Setup
 def setup_text(worker: Worker) -> str:
     """Return the document with which this node reserves the right to open the next round."""
-    return docs.render(docs.setup(owner_name(worker)))
+    return docs.render(docs.setup(owner_name(worker), worker.reserved))
+
+
+def holding(worker: Worker, serial: int) -> Worker:
+    """Return the node once it holds its reservation with this serial number."""
+    return replace(worker, reserved=serial)
 
 
 # TLA+: Hurried

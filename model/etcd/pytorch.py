@@ -397,6 +397,11 @@ def deadline(rules: Rules, worker: Worker) -> Worker:
     return Worker(worker.id, "timed_out")
 
 
+def unanswered(rules: Rules, worker: Worker) -> Worker:
+    """The HTTP client repeats a request without telling the node."""
+    return worker
+
+
 def cut_off(rules: Rules, worker: Worker) -> Worker:
     """Handle an outage of etcd.
 

@@ -16,6 +16,7 @@ from rallypoint.model.etcd.participant import (
     bounds,
     document_ttl,
     has_confirmed,
+    holding,
     is_leader,
     keep_alive_key,
     owned_keys,
@@ -50,7 +51,7 @@ def await_document(rules: Rules, worker: Worker) -> Request:
 
 def create(rules: Rules, worker: Worker) -> Request:
     """Reserve the right to open the next round. Of all nodes that try, only one succeeds."""
-    return Create(active_version_key(rules), setup_text(worker), rules.setup_ttl)
+    return Create(active_version_key(rules), setup_text(holding(worker, worker.serial)), rules.setup_ttl)
 
 
 def read_counter(rules: Rules, worker: Worker) -> Request:
@@ -86,6 +87,7 @@ def publish(rules: Rules, worker: Worker) -> Request:
 # --- joining and confirming ---------------------------------------------------------------------------------------
 
 
+# TLA+: Registration
 def register(rules: Rules, worker: Worker) -> Request:
     """Create the node's keep-alive, which also asks the leader to admit the node.
 

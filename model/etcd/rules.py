@@ -36,7 +36,7 @@ class Rules:
     closed_ttl: float = 7200
     """For how long a closed run stays closed."""
     bootstrap: bool = False
-    """Whether the rendezvous includes telling all members the address of rank 0."""
+    """Whether the rendezvous includes the key with the address of rank 0, for members that the document cannot tell."""
     reread: bool = False
     """Selects PyTorch's node, which reads the document again before each write."""
     owned_slots: bool = True
@@ -69,6 +69,10 @@ class Rules:
     """A closed document expires, so that the run id can be used again (L-E)."""
     members_decide: bool = True
     """Only a member may close the run. A node that gives up does not (R112)."""
+    keep_alive_created: bool = True
+    """A node creates its keep-alive and never overwrites it, so a late write cannot erase that it is ready."""
+    unique_placeholders: bool = True
+    """A node never repeats a reservation that a late write may create or replace, so no old number opens a round."""
 
     @property
     def led(self) -> bool:

@@ -231,6 +231,8 @@ class Store:
     """All keys and directories with their names, sorted by name."""
     index: int = 0
     """etcd's index, which grows by one with every change."""
+    late: frozenset[Request] = field(default=frozenset(), repr=False)
+    """The writes in flight for whose reply nobody waits any more. Only ``system.py`` sends and delivers them."""
 
     # TLA+: none
     def get(self, key: str) -> Node | None:
@@ -260,7 +262,7 @@ def _write(store: Store, key: str, value: str | None, ttl: bool) -> Store:
     for parent in _parents(key):
         nodes.setdefault(parent, Node(value=None, modified=index))
     nodes[key] = Node(value, ttl, modified=index)
-    return Store(tuple(sorted(nodes.items())), index)
+    return Store(tuple(sorted(nodes.items())), index, store.late)
 
 
 # TLA+: Without
@@ -268,7 +270,7 @@ def _delete(store: Store, key: str) -> Store:
     """Delete a key, or a directory with all that is below it."""
     below = key + "/"
     remaining = tuple((name, node) for name, node in store.nodes if name != key and not name.startswith(below))
-    return Store(remaining, store.index + 1)
+    return Store(remaining, store.index + 1, store.late)
 
 
 def _blocked(store: Store, key: str) -> bool:
@@ -367,4 +369,4 @@ def forget_indices(store: Store, floor: int = 0) -> Store:
     A search loses nothing by this if its protocol never compares indices, because etcd then gives the same replies.
     """
     nodes = tuple((key, Node(node.value, node.ttl) if node.modified else node) for key, node in store.nodes)
-    return Store(nodes, floor)
+    return Store(nodes, floor, store.late)

@@ -4,7 +4,8 @@ This module says which steps are possible in a state. It asks ``worker.py`` what
 etcd replies. ``model/explorer.py`` searches the result. Every fault has a budget, so there are finitely many states.
 
 One step is one request: etcd applies it, and the node sees the reply. When a reply is lost, etcd applies the request
-but the node stays in its state. It therefore repeats the request, as an HTTP client does.
+but the node stays in its state. It therefore repeats the request, as an HTTP client does. It does the same when a write
+is delayed. That write stays in flight, and may arrive at any later moment.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
+from rallypoint.model.relation import Event, Move, Step, address_of, held_keys, next_id, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]
 __all__ += ["environment", "initial", "leased", "moves", "remember"]
@@ -54,6 +55,8 @@ class Budget:
     """A node cannot reach etcd for a while."""
     lost_runs: int = 0
     """etcd loses all keys of the run."""
+    delays: int = 0
+    """A write gets no reply, and stays in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,8 @@ class Config:
     """The slots of the nodes that were started with ``other_bounds``."""
     other_bounds: tuple[int, int] = (1, 1)
     """The minimum and maximum of these nodes."""
+    addresses: bool = False
+    """Whether our rank 0 puts its address into its confirmation, as it does in a real job."""
 
 
 def rules_of(config: Config, worker: Worker) -> Rules:
@@ -133,7 +138,7 @@ def moves(config: Config, store: Store, worker: Worker) -> tuple[Move, ...]:
         has_document = store.get(machine.active_version_key(rules)) is not None
         return tuple(_closing_moves(rules, store, worker)) if has_document else ()
     else:
-        possible = [*_request_moves(rules, store, worker), *_timer_moves(rules, store, worker)]
+        possible = [*_request_moves(config, store, worker), *_timer_moves(rules, store, worker)]
     if worker.is_at(machine.MEMBER, "create"):
         possible.append(Move("StartClosing", store, machine.start_closing(worker), cost="closes"))
     if worker.pc not in BETWEEN:
@@ -170,9 +175,11 @@ def _closing_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]
         yield Move(action, store, machine.start_closing(worker, outcome), cost="closes" if outcome else None)
 
 
-def _request_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]:
-    """Yield the ways in which the node's next request can end: with its reply, with a lost one, or too early."""
-    request = machine.want(rules, worker)
+def _request_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
+    """Yield the ways in which the node's next request can end: with its reply, without one, or too early."""
+    rules = rules_of(config, worker)
+    is_addressed = config.addresses and machine.lacks_address(worker)
+    request = machine.want(rules, machine.addressed(worker, address_of(worker)) if is_addressed else worker)
     after, reply = etcd.apply(store, request)
     answered = machine.step(rules, worker, reply)
     if not etcd.enabled(store, request):
@@ -181,8 +188,12 @@ def _request_moves(rules: Rules, store: Store, worker: Worker) -> Iterator[Move]
         return
     after = _normalize(rules, store, after)
     yield Move(machine.table(rules)[worker.pc].action, after, answered, request=request, reply=reply)
-    if isinstance(request, etcd.WRITES) and after != store:
-        yield Move("LoseReply", after, worker, cost="lost_replies", request=request, reply=reply)
+    if isinstance(request, etcd.WRITES):
+        unanswered = machine.unanswered(rules, worker)
+        if after != store:
+            yield Move("LoseReply", after, unanswered, cost="lost_replies", request=request, reply=reply)
+        if config.budget.delays:  # The explorer would otherwise keep a store for each write that it never visits.
+            yield Move("Delay", replace(store, late=store.late | {request}), unanswered, cost="delays", request=request)
 
 
 def _normalize(rules: Rules, before: Store, after: Store) -> Store:
@@ -220,11 +231,14 @@ def leased(config: Config, worker: Worker) -> tuple[str, ...]:
 
 
 def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event, ...]:
-    """Return all steps that no node takes: a key expires, or etcd loses the run's keys.
+    """Return all steps that no node takes: a delayed write arrives, a key expires, or etcd loses the run's keys.
 
     ``held`` has the keys that some node renews. The caller checks the budget.
     """
     events = []
+    for request in sorted(store.late, key=repr):
+        after = _normalize(rules, store, etcd.apply(store, request)[0])
+        events.append(Event("Arrive", replace(after, late=store.late - {request}), cost=None, request=request))
     for key, node in store.nodes:
         if not node.ttl:
             continue
@@ -236,7 +250,7 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event
         else:
             events.append(Event("ExpireKey", after, cost=None, key=key))
     if store.nodes:
-        events.append(Event("LoseRun", Store(nodes=(), index=store.index), cost="lost_runs"))
+        events.append(Event("LoseRun", replace(store, nodes=()), cost="lost_runs"))
     return tuple(events)
 
 

@@ -31,11 +31,16 @@ class Row(NamedTuple):
 
 
 def at(worker: Worker, pc: NodeState, **fields: object) -> Worker:
-    """Move the node to the state ``pc``. It keeps its id and its lease, and forgets all that is not in ``fields``.
+    """Move the node to the state ``pc``. It keeps its id, its lease and its serial numbers, and gets these ``fields``.
 
-    Forgetting makes two nodes equal if they differ only in their past, which keeps the number of states small.
+    Forgetting the rest makes two nodes equal if they differ only in their past, which keeps the number of states small.
     """
-    return Worker(worker.id, pc, lease=worker.lease, **fields)  # type: ignore[arg-type]
+    return Worker(worker.id, pc, lease=worker.lease, serial=worker.serial, reserved=worker.reserved, **fields)  # type: ignore[arg-type]
+
+
+def idle(worker: Worker, pc: NodeState) -> Worker:
+    """Move the node to the state ``pc``, in which it no longer renews a key."""
+    return Worker(worker.id, pc, serial=worker.serial, reserved=worker.reserved)
 
 
 def document_text(reply: Reply) -> str | None:

@@ -16,8 +16,8 @@ from rallypoint.model.etcd import membership, participant, pytorch, requests
 from rallypoint.model.etcd import worker as ours
 from rallypoint.model.etcd.participant import NodeState, Worker, keep_alive_key, seen_document
 from rallypoint.model.etcd.rules import Rules
-from rallypoint.model.etcd.store import Done, Reply
-from rallypoint.model.etcd.table import Row, at
+from rallypoint.model.etcd.store import Done, Put, Reply, Request
+from rallypoint.model.etcd.table import Row, at, idle
 from rallypoint.model.variant import Instead, by_rules, varied
 
 __all__ = ["VARIANTS", "machine"]
@@ -55,6 +55,11 @@ def _fatal_deadline(rules: Rules, worker: Worker) -> Worker:
     if worker.is_at("await_address", "withdraw"):
         return pytorch.deadline(rules, worker)
     return ours._release_lease(worker, "withdraw", otherwise="timed_out")
+
+
+def _plain_registration(rules: Rules, worker: Worker) -> Request:
+    """Write the keep-alive whether it exists or not."""
+    return Put(keep_alive_key(rules, worker), worker.id, rules.keep_alive_ttl)
 
 
 TABLE: dict[NodeState, Row] = {
@@ -103,7 +108,7 @@ VARIANTS: dict[str, Instead] = {
         requests.announce: pytorch.TABLE["announce"].want,
     },
     "races_not_fatal": {ours._after_lost_race: lambda worker: at(worker, "fatal"), _mkdir: pytorch._on_mkdir},
-    "leave_at_once": {ours._release_lease: lambda worker, pc, otherwise: Worker(worker.id, otherwise)},
+    "leave_at_once": {ours._release_lease: lambda worker, pc, otherwise: idle(worker, otherwise)},
     "told_when_stale": {membership._why_stale: lambda *_: ""},
     "spares_parked": {membership.has_room: pytorch.has_room},
     "tireless_leases": {**_RENEWED_FROM_CONFIRM, ours.cut_off: lambda rules, worker: replace(worker, lease=None)},
@@ -116,6 +121,8 @@ VARIANTS: dict[str, Instead] = {
     },
     "closing_always_closes": {ours._nothing_to_close: lambda worker: replace(worker, pc="fatal")},
     "closed_expires": {requests.closed_ttl: lambda rules: None, ours.notice: pytorch.notice},
+    "keep_alive_created": {requests.register: _plain_registration},
+    "unique_placeholders": {ours.unanswered: pytorch.unanswered},
     "members_decide": {ours.outcomes: pytorch.outcomes},
 }
 """For each hardening: the functions that implement it, and what replaces each of them when it is switched off.

@@ -35,8 +35,8 @@ How the machine is driven
 
 This module makes every decision of a node, and performs nothing: it has no I/O and no clock. A driver sends the request
 that ``want`` returns, and passes the reply to ``step``, until the node is in one of the ``ENDED`` states. Timeouts
-arrive as events, such as ``last_call_over`` and ``deadline``. Meanwhile the driver renews the node's ``leases``. The
-explorer, the hypothesis tests and ``impl/core/driver.py`` all drive this same code.
+arrive as events: ``unanswered``, ``last_call_over`` and ``deadline``. Meanwhile the driver renews the node's
+``leases``. The explorer, the hypothesis tests and ``impl/core/driver.py`` all drive this same code.
 
 As in PyTorch's etcd handler, the code calls a node a ``Worker``, and the number of a round its ``version``.
 """
@@ -59,6 +59,7 @@ from rallypoint.model.etcd.participant import (
     bounds,
     has_confirmed,
     has_other_bounds,
+    holding,
     is_leader,
     is_mixed,
     keep_alive_key,
@@ -85,6 +86,7 @@ from rallypoint.model.etcd.table import (
     counter_value,
     describe_progress,
     document_text,
+    idle,
     is_expected,
     parse_optional,
 )
@@ -139,7 +141,7 @@ def _dispatch(rules: Rules, worker: Worker, text: str | None, missing: tuple[str
         return _closed_as(worker, document.outcome)
     if document.status == SETUP:
         if document.creator == worker.id:
-            return at(worker, "counter")
+            return at(holding(worker, document.serial or 0), "counter")
         return at(worker, "wait", seen=text)
     rank = rank_in(rules, worker, document)
     if rank is None:
@@ -231,9 +233,13 @@ def _become_member(rules: Rules, worker: Worker, document: Document) -> Worker:
         return at(worker, "destroy", seen=worker.seen, version=worker.version)
     world_size = docs.size(document)
     member = at(worker, MEMBER, version=worker.version, rank=worker.rank, world=world_size, mixed=is_mixed(document))
-    if document.address:
-        return replace(member, address=document.address)
-    return start_address_exchange(member) if rules.bootstrap else member
+    member = replace(member, address=document.address or "")
+    return start_address_exchange(member) if rules.bootstrap and _needs_address_key(member) else member
+
+
+def _needs_address_key(worker: Worker) -> bool:
+    """Return whether a new member must read or write the key with the address of rank 0, as PyTorch's nodes do."""
+    return not worker.address or publishes_in_store(worker)
 
 
 # --- reactions to replies: the document ---------------------------------------------------------------------------
@@ -267,7 +273,7 @@ def _on_wake(rules: Rules, worker: Worker, reply: Reply) -> Worker:
 
 def _on_create(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     """Go on to number the round if the node got the reservation. Otherwise read the document that is in the way."""
-    return at(worker, "counter" if isinstance(reply, Done) else "read")
+    return at(holding(worker, worker.serial), "counter") if isinstance(reply, Done) else at(worker, "read")
 
 
 def _on_counter(rules: Rules, worker: Worker, reply: Reply) -> Worker:
@@ -512,6 +518,15 @@ def fresh(rules: Rules, new_id: str) -> Worker:
     return Worker(new_id, "read")
 
 
+def unanswered(rules: Rules, worker: Worker) -> Worker:
+    """Note that the node's request has got no reply. It may still take effect, at any time.
+
+    A late write could then bring back a reservation, or replace a new one by a round with an old number. So the
+    node's next reservation differs from all that it has tried to create.
+    """
+    return replace(worker, serial=worker.serial + 1) if worker.is_at("create", "publish") else worker
+
+
 def last_call_over(worker: Worker) -> Worker:
     """End the last call. This is only for a node that ``owns_last_call``."""
     return _continue_at(worker, "freeze")
@@ -535,10 +550,11 @@ def others_stay(rules: Rules, worker: Worker) -> Worker:
 def deadline(rules: Rules, worker: Worker) -> Worker:
     """Handle the timeout of the rendezvous: delete the lease and give up. If deleting times out too, just give up."""
     if worker.pc == "withdraw":
-        return Worker(worker.id, "timed_out")
+        return idle(worker, "timed_out")
     return _release_lease(worker, "withdraw", otherwise="timed_out")
 
 
+# TLA+: Reenter, Renamed
 def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     """Return the state in which a node starts to join the next round.
 
@@ -546,11 +562,12 @@ def reenter(rules: Rules, worker: Worker, new_id: str) -> Worker:
     Until the keep-alive expires, PyTorch's members then see this node waiting, and join again. Nothing else would tell
     them that their round has ended (defect L-W).
     """
-    if worker.mixed or worker.lease is None:
-        return Worker(new_id, "read")
-    return _start_over(replace(worker, id=new_id))
+    if new_id != worker.id:
+        worker = replace(worker, id=new_id, serial=0, reserved=0)
+    return idle(worker, "read") if worker.mixed or worker.lease is None else _start_over(worker)
 
 
+# TLA+: WithAddress
 def lacks_address(worker: Worker) -> bool:
     """Return whether the node is about to confirm as rank 0, and still needs the address of the workers' store."""
     return worker.pc == "confirm" and worker.rank == 0 and not worker.address
@@ -605,7 +622,7 @@ def cut_off(rules: Rules, worker: Worker) -> Worker:
 
 def crash(worker: Worker) -> Worker:
     """Return the state of a node whose process has died. It no longer renews its lease."""
-    return Worker(worker.id, "crashed")
+    return idle(worker, "crashed")
 
 
 def _describe_mismatch(rules: Rules, document: Document) -> str:

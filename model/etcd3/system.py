@@ -4,8 +4,7 @@ This module says which steps are possible in a state. It asks ``worker.py`` what
 etcd replies. ``model/explorer.py`` searches the result. Every fault has a budget, so there are finitely many states.
 
 When a reply is lost, the node repeats its write, and the first one stays in flight: it may arrive at any later moment.
-The model assumes that this does not happen to a ``Grant``. One that was delayed for a whole TTL could recreate a lease
-that has expired.
+A late grant of a node's lease has a budget of its own. It can bring back a lease that has ended, without its keys.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from rallypoint.model.etcd3.store import Await, Compacted, Request, Revoke, Stor
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.relation import Event, Move, Step, held_keys, next_id, slot_of, steps
+from rallypoint.model.relation import Event, Move, Step, address_of, held_keys, next_id, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]
 __all__ += ["environment", "initial", "leased", "moves", "remember"]
@@ -50,6 +49,8 @@ class Budget:
     """A watch fails, because etcd has compacted its history."""
     lost_runs: int = 0
     """etcd loses all keys of the run."""
+    late_grants: int = 0
+    """The grant of a node's lease gets no reply, and stays in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,8 @@ class Config:
     """The slots of the nodes that were started with ``other_bounds``."""
     other_bounds: tuple[int, int] = (1, 1)
     """The minimum and maximum of these nodes."""
+    addresses: bool = False
+    """Whether rank 0 puts its address into the final document, as it does in a real job."""
 
 
 def rules_of(config: Config, worker: Worker) -> Rules:
@@ -124,7 +127,7 @@ def moves(config: Config, store: Etcd, worker: Worker) -> tuple[Move, ...]:
     elif worker.pc in machine.ENDED:
         return tuple(_closing_moves(rules, store, worker))
     else:
-        possible = list(_joining_moves(rules, store, worker))
+        possible = list(_joining_moves(config, store, worker))
     if worker.pc == "grant":
         possible.append(Move("StartClosing", store, machine.start_closing(worker), cost="closes"))
     possible.append(Move("Crash", store, machine.crash(worker), cost="crashes"))
@@ -152,9 +155,11 @@ def _member_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
         yield _lose_reply(store, worker, request)
 
 
-def _joining_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
+def _joining_moves(config: Config, store: Etcd, worker: Worker) -> Iterator[Move]:
     """Yield the steps of a node that has a request to send: the request, its faults, and the node's timers."""
-    request = machine.want(rules, worker)
+    rules = rules_of(config, worker)
+    is_addressed = config.addresses and machine.lacks_address(worker)
+    request = machine.want(rules, machine.addressed(worker, address_of(worker)) if is_addressed else worker)
     if etcd.enabled(store.keys, request):
         after, reply = etcd.apply(store.keys, request)
         action = machine.TABLE[worker.pc].action
@@ -162,6 +167,8 @@ def _joining_moves(rules: Rules, store: Etcd, worker: Worker) -> Iterator[Move]:
         yield Move(action, _normalize(rules, store, after), answered, request=request, reply=reply)
     if isinstance(request, Revoke | Txn):
         yield _lose_reply(store, worker, request)
+    if worker.pc == "grant":
+        yield Move("DelayGrant", store._replace(late=store.late | {request}), worker, "late_grants", request)
     if isinstance(request, Await) and request.seen is not None:
         answered = machine.step(rules, worker, Compacted())
         yield Move("Compact", store, answered, cost="compactions", request=request, reply=Compacted())

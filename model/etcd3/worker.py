@@ -300,6 +300,11 @@ def fresh(new_id: str) -> Worker:
     return Worker(new_id)
 
 
+def lacks_address(worker: Worker) -> bool:
+    """Return whether the node is about to make its round final, and still needs the address of the workers' store."""
+    return worker.pc == "finalise" and not worker.address
+
+
 def addressed(worker: Worker, address: str) -> Worker:
     """Give rank 0 the address ("host:port") of the workers' store, which it then publishes."""
     return replace(worker, address=address)

@@ -119,7 +119,7 @@ def test_every_invariant_is_checked_and_all_but_the_listed_ones_are_violated_som
     checked = {name for config in ALL for name in config.invariants if config.expected.verdict == "holds"}
     assert checked == set(INVARIANTS)
     violated = {config.expected.property for config in ALL}
-    never_violated = {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
+    never_violated = {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "AddressOfRank0", "ClosedIsFinal"}
     assert set(INVARIANTS) - violated == never_violated, "add a configuration that violates it to tla/manifest.toml"
 
 

@@ -14,6 +14,7 @@ from rallypoint.model.etcd.document import Document, render
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.system import Budget, Config, State
 from rallypoint.model.etcd.worker import Worker
+from rallypoint.model.relation import address_of
 from rallypoint.spec.etcd import INVARIANTS
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import manifest, tlc
@@ -27,13 +28,14 @@ BY_HAND = r"""
 ---- MODULE ByHand ----
 EXTENDS Rendezvous, TLC
 VARIABLES case, says
-Member(i, rank, world) == [Fresh(<<i, 0>>) EXCEPT !.pc = "member", !.version = 1, !.rank = rank, !.world = world]
+Member(i, rank, world) ==
+    [Fresh(<<i, 0>>) EXCEPT !.pc = "member", !.version = 1, !.rank = rank, !.world = world,
+                            !.address = IF case = "AddressOfRank0" THEN <<1, 0>> ELSE None]
 Made(name, a, b, doc, closed) ==
     /\ case = name
     /\ w = (0 :> Member(0, a[1], a[2]) @@ 1 :> Member(1, b[1], b[2]))
     /\ left = [none |-> 0]
-    /\ store = [doc |-> doc, ttl |-> FALSE, count |-> 1, dirs |-> {1},
-                 keys |-> {}, ready |-> {}, addresses |-> {}, floor |-> 1]
+    /\ store = [Empty EXCEPT !.doc = doc, !.count = 1, !.dirs = {1}, !.floor = 1]
     /\ hist = [published |-> 1, reused |-> FALSE, closed |-> closed]
 ByHandSpec == (%s) /\ says = <<%s>> /\ [][FALSE]_<<vars, case, says>>
 ====
@@ -48,6 +50,7 @@ CASES: dict[str, tuple[Pair, Document, bool]] = {
     "RanksDense": (((0, 2), (2, 2)), SETUP, False),
     "WorldAgree": (((0, 1), (1, 2)), SETUP, False),
     "WorldBounds": (((0, 3), (1, 3)), SETUP, False),
+    "AddressOfRank0": (((0, 2), (1, 2)), SETUP, False),  # In this case, both have the address of rank 1.
     "ClosedIsFinal": (((0, 2), (1, 2)), SETUP, True),
     "OneSlotEach": (((0, 2), (1, 2)), TWICE, False),
     "ToldIfRoom": (((0, 2), (1, 2)), SET_BACK, False),  # Both members learn that another version has their number.
@@ -85,13 +88,14 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
     return found
 
 
-def by_predicate(members: Pair, document: Document, closed: bool) -> set[str]:
+def by_predicate(case: str, members: Pair, document: Document, closed: bool) -> set[str]:
     """Return the invariants that the same state violates, according to the model."""
     config = Config(Rules(LOWEST, HIGHEST), 2, Budget())
     start = system.initial(config)
     store, _ = etcd.apply(start.store, etcd.Create(machine.active_version_key(config.rules), render(document)))
+    address = address_of(Worker("1.0")) if case == "AddressOfRank0" else ""
     workers = tuple(
-        Worker(f"{slot}.0", machine.MEMBER, version=1, rank=rank, world=world)
+        Worker(f"{slot}.0", machine.MEMBER, version=1, rank=rank, world=world, address=address)
         for slot, (rank, world) in enumerate(members)
     )
     state = State(store, workers, start.left, replace(start.history, published=1, closed=closed))
@@ -104,4 +108,4 @@ def by_predicate(members: Pair, document: Document, closed: bool) -> set[str]:
 
 @pytest.mark.parametrize("name", CASES)
 def test_each_state_violates_exactly_its_own_invariant(name: str, broken: dict[str, set[str]]) -> None:
-    assert by_predicate(*CASES[name]) == broken[name] == ({name} if name else set())
+    assert by_predicate(name, *CASES[name]) == broken[name] == ({name} if name else set())

@@ -25,7 +25,7 @@ from rallypoint.tla.tools.twin import numbered
 LARGEST = 500  # This is a number of states.
 STANDING = r"{<<i, S!MembershipStatus(w[i])>> : i \in S!Members}"
 """The result of ``num_nodes_waiting`` for each member."""
-ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "ClosedIsFinal"}
+ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "AddressOfRank0", "ClosedIsFinal"}
 """No state of a small space violates these. test_bites.py constructs states that do."""
 
 ALONE: dict[str, Constant] = {"N": 1, "Min": 1, "Max": 1, "LostReplies": 0, "Rules": ["reread"]}

@@ -57,6 +57,11 @@ LATER_JOB_CONSTANTS: Mapping[str, int] = {
 
 The module cannot define them itself, because ``INSTANCE Job WITH`` substitutes only what is declared.
 """
+_LATER_CONSTANTS: Mapping[str, Mapping[str, Constant]] = {
+    "Job": LATER_JOB_CONSTANTS,
+    "Rendezvous": {"Addresses": False, "Delays": 0},
+    "Rendezvous3": {"Addresses": False, "LateGrants": 0},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,14 +142,15 @@ class Config:
         )
 
     def _with_later_constants(self, cfg: str) -> str:
-        """Add the ``LATER_JOB_CONSTANTS`` that the cfg file lacks.
+        """Add the constants that the cfg file lacks because it was written for an earlier release.
 
         A name that a module defines is left out, because TLC would override the definition.
         """
         source = self.source()
         given = {*re.findall(r"\w+", uncommented(cfg)), *re.findall(r"\b(\w+)\s*==", source)}
-        missing = set(declared(source)) - given if "Job" in sources(self.spec_dir, self.module) else set()
-        lines = (f"CONSTANT {name} = {value}" for name, value in LATER_JOB_CONSTANTS.items() if name in missing)
+        missing, modules = set(declared(source)) - given, sources(self.spec_dir, self.module)
+        later = (pair for module, values in _LATER_CONSTANTS.items() if module in modules for pair in values.items())
+        lines = (f"CONSTANT {name} = {_constant(value)}" for name, value in later if name in missing)
         return "\n".join((cfg, *lines))
 
     def violated(self, result: TlcResult) -> str | None:
@@ -157,6 +163,7 @@ class Config:
         """Say where to add each constant or operator that keeps TLC from starting."""
         source = self.source()
         given = re.findall(r"\w+", uncommented(self._with_later_constants(self.cfg())))
+        given += re.findall(r"(\w+)\s*<-", source)  # An INSTANCE substitutes these.
         for name in (name for name in declared(source) if name not in given):
             yield (
                 f"{name} has no value: give it one in this configuration, or add the field `{field_name(name)}` to the "

@@ -96,6 +96,7 @@ class _Translation:
         return replace(
             document,
             version=self._version(document.version),
+            address=None,
             keep_alives=None if document.keep_alives is None else tuple(map(self._key, document.keep_alives)),
             creator=None if document.creator is None else self._id(document.creator),
             owners=None if document.owners is None else tuple((rank, self._id(one)) for rank, one in document.owners),
@@ -122,7 +123,7 @@ class _Translation:
                 number = -1
             case etcd.Get(self._counter), etcd.Done():
                 number = self._number(reply.value)
-            case etcd.Get(), etcd.Done():
+            case (etcd.Get(), etcd.Done()) | (etcd.Cas(self._active) | etcd.Cad(self._active), etcd.Failed()):
                 text = reply.value
         return {
             "ask": self._ask(item),

@@ -73,7 +73,7 @@ class _Translation:
             # Any document that no node can have written will do in place of a broken one.
             return docs.render(docs.open_round(UNKNOWN, 1, 1))
         members = tuple(map(self._name, document.members))
-        return docs.render(replace(document, leader=self._name(document.leader), members=members))
+        return docs.render(replace(document, leader=self._name(document.leader), members=members, address=""))
 
     def _node(self, node: Node, opened: int) -> Node:
         """Translate a key. ``opened`` is the revision at which the document was created.

@@ -11,8 +11,9 @@ from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.document import Document
 from rallypoint.model.etcd.participant import READY
 from rallypoint.model.etcd.rules import Rules
-from rallypoint.model.etcd.store import Store
+from rallypoint.model.etcd.store import Request, Store
 from rallypoint.model.etcd.system import Budget
+from rallypoint.model.etcd.table import parse_optional
 from rallypoint.model.etcd.variants import VARIANTS
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.tla.tools import manifest, twin
@@ -50,6 +51,10 @@ def _key(key: str) -> tuple[str, int, int | tuple[int, int]]:
     return kind, int(directory.removeprefix("v_")), int(owner) if kind == "rank" else _id(owner)
 
 
+def _address(address: str | None) -> tuple[int, ...]:
+    return _id(address.partition(":")[0]) if address else ()
+
+
 def _document(document: Document | None) -> dict[str, object]:
     status = "absent" if document is None else document.status
     document = document or Document(docs.SETUP)  # Its other fields are empty.
@@ -64,6 +69,8 @@ def _document(document: Document | None) -> dict[str, object]:
         "keeps": [_key(key) for key in document.keep_alives or ()],
         "waiting": -1 if document.num_workers_waiting is None else document.num_workers_waiting,
         "creator": [] if document.creator is None else _id(document.creator),
+        "serial": document.serial or 0,
+        "address": _address(document.address),
         "waiters": [_id(waiter) for waiter in document.waiters or ()],
         "outcome": document.outcome or "",
     }
@@ -80,7 +87,27 @@ def _seen(worker: Worker) -> dict[str, object]:
 def _worker(worker: Worker) -> Value:
     lease = [] if worker.lease is None else _key(worker.lease)
     guests = [_id(guest) for guest in worker.guests]
-    return twin.worker(worker, id=_id(worker.id), seen=_seen(worker), lease=lease, guests=guests, mixed=worker.mixed)
+    own = {"mixed": worker.mixed, "serial": worker.serial, "reserved": worker.reserved}
+    names = {"id": _id(worker.id), "lease": lease, "guests": guests, "address": _address(worker.address)}
+    return twin.worker(worker, seen=_seen(worker), **names, **own)
+
+
+def _write(rules: Rules, request: Request) -> Value:
+    """Return a write that is in flight."""
+    prev, new = getattr(request, "prev", None), getattr(request, "value", None)
+    version, _, name = request.key.removeprefix("/v_").partition("/")
+    used: dict[str, object]
+    if request.key == machine.active_version_key(rules):
+        used = {"on": "doc", "prev": _document(parse_optional(prev)), "new": _document(parse_optional(new))}
+    elif request.key == machine.version_counter_key(rules):
+        used = {"on": "count", "m": int(prev or 0), "n": int(new or 0)}
+    elif name in ("", "address"):
+        used = {"on": name or "dir", "n": int(version)}
+    else:
+        used = {"on": "key", "key": _key(request.key)}
+    unused = {"prev": _document(None), "new": _document(None), "m": 0, "n": 0, "key": ()}
+    has_ttl = getattr(request, "ttl", None) is not None
+    return canonical({"op": type(request).__name__.lower(), "ttl": has_ttl, **unused, **used})
 
 
 @lru_cache(maxsize=1 << 14)
@@ -97,6 +124,7 @@ def _store(rules: Rules, store: Store) -> Value:
             "ttl": active is not None and active.ttl,
             "count": -1 if count is None else int(count),
             "floor": store.index,
+            "late": {_write(rules, request) for request in store.late},
             "dirs": {int(name.removeprefix("/v_")) for name in names if name.count("/") == 1},
             "keys": {_key(name) for name in names if name.count("/") == 2 and "_" in name.rpartition("/")[2]},
             "ready": {_key(key) for key, node in store.nodes if node.value == READY},

@@ -8,7 +8,7 @@ from typing import Any
 
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.store import Created, Delete, Node, Put, Request, Revoke, Store, Txn, View
+from rallypoint.model.etcd3.store import Created, Delete, Grant, Node, Put, Request, Revoke, Store, Txn, View
 from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules, Worker
 from rallypoint.tla.tools import manifest, twin
@@ -21,7 +21,15 @@ MODULES = (MODULE, "Rendezvous3Variants")
 """The modules whose twin is ``rallypoint.model.etcd3.system``."""
 CONSTANTS = Constants(Config, Rules, Budget)
 
-NO_DOCUMENT = {"status": "absent", "created": 0, "modified": 0, "leader": (), "members": (), "waiting": 0}
+NO_DOCUMENT = {
+    "status": "absent",
+    "created": 0,
+    "modified": 0,
+    "leader": (),
+    "members": (),
+    "address": (),
+    "waiting": 0,
+}
 
 
 def model_config(config: manifest.Config) -> Config:
@@ -50,6 +58,10 @@ def _id(name: str | None) -> tuple[int, ...]:
     return (int(slot), int(incarnation), *((0,) if name.endswith(machine.CLOSING_LEASE_SUFFIX) else ()))
 
 
+def _address(address: str) -> tuple[int, ...]:
+    return _id(address.partition(":")[0] or None)
+
+
 def _document(node: Node | None, document: Document | None) -> dict[str, object]:
     if document is None:
         return NO_DOCUMENT
@@ -59,6 +71,7 @@ def _document(node: Node | None, document: Document | None) -> dict[str, object]
         "modified": node.modified if node else 0,
         "leader": _id(document.leader),
         "members": [_id(name) for name in document.members],
+        "address": _address(document.address),
         "waiting": document.waiting,
     }
 
@@ -81,7 +94,8 @@ def _view(rules: Rules, view: View) -> dict[str, object]:
 @lru_cache(maxsize=1 << 14)
 def _worker(rules: Rules, worker: Worker) -> Value:
     seen = UNSEEN if worker.seen is None else _view(rules, worker.seen)
-    return twin.worker(worker, id=_id(worker.id), seen=seen, lease=_id(worker.lease), then=worker.then)
+    names = {"id": _id(worker.id), "lease": _id(worker.lease), "address": _address(worker.address)}
+    return twin.worker(worker, seen=seen, then=worker.then, **names)
 
 
 def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
@@ -96,8 +110,8 @@ def closed_mark(rules: Rules, view: View) -> tuple[Any, ...]:
 def _request(rules: Rules, request: Request) -> Value:
     """Translate a pending request. The specification identifies it by its first write and the compared revision."""
     named = {"rev": 0, "doc": NO_DOCUMENT, "outcome": UNTOLD}
-    if isinstance(request, Revoke):
-        return canonical({**named, "what": "revoke", "by": _id(request.lease)})
+    if isinstance(request, Grant | Revoke):
+        return canonical({**named, "what": type(request).__name__.lower(), "by": _id(request.lease)})
     assert isinstance(request, Txn)
     rev = next((it.revision for it in request.compare if not isinstance(it, Created)), 0)
     first, last = request.then[0], request.then[-1]

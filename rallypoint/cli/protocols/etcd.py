@@ -73,6 +73,8 @@ def document_text(text: str | None) -> str:
     parts: list[str] = [document.status]
     if document.version is not None:
         parts.append(f"version {document.version}")
+    if document.serial:
+        parts.append(f"serial {document.serial}")
     if document.participants is not None:
         owners = dict(document.owners or ())
         slots = [f"{rank}:{owners[rank]}" if rank in owners else str(rank) for rank in document.participants]

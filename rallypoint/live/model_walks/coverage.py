@@ -162,7 +162,8 @@ def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
             event, ready = asking(rules, worker, item.request) or (None, worker)
             if event is not None:
                 yield f"{event} > {ready.pc}"
-            worker = ready
-            if item.reply is not None:
+            if item.reply is None:
+                worker = machine.unanswered(rules, ready)
+            else:
                 worker = machine.step(rules, ready, item.reply)
                 yield f"{system.LINES[ready.pc].action} > {worker.pc}"

@@ -76,7 +76,9 @@ def why_unplayable(config: object, path: Sequence[str]) -> str:
     rules = config.rules
     if rules.reread or config.theirs or not all(getattr(rules, name) for name in HARDENING):
         return "only our own nodes under all their rules can run live; “rallypoint defects” shows PyTorch's"
-    if rules.bootstrap:
-        return "the model's one key for an address stands for two of torch's own"
+    if rules.bootstrap or config.addresses:
+        return "the model's addresses only stand for those of torch's own stores"
+    if config.budget.delays:
+        return "a path cannot hold a real write back; the stateful test does that"
     actions = (name.partition(" ")[0] for name in path)
     return next((f"{action}: {UNPLAYABLE[action]}" for action in actions if action in UNPLAYABLE), "")

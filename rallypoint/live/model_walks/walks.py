@@ -138,15 +138,14 @@ class _Tour:
 def configurations(large: bool = True) -> dict[str, Config]:
     """Return the manifest's configurations of two of our nodes that hold, without duplicates.
 
-    Those with a node of PyTorch are left out, because it sends other requests. So are those that exchange an address,
-    because the model's single key stands for two real ones.
+    Those that real nodes cannot follow step by step are left out (see ``why_unplayable``).
     """
     found: dict[str, Config] = {}
     for entry in load_manifest():
         if entry.module not in MODULES or entry.constants["N"] != WORKERS or entry.expected.verdict != "holds":
             continue
         config = model_config(entry)
-        if config.theirs or config.rules.bootstrap or config.rules.reread:
+        if paths.why_unplayable(config, ()):
             continue
         config = _timed(config)
         size = entry.counts.edges or 0

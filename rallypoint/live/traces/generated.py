@@ -10,8 +10,9 @@ from rallypoint.model.etcd.system import Budget, Config, Step
 from rallypoint.model.etcd.variants import machine
 from rallypoint.tla.tools.trace import Item, Trace
 
-BUDGET = Budget(lost_replies=1, expiries=1, lost_leases=1, rejoins=2, closes=1, deadlines=1, early_wakes=1)
-RARE = ("StartClosing", "LoseReply")
+BUDGET = Budget(lost_replies=1, delays=2, expiries=1, lost_leases=1, rejoins=2, closes=1, deadlines=1, early_wakes=1)
+UNANSWERED = ("LoseReply", "Delay")
+RARE = ("StartClosing", *UNANSWERED)
 HIDDEN = ("ExpireKey", "LoseLease", "ExpireDocument", "LastCallOver", "Deadline", "SeeClosed")
 """The actions that leave nothing in a trace."""
 
@@ -67,7 +68,7 @@ def _recorded(step: Step) -> list[Item]:
     after = step.state.workers[step.slot].pc
     if step.action in ("Rejoin", "StartClosing"):
         return [Item(step.slot, "attempt" if step.action == "Rejoin" else "close", after=after)]
-    if step.action == "LoseReply":
+    if step.action in UNANSWERED:
         return [Item(step.slot, "lost", step.request)]
     items = [Item(step.slot, "meet", step.request, step.reply, after=after)]
     if after == machine.MEMBER:

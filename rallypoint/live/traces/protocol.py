@@ -198,6 +198,10 @@ class Protocol(ABC):
         """Return whether this is the node's next request."""
         return bool(self.machine.want(rules, worker) == request)
 
+    def unanswered(self, rules: Any, worker: Any) -> Any:
+        """Return the state of a node whose request has got no reply."""
+        return worker
+
     def noticed(self, rules: Any, worker: Any, record: Record) -> Any:
         """Return the state of a member after a request that it has made outside its state machine."""
         return worker

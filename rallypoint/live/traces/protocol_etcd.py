@@ -50,7 +50,7 @@ class _InferredEtcd(InferredStore):
     def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
         super().__init__(rules, slots, [record for record in records if isinstance(record.request, etcd.WRITES)])
         # The budget allows a lease to expire early, because a loaded machine sometimes renews too late.
-        self.config = Config(rules, slots, Budget(lost_leases=1, closes=1))
+        self.config = Config(rules, slots, Budget(lost_leases=1, closes=1, delays=len(self.lost)))
         self.state = system.initial(self.config)._replace(left=Budget())
         self.store = self.state.store
 
@@ -177,16 +177,20 @@ class Etcd(Protocol):
     def wants(self, rules: Rules, worker: Worker, request: Request) -> bool:
         """Ignore the watched keys in a wait of PyTorch's node, which checks them with a separate request.
 
-        Earlier releases register with a plain write, and their waiting nodes do not watch their own keys.
+        Of the releases that lack the switch ``keep_alive_created``, the later ones create their keep-alives all the
+        same. The waiting nodes of the earliest do not watch their own keys.
         """
         wanted = machine.want(rules, worker)
         if worker.pc == "monitor" and request == machine.want(rules, replace(worker, lease=None)):
             return True
-        if worker.pc == "register" and isinstance(request, etcd.Put):
-            return wanted == etcd.Create(request.key, request.value, request.ttl)
+        if worker.pc == "register" and isinstance(wanted, etcd.Put) and isinstance(request, etcd.Create):
+            return wanted == etcd.Put(request.key, request.value, request.ttl)
         if rules.reread and isinstance(wanted, etcd.Await) and isinstance(request, etcd.Await):
             return (wanted.key, wanted.seen) == (request.key, request.seen)
         return wanted == request
+
+    def unanswered(self, rules: Rules, worker: Worker) -> Worker:
+        return machine.unanswered(rules, worker)
 
     def noticed(self, rules: Rules, worker: Worker, record: Record) -> Worker:
         """Let a member delete its lease, or see its round closed."""

@@ -219,7 +219,7 @@ class Etcd3(Protocol):
         return item.kind == "lost" or (item.kind == "write" and item.reply == NoLease() and not item.request.otherwise)
 
     def address(self, worker: Worker, request: Request) -> str:
-        if worker.pc == "finalise" and not worker.address and isinstance(request, Txn):
+        if machine.lacks_address(worker) and isinstance(request, Txn):
             with contextlib.suppress(BrokenDocumentError):
                 return next((docs.parse(put.value).address for put in request.then if isinstance(put, Put)), "")
         return ""

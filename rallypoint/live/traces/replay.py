@@ -196,7 +196,9 @@ def _replay_step(rules: Any, where: Where, worker: Any, item: Record | Waited | 
     if isinstance(item, Moved):
         return _replay_timer(rules, where, worker, item, cut, ending)
     ready = _check_request(rules, where, worker, item.request, cut)
-    return _replay_reply(rules, where, ready, item) if isinstance(item, Record) and item.reply is not None else ready
+    if isinstance(item, Waited):
+        return ready
+    return of(rules).unanswered(rules, ready) if item.reply is None else _replay_reply(rules, where, ready, item)
 
 
 def _next_ending(machine: Any, history: History) -> str:

@@ -14,6 +14,7 @@ from rallypoint.defects.stage import Attempt
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
@@ -30,7 +31,7 @@ def delete(http: EtcdHttp, prefix: str) -> None:
     http.call("DELETE", joined_key(prefix, "run_job"), {"recursive": "true"}, time.monotonic() + 5)
 
 
-def expire_closed_mark(http: EtcdHttp, prefix: str) -> None:
+def expire_document(http: EtcdHttp, prefix: str) -> None:
     http.call("DELETE", joined_key(prefix, "run_job/rdzv/active_version"), {}, time.monotonic() + 5)
 
 
@@ -113,13 +114,45 @@ def test_an_interrupted_node_gives_up_the_lease_that_it_was_getting(
     assert isinstance(http.call("GET", made[0], {}, time.monotonic() + 5), Refusal)
 
 
+def test_a_late_write_opens_no_round_with_an_old_number(
+    make: Make, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The write that opens a round hangs, and is repeated. It arrives when its sender has reserved the next round."""
+    handler = make(1, 1)
+    client = handler._rdzv_impl._driver.client
+    perform, hanging, opened = client.perform, [], []
+
+    def deliver(request: etcd.Request, deadline: float) -> etcd.Reply | None:
+        reply = perform(request, deadline)
+        if isinstance(reply, etcd.Done) and "setup" in getattr(request, "prev", "") and request.prev != request.value:
+            opened.append(docs.parse(request.value).version)
+        return reply
+
+    def send(request: etcd.Request, deadline: float) -> etcd.Reply | None:
+        written = getattr(request, "value", "")
+        if "frozen" in written and not hanging:
+            hanging.append(request)
+            raise EtcdUnavailable("no reply", maybe_applied=True)
+        if "final" in written and len(opened) == 1:
+            expire_document(http, prefix)
+        reply = deliver(request, deadline)
+        if "setup" in written and opened:
+            deliver(hanging[0], deadline)
+        return reply
+
+    monkeypatch.setattr(client, "perform", send)
+    assert handler.next_rendezvous().rank == 0
+    first, second = opened
+    assert first < second
+
+
 def test_the_node_that_closed_a_run_does_not_restart_when_the_marker_expires(
     make: Make, http: EtcdHttp, prefix: str
 ) -> None:
     handler = make(1, 1)
     handler.next_rendezvous()
     handler.set_closed()
-    expire_closed_mark(http, prefix)
+    expire_document(http, prefix)
     assert not handler.is_closed()
     assert handler.num_nodes_waiting() == 0
 
@@ -131,7 +164,7 @@ def test_a_member_that_has_seen_the_run_closed_does_not_restart_when_the_marker_
     member.next_rendezvous()
     make(1, 1).set_closed()
     assert member.is_closed()
-    expire_closed_mark(http, prefix)
+    expire_document(http, prefix)
     assert not member.is_closed()
     assert member.num_nodes_waiting() == 0
 

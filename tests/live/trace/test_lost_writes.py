@@ -1,0 +1,41 @@
+"""The replay explains a reply by writes that got none, but only by those that had been sent by then."""
+
+import pytest
+
+from rallypoint.live.traces.record import ASK, Record
+from rallypoint.live.traces.replay import RejectedError, replay
+from rallypoint.model.etcd.rules import Rules
+from rallypoint.model.etcd.store import COMPARE_FAILED, Cas, Done, Failed, Get, List, Listing, Put
+
+
+def history(*exchanges):
+    return [Record(number, ASK, *exchange) for number, exchange in enumerate(exchanges)]
+
+
+def written(key, value, index):
+    return Put(key, value), Done(value), index
+
+
+def lost(request):
+    return request, None, 0
+
+
+def test_a_write_that_was_sent_later_explains_nothing():
+    reader = history((Get("/a"), Done("1"), 5))
+    assert replay(Rules(1, 1), [reader, history(written("/b", "", 4), lost(Put("/a", "1")))]).lost == 1
+    with pytest.raises(RejectedError):
+        replay(Rules(1, 1), [reader, history(written("/b", "", 6), lost(Put("/a", "1")))])
+
+
+@pytest.mark.parametrize("winner", ["1", "2"])
+def test_a_refusal_is_explained_by_the_write_whose_value_it_shows(winner):
+    racers = [history(lost(Cas("/a", "0", value))) for value in "12"]
+    refused = Cas("/a", "0", "3"), Failed(COMPARE_FAILED, 2, winner), 2
+    assert (
+        replay(Rules(1, 1), [history(written("/a", "0", 1), refused, (Get("/a"), Done(winner), 2)), *racers]).lost == 1
+    )
+
+
+def test_one_reply_can_show_two_writes():
+    writers = [history(lost(Put(key, ""))) for key in ("/d/a", "/d/b")]
+    assert replay(Rules(1, 1), [history((List("/d"), Listing(("/d/a", "/d/b")), 2)), *writers]).lost == 2
