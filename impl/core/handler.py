@@ -221,6 +221,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
                     logger.warning("run %r: joining again: %s", self.run_id, ended)
                     self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
                     version, rank, world_size = self.rendezvous.join_by_deadline()
+        self._outage.note_answer()
         self._logged_reason, self.has_joined = "", True
         self._round_store = None if self._has_agent else store
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"

@@ -46,10 +46,14 @@ class OutageTolerance:
             if time.monotonic() - self._since > limit:
                 raise
             return meanwhile
+        self.note_answer()
+        return answer
+
+    def note_answer(self) -> None:
+        """Note that the store has answered, so that the next outage gets the whole limit."""
         if self._since is not None:
             logger.warning("%s is back after %.1f s", self._where, time.monotonic() - self._since)
             self._since = None
-        return answer
 
 
 def retry_during_outage(request: Callable[[], _T], timeout: float, where: str) -> _T:
