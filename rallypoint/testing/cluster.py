@@ -88,6 +88,8 @@ class JobSpec(_PrintedBriefly):
     """For bare handlers on real hosts: how many workers of each member take part in the collectives."""
     route: EtcdRoute = EtcdRoute.DIRECT
     """Only a simulated cluster with etcd has other routes."""
+    endpoints: int = 1
+    """For simulated bare handlers: whether each node knows 1 or 2 endpoints of etcd."""
 
 
 @dataclass(frozen=True)
@@ -190,6 +192,13 @@ class FaultKind(_Kind):
     """The leader of three members of etcd is killed, and starts again after the election."""
     STORE_CLEAR_HISTORY = "store clear history"
     """etcd forgets its past events, so that no earlier watch can go on."""
+    HANG_ENDPOINT = "hang endpoint"
+    """Of a simulated bare handler's two endpoints, the one in use accepts requests and answers none.
+
+    When it recovers, it performs them all, even those whose sender has given up.
+    """
+    HANG_STORE = "hang store"
+    """All endpoints of that node hang in this way."""
 
     @property
     def is_of_store(self) -> bool:
@@ -199,7 +208,7 @@ class FaultKind(_Kind):
 
 HANDLER_ONLY_FAULTS = frozenset(
     {FaultKind.LOSE_REQUEST, FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN}
-    | {FaultKind.STORE_KILL_LEADER, FaultKind.STORE_CLEAR_HISTORY}
+    | {FaultKind.STORE_KILL_LEADER, FaultKind.STORE_CLEAR_HISTORY, FaultKind.HANG_ENDPOINT, FaultKind.HANG_STORE}
 )
 
 

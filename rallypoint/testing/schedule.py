@@ -78,7 +78,7 @@ class Advance:
 
 @dataclass(frozen=True)
 class Recover:
-    """End the pause of a bare handler, or its cut from the store. For these nodes, the two faults have no duration."""
+    """End the pause of a bare handler, its cut from the store, or a hang. For these nodes, they have no duration."""
 
     node: str
     kind: FaultKind
@@ -91,7 +91,7 @@ class Race:
 
 @dataclass(frozen=True)
 class Reuse:
-    """If the run is closed, end all bare handlers and wait for ``closed_ttl``, so that new ones can use its id."""
+    """If the run is closed, end all bare handlers and wait until it expires, so that new ones can use its id."""
 
 
 @dataclass(frozen=True)
@@ -141,7 +141,88 @@ class End:
     how: Ending
 
 
-HandlerStep: TypeAlias = Call | Advance | Recover | Race | Reuse | Ask | Leave | AwaitTimeout | Idle | End
+@dataclass(frozen=True)
+class Delay:
+    """Keep the first ``attempts`` of a bare handler's next ``writes`` in the network, and reset their connections.
+
+    The first attempt arrives when ``Advance`` has taken the node ``lag`` writes further, of which the first is the
+    retry that succeeds. Each other attempt arrives one write after the attempt before it.
+    """
+
+    node: str
+    writes: int
+    lag: int
+    attempts: int = 1
+
+
+@dataclass(frozen=True)
+class Deliver:
+    """Let etcd perform all writes whose senders have given up on them, however long ago."""
+
+
+class Act(str, Enum):
+    """What a bare handler does in a race or during an outage."""
+
+    JOIN = "next_rendezvous"
+    COUNT_WAITING = "num_nodes_waiting"
+    IS_CLOSED = "is_closed"
+    LEAVE = "leave"
+    ADD = "count_in_store"
+    PUBLISH = "store_extra_data"
+    RENEW = "renew"
+    """It makes no call, and only keeps its lease."""
+    CLOSE = "set_closed"
+    SHUTDOWN = "shutdown"
+    SUCCEEDED = "succeeded"
+    """``end_job`` with this outcome."""
+    FAILED = "failed"
+
+
+@dataclass(frozen=True)
+class Overtake:
+    """Hold the ``request`` with this number of a bare handler's call, while its ``rival`` makes a whole call."""
+
+    node: str
+    call: Act
+    request: int
+    rival: str
+    rival_call: Act
+
+
+@dataclass(frozen=True)
+class Meet:
+    """Let the simulated bare handlers that have options of their own join, ``gap_s`` apart, and time their calls."""
+
+    gap_s: float = 0
+
+
+@dataclass(frozen=True)
+class Absence:
+    """Pause a simulated member or cut it off, until just before it can be lost, or until the others must know."""
+
+    node: str
+    kind: FaultKind
+    is_brief: bool
+
+
+@dataclass(frozen=True)
+class Outage:
+    """Cut a simulated bare handler off during a call, until just before the call's time limit, or beyond it."""
+
+    node: str
+    call: Act
+    kind: FaultKind
+    is_brief: bool
+
+
+@dataclass(frozen=True)
+class StandStill:
+    """Pause all simulated bare handlers, until their leases and the round that they are forming must have expired."""
+
+
+TimedStep: TypeAlias = Meet | Absence | Outage | StandStill
+CallingStep: TypeAlias = Call | Ask | Leave | AwaitTimeout | Idle | End | Overtake
+HandlerStep: TypeAlias = CallingStep | TimedStep | Advance | Recover | Race | Reuse | Delay | Deliver
 Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep
 
 

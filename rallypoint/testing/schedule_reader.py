@@ -94,6 +94,8 @@ def _validate_handlers(schedule: Schedule) -> None:
         raise ValueError(f"job.workers: a job has nodes of 1 to {MAX_WORKERS} workers")
     if schedule.job.store_members not in (1, 3):
         raise ValueError("job.store_members: etcd has 1 or 3 members")
+    if schedule.job.endpoints not in (1, 2):
+        raise ValueError("job.endpoints: a node has 1 or 2 endpoints")
     for index, step in enumerate(schedule.steps):
         if isinstance(step, Fault):
             path = f"steps[{index}].fault"
@@ -107,6 +109,8 @@ def _validate_handlers(schedule: Schedule) -> None:
 def _validate_agents(schedule: Schedule) -> None:
     if schedule.job.bug or schedule.job.store_members != 1:
         raise ValueError("job: bug and store_members are only for bare handlers")
+    if schedule.job.endpoints != 1:
+        raise ValueError("job.endpoints: this is only for bare handlers")
     if schedule.job.workers != 1:
         raise ValueError('job.workers: this is only for bare handlers; give each "start" a spec with its workers')
     starts = {index: step for index, step in enumerate(schedule.steps) if isinstance(step, Start)}

@@ -6,7 +6,6 @@ order of the requests.
 
 from __future__ import annotations
 
-import math
 import signal
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -33,7 +32,7 @@ from rallypoint.testing.cluster import (
 )
 from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
-from rallypoint.testing.handlers.monitor import CallError, Snapshot
+from rallypoint.testing.handlers.monitor import FINAL, CallError, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, Invocation
 from rallypoint.testing.handlers.process import HandlerConfig
 from rallypoint.testing.handlers.registry import PROTOCOLS
@@ -49,6 +48,9 @@ NODE_FAULTS = (
     *(FaultKind.KILL, FaultKind.PAUSE, FaultKind.CUT_STORE, FaultKind.RESET),
     *(FaultKind.LOSE_REPLY, FaultKind.LOSE_REQUEST, FaultKind.DELAY_REPLY),
 )
+CUTS = (FaultKind.CUT_STORE, FaultKind.HANG_STORE)
+HANGS = (FaultKind.HANG_ENDPOINT, FaultKind.HANG_STORE)
+HANG_LAG_S = 15.0  # A silent watch can delay a node by 10 s, and then a request can wait for 5 s.
 
 
 class HandlerCluster(Cluster):
@@ -84,8 +86,8 @@ class HandlerCluster(Cluster):
 
     @property
     def supported_faults(self) -> frozenset[FaultKind]:
-        expiries = () if self.is_simulated else self.protocol.expiries
-        return frozenset((*NODE_FAULTS, *expiries, *self._server.faults))
+        special = HANGS if self.is_simulated else self.protocol.expiries
+        return frozenset((*NODE_FAULTS, *special, *self._server.faults))
 
     @property
     def store_node(self) -> None:
@@ -113,6 +115,18 @@ class HandlerCluster(Cluster):
     def members_of(self, round_number: int | None) -> list[HandlerNode]:
         return [node for node in self.living if node.member and node.member.version == round_number]
 
+    def members_of_whole_round(self) -> list[HandlerNode]:
+        """Return the members of the final round, or no nodes unless all of them are there and have their leases."""
+        snapshot = self.check_store()
+        members = self.members_of(snapshot.round)
+        sizes = {len(members), snapshot.live_members, *(node.member.world for node in members if node.member)}
+        is_whole = snapshot.status == FINAL and len(sizes) == 1 and all(node.is_ready for node in members)
+        return members if is_whole else []
+
+    def answer_lag_s(self, node: HandlerNode) -> float:
+        """Return how far the node's answers may be behind the store."""
+        return self.protocol.answer_lag_s + HANG_LAG_S * node.has_hanging_endpoint
+
     def workers(self) -> Sequence[Worker]:
         return ()
 
@@ -134,15 +148,16 @@ class HandlerCluster(Cluster):
                 node.exit_code = self._hosts.reap(node)
 
     def start_node(self, name: str, spec: NodeSpec = NodeSpec(kind=NodeKind.HANDLER)) -> None:  # noqa: B008
-        node = HandlerNode(name, spec.kind)
-        self._hosts.start(node, self.protocol, partial(self._configure, spec.kind))
+        node = HandlerNode(name, spec.kind, options=spec.options)
+        self._hosts.start(node, self.protocol, partial(self._configure, node))
         self.nodes[name] = node
         self.counts["processes"] += 1
 
-    def _configure(self, kind: NodeKind, endpoint: str) -> HandlerConfig:
-        protocol, job = self.protocol, self.job
+    def _configure(self, node: HandlerNode, endpoint: str) -> HandlerConfig:
+        protocol, job, kind = self.protocol, self.job, node.kind
         address = {"backend": job.backend, "endpoint": endpoint, "run_id": protocol.run_id}
-        parameters = {**protocol.conf, **address, "min_nodes": job.min_nodes, "max_nodes": job.max_nodes}
+        bounds = {"min_nodes": job.min_nodes, "max_nodes": job.max_nodes}
+        parameters = {**protocol.conf, **node.options, **address, **bounds}
         if self._hosts.device == "npu" and parameters.keys().isdisjoint(NPU_CONF):
             parameters |= NPU_CONF
         # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
@@ -151,7 +166,7 @@ class HandlerCluster(Cluster):
         return HandlerConfig(kind, parameters, environment, self._hosts.device, bug, job.workers, self._subclass)
 
     def inject(self, fault: Fault) -> None:
-        """Inject a fault into the store or a node. A pause and a cut last until ``recover``."""
+        """Inject a fault into the store or a node. A pause, a cut and a hang last until ``recover``."""
         if fault.kind is FaultKind.STORE_CLEAR_HISTORY:
             self._server.clear_history()
             self.counts["cleared"] += 1
@@ -178,6 +193,12 @@ class HandlerCluster(Cluster):
             case FaultKind.CUT_STORE:
                 node.is_cut_off = True
                 self._disconnect(node, node.gate.refuse, "cuts")
+            case FaultKind.HANG_STORE:
+                node.is_cut_off = True
+                self._hang(node)
+            case FaultKind.HANG_ENDPOINT if self.job.endpoints > 1:
+                node.has_hanging_endpoint = True
+                self._hang(node)
             case FaultKind.RESET:
                 self._disconnect(node, node.gate.cut, "cuts")
             case FaultKind.LOSE_REQUEST if node.held is not None:
@@ -189,6 +210,18 @@ class HandlerCluster(Cluster):
                 self.counts["delays"] += 1
             case FaultKind.EXPIRE_LEASE if node.lease:
                 self.counts["expiries"] += self.protocol.expire(fault.kind, node.lease)
+
+    def _hang(self, node: HandlerNode) -> None:
+        node.cuts += 1
+        node.gate.hang(everywhere=node.is_cut_off)
+        self.slack_s = node.slack_s = MAX_SLACK_S
+        self.counts["hangs"] += 1
+        self.counts["cuts"] += node.is_cut_off
+
+    def deliver_late_requests(self, node: HandlerNode, *, only_due: bool) -> None:
+        if arrived := node.gate.deliver(only_due=only_due):
+            self.counts["late requests"] += arrived
+            self.catch_up()
 
     def _disconnect(self, node: HandlerNode, close_connection: Callable[[], object], counted_as: str) -> None:
         node.cuts += 1
@@ -226,8 +259,8 @@ class HandlerCluster(Cluster):
         if kind is FaultKind.PAUSE and node.is_paused:
             node.is_paused = False
             self._hosts.signal(node, signal.SIGCONT)
-        elif kind is FaultKind.CUT_STORE and node.is_cut_off:
-            node.is_cut_off = False
+        elif node.has_hanging_endpoint if kind is FaultKind.HANG_ENDPOINT else kind in CUTS and node.is_cut_off:
+            node.is_cut_off = node.has_hanging_endpoint = False
             node.gate.admit()
         else:
             return
@@ -254,16 +287,19 @@ class HandlerCluster(Cluster):
     def begin_join(self, node: HandlerNode, timeout_s: float = 0) -> None:
         arguments = (timeout_s,) if timeout_s and node.is_ours else ()
         node.join_began_at, node.was_away = self.now, False
-        node.join_deadline = node.join_began_at + (timeout_s if arguments else math.inf)
+        node.join_deadline = node.join_began_at + (timeout_s if arguments else node.join_timeout_s)
         self.counts["joins"] += 1
         self.monitor.join_times.append(self.now)
         node.begin_call(Method.JOIN, *arguments)
 
-    def ask(self, node: HandlerNode, method: str, *arguments: Any) -> Any:
-        """Call a method in the node's other thread, and return its result. Meanwhile, its gate holds nothing."""
+    def begin_to_ask(self, node: HandlerNode, method: str, *arguments: Any) -> None:
         node.answer, node.is_asked = CallError("no answer", ""), True
         node.release_request()
         node.send(Invocation(method, arguments, in_other_thread=True))
+
+    def ask(self, node: HandlerNode, method: str, *arguments: Any) -> Any:
+        """Call a method in the node's other thread, and return its result. Meanwhile, its gate holds nothing."""
+        self.begin_to_ask(node, method, *arguments)
         has_answered = self.wait_until(lambda: not (node.is_asked and node.is_alive), CALL_TIMEOUT_S + self.slack_s)
         problem = f"expected {method} of node {node.name} to end within {CALL_TIMEOUT_S:g} s, but it has not"
         self.monitor.expect("BoundedCalls", has_answered, problem, node)
@@ -314,6 +350,11 @@ class HandlerCluster(Cluster):
                     if node.count_down_to_kill(KillPoint.GATHERED):
                         self.inject(Fault(FaultKind.KILL, node.name))
 
+    def let_all_run(self) -> None:
+        for node in self.living:
+            node.runs_freely = True
+            node.release_request()
+
     def hold_all(self) -> None:
         """Block all nodes. Then each request that others have seen is in its own node's trace, too."""
         for node in self.living:
@@ -329,7 +370,8 @@ class HandlerCluster(Cluster):
         for node in self.living:
             if node.held or node.is_paused:
                 held_s = self.now - node.held_since
-                self.slack_s = max(self.slack_s, min(MAX_SLACK_S, REQUESTS_PER_OPERATION * held_s))
+                node.slack_s = max(node.slack_s, min(MAX_SLACK_S, REQUESTS_PER_OPERATION * held_s))
+                self.slack_s = max(self.slack_s, node.slack_s)
                 node.was_away |= held_s > self.protocol.ttl_s / 2
             if (node.long_poll or node.request) and not self._is_blocked(node):
                 self.wait_until_blocked(node)
@@ -341,7 +383,7 @@ class HandlerCluster(Cluster):
             self.wait_until(lambda: self._is_blocked(node), BLOCK_TIMEOUT_S)
 
     def _is_blocked(self, node: HandlerNode) -> bool:
-        never_blocks = node.runs_freely or not node.can_reach_store
+        never_blocks = node.runs_freely or not node.can_reach_store or node.gate.overtaken is not None
         return never_blocks or not node.call or node.held is not None or self.protocol.is_waiting(node)
 
     def advance(self, seconds: float) -> None:
@@ -398,7 +440,7 @@ class HandlerCluster(Cluster):
             case "result":
                 self._on_result(node, value)
                 node.forget_request()
-                node.call = ""
+                node.call, node.ended_at = "", self.now
 
     def _on_result(self, node: HandlerNode, result: Any) -> None:
         if result:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, ClassVar
@@ -31,6 +31,7 @@ from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
 from rallypoint.testing.schedule import Method
 
 ROUNDS_PER_STATE = 1000  # Rounds count from 0 again when the state is lost, so each loss adds this offset.
+STATE_TTL_S = 7200  # the manual's default of the option ``ttl``
 PYTORCH_POLL_S = 0.1  # in place of 1
 PYTORCH_ADDRESS_TIMEOUT_S = 6  # in place of 60 or 300
 
@@ -112,6 +113,9 @@ class Dynamic(Protocol):
     key_prefix: ClassVar[str]
     pytorch_backend: ClassVar[str]
     default_conf: ClassVar[dict[str, Any]] = {"keep_alive_interval": 1, "keep_alive_max_attempt": 3}
+    default_heartbeat: ClassVar[dict[str, str]] = {"keep_alive_interval": "3", "keep_alive_max_attempt": "3"}
+    standby_times_out = False
+    overrun_s = 4.0  # It waits for a heartbeat that is under way, and each operation has 2 s of its own.
     answer_lag_s = 2.0  # A handler answers from what it has read a second ago.
     pytorch_fails_on_rejoin = True
     needs_own_network = True
@@ -129,6 +133,15 @@ class Dynamic(Protocol):
     @property
     def ttl_s(self) -> float:
         return float(self.conf["keep_alive_interval"]) * int(self.conf["keep_alive_max_attempt"])
+
+    def closing_limit_s(self, options: Mapping[str, str]) -> float:
+        return float(options["close_timeout"])
+
+    def names_absent_nodes(self) -> bool:
+        return bool(self._read_state().beating)
+
+    def note_expired_run(self) -> None:
+        self._note_lost_state()
 
     @classmethod
     def create_pytorch_handler(
@@ -172,7 +185,7 @@ class Dynamic(Protocol):
         elif key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             if node.lease and key == heartbeat_key(node.lease) and "value" in form:
                 self._last_heartbeats[node.lease] = self._clock()
-        elif isinstance(node.request, Confirm | Publish):
+        elif isinstance(node.request, Confirm | Publish) and not write.is_late:
             self._last_round_writes[node] = node.request
 
     def is_waiting(self, node: HandlerNode) -> bool:
@@ -246,6 +259,10 @@ class DynamicOnEtcd(Dynamic):
     expiries = (FaultKind.STORE_EXPIRE_STATE,)
     stretches_ttl = True
     server_type = OwnEtcd
+
+    @property
+    def closed_for_s(self) -> float:
+        return float(self.conf.get("ttl", STATE_TTL_S))
 
     def _read_state(self) -> Document:
         entry = self.server.get(self._state_key)

@@ -7,7 +7,7 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -158,6 +158,7 @@ class EtcdMonitor(Monitor):
 
 class Etcd(Protocol):
     default_conf = TTLS_S
+    has_extra_data = True
     expiries = (FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN)
     server_type = OwnEtcd
     monitor_type = EtcdMonitor
@@ -170,6 +171,7 @@ class Etcd(Protocol):
         self._state_key = f"{self._root}/rdzv/active_version"
         self._changes: list[tuple[str, int]] = []  # Each key and each unanswered write is listed with etcd's index.
         self._unanswered: list[tuple[AppliedWrite, int]] = []
+        self._state_written_at = 0.0
 
     @classmethod
     def create_pytorch_handler(
@@ -210,15 +212,36 @@ class Etcd(Protocol):
     def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
         exchange, index = write.exchange, int(re.findall(rb'"modifiedIndex": ?(\d+)', write.reply)[0])
         self._changes.append((exchange.key, index))
-        if exchange.method == "PUT" and exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES):
+        if exchange.key == self._state_key:
+            self._state_written_at = self._clock()
+        is_lease = exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES)
+        if exchange.method == "PUT" and is_lease and not write.is_late:
             node.lease = exchange.key
         if write.lost_at:
             self._unanswered.append((write, index))
         self.monitor.check_write(node, exchange, is_reply_lost=write.lost_at is not None)
 
+    def forming_round_expiry(self) -> tuple[float, float] | None:
+        snapshot = self.read_snapshot()
+        state = json.loads(snapshot.text or "{}")
+        is_in_last_call = len(state.get("participants", ())) >= self.monitor.job.min_nodes
+        if snapshot.status in (docs.SETUP, docs.FROZEN) or (snapshot.status == docs.JOINABLE and is_in_last_call):
+            return self._state_written_at, float(self.conf[f"{snapshot.status}_ttl"])
+        return None
+
+    def read_extra_data(self, round_number: int) -> Mapping[str, str]:
+        entry = self.server.get(f"{self._root}/rdzv/v_{round_number}/extra_data")
+        return {} if entry is None else dict(json.loads(entry.value))
+
+    def names_absent_nodes(self) -> bool:
+        return self.forming_round_expiry() is not None
+
     def is_waiting(self, node: HandlerNode) -> bool:
         watch = node.long_poll
-        return watch is not None and not any(ends_long_poll(watch, *change) for change in self._changes)
+        if watch is None:
+            return False
+        since = float(watch.form.get("waitIndex", math.inf))
+        return not any(ends_long_poll(watch, key, index) for key, index in self._changes if index >= since)
 
     def has_lease(self, lease: str) -> bool:
         return self.server.get(lease) is not None

@@ -62,7 +62,7 @@ class Etcd3(Protocol):
 
     def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
         self.monitor.last_writer = node
-        if _requested_ttl_s(write.exchange) == self.ttl_s:
+        if _requested_ttl_s(write.exchange) == self.ttl_s and not write.is_late:
             node.lease = str(json.loads(write.exchange.body)["ID"])
 
     def is_waiting(self, node: HandlerNode) -> bool:

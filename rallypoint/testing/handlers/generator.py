@@ -8,7 +8,8 @@ from typing import ClassVar, cast
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, KillPoint, NodeKind, NodeSpec
 from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.handlers.cluster import HandlerCluster
-from rallypoint.testing.handlers.run import LATE_EXPIRY_S, HandlerRun
+from rallypoint.testing.handlers.limits import LATE_EXPIRY_S
+from rallypoint.testing.handlers.run import HandlerRun
 from rallypoint.testing.moves import Move
 from rallypoint.testing.random_job import RandomJob
 from rallypoint.testing.schedule import Advance, Call, Method, Race, Recover, Reuse, Start, Step, Until, Wait

@@ -32,7 +32,8 @@ class Interface:
     def __init__(self, cluster: HandlerCluster) -> None:
         self._cluster = cluster
         self._monitor = cluster.monitor
-        self._store_counters: Counter[int] = Counter()
+        self.store_counters: Counter[int] = Counter()
+        """How often the nodes have added to the counter in the store of each round."""
 
     def perform(self, step: Ask | Leave | AwaitTimeout | End, node: HandlerNode) -> None:
         if not node.can_reach_store:
@@ -54,12 +55,11 @@ class Interface:
         Its members must count exactly the nodes that wait for a free place.
         """
         cluster, before = self._cluster, self._cluster.check_store()
-        if not (members := self._members_of_whole_round()) or not all(node.can_reach_store for node in cluster.living):
+        members = cluster.members_of_whole_round()
+        if not members or not all(node.can_reach_store for node in cluster.living):
             return
         waiting = [node for node in cluster.living if node.call]
-        for node in cluster.living:
-            node.runs_freely = True
-            node.release_request()
+        cluster.let_all_run()
         if step.outage_s:
             self._cut_off_all(step.outage_s)
         ends_at = cluster.now + step.seconds
@@ -67,14 +67,14 @@ class Interface:
             self._await_missing_key(members[-1], SHORT_WAIT_S, is_round_over=False)
         cluster.advance(ends_at - cluster.now)
         for node in cluster.living:
-            if self._members_of_whole_round() == members and (node in members or (node.is_ours and not node.member)):
+            if cluster.members_of_whole_round() == members and (node in members or (node.is_ours and not node.member)):
                 allowed = partial(self._exact_counts, node, len(waiting), cluster.job.max_nodes - len(members))
                 if least := allowed().start:  # No known defect of PyTorch makes a count too low.
                     enough = partial(range, least, sys.maxsize)
                     self._expect_answer("EventuallyTold", node, Method.COUNT_WAITING, enough, is_slow=True)
                 self._expect_answer("CountMatchesWaiters", node, Method.COUNT_WAITING, allowed, is_slow=True)
         after = cluster.check_store()
-        is_same = self._members_of_whole_round() == members and all(node.call for node in waiting)
+        is_same = cluster.members_of_whole_round() == members and all(node.call for node in waiting)
         problem = f"expected the run to stay {before}, as no node has failed or left, but it is {after}"
         problem += "".join(f", and node {node.name} has stopped waiting" for node in waiting if not node.call)
         problem += "".join(f", and {node}" for node in members if not (node.member and node.is_ready))
@@ -113,7 +113,7 @@ class Interface:
         if node.is_ours:
             self._expect_answer("Told", node, Method.COUNT_WAITING, partial(self._possible_counts, node))
             self._use_store(node)
-            if node.member and (members := self._members_of_whole_round()) and node not in members:
+            if node.member and (members := cluster.members_of_whole_round()) and node not in members:
                 self._await_missing_key(node, LONG_WAIT_S, is_round_over=True)
 
     def _await_missing_key(self, node: HandlerNode, seconds: float, *, is_round_over: bool) -> None:
@@ -146,8 +146,8 @@ class Interface:
             self._monitor.expect("Group", False, problem, node)
         elif answer is not None:
             number, total = answer
-            self._store_counters[number] += 1
-            calls = self._store_counters[number]
+            self.store_counters[number] += 1
+            calls = self.store_counters[number]
             problem = f"expected the store of round {number} to count its {calls} calls of add, but it counts {total}"
             self._monitor.expect("Group", total == calls, problem, node)
 
@@ -193,7 +193,7 @@ class Interface:
         has_outcome = how in (Ending.SUCCEEDED, Ending.FAILED)
         if node.call or (has_outcome and not node.is_ours) or cluster.check_store().status == CLOSED:
             return
-        before, members, role = monitor.snapshot, self._members_of_whole_round(), self._role_of(node)
+        before, members, role = monitor.snapshot, cluster.members_of_whole_round(), self._role_of(node)
         must_close = self._must_close(node, how, members)
         monitor.closing_since = cluster.now
         result = self._call_ending(node, how)
@@ -260,7 +260,7 @@ class Interface:
     ) -> None:
         """Ask until the answer is an allowed one. It may lag behind the store, and if ``is_slow`` behind a lease."""
         cluster, name = self._cluster, method.value if isinstance(method, Method) else method
-        lag_s = cluster.loss_s + NEWS_S if is_slow else cluster.protocol.answer_lag_s
+        lag_s = cluster.loss_s + NEWS_S if is_slow else cluster.answer_lag_s(node)
         snapshot, deadline = cluster.check_store(), cluster.now + lag_s
         while not self._monitor.violation and node.is_alive:
             is_last_try, expected = cluster.now >= deadline, allowed()
@@ -281,14 +281,6 @@ class Interface:
                 )
                 return
             cluster.advance(POLL_S)
-
-    def _members_of_whole_round(self) -> list[HandlerNode]:
-        """Return the members of the final round, or no nodes unless all of them are there and have their leases."""
-        snapshot = self._cluster.check_store()
-        members = self._cluster.members_of(snapshot.round)
-        sizes = {len(members), snapshot.live_members, *(node.member.world for node in members if node.member)}
-        is_whole = snapshot.status == FINAL and len(sizes) == 1 and all(node.is_ready for node in members)
-        return members if is_whole else []
 
     def _role_of(self, node: HandlerNode) -> str:
         if node.member:

@@ -18,21 +18,26 @@ from hypothesis.stateful import Bundle, consumes, initialize, invariant, multipl
 
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind
 from rallypoint.testing.handlers.machine_base import MachineBase, Then, by_cluster, has_effect
-from rallypoint.testing.handlers.run import LATE_EXPIRY_S
 from rallypoint.testing.schedule import (
+    Absence,
+    Act,
     Advance,
     Ask,
     AwaitTimeout,
     Call,
+    Delay,
+    Deliver,
     End,
     Ending,
     Idle,
     Leave,
+    Meet,
     Method,
+    Outage,
     Recover,
     Reuse,
+    StandStill,
     Until,
-    Wait,
 )
 
 # The first example takes the first value of each list. These are chosen so that every rule takes effect in it.
@@ -49,6 +54,23 @@ ROUND = "complete a round"
 THEN = st.sampled_from([ROUND, 0, 1, 2, 3, 5])
 """After a rule, the nodes complete a round, or take so many turns. Then the next rule strikes within a rendezvous."""
 HOW = st.sampled_from([ending.value for ending in Ending])
+ENDPOINTS = by_cluster(st.sampled_from([2, 2, 1]), real=st.just(1))
+HEARTBEAT = by_cluster(st.sampled_from(["short", "short", "default"]), real=st.just("short"))
+"""The heartbeat timeout is that of the machine's ``conf``, or the manual's default."""
+CUT = by_cluster(st.sampled_from(["cut store", "hang store"]), real=st.just("cut store"))
+"""etcd refuses connections, or it accepts them and answers nothing."""
+CALLS = ["count_in_store", "num_nodes_waiting", "is_closed", "leave", "store_extra_data", "renew"]
+CLOSING_CALLS = ["set_closed", "shutdown", "succeeded", "failed"]
+"""The last two are ``end_job`` with that outcome."""
+REQUEST = st.sampled_from([1, 2, 2, 3, 4, 5])
+MOSTLY_ROUND = st.sampled_from([ROUND, ROUND, ROUND, 2, 5])
+WRITES_OF_A_JOIN = 8
+LAG = st.sampled_from([2, 1, 2, 5, 1000])
+"""With the last value, a write stays in the network until ``old_writes_arrive``, or until the example ends."""
+ABSENCES = ["pause", "cut store", "hang store", "hang endpoint"]
+GUEST_LIMITS_S = {"join_timeout": 12, "close_timeout": 7, "read_timeout": 4}
+STAY = st.runner().flatmap(lambda self: st.sampled_from([14, 14, 14, 650] if self.cluster.protocol.ttl_s > 5 else [14]))
+"""These seconds outlast a guest's options, or every fixed limit. The latter is too slow with frequent heartbeats."""
 
 
 class RendezvousMachine(MachineBase):
@@ -62,7 +84,15 @@ class RendezvousMachine(MachineBase):
     nodes: Bundle[str] = Bundle("nodes")
 
     @initialize(
-        target=nodes, cluster=CLUSTER, nnodes=NNODES, late_nodes=LATE_NODES, then=THEN, workers=WORKERS, timing=TIMING
+        target=nodes,
+        cluster=CLUSTER,
+        nnodes=NNODES,
+        late_nodes=LATE_NODES,
+        then=THEN,
+        workers=WORKERS,
+        timing=TIMING,
+        endpoints=ENDPOINTS,
+        heartbeat=HEARTBEAT,
     )
     def run_begins(
         self,
@@ -72,9 +102,11 @@ class RendezvousMachine(MachineBase):
         cluster: str = "real",
         workers: int = 1,
         timing: int = 0,
+        endpoints: int = 1,
+        heartbeat: str = "short",
     ) -> Any:
         """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict."""
-        self._open_cluster(cluster, nnodes, workers, timing)
+        self._open_cluster(cluster, nnodes, workers, timing, endpoints, heartbeat)
         for count in (self.cluster.job.min_nodes, late_nodes):
             for _ in range(min(count, self.free_places)):
                 self._add_node()
@@ -191,16 +223,16 @@ class RendezvousMachine(MachineBase):
         """The others go on without the node, which then wakes up and may still believe in its old round."""
         self._lose_for_a_while([node], FaultKind.PAUSE, then, then)
 
-    @rule(node=nodes, meanwhile=THEN, then=THEN)
+    @rule(node=nodes, meanwhile=THEN, then=THEN, how=CUT)
     @has_effect("cuts")
-    def node_is_cut_off(self, node: str, meanwhile: Then, then: Then) -> None:
-        self._lose_for_a_while([node], FaultKind.CUT_STORE, meanwhile, then)
+    def node_is_cut_off(self, node: str, meanwhile: Then, then: Then, how: str = "cut store") -> None:
+        self._lose_for_a_while([node], FaultKind(how), meanwhile, then)
 
-    @rule(then=THEN)
+    @rule(then=THEN, how=CUT)
     @has_effect("cuts")
-    def etcd_has_an_outage(self, then: Then) -> None:
+    def etcd_has_an_outage(self, then: Then, how: str = "cut store") -> None:
         """No node reaches etcd until all leases have ended."""
-        self._lose_for_a_while(self.living, FaultKind.CUT_STORE, 0, then)
+        self._lose_for_a_while(self.living, FaultKind(how), 0, then)
 
     @rule(then=THEN)
     @has_effect("restarts")
@@ -224,17 +256,124 @@ class RendezvousMachine(MachineBase):
         self.run.perform(Call(node, Method.JOIN))
         self._go_on(then)
 
-    def _lose_for_a_while(self, nodes: list[str], fault: FaultKind, meanwhile: Then, then: Then) -> None:
-        for node in nodes:
-            self.run.perform(Fault(fault, node))
-        back_at = self.cluster.now + self.cluster.protocol.ttl_s + LATE_EXPIRY_S
-        if self.cluster.slack_s < self.cluster.protocol.ttl_s:  # Otherwise the answer takes long.
-            self.run.perform(Call(nodes[0], Method.COUNT_WAITING))
-        self.run.perform(Wait(round(max(0.0, back_at - self.cluster.now), 1)))
-        self._go_on(meanwhile)
-        for node in nodes:
-            self.run.perform(Recover(node, fault))
+    @rule(node=st.none() | nodes, joiner=nodes, attempts=st.sampled_from([3, 3, 1]), lag=LAG, then=MOSTLY_ROUND)
+    @has_effect("late requests")
+    def writes_arrive_after_their_retries(
+        self, node: str | None, joiner: str, attempts: int, lag: int, then: Then
+    ) -> None:
+        """So many attempts of each write of the node, or of all, seem to fail. They arrive ``lag`` writes later."""
+        for name in [node] if node else self.living:
+            self.run.perform(Delay(name, WRITES_OF_A_JOIN, lag, attempts))
+        self.run.perform(Call(joiner, Method.JOIN))
         self._go_on(then)
+
+    @rule(then=THEN)
+    @has_effect("late requests", only_simulated=True)
+    def old_writes_arrive(self, then: Then) -> None:
+        """etcd performs all writes whose senders have given up, also those of earlier rounds and of dead nodes."""
+        self.run.perform(Deliver())
+        self._go_on(then)
+
+    @precondition(lambda self: self.cluster.job.endpoints > 1)
+    @rule(node=nodes | st.none(), meanwhile=THEN, then=THEN)
+    @has_effect("hangs", only_simulated=True)
+    def endpoint_hangs(self, node: str | None, meanwhile: Then, then: Then) -> None:
+        """The endpoint in use hangs for the node, or for all. A node joins again, and the other endpoint must do."""
+        struck = [node] if node else self.living
+        for name in struck:
+            self.run.perform(Fault(FaultKind.HANG_ENDPOINT, name))
+        self.run.perform(Call(struck[0], Method.JOIN))
+        self._go_on(meanwhile)
+        for name in struck:
+            self.run.perform(Recover(name, FaultKind.HANG_ENDPOINT))
+        self._go_on(then)
+
+    @rule(
+        node=nodes,
+        call=st.sampled_from(CALLS),
+        request=REQUEST,
+        rival=nodes | st.none(),
+        rival_call=st.sampled_from(["the same", "next_rendezvous", "leave"]),
+        then=THEN,
+    )
+    @has_effect("races")
+    def call_loses_a_race(
+        self, node: str, call: str, request: int, rival: str | None, rival_call: str, then: Then
+    ) -> None:
+        """Just before that request of the node's call, a rival or a newcomer makes a whole call."""
+        self._overtake(node, call, request, rival, call if rival_call == "the same" else rival_call)
+        self._go_on(then)
+
+    @rule(
+        node=nodes,
+        call=st.sampled_from(CLOSING_CALLS * 3 + CALLS),
+        request=REQUEST,
+        rival=nodes | st.none(),
+        rival_call=st.sampled_from(["next_rendezvous"] * 4 + ["leave"] + CLOSING_CALLS),
+    )
+    @has_effect("races", only_simulated=True)
+    def run_is_closed_in_a_race(self, node: str, call: str, request: int, rival: str | None, rival_call: str) -> None:
+        """As above, but either of the two may try to close the run."""
+        self._overtake(node, call, request, rival, rival_call)
+        if {call, rival_call} & set(CLOSING_CALLS):
+            self.uses_left.clear()
+        for name in self.living:
+            self.run.perform(Ask(name))
+
+    # --- time limits --------------------------------------------------------------------------------------------
+
+    @rule(node=nodes, how=st.sampled_from(ABSENCES), is_brief=st.booleans(), then=THEN)
+    @has_effect("absences", only_simulated=True)
+    def member_is_away(self, node: str, how: str, is_brief: bool, then: Then) -> None:
+        """A brief absence costs no round. The others notice a longer one when the heartbeat timeout is over."""
+        self._go_on(ROUND)
+        self.run.perform(Absence(node, FaultKind(how), is_brief))
+        self._go_on(then)
+
+    @rule(node=nodes, status=st.sampled_from(["frozen", "joinable", "setup"]), turns=st.integers(0, 2), then=THEN)
+    @has_effect("stops", only_simulated=True)
+    def all_nodes_stand_still(self, node: str, status: str, turns: int, then: Then) -> None:
+        """Some turns after a new round has got this status, all nodes are paused until it must have expired."""
+        self.run.perform(Call(node, Method.JOIN))
+        self.run.take_turns_until(status)
+        self._go_on(turns)
+        self.run.perform(StandStill())
+        self._go_on(then)
+
+    @rule(
+        count=st.sampled_from([2, 1, 3, 4, 5]),
+        last_call=st.sampled_from([2, 8]),
+        gap=st.sampled_from([0, 0.4]),
+        stay=STAY,
+        absence=st.sampled_from(ABSENCES),
+    )
+    @has_effect("meetings", only_simulated=True)
+    def guests_outlast_their_timeouts(self, count: int, last_call: int, gap: float, stay: float, absence: str) -> None:
+        """Other nodes take over the run. They meet or time out, stay beyond all their limits, and lose a member."""
+        count = min(count, self.cluster.job.max_nodes + 1)
+        with self._with_guests(count, are_alone=True, last_call_timeout=last_call, **GUEST_LIMITS_S, ttl=13) as guests:
+            self.run.perform(Meet(gap))
+            for step in (Ask(guests[0]), Idle(stay), Ask(guests[0])):
+                self.run.perform(step)
+            self.run.perform(Absence(guests[0], FaultKind(absence), is_brief=False))
+
+    @rule(
+        call=st.sampled_from(["num_nodes_waiting", "is_closed", "next_rendezvous", "set_closed"]),
+        how=CUT,
+        is_member=st.booleans(),
+        outages=st.sampled_from([["long"], ["brief", "long"]]),
+    )
+    @has_effect("outages", only_simulated=True)
+    def guest_calls_during_an_outage(self, call: str, how: str, is_member: bool, outages: list[str]) -> None:
+        """A call survives an outage that is shorter than its limit. In a longer one, it fails at that limit."""
+        is_member &= self.kind is NodeKind.HANDLER
+        count = self.cluster.job.min_nodes if is_member else 1
+        with self._with_guests(count, are_alone=is_member, **GUEST_LIMITS_S) as (guest, *_):
+            for length in outages:
+                self.run.perform(Meet() if is_member else Ask(guest))
+                self.run.perform(Outage(guest, Act(call), FaultKind(how), is_brief=length == "brief"))
+        if self.cluster.monitor.closed_rounds:
+            self.uses_left.clear()
 
     # --- what must hold -----------------------------------------------------------------------------------------
 
@@ -275,6 +414,7 @@ class RendezvousMachine(MachineBase):
 
     def check_at_end(self) -> None:
         """Whatever has happened, the nodes complete a round. In a closed run, all calls end, and its id gets free."""
+        self.run.perform(Deliver())
         self._go_on(ROUND)
         if self.cluster.is_simulated:
             self.run.perform(Reuse())
@@ -288,6 +428,7 @@ class EtcdMachine(RendezvousMachine):
     """Our ``EtcdRendezvousHandler``, on etcd's v2 API."""
 
     backend = "rallypoint-etcd"
+    conf: ClassVar[dict[str, str]] = {**MachineBase.conf, "joinable_ttl": "7", "frozen_ttl": "6"}
 
 
 class Etcd3Machine(RendezvousMachine):
@@ -317,6 +458,7 @@ class CreateBackendMachine(RendezvousMachine):
     max_standbys = 0
     node_leaves = node_is_killed = node_is_paused_beyond_its_lease = node_is_cut_off = None  # type: ignore[assignment]
     etcd_has_an_outage = join_times_out = newcomers_wait_in_vain = pytorch_node_joins = None  # type: ignore[assignment]
+    member_is_away = all_nodes_stand_still = guests_outlast_their_timeouts = None  # type: ignore[assignment]
 
 
 class PyTorchEtcdMachine(RendezvousMachine):
@@ -325,6 +467,9 @@ class PyTorchEtcdMachine(RendezvousMachine):
     kind = NodeKind.PYTORCH_HANDLER
     conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0", "keep_alive_ttl": "2", "closed_ttl": "3600"}
     join_times_out = pytorch_node_joins = None  # type: ignore[assignment]
+    writes_arrive_after_their_retries = old_writes_arrive = endpoint_hangs = None  # type: ignore[assignment]
+    call_loses_a_race = run_is_closed_in_a_race = member_is_away = all_nodes_stand_still = None  # type: ignore[assignment]
+    guests_outlast_their_timeouts = guest_calls_during_an_outage = None  # type: ignore[assignment]
 
 
 MACHINES: dict[str, type[RendezvousMachine]] = {

@@ -6,8 +6,9 @@ import inspect
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from difflib import get_close_matches
 from functools import wraps
 from types import FunctionType
@@ -18,15 +19,17 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, multiple, precondition
 from hypothesis.strategies._internal.featureflags import FeatureFlags
 
+from rallypoint.impl.core.options import OPTION_TABLE
 from rallypoint.model.errors import UnusableError
-from rallypoint.testing.cluster import JobSpec, NodeKind, NodeSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind, NodeSpec
+from rallypoint.testing.handlers.limits import LATE_EXPIRY_S
 from rallypoint.testing.handlers.monitor import AssignedRank
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import HandlerRun
 from rallypoint.testing.handlers.subclasses import Subclass, locate_subclass
 from rallypoint.testing.handlers.target import HandlerTarget, Session, SimulatedSession
 from rallypoint.testing.results import Result
-from rallypoint.testing.schedule import Start
+from rallypoint.testing.schedule import Act, Call, Leave, Method, Overtake, Recover, Start, Wait
 
 Then: TypeAlias = str | int
 """What the nodes do after a rule: "complete a round", or take so many turns. "take turns" means one."""
@@ -37,8 +40,11 @@ LAST_REAL_RULES = ("pytorch_node_joins", "run_is_closed")
 """After these, the model can check less, or little can happen."""
 
 
-def has_effect(count: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Count the uses of a rule. It has taken effect if this count of the cluster grows, with two nodes or more."""
+def has_effect(count: str, *, only_simulated: bool = False) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Count the uses of a rule. It has taken effect if this count of the cluster grows, with two nodes or more.
+
+    Real examples leave out a rule that is ``only_simulated``.
+    """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         name = function.__name__
@@ -53,7 +59,7 @@ def has_effect(count: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]
                 machine.count(name + EFFECT)
             return result
 
-        vars(counted)["effect"] = count
+        vars(counted).update(effect=count, only_simulated=only_simulated)
         return precondition(lambda machine: machine.may_use(name))(counted)
 
     return decorate
@@ -95,6 +101,8 @@ class MachineBase(RuleBasedStateMachine):
     @classmethod
     def rules_with_effect(cls, session: Session) -> set[str]:
         names = {name for name in dir(cls) if name != "TestCase" and hasattr(getattr(cls, name), "effect")}
+        if session.kind == "real":
+            names = {name for name in names if not getattr(cls, name).only_simulated}
         return names if session.owns_store else names - {"etcd_restarts"}
 
     @classmethod
@@ -170,7 +178,15 @@ class MachineBase(RuleBasedStateMachine):
     def check_at_end(self) -> None:
         raise NotImplementedError
 
-    def _open_cluster(self, cluster: str, nnodes: tuple[int, int], workers: int, timing: int) -> None:
+    def _open_cluster(
+        self,
+        cluster: str,
+        nnodes: tuple[int, int],
+        workers: int,
+        timing: int,
+        endpoints: int = 1,
+        heartbeat: str = "short",
+    ) -> None:
         subclass = self.check_attributes(cluster)
         if cluster != self.session.kind:
             self.session = self._resources.enter_context(HandlerTarget(self.backend).open_session())
@@ -178,20 +194,77 @@ class MachineBase(RuleBasedStateMachine):
         low, high = (min(size, devices) for size in nnodes)
         workers = min(workers, devices // high) if self.session.device == "npu" else workers
         job = JobSpec(self.backend, low, high, 0, self.conf, seed=timing, kind=self.kind, bug=self.bug, workers=workers)
+        if cluster == "simulated":
+            is_default = heartbeat == "default" and self.kind is NodeKind.HANDLER
+            conf = {**self.conf, **(PROTOCOLS[self.backend].default_heartbeat if is_default else {})}
+            job = replace(job, conf=conf, endpoints=endpoints)
         self.cluster = self._resources.enter_context(closing(self.session.create_cluster(job, subclass)))
         self.cluster.monitor.tolerated_defects = self.known_defects
         self.run = HandlerRun(self.cluster)
 
-    def _start(self, prefix: str, kind: NodeKind | None = None) -> str:
+    def _start(self, prefix: str, kind: NodeKind | None = None, conf: str = "") -> str:
         name = f"{prefix}{self._started[prefix]}"
         self._started[prefix] += 1
-        self.run.perform(Start(name, NodeSpec(kind=kind or self.kind)))
+        self.run.perform(Start(name, NodeSpec(kind=kind or self.kind, conf=conf)))
         return name
 
     def _add_node(self) -> str:
         """Start a node, and return its name. The node that a printed example calls ``nodes_0`` is N0 in messages."""
         self.living.append(self._start("N"))
         return self.living[-1]
+
+    @contextmanager
+    def _with_guests(self, count: int, *, are_alone: bool, **options: float) -> Iterator[list[str]]:
+        """Start nodes with time limits of their own, and end them afterwards. The others may leave the run to them.
+
+        No gate holds the requests of a guest, so it has no reason to take longer than its limits.
+        """
+        self._go_on("complete a round")
+        if are_alone:
+            for node in sorted(self.cluster.living, key=lambda node: node.member is not None):
+                self.run.perform(Leave(node.name))
+            self.run.perform(Wait(self.cluster.protocol.ttl_s + LATE_EXPIRY_S))
+        backend = self.backend.removeprefix("rallypoint-")
+        known = {
+            name
+            for own, option in OPTION_TABLE.items()
+            for name in (own, *option.aliases)
+            if backend in option.backends
+        }
+        conf = ",".join(f"{name}={seconds}" for name, seconds in options.items() if name in known)
+        guests = [self._start("G", conf=conf) for _ in range(count)]
+        yield guests
+        for name in reversed(guests):
+            self.run.leave(name)
+        self._go_on("complete a round")
+
+    def _overtake(self, node: str, call: str, request: int, rival: str | None, rival_call: str) -> None:
+        """Let a rival overtake the node. An idle node stands in for a busy one, and a new node for a missing rival."""
+        if not any(node.is_ready for node in self.cluster.living if node.name in self.living):
+            self._go_on("complete a round")
+        idle = [each.name for each in self.cluster.living if each.is_ready and each.name in self.living]
+        node = node if node in idle or not idle else idle[0]
+        rivals = sorted((name for name in idle if rival and name != node), key=lambda name: name != rival)
+        rival = rivals[0] if rivals else self._start("X")
+        if not rivals and self.kind is not NodeKind.HANDLER and rival_call == Act.JOIN:
+            rival_call = Act.IS_CLOSED  # PyTorch's handler could not leave again.
+        self.run.perform(Overtake(node, Act(call), request, rival, Act(rival_call)))
+        if not rivals:
+            self.run.leave(rival)
+
+    def _lose_for_a_while(self, nodes: list[str], fault: FaultKind, meanwhile: Then, then: Then) -> None:
+        if fault not in self.cluster.supported_faults:  # A printed example has moved to the real cluster.
+            fault = FaultKind.CUT_STORE
+        for node in nodes:
+            self.run.perform(Fault(fault, node))
+        back_at = self.cluster.now + self.cluster.protocol.ttl_s + LATE_EXPIRY_S
+        if self.cluster.slack_s < self.cluster.protocol.ttl_s:  # Otherwise the answer takes long.
+            self.run.perform(Call(nodes[0], Method.COUNT_WAITING))
+        self.run.perform(Wait(round(max(0.0, back_at - self.cluster.now), 1)))
+        self._go_on(meanwhile)
+        for node in nodes:
+            self.run.perform(Recover(node, fault))
+        self._go_on(then)
 
     def _go_on_without(self, node: str, then: Then) -> Any:
         """If too few nodes are left for a round, start a replacement as a job manager would, and return it."""

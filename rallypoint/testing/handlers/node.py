@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
+from urllib.parse import quote, urlencode
 
 from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
 from rallypoint.live.proxies.proxy import Exchange, Fault, Predicate, is_write
@@ -17,6 +20,7 @@ from rallypoint.testing.schedule import Method
 
 TraceLengths: TypeAlias = dict[Path, int]
 """The number of lines of each trace file. It places an event among the requests of a node."""
+LATE_REPLY_TIMEOUT_S = 20.0
 
 
 class AppliedWrite(NamedTuple):
@@ -26,6 +30,8 @@ class AppliedWrite(NamedTuple):
     reply: bytes
     lost_at: TraceLengths | None = None
     """If the reply was lost, the lengths of the node's traces at that moment."""
+    is_late: bool = False
+    """Whether its sender had given up on it."""
 
 
 GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange
@@ -33,7 +39,11 @@ GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange
 
 
 class Keeper:
-    """Holds those requests of ``next_rendezvous`` whose order matters, and reports what passes a node's gate."""
+    """Decides when a node's requests reach the store, and reports what passes its gate.
+
+    It holds those requests of ``next_rendezvous`` whose order matters. On demand, it also holds one request of any
+    other call, and keeps writes back until their sender has repeated them.
+    """
 
     def __init__(
         self, node: HandlerNode, report: Callable[[HandlerNode, GateEvent], None], is_ordered: Predicate
@@ -41,12 +51,46 @@ class Keeper:
         self._node = node
         self._report = report
         self.is_ordered = is_ordered
+        self.overtaken: HeldRequest | None = None
+        """The request that waits until a rival has made its call."""
+        self._requests_until_hold = 0
+        self._late: dict[HeldRequest, float] = {}  # Each write is due when so many others have been performed.
+        self._performed_writes = self._writes_to_delay = self._lag = self._attempts = self._failed_attempts = 0
+
+    def hold_request(self, nth: int) -> None:
+        self._requests_until_hold = nth
+
+    def release_overtaken(self) -> None:
+        held, self.overtaken, self._requests_until_hold = self.overtaken, None, 0
+        if held is not None:
+            held.release()
+
+    def delay_writes(self, writes: int, lag: int, attempts: int) -> None:
+        self._writes_to_delay, self._lag, self._attempts, self._failed_attempts = writes, lag, attempts, 0
+
+    def deliver(self, *, only_due: bool) -> int:
+        """Let the store perform the writes whose sender has given up on them, and return their number."""
+        limit = self._performed_writes if only_due else math.inf
+        arriving = [held for held, due in list(self._late.items()) if due <= limit and self._is_abandoned(held)]
+        for held in arriving:
+            del self._late[held]
+            self._arrive_late(held)
+        return len(arriving)
 
     def decide(self, held: HeldRequest, endpoint: str) -> None:
         if held.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
             held.answer("200 OK", f"http://{endpoint}")
         elif is_watch(held.exchange):
             self._report(self._node, held.exchange)
+        elif self._requests_until_hold:
+            self._requests_until_hold -= 1
+            if not self._requests_until_hold:
+                self.overtaken = held
+                return
+        elif self._must_delay(held.exchange):
+            self._late[held] = self._performed_writes + self._lag + self._failed_attempts - 1
+            self._node.cuts += 1
+            held.refuse()
         elif self._node.call == Method.JOIN and not self._node.is_asked and self.is_ordered(held.exchange):
             self._report(self._node, held)
             if not self._node.runs_freely:
@@ -56,9 +100,33 @@ class Keeper:
     def report_reply(self, exchange: Exchange, status: int, reply: bytes) -> None:
         if exchange.fault is Fault.DROP_REPLY:
             self._node.dropped_replies += 1
+        self._performed_writes += is_write(exchange) and not is_renewal(exchange)
         if is_write(exchange) and status < 300 and not is_renewal(exchange):
             lost_at = self._node.trace_lengths() if exchange.fault is Fault.DROP_REPLY else None
             self._report(self._node, AppliedWrite(exchange, reply, lost_at))
+
+    def _must_delay(self, exchange: Exchange) -> bool:
+        """Return whether this attempt stays in the network. Heartbeats between calls do not count."""
+        node = self._node
+        if not (self._writes_to_delay and is_write(exchange)) or is_renewal(exchange):
+            return False
+        if not (self.is_ordered(exchange) or node.is_asked or node.call not in ("", Method.JOIN)):
+            return False
+        self._failed_attempts = (self._failed_attempts + 1) % (self._attempts + 1)
+        self._writes_to_delay -= self._failed_attempts == 0
+        return self._failed_attempts > 0
+
+    def _arrive_late(self, held: HeldRequest) -> None:
+        status, reply = self._perform_without_sender(held)
+        if is_write(held.exchange) and status < 300 and not is_renewal(held.exchange):
+            self._report(self._node, AppliedWrite(held.exchange, reply, is_late=True))
+
+    def _is_abandoned(self, held: HeldRequest) -> bool:
+        return True
+
+    def _perform_without_sender(self, held: HeldRequest) -> tuple[int, bytes]:
+        """Return the status and the reply."""
+        raise NotImplementedError
 
 
 class NodeGate(Keeper, Gate):
@@ -81,6 +149,14 @@ class NodeGate(Keeper, Gate):
     def _update(self, exchange: Exchange, status: int, reply: bytes) -> None:
         super()._update(exchange, status, reply)
         self.report_reply(exchange, status, reply)
+
+    def _perform_without_sender(self, held: HeldRequest) -> tuple[int, bytes]:
+        exchange = held.exchange
+        query = f"?{urlencode(exchange.form)}" if exchange.key else ""  # Only the v2 API has keys in its paths.
+        with closing(HTTPConnection(*self._upstream, timeout=LATE_REPLY_TIMEOUT_S)) as connection:
+            connection.request(exchange.method, quote(exchange.path) + query, None if query else exchange.body)
+            response = connection.getresponse()
+            return response.status, response.read()
 
 
 class Invocation(NamedTuple):
@@ -114,7 +190,7 @@ class HandlerNode:
     result: Any = None  # what the last call has returned
     lost_replies: list[str] = field(default_factory=list)  # the purposes of those writes in this call
     join_began_at: float | None = None  # for its latest call of ``next_rendezvous``
-    join_deadline: float = math.inf  # if that call has a timeout of its own
+    join_deadline: float = math.inf  # if that call or this node has a timeout of its own
     is_asked: bool = False  # whether a method is running in its other thread
     answer: Any = None  # what that method has returned
 
@@ -133,6 +209,11 @@ class HandlerNode:
     departures: list[TraceLengths] = field(default_factory=list)  # each time that it has left or died
     backend_calls: dict[int, BackendCall] = field(default_factory=dict)  # of PyTorch's handler to our backend
 
+    options: Mapping[str, str] = field(default_factory=dict)  # its own, which go before those of the job
+    has_hanging_endpoint: bool = False  # while its other one works
+    slack_s: float = 0.0  # what it may add to its short deadlines, because its store has seemed slow
+    ended_at: float = 0.0  # when its last call has ended
+
     @property
     def is_ours(self) -> bool:
         return self.kind is NodeKind.HANDLER
@@ -148,6 +229,11 @@ class HandlerNode:
     @property
     def is_ready(self) -> bool:
         return self.can_reach_store and not self.call
+
+    @property
+    def join_timeout_s(self) -> float:
+        """Its own ``join_timeout``. No test waits for the default."""
+        return float(self.options.get("join_timeout", math.inf))
 
     def trace_lengths(self) -> TraceLengths:
         return {path: len(lines) for path, lines in self.read_traces().items()}

@@ -43,6 +43,7 @@ from rallypoint.testing.schedule import Ending
 
 GATHER_TIMEOUT_S = {"cpu": 8.0, "npu": 12.0}
 BROKEN_GATHER_TIMEOUT_S = 1.0
+EXTRA_DATA_ROUND = 0  # No real round has this number, so the traces have all writes of its extra data.
 
 
 def gather_timeout(device: str) -> float:
@@ -290,6 +291,12 @@ class HandlerProcess:
             return None
         number, store = self._last_store
         return number, store.add("counter", 1)
+
+    def store_extra_data(self, key: str) -> None:
+        self._handler._rdzv_impl.store_extra_data(EXTRA_DATA_ROUND, key, f"value of {key}")
+
+    def has_extra_data(self, key: str) -> bool:
+        return bool(self._handler._rdzv_impl.load_extra_data(EXTRA_DATA_ROUND, key, 1) == f"value of {key}")
 
     def await_missing_key(self, seconds: float) -> None:
         self._info.store.wait(["missing"], timedelta(seconds=seconds))

@@ -21,12 +21,19 @@ Clock: TypeAlias = Callable[[], float]
 Importer: TypeAlias = Callable[[str], Any]
 """Returns a module by its name. A simulated node gets the simulation's copy."""
 PYTORCH_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
+CLOSING_LIMIT_S = 10.0
 
 
 class Protocol(ABC):
     """One run, as it looks from outside its nodes."""
 
     default_conf: ClassVar[Mapping[str, Any]]
+    default_heartbeat: ClassVar[Mapping[str, str]] = {"keep_alive_ttl": "10"}
+    """The options that give a job the manual's heartbeat timeout."""
+    has_extra_data: ClassVar[bool] = False
+    standby_times_out: ClassVar[bool] = True
+    overrun_s: ClassVar[float] = 0.0
+    """For how long a node can go on with a request beyond the deadline of its call, if the store does not answer."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()
@@ -48,12 +55,35 @@ class Protocol(ABC):
         self.run_id = run_id
         self.conf = {"last_call_timeout": 0, **self.default_conf, **job.conf}
         self.closed_ttl_s = float(self.conf.get("closed_ttl", math.inf))
-        self.monitor = self.monitor_type(job, self.closed_ttl_s)
+        self.monitor = self.monitor_type(job, self.closed_for_s)
 
     @property
     def ttl_s(self) -> float:
         """After this time, a silent node is lost."""
         return float(self.conf["keep_alive_ttl"])
+
+    @property
+    def closed_for_s(self) -> float:
+        """After this time, a closed run that all nodes have left is gone."""
+        return self.closed_ttl_s
+
+    def closing_limit_s(self, options: Mapping[str, str]) -> float:
+        """Return for how long a node with these options tries to close the run."""
+        return min(CLOSING_LIMIT_S, float(options["join_timeout"]))
+
+    def forming_round_expiry(self) -> tuple[float, float] | None:
+        """Return when the state of the round that is forming was written and its TTL, or None if it has none."""
+        return None
+
+    def names_absent_nodes(self) -> bool:
+        """Return whether new nodes must first find out that earlier ones are gone. Ask this while no node joins."""
+        return False
+
+    def read_extra_data(self, round_number: int) -> Mapping[str, str]:
+        return {}
+
+    def note_expired_run(self) -> None:  # noqa: B027
+        """Note that the store has forgotten the run."""
 
     @classmethod
     def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:

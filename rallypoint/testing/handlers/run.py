@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
@@ -12,10 +11,12 @@ from rallypoint.live.traces.recorded import RecordedRun
 from rallypoint.live.traces.replay import RejectedError, replay, replay_each_worker
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.handlers.backend_calls import find_deviation
-from rallypoint.testing.handlers.cluster import HandlerCluster
+from rallypoint.testing.handlers.cluster import HANG_LAG_S, HandlerCluster
 from rallypoint.testing.handlers.interface import Interface
+from rallypoint.testing.handlers.limits import LATE_EXPIRY_S, Limits
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.handlers.races import Races
 from rallypoint.testing.handlers.traces import describe_rejection
 from rallypoint.testing.invariants.history import History, Incident, Node
 from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
@@ -23,18 +24,25 @@ from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import (
+    Absence,
     Advance,
     Ask,
     AwaitTimeout,
     Call,
+    Delay,
+    Deliver,
     End,
     Idle,
     Leave,
+    Meet,
     Method,
+    Outage,
+    Overtake,
     Race,
     Recover,
     Reuse,
     Settle,
+    StandStill,
     Step,
     Until,
     Wait,
@@ -42,7 +50,6 @@ from rallypoint.testing.schedule import (
 )
 from rallypoint.testing.schedule_reader import MAX_NODES
 
-LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
 SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.
 MAX_REQUESTS_PER_STEP = 40
 MAX_TURNS = 25
@@ -66,6 +73,8 @@ class HandlerRun(JobRun):
         self.monitor = cluster.monitor
         super().__init__(cluster, policies=False, only=only)
         self._interface = Interface(cluster)
+        self._limits = Limits(cluster)
+        self._races = Races(cluster, self._interface.store_counters, partial(self._call, method=Method.JOIN))
         self.monitor.invariants = only or HANDLER_INVARIANTS
         self.history.ledger = self.monitor.observations.ledger
 
@@ -170,6 +179,16 @@ class HandlerRun(JobRun):
                 self.perform(Advance(node.name, Until.WRITE))
         return any(node.held and node.can_reach_store for node in self.cluster.living)
 
+    def take_turns_until(self, status: str) -> None:
+        """Let the nodes take turns until the run has this status, or until they have nothing more to do."""
+        for _ in range(MAX_TURNS):
+            if self.monitor.snapshot.status == status:
+                return
+            if not self.take_turns():
+                if self._size_of_group():
+                    return
+                self.perform(Wait(IDLE_TURN_S))
+
     def complete_round(self) -> int:
         """Let the nodes take turns until a new group has formed, and then run freely. Return the last group's size.
 
@@ -224,12 +243,23 @@ class HandlerRun(JobRun):
                 self._interface.idle(step)
             case Advance(name, until) if name in nodes and nodes[name].can_reach_store:
                 self._advance(nodes[name], until)
+                self.cluster.deliver_late_requests(nodes[name], only_due=True)
             case Recover(name, kind) if name in nodes:
                 self.cluster.recover(nodes[name], kind)
             case Race():
                 self._race()
             case Reuse():
                 self._reuse_run_id()
+            case Delay(name, writes, lag, attempts) if name in nodes and "etcd" in self.cluster.job.backend:
+                nodes[name].gate.delay_writes(writes, lag, attempts)
+                self.cluster.counts["delays"] += 1
+            case Deliver():
+                for node in self.cluster.nodes.values():
+                    self.cluster.deliver_late_requests(node, only_due=False)
+            case Overtake(name, rival=rival) if name != rival and {name, rival} <= nodes.keys():
+                self._races.overtake(step, nodes[name], nodes[rival])
+            case Meet() | Absence() | Outage() | StandStill() if self.cluster.is_simulated:
+                self._limits.perform(step)
 
     def _observe(self) -> None:
         self.cluster.catch_up()
@@ -255,14 +285,13 @@ class HandlerRun(JobRun):
             self.monitor.check_leases(list(cluster.nodes.values()), cluster.protocol.has_lease)
 
     def _reuse_run_id(self) -> None:
-        cluster = self.cluster
-        if cluster.check_store().status == CLOSED and cluster.protocol.closed_ttl_s < math.inf:
-            for node in cluster.living:
-                cluster.kill(node)
-            cluster.advance(cluster.protocol.closed_ttl_s + LATE_EXPIRY_S)
-            cluster.counts["reuses"] += 1
-            cluster.check_store()
-            self.monitor.check_run_id_is_free()
+        cluster, reuses = self.cluster, self.cluster.counts["reuses"]
+        if cluster.job.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
+            self.compare_with_model()
+        self._limits.let_closed_run_expire()
+        if cluster.counts["reuses"] > reuses:  # In the model of the backend, no state expires.
+            for node in cluster.nodes.values():
+                node.backend_calls.clear()
 
     def _advance(self, node: HandlerNode, until: Until) -> None:
         self.cluster.wait_until_blocked(node)
@@ -316,7 +345,7 @@ class HandlerRun(JobRun):
         """
         cluster = self.cluster
         snapshot = cluster.check_store()
-        deadline = cluster.now + (cluster.protocol.answer_lag_s if node.kind is cluster.job.kind else 0)
+        deadline = cluster.now + (cluster.answer_lag_s(node) if node.kind is cluster.job.kind else 0)
         while True:
             is_last_try = cluster.now >= deadline
             cluster.call([node], method)
@@ -383,8 +412,8 @@ class HandlerRun(JobRun):
                 self._start(self.unused_name("R"), NodeSpec(kind=cluster.job.kind))
 
     def _check_members_learn_of_deaths(self, since: dict[tuple[HandlerNode, int], float], asked_at: float) -> None:
-        limit_s = self.cluster.loss_s + NOTIFICATION_TIMEOUT_S
         for node in self.cluster.living:
+            limit_s = self.cluster.loss_s + NOTIFICATION_TIMEOUT_S + HANG_LAG_S * node.has_hanging_endpoint
             if node.member is None or node.result != 0:
                 continue
             if not all(other.is_alive for other in self.monitor.joiners_of(node.member.version)):

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.core.trace import TraceFormat
-from rallypoint.testing.cluster import JobSpec
+from rallypoint.testing.cluster import JobSpec, NodeKind
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, gather_timeout, observe_handlers
 from rallypoint.testing.handlers.protocol import Protocol
-from rallypoint.testing.handlers.simulated_gate import GatedEtcd, SimulatedGate
+from rallypoint.testing.handlers.simulated_gate import PORTS, GatedEtcd, SimulatedGate
 from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.handler_program import HandlerProgram
@@ -89,6 +89,7 @@ class SimulatedHosts(Hosts):
 
     def __init__(self, job: JobSpec, subclass: Subclass | None = None) -> None:
         self._program = _load_program(job.bug, subclass)
+        self._ports = PORTS[: job.endpoints]
         self._world = World(job.seed)
         self._network = Network(self._world)
         self._network.names["etcd"] = STORE_ADDRESS
@@ -105,7 +106,8 @@ class SimulatedHosts(Hosts):
         address = self._network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
         process = self._processes[node] = _NodeProcess(self._network, node.name, address)
         gate = SimulatedGate(process, node, self._notify, partial(protocol.is_ordered, node))
-        config = configure(gate.endpoint)
+        ports = PORTS[:1] if node.kind is NodeKind.PYTORCH_HANDLER else self._ports
+        config = configure(",".join(f"{STORE_ADDRESS}:{port}" for port in ports))
         process.environment, process.traces = dict(config.environment), {}
         process.handler = _SimulatedHandler(config, partial(self._report, node), self._program.module)
         process.on_death.append(partial(self._report, node, EXITED, None))

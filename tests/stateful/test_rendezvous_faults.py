@@ -1,0 +1,204 @@
+"""The faults of a real network and the time limits: each example holds until a bug is planted in the nodes."""
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+from planted_machines import find_failure
+from samples import slow_except
+
+from rallypoint.model.etcd import store as etcd
+from rallypoint.testing import CreateBackendMachine, Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
+from rallypoint.testing.handlers.machine import ROUND
+from rallypoint.testing.handlers.simulated_hosts import _load_program
+from rallypoint.testing.schedule import Leave
+
+pytestmark = pytest.mark.ci
+DRIVER, V2_CLIENT = "core.driver:ProtocolDriver", "etcd.client:EtcdV2"
+
+
+@pytest.fixture
+def plant(monkeypatch):
+    """Wrap a method in the simulator's copy of ``impl/``. The wrapper gets the original, and then its arguments."""
+
+    def wrap(place, method, wrong):
+        module, _, name = place.partition(":")
+        owner = getattr(_load_program("", None).module(f"rallypoint.impl.{module}"), name)
+        right = getattr(owner, method)
+        monkeypatch.setattr(owner, method, lambda *given, **named: wrong(partial(right, **named), *given))
+
+    return wrap
+
+
+def play(machine, example, nnodes=(2, 3), **options):
+    with closing(machine()) as state:
+        state.run_begins(nnodes, 0, ROUND, "simulated", **options)
+        example(state)
+        state.zero_promises_are_broken()
+        state.teardown()
+
+
+# --- bugs -------------------------------------------------------------------------------------------------------
+
+
+def sends_instead(change):
+    """The node changes its requests to the v2 API below its trace, so that the model does not see it."""
+    return V2_CLIENT, "_send", lambda send, client, request, deadline: send(client, change(request), deadline)
+
+
+def plain_registration(request):
+    is_registration = isinstance(request, etcd.Create) and "/alive_" in request.key
+    return etcd.Put(request.key, request.value, request.ttl) if is_registration else request
+
+
+def plain_extra_data(request):
+    is_extra = isinstance(request, etcd.Create | etcd.Cas) and request.key.endswith("/extra_data")
+    return etcd.Put(request.key, request.value) if is_extra else request
+
+
+def scaled_ttl(marker, factor):
+    def change(request):
+        is_meant = getattr(request, "ttl", None) and marker in f"{request.key} {getattr(request, 'value', '')}"
+        return type(request)(**{**vars_of(request), "ttl": int(request.ttl * factor)}) if is_meant else request
+
+    return sends_instead(change)
+
+
+def vars_of(request):
+    return {name: getattr(request, name) for name in request.__match_args__}
+
+
+def scaled_last_call(factor):
+    return DRIVER, "run", lambda run, driver, worker, end, call, note: run(driver, worker, end, call * factor, note)
+
+
+def moved_deadline(seconds):
+    return DRIVER, "run", lambda run, driver, worker, deadline, *rest: run(driver, worker, deadline + seconds, *rest)
+
+
+def scaled_outage_limit(factor):
+    def ask(right, tolerance, question, meanwhile):
+        return right(tolerance, question, meanwhile, tolerance._limit * factor)
+
+    return "core.outage:OutageTolerance", "ask", ask
+
+
+def moved_read_deadline(seconds):
+    return "etcd_rendezvous_backend:EtcdRendezvousBackend", "_deadline", lambda right, backend: right(backend) + seconds
+
+
+def taking_lost_closing_for_success(perform, client, request, deadline):
+    reply = perform(client, request, deadline)
+    is_closing = isinstance(request, etcd.Cas) and '"closed"' in request.value
+    return etcd.Done(request.value) if is_closing else reply
+
+
+ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_endpoint_at", lambda right, endpoints, turn: right(endpoints, 0)
+RARE_RENEWALS = "core.leases:LeaseKeeper", "_renew", lambda renew, *given: 2.7 * renew(*given)
+UNKEPT_STORE = "etcd3.rendezvous:StoreLease", "hold", lambda hold, lease: None
+
+
+# --- examples ---------------------------------------------------------------------------------------------------
+
+
+def writes_arrive_late(state):
+    state.writes_arrive_after_their_retries("N1", "N0", 3, 2, ROUND)
+
+
+def endpoint_hangs(state):
+    state.endpoint_hangs(None, ROUND, ROUND)
+
+
+def both_publish(state):
+    state.call_loses_a_race("N0", "store_extra_data", 2, "N1", "the same", ROUND)
+
+
+def newcomer_overtakes_closing(state):
+    state.run_is_closed_in_a_race("N0", "set_closed", 2, None, "next_rendezvous")
+
+
+def briefly_away(state):
+    for _ in range(3):
+        state.member_is_away("N1", "pause", True, 0)
+
+
+def away_for_long(state):
+    state.member_is_away("N1", "hang store", False, ROUND)
+
+
+def stand_still(status):
+    return lambda state: state.all_nodes_stand_still("N0", status, 0, ROUND)
+
+
+def guests(count, stay=14):
+    return lambda state: state.guests_outlast_their_timeouts(count, 2, 0.4, stay, "pause")
+
+
+def outages(call):
+    return lambda state: state.guest_calls_during_an_outage(call, "cut store", False, ["long"])
+
+
+def closed(state):
+    state.run_is_closed("N0")
+
+
+CASES = {
+    "registration overwrites": (EtcdMachine, writes_arrive_late, sends_instead(plain_registration), "EventuallyFinal"),
+    "no second endpoint": (Etcd3Machine, endpoint_hangs, ONE_ENDPOINT, "Told"),
+    "extra data overwritten": (EtcdMachine, both_publish, sends_instead(plain_extra_data), "Group"),
+    "closing gives up": (
+        EtcdMachine,
+        newcomer_overtakes_closing,
+        (V2_CLIENT, "perform", taking_lost_closing_for_success),
+        "ClosingCloses",
+    ),
+    "heartbeats too rare": (Etcd3Machine, briefly_away, RARE_RENEWALS, "ToldForNothing"),
+    "lease too long": (EtcdMachine, away_for_long, scaled_ttl("/alive_", 2), "EventuallyTold"),
+    "frozen_ttl too short": (EtcdMachine, stand_still("frozen"), scaled_ttl('"frozen"', 0.7), "BoundedCalls"),
+    "setup_ttl too long": (EtcdMachine, stand_still("setup"), scaled_ttl('"setup"', 1.5), "BoundedCalls"),
+    "last call too short": (Etcd3Machine, guests(2), scaled_last_call(0.9), "WorldBounds"),
+    "last call too long": (EtcdV2Machine, guests(2), scaled_last_call(2), "BoundedCalls"),
+    "join_timeout too short": (Etcd3Machine, guests(1), moved_deadline(-1), "BoundedCalls"),
+    "join_timeout too long": (EtcdMachine, guests(4), moved_deadline(2), "BoundedCalls"),
+    "store expires": (Etcd3Machine, guests(2, 650), UNKEPT_STORE, "Group"),
+    "outage limit too short": (EtcdMachine, outages("is_closed"), scaled_outage_limit(0.5), "BoundedCalls"),
+    "outage limit too long": (EtcdV2Machine, outages("num_nodes_waiting"), scaled_outage_limit(2), "BoundedCalls"),
+    "close_timeout too short": (EtcdV2Machine, outages("set_closed"), moved_deadline(-4), "BoundedCalls"),
+    "close_timeout too long": (EtcdV2Machine, outages("set_closed"), moved_deadline(6), "BoundedCalls"),
+    "read_timeout too short": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(-1), "BoundedCalls"),
+    "read_timeout too long": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(6), "BoundedCalls"),
+    "closed_ttl too short": (EtcdMachine, closed, scaled_ttl('"closed"', 0.99), "ClosedIsFinal"),
+    "closed_ttl too long": (EtcdMachine, closed, scaled_ttl('"closed"', 1.01), "ClosedExpires"),
+}
+IN_CI = ("registration overwrites", "no second endpoint", "closing gives up", "heartbeats too rare")
+
+
+@pytest.mark.parametrize("case", slow_except(list(CASES), *IN_CI))
+def test_an_example_holds_until_a_bug_is_planted(case, plant):
+    machine, example, bug, invariant = CASES[case]
+    heartbeat = "default" if case == "store expires" else "short"
+    play(machine, example, endpoints=2, heartbeat=heartbeat)
+    plant(*bug)
+    with pytest.raises(Violation) as raised:
+        play(machine, example, endpoints=2, heartbeat=heartbeat)
+    assert raised.value.invariant == invariant
+
+
+@pytest.mark.parametrize("machine", slow_except([EtcdMachine, Etcd3Machine, EtcdV2Machine], EtcdMachine))
+def test_an_outage_gets_its_whole_limit_if_the_node_has_joined_a_round_since_the_last_one(machine):
+    play(machine, lambda state: state.guest_calls_during_an_outage("is_closed", "cut store", True, ["brief", "long"]))
+
+
+def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():
+    def example(state):
+        state.writes_arrive_after_their_retries("N1", "N0", 1, 1000, ROUND)
+        state.run.perform(Leave("N1"))
+        state.old_writes_arrive(ROUND)
+
+    play(EtcdMachine, example)
+
+
+@pytest.mark.slow
+def test_random_examples_find_a_registration_that_overwrites(plant):
+    plant(*sends_instead(plain_registration))
+    assert find_failure(EtcdMachine).invariant == "EventuallyFinal"
