@@ -92,6 +92,8 @@ HARDENED: tuple[Constants, ...] = (
     {"Closes": 1},
     {"Theirs": [1], "Rejoins": 1},
     {"Bootstrap": True, "Crashes": 1},
+    {"Addresses": True, "Bootstrap": True, "Theirs": [1]},
+    {"N": 1, "Min": 1, "Max": 1, "Delays": 1, "Expiries": 1, "Rejoins": 1},
     {"Rules": [rule for rule in HARDENING if rule != "idempotent_confirm"]},  # No node leads, and nothing fails.
 )
 UPSTREAM: tuple[Constants, ...] = (

@@ -75,6 +75,8 @@ MUTANTS = {
         "etcd", "IF store.floor > store.count THEN store.floor ELSE store.count", "store.count",
         "ReadCounter", "NumberIsNew"),
     "etcd mixes bounds": ("etcd", "d.bounds \\notin {None, Bounds(x)}", "FALSE", "Read", "KeepAlivesAgree"),
+    "etcd repeats a placeholder": (
+        "etcd", "THEN [x EXCEPT !.serial = @ + 1] ELSE x", "THEN x ELSE x", "Delay", "SerialsGrow"),
     "dynamic swaps without a compare": ("dynamic", " /\\ r.seen = s.document ->", " ->", "LoseReply", "WhileCurrent"),
     "dynamic has ties in ranks": (
         "dynamic", "a[1] < b[1] \\/ (a[1] = b[1] /\\ a[2] < b[2])", "a[2] < b[2]", "LoseReply", "WrittenUnique"),

@@ -38,9 +38,13 @@ MORE: dict[str, dict[str, Constant]] = {
         "Rules": [rule for rule in HARDENING if rule != "told_when_stale"],
     },
     "reopened, UPSTREAM": {"LostReplies": 0, "Closes": 1, "LostLeases": 1, "Rules": ["reread"]},
+    "a late write erases a mark": {
+        **{"LostReplies": 0, "Delays": 1},
+        "Rules": [rule for rule in HARDENING if rule != "keep_alive_created"],
+    },
     "overruled": {"Min": 1, "Max": 1, "LostReplies": 0, "Closes": 1, "LostLeases": 1},
 }
-"""Small substitutes for spaces of the manifest that are infinite or large. The last two have about 1,000 states."""
+"""Small substitutes for spaces of the manifest that are infinite or large. The last three have about 1,000 states."""
 
 
 @cache
