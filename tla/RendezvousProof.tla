@@ -8,7 +8,8 @@ EXTENDS Rendezvous, ProofTypes
 
 Given ==
     /\ N \in Nat /\ Min \in Nat /\ Max \in Nat /\ Others \in SUBSET Nat /\ OtherMin \in Nat /\ OtherMax \in Nat
-    /\ Addresses \in BOOLEAN /\ Bootstrap \in BOOLEAN
+    /\ Addresses \in BOOLEAN
+    /\ Bootstrap \in BOOLEAN
     /\ Crashes \in Nat /\ Restarts \in Nat /\ LostReplies \in Nat /\ Delays \in Nat /\ Expiries \in Nat /\ LostLeases \in Nat
     /\ Rejoins \in Nat /\ Closes \in Nat /\ Deadlines \in Nat /\ EarlyWakes \in Nat /\ Outages \in Nat /\ LostRuns \in Nat
     /\ Min \in 1 .. Max /\ OtherMin \in 1 .. OtherMax

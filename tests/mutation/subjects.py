@@ -142,6 +142,7 @@ def _etcd3_spaces() -> list[manifest.Config]:
         _space("v3-crash", N=3, Min=3, Max=3, Crashes=0),
         _space("v3-crash", Min=2, Max=3, Crashes=0),
         _space("v3-closed-ends"),
+        _space("v3-late-grant", Min=2, Deadlines=0, Addresses=True),
     ]
 
 
