@@ -68,7 +68,6 @@ def test_simulated(run, pytestconfig):
 
 def test_rendezvous(run, request, record_property, tell):
     option = request.config.option
-    examples = option.examples or 2
 
     def tell_duration(group_s):
         tests = [item for item in request.session.items if getattr(item, "function", None) is test_rendezvous]
@@ -83,6 +82,8 @@ def test_rendezvous(run, request, record_property, tell):
         is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
         devices = find_devices(option.device, MAX_DEVICES * len(MACHINES) if is_emulated else None)  # No backend waits.
         record_property("devices", devices.text)
+        must_take_turns = option.device == "npu" and devices.members < MAX_DEVICES * len(MACHINES)
+        examples = option.examples or (1 if must_take_turns else 2)
         where = devices.kind, devices.environment, option.endpoint
         results = run("real", examples, *where, on_first_group=tell_duration)
     except UnusableError as error:

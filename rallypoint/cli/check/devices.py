@@ -17,7 +17,6 @@ from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.generator import MAX_HANDLERS
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
-from rallypoint.testing.handlers.target import SimulatedSession
 
 # These are the averages of the default run on the emulation, with two cores.
 GROUPS_PER_RULE = 0.6
@@ -72,7 +71,7 @@ def describe_duration(
 ) -> str:
     """Say how long so many ``processes`` will need for the machines' real examples, if a group takes ``group_s``."""
     rule_s = GROUPS_PER_RULE * group_s + RULE_WITHOUT_GROUPS_S
-    seconds = [group_s + examples * rule_s * len(machine.rules_with_effect(SimulatedSession())) for machine in machines]
+    seconds = [group_s + examples * rule_s * len(machine.rules_on("real")) for machine in machines]
     at_once = max(1, min(devices // MAX_DEVICES, processes))
     lanes = [0.0] * at_once
     for each in seconds:

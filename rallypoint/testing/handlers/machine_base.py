@@ -99,10 +99,14 @@ class MachineBase(RuleBasedStateMachine):
         weakref.finalize(self, self._resources.close)  # A pasted example that fails never gets to its teardown.
 
     @classmethod
-    def rules_with_effect(cls, session: Session) -> set[str]:
+    def rules_on(cls, cluster: str) -> set[str]:
+        """Return the names of the rules that count their effect, and that the examples on this cluster use."""
         names = {name for name in dir(cls) if name != "TestCase" and hasattr(getattr(cls, name), "effect")}
-        if session.kind == "real":
-            names = {name for name in names if not getattr(cls, name).only_simulated}
+        return {name for name in names if cluster != "real" or not getattr(cls, name).only_simulated}
+
+    @classmethod
+    def rules_with_effect(cls, session: Session) -> set[str]:
+        names = cls.rules_on(session.kind)
         return names if session.owns_store else names - {"etcd_restarts"}
 
     @classmethod
