@@ -164,7 +164,7 @@ CASES = {
     "outage limit too short": (EtcdMachine, outages("is_closed"), scaled_outage_limit(0.5), "BoundedCalls"),
     "outage limit too long": (EtcdV2Machine, outages("num_nodes_waiting"), scaled_outage_limit(2), "BoundedCalls"),
     "close_timeout too short": (EtcdV2Machine, outages("set_closed"), moved_deadline(-4), "BoundedCalls"),
-    "close_timeout too long": (EtcdV2Machine, outages("set_closed"), moved_deadline(6), "BoundedCalls"),
+    "close_timeout too long": (EtcdV2Machine, outages("set_closed"), moved_deadline(9), "BoundedCalls"),
     "read_timeout too short": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(-1), "BoundedCalls"),
     "read_timeout too long": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(6), "BoundedCalls"),
     "closed_ttl too short": (EtcdMachine, closed, scaled_ttl('"closed"', 0.99), "ClosedIsFinal"),

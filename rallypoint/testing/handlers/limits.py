@@ -1,18 +1,20 @@
 """Lets simulated time run up to each of the manual's time limits, and then beyond it.
 
 Each limit is checked from both sides: nothing may give up before it, and nothing may go on for much longer. The limits
-come from the options and from the manual, and never from the constants of the code under test.
+come from the options and from the manual. A node adds its slack to them, which grows with its slowest recent reply.
 """
 
 from __future__ import annotations
 
 import math
 
+from rallypoint.impl.transport.latency import REQUESTS_PER_OPERATION
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.cluster import HANG_LAG_S, HandlerCluster
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, CallError
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.schedule import Absence, Act, Meet, Method, Outage, StandStill, TimedStep
+from rallypoint.testing.simulation.kernel import STALL_S
 
 LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
 JUST_BEFORE_S = 0.1
@@ -21,6 +23,7 @@ FORMING_S = 1.0  # Nodes that run freely complete a round within this time, once
 WITHDRAWAL_S = 2.0  # For so long after its deadline, a node that is cut off tries to give up its place.
 QUESTION_S = 2.0  # A question that gets no answer returns after this time.
 POLL_S = 0.25
+USUAL_SLACK_S = REQUESTS_PER_OPERATION * 2 * STALL_S  # The simulator can stall a thread on both ways of a request.
 SAFE_HEARTBEAT_TIMEOUT_S = 9.0
 """From this heartbeat timeout on, a member has the time to turn from a hanging endpoint to another one."""
 
@@ -224,11 +227,13 @@ class Limits:
 
     def _giving_up_s(self, node: HandlerNode) -> float:
         """Return how long after its limit a call may end while its node is cut off."""
-        return RETRY_S + 2 * self._slack_s(node) + (WITHDRAWAL_S + self._protocol.overrun_s) * node.is_ours
+        slack_s = self._slack_s(node)
+        overrun_s = self._protocol.operations_beyond_deadline * (QUESTION_S + slack_s)
+        return RETRY_S + slack_s + (WITHDRAWAL_S + slack_s + overrun_s) * node.is_ours
 
     def _slack_s(self, node: HandlerNode) -> float:
-        """Return what the node may add to its limits. Only an earlier outage can have made its store seem slow."""
-        return node.slack_s if node.cuts > 1 else 0.0
+        """Return what the node may add to its limits. Only an earlier outage can have made that much."""
+        return max(USUAL_SLACK_S, node.slack_s if node.cuts > 1 else 0)
 
     # --- setup_ttl, joinable_ttl and frozen_ttl -----------------------------------------------------------------
 

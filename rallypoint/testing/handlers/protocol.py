@@ -32,8 +32,8 @@ class Protocol(ABC):
     """The options that give a job the manual's heartbeat timeout."""
     has_extra_data: ClassVar[bool] = False
     standby_times_out: ClassVar[bool] = True
-    overrun_s: ClassVar[float] = 0.0
-    """For how long a node can go on with a request beyond the deadline of its call, if the store does not answer."""
+    operations_beyond_deadline: ClassVar[int] = 0
+    """How many unanswered operations a call can still wait for when its deadline has passed."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()

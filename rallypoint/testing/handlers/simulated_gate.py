@@ -147,6 +147,8 @@ class SimulatedGate(Keeper):
             catch_up()
 
     def hang(self, *, everywhere: bool) -> None:
+        """No further write is delayed, because each of those failures would send the node back to this endpoint."""
+        self._writes_to_delay = 0
         self._hanging_ports = PORTS if everywhere else (self._port_in_use,)
 
     def pass_on(self, connection: Socket, send: Callable[[], None]) -> None:
