@@ -39,7 +39,7 @@ def test_walks_take_every_transition(graph: Graph) -> None:
         assert walk[0].source == graph.start
         assert all(one.target == other.source for one, other in pairwise(walk))
         taken.update(walk)
-    assert len(taken) == len(graph) == 696
+    assert len(taken) == len(graph) == 758
 
 
 def test_the_same_seed_gives_the_same_walks(graph: Graph) -> None:

@@ -282,8 +282,8 @@ def test_the_node_that_has_closed_a_run_forever_is_responsible(closer, expected)
         (new_node(), CallError("RendezvousTimeoutError", ""), "BoundedCalls"),
         (new_node(join_deadline=0), CallError("RendezvousConnectionError", ""), ""),
         (new_node(), CallError("RendezvousConnectionError", ""), "NoFatalRace"),
-        (new_node(call="set_closed"), CallError("RendezvousConnectionError", ""), "ClosingCloses L-D"),
-        (new_node(call="shutdown"), False, "ClosingCloses L-D"),
+        (new_node(call="set_closed"), CallError("RendezvousConnectionError", ""), "ClosingCloses"),
+        (new_node(call="shutdown"), False, "ClosingCloses"),
         (new_node(call="shutdown"), True, ""),
     ],
 )
@@ -313,7 +313,11 @@ def answer(monitor, seen, waiting, **fields):
     ],
 )
 def test_a_member_must_report_waiting_nodes_exactly_when_a_new_round_is_needed(seen, if_zero, if_one):
-    assert [answer(new_monitor(), seen, waiting) for waiting in (0, 1)] == [if_zero, if_one]
+    invariant, _, defect = if_zero.partition(" ")  # A defect of PyTorch is not named for our node, but can be allowed.
+    assert [answer(new_monitor(), seen, waiting) for waiting in (0, 1)] == [invariant, if_one]
+    tolerant = new_monitor()
+    tolerant.tolerated_defects = {defect}
+    assert answer(tolerant, seen, 0) == ""
     assert [answer(new_monitor(), seen, waiting, is_cut_off=True) for waiting in (0, 1)] == ["", "ToldForNothing"]
 
 

@@ -2,6 +2,7 @@
 
 import gzip
 import re
+from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -25,12 +26,21 @@ def stored(name):
     return gzip.decompress((Path(__file__).parent / "tlc-2026" / f"{name}.gz").read_bytes()).decode()
 
 
+def with_fields(names, value):
+    """Drop the fields of records that the specification has gained since the dump was made."""
+    if isinstance(value, Fn):
+        return Fn({key: with_fields(names, it) for key, it in value.items() if key in names or isinstance(key, int)})
+    return value
+
+
 def test_the_graph_of_a_newer_tlc_is_that_of_the_model(tmp_path):
     """MCCrash.tla adds one stuttering step to each state, which the model does not have."""
     dump, stuttering = re.subn(r'(?m)^(-?\d+) -> \1 \[label="UnnamedAction".*\n', "", stored("MCCrash.dot"))
     assert stuttering == CONFIGS["crash"].counts.states
     (tmp_path / "graph.dot").write_text(dump)
-    assert compare(read_dot(tmp_path / "graph.dot"), spaces.graph(CONFIGS["crash"])) == ""
+    model, as_dumped = spaces.graph(CONFIGS["crash"]), partial(with_fields, set(re.findall(r"(\w+) (?:\|->|=)", dump)))
+    edges = ((as_dumped(source), action, as_dumped(target)) for source, action, target in model.edges.elements())
+    assert compare(read_dot(tmp_path / "graph.dot"), Graph.from_edges(map(as_dumped, model.initial), edges)) == ""
 
 
 def test_the_verdicts_and_the_version_of_a_newer_tlc_are_read():

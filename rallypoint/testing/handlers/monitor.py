@@ -143,11 +143,10 @@ class Monitor:
             return
         is_corrupted, defect = facts.pop("round", None) in self.corrupted_rounds, ""
         blames_pytorch = node is not None and not node.is_ours
-        if node is not None and blames_pytorch and not holds:
+        if node is not None and not holds:
             known = self.circumstances(node)._replace(**facts)
-            defect = next(
-                (name for broken, name, fits in self.known_defects if broken == invariant and fits(known)), ""
-            )
+            fitting = (name for broken, name, fits in self.known_defects if broken == invariant and fits(known))
+            defect = next((name for name in fitting if blames_pytorch or name in self.tolerated_defects), "")
         if defect in self.tolerated_defects and invariant in HARMLESS:
             if invariant == "CountMatchesWaiters":  # The wrong count stays, and would look like another defect later.
                 self.invariants = set(self.invariants) - {invariant}
