@@ -1,5 +1,5 @@
 ---- MODULE MCRegisterLostReply ----
-\* Two clients make three writes with the tokens that they hold, and one reply is lost. The client
+\* Two clients make one read, and three writes with their tokens. One reply is lost. The client
 \* looks for its write in etcd's history, and reports success if it is there.
 \* Expected: it holds.
 EXTENDS Register

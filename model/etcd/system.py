@@ -237,8 +237,8 @@ def environment(rules: Rules, store: Store, held: frozenset[str]) -> tuple[Event
     """
     events = []
     for request in sorted(store.late, key=repr):
-        after = _normalize(rules, store, etcd.apply(store, request)[0])
-        events.append(Event("Arrive", replace(after, late=store.late - {request}), cost=None, request=request))
+        after, reply = etcd.apply(replace(store, late=store.late - {request}), request)
+        events.append(Event("Arrive", _normalize(rules, store, after), cost=None, request=request, reply=reply))
     for key, node in store.nodes:
         if not node.ttl:
             continue

@@ -30,10 +30,13 @@ def run_rows(rules: Any, run: Sequence[Any], protocol: ModelText = etcd) -> list
         reply = protocol.reply_text(step.reply)
         if step.action == "LoseReply":
             reply = "(none)" if step.reply is None else f"{reply} (lost)"
+        elif step.action in ("Delay", "DelayGrant"):
+            reply = "(none; the request stays in flight)"
+        environment = "etcd" if step.action == "Arrive" else nobody
         rows.append(
             {
                 "step": number,
-                who: nobody if step.slot is None else step.state.workers[step.slot].id,
+                who: environment if step.slot is None else step.state.workers[step.slot].id,
                 "action": step.action,
                 "request": protocol.request_text(step.request) or (step.key or ""),
                 "reply": reply,

@@ -59,18 +59,7 @@ class _InferredEtcd(InferredStore):
         history = system.remember(self.rules, self.state.history, before, self.store)
         self.state = self.state._replace(store=self.store, workers=tuple(self.workers), history=history)
         if not self.rules.reread:
-            broken = (name for name, holds in INVARIANTS.items() if not holds(self.config, self.state))
-            yield from (name for name in broken if not self._is_broken_by_late_registration(name, before))
-
-    def _is_broken_by_late_registration(self, invariant: str, before: Store) -> bool:
-        """A late registration can bring back the keep-alive of a member that has left, without its mark ``ready``.
-
-        That says nothing about whether the member was ready when its round became final.
-        """
-        if invariant != "FinalAllConfirmed" or not self.inferred:
-            return False
-        old, new = system.document(self.rules, before), system.document(self.rules, self.store)
-        return old is not None and new is not None and (old.status, old.keep_alives) == (new.status, new.keep_alives)
+            yield from (name for name, holds in INVARIANTS.items() if not holds(self.config, self.state))
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
         return etcd.apply(store, record.request)

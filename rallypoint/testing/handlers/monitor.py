@@ -324,6 +324,7 @@ class Monitor:
             self.expect("ClosedIsTold", holds, problem, node)
         elif expected:
             is_current = node.member is not None and node.member.version == snapshot.round
+            problem += ", so its round has lost a member" if is_current else ", so its round is over"
             self.expect("Told", holds, problem, node, concerns_dead_node=is_current)
         elif node.is_cut_off:
             self.expect("ToldForNothing", holds, f"{problem}, and the node is cut off", node)
