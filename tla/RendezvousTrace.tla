@@ -149,7 +149,8 @@ Explain ==
         /\ owed' = [owed EXCEPT ![e.slot] = IF e.kind = "meet" THEN FALSE ELSE @ \/ e.kind = "lost"]
         /\ Explained
 
-Expire(key) == Drop(key) /\ IF Held(key) THEN Pay("lost_leases") ELSE UNCHANGED left
+\* Expiries are not counted, so that behaviours which differ only in their number meet again.
+Expire(key) == Drop(key) /\ left' = IF Held(key) THEN [left EXCEPT !.lost_leases = 0] ELSE left
 
 \* A worker whose next request needs it: time has passed, or PyTorch's worker starts over when it is not answered.
 Elapse(e) ==
@@ -158,11 +159,15 @@ Elapse(e) ==
     /\ \/ (LastCallOver(e.slot) \/ Deadline(e.slot)) /\ UNCHANGED owed
        \/ owed[e.slot] /\ IsTheirs(w[e.slot]) /\ Outage(e.slot) /\ owed' = [owed EXCEPT ![e.slot] = FALSE]
 
-\* The writes in flight that bear on the event's reply. A reply that has a placeholder shows whose write it was.
+\* The keys that must be there for the event, or must be ready.
+Needed(e) == {e.ask.key} \cup e.crowd \cup IF e.ask.op = "list" THEN e.keys ELSE Missing(w[e.slot]) \ e.keys
+
+\* The writes in flight that may explain the event's reply. A key's deletion is taken for its expiry.
 Suspects(e) ==
     {r \in store.late :
-        CASE r.on = "doc" -> e.ask.on = "doc" /\ (r.new.status = "setup" /\ e.doc.status = "setup" => r.new = e.doc)
-          [] r.on = "key" -> r.key = e.ask.key \/ r.key[2] = (IF e.ask.on = "dir" THEN e.ask.n ELSE e.doc.version)
+        CASE r.on = "doc" -> /\ e.ask.on = "doc" /\ (IsWrite(e.ask) \/ e.doc # store.doc)
+                             /\ r.new.status = "setup" /\ e.doc.status = "setup" => r.new = e.doc
+          [] r.on = "key" -> r.op # "delete" /\ r.key \in Needed(e)
           [] OTHER -> r.on = e.ask.on}
 
 \* Does the event show that something has happened in etcd without a reply?
@@ -172,7 +177,8 @@ Hide ==
     LET e == Event
     IN  \/ Elapse(e)
         \/ /\ \/ Gone(e) # {} /\ Expire(CHOOSE key \in Gone(e) : TRUE)
-              \/ (NoDocument(e) \/ (IsSurprising(e) /\ \E r \in Suspects(e) : r.op = "create")) /\ ExpireDocument
+              \/ (NoDocument(e) \/ (IsSurprising(e) /\ \E r \in Suspects(e) : r.on = "doc" /\ r.op = "create"))
+                 /\ DocumentExpires /\ UNCHANGED left
               \/ e.kind = "attempt" /\ SeeClosed(e.slot)
            /\ UNCHANGED owed
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
@@ -53,6 +54,7 @@ class _InferredEtcd(InferredStore):
         self.config = Config(rules, slots, Budget(lost_leases=1, closes=1, delays=len(self.lost)))
         self.state = system.initial(self.config)._replace(left=Budget())
         self.store = self.state.store
+        self._sightings = _list_sightings(records)
 
     def broken(self, before: Store) -> Iterator[str]:
         """Check the invariants for our nodes only. PyTorch's violate them, and must merely match the model."""
@@ -75,14 +77,15 @@ class _InferredEtcd(InferredStore):
     def proved(self, record: Record) -> Store:
         """Apply the fewest lost writes that explain the reply, and expire the keys that it shows to be gone.
 
-        A refusal may say which value was in the way. An explanation that leaves this very value is preferred.
+        A refusal fits many writes. So an explanation is preferred if it leaves the value that is seen next.
         """
         fitting = (each for each in self._explanations(record) if self.same(record, self.answer(each.store, record)[1]))
         if (chosen := next(fitting, None)) is None:
             return self.store
-        if isinstance(record.reply, etcd.Failed) and (value := record.reply.value) is not None:
-            exact = (each for each in chain([chosen], fitting) if each.store.value(record.request.key) == value)
-            chosen = next(exact, chosen)
+        key = record.request.key
+        later = (value for index, value in self._sightings[key] if index >= record.index)
+        if isinstance(record.reply, etcd.Failed) and chosen.writes and (value := next(later, None)) is not None:
+            chosen = next((each for each in chain([chosen], fitting) if each.store.value(key) == value), chosen)
         for lost in chosen.writes:
             self.lost.remove(lost)
         self.inferred += len(chosen.writes)
@@ -91,17 +94,29 @@ class _InferredEtcd(InferredStore):
 
     def _explanations(self, record: Record) -> Iterator[_Explanation]:
         """Yield what may have happened before this record without a trace, with the fewest lost writes first."""
-        lost_writes = [lost for lost in self.lost_before(record.index) if _is_about(lost.request.key, record.request)]
-        level = [_Explanation(self.store, (), 0)]
-        for _ in range(_MOST_LOST_WRITES + 1):
-            yield from (each.without(*_absent(each.store, record.request, _found(record))) for each in level)
-            level = [
-                _Explanation(after, (*base.writes, lost), base.expiries)
-                for each in level
-                for lost in {it.request: it for it in lost_writes if it not in each.writes}.values()
-                for base in dict.fromkeys((each, each.without(lost.request.key)))
-                if (after := etcd.apply(base.store, lost.request)[0]) != base.store
-            ]
+        about = (lost for lost in self.lost_before(record.index) if _is_about(lost.request.key, record.request))
+        suspects = {lost.request: lost for lost in about}.values()
+        queue, reached = [_Explanation(self.store, (), 0)], {etcd.forget_indices(self.store)}
+        for each in queue:
+            yield each.without(*_absent(each.store, record.request, _found(record)))
+            written = {lost.request.key for lost in each.writes}
+            for lost in suspects if len(each.writes) < _MOST_LOST_WRITES else ():
+                for base in (each,) if lost.request.key in written else (each, each.without(lost.request.key)):
+                    after = etcd.apply(base.store, lost.request)[0]
+                    if after is not base.store and (keys := etcd.forget_indices(after)) not in reached:
+                        reached.add(keys)
+                        queue.append(_Explanation(after, (*base.writes, lost), base.expiries))
+
+
+def _list_sightings(records: Sequence[Record]) -> dict[str, list[tuple[int, str]]]:
+    """Return the values that the replies show each key to have had, with their indices and in that order."""
+    sightings: dict[str, list[tuple[int, str]]] = defaultdict(list)
+    for record in sorted(records, key=lambda record: record.index):
+        is_done_write = isinstance(record.request, etcd.WRITES) and isinstance(record.reply, etcd.Done)
+        value = getattr(record.request, "prev", None) if is_done_write else getattr(record.reply, "value", None)
+        if value is not None:
+            sightings[record.request.key].append((record.index - is_done_write, value))
+    return sightings
 
 
 def _is_about(key: str, request: Request) -> bool:

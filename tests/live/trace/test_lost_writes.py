@@ -5,7 +5,18 @@ import pytest
 from rallypoint.live.traces.record import ASK, Record
 from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.model.etcd.rules import Rules
-from rallypoint.model.etcd.store import COMPARE_FAILED, Cas, Done, Failed, Get, List, Listing, Put
+from rallypoint.model.etcd.store import (
+    ALREADY_EXISTS,
+    COMPARE_FAILED,
+    Cas,
+    Create,
+    Done,
+    Failed,
+    Get,
+    List,
+    Listing,
+    Put,
+)
 
 
 def history(*exchanges):
@@ -34,6 +45,20 @@ def test_a_refusal_is_explained_by_the_write_whose_value_it_shows(winner):
     assert (
         replay(Rules(1, 1), [history(written("/a", "0", 1), refused, (Get("/a"), Done(winner), 2)), *racers]).lost == 1
     )
+
+
+@pytest.mark.parametrize("winner", ["1", "2"])
+def test_a_refusal_without_a_value_is_explained_by_the_write_that_is_seen_next(winner):
+    racers = [history(lost(Create("/a", value))) for value in "12"]
+    refused = Create("/a", "3"), Failed(ALREADY_EXISTS, 1), 1
+    assert replay(Rules(1, 1), [history(refused, (Get("/a"), Done(winner), 1)), *racers]).lost == 1
+
+
+def test_a_reply_that_none_of_many_writes_explains_is_rejected():
+    """A long outage leaves that many. Trying them in every order would not end within the test's time."""
+    creator = history(*(lost(Create("/a", str(number), 5)) for number in range(300)))
+    with pytest.raises(RejectedError):
+        replay(Rules(1, 1), [history((Get("/a"), Done("other"), 1)), creator])
 
 
 def test_one_reply_can_show_two_writes():
