@@ -207,7 +207,7 @@ class Limits:
         late_s = self._giving_up_s(node)
         cluster.begin_to_ask(node, method.value)
         if step.is_brief:
-            cluster.advance(limit_s - 2 * RETRY_S)
+            cluster.advance(limit_s - 2 * RETRY_S - self._protocol.contention_s * (method is Method.CLOSE))
             self._recover([node], step.kind)
         cluster.wait_until(lambda: not node.is_asked, began_at + limit_s + late_s - cluster.now)
         seconds, answer = cluster.now - began_at, node.answer
