@@ -66,8 +66,13 @@ class _InferredEtcd3(InferredStore):
         super().take(event)
 
     def _write_late(self, revision: int, shown: set[tuple[str, str | None]]) -> None:
-        """Apply a lost write that explains the keys and values which were ``shown`` with this revision."""
-        for held, request in product((False, True), self._lost_writes(revision)):
+        """Apply a lost write that explains the keys and values which were ``shown`` with this revision.
+
+        A join is taken to open a round only if some node has seen that round. Another late join may have been first.
+        """
+        writes = self._lost_writes(revision)
+        registrations = [replace(request, then=request.otherwise) for request in writes if request.otherwise]
+        for held, request in product((False, True), registrations + writes):
             record = Record(0, MEET, replace(request, read=None), Done(held), revision)
             for before in (self.store, *(store for store, _, _ in self._vanished(record))):
                 after = self.answer(replace(before, revision=revision - 1), record)[0]

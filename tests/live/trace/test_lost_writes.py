@@ -64,3 +64,18 @@ def test_a_reply_that_none_of_many_writes_explains_is_rejected():
 def test_one_reply_can_show_two_writes():
     writers = [history(lost(Put(key, ""))) for key in ("/d/a", "/d/b")]
     assert replay(Rules(1, 1), [history((List("/d"), Listing(("/d/a", "/d/b")), 2)), *writers]).lost == 2
+
+
+def test_a_late_join_may_have_registered_in_a_round_that_nobody_has_seen():
+    """On etcd v3, the late join of a opens a round, and that of b registers. The round expires before c looks."""
+    rules = machine3.Rules(1, 3)
+    joins = {name: machine3.want(rules, machine3.Worker(name, "join", lease=name)) for name in "abc"}
+    store = etcd3.Store(leases=tuple(joins), revision=1)
+    for name in "ab":
+        store = etcd3.apply(store, joins[name])[0]
+    store, joined = etcd3.apply(etcd3.expire(store, "a"), joins["c"])
+    look = etcd3.Await("/", None)
+    seen = (joins["c"], joined, store.revision), (look, etcd3.apply(store, look)[1], store.revision)
+    rest = {"a": [lost(joins["a"])], "b": [lost(joins["b"])], "c": seen}
+    histories = [history((etcd3.Grant(name, 2), etcd3.Done(), 1), *rest[name]) for name in joins]
+    assert replay(rules, histories).lost == 1
