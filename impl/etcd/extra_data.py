@@ -12,6 +12,9 @@ from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.model.etcd import store as etcd
 
+_UNREAD = "(not read yet)"
+"""No value equals this, so a wait begins with a read. A watch from an earlier read would give an outdated value."""
+
 
 def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, deadline: float) -> None:
     """Put ``value`` under ``key``, by compare-and-swap; done once it is there, whoever wrote it.
@@ -34,7 +37,7 @@ def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, d
 
 def await_key(driver: ProtocolDriver[Any, Any], node: str, key: str, deadline: float) -> str:
     """The value under ``key`` once it is there (L-T). Raises as ``publish``, and RendezvousTimeoutError."""
-    text = None
+    text: str | None = _UNREAD
     while True:
         reply = retry_while_unavailable(partial(driver.client.perform, etcd.Await(node, text), deadline), deadline)
         if not isinstance(reply, etcd.Snapshot):

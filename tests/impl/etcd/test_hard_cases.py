@@ -146,6 +146,15 @@ def test_a_late_write_opens_no_round_with_an_old_number(
     assert first < second
 
 
+def test_another_thread_does_not_load_extra_data_that_was_overwritten(make: Make) -> None:
+    rendezvous = make(1, 1)._rdzv_impl
+    for value in ("old", "new"):
+        rendezvous.store_extra_data(1, "key", value)
+    loading = Attempt(lambda: rendezvous.load_extra_data(1, "key"))
+    assert loading.returned(20), loading.told()
+    assert loading.value == "new"
+
+
 def test_the_node_that_closed_a_run_does_not_restart_when_the_marker_expires(
     make: Make, http: EtcdHttp, prefix: str
 ) -> None:
