@@ -106,9 +106,12 @@ class Keeper:
             self._report(self._node, AppliedWrite(exchange, reply, lost_at))
 
     def _must_delay(self, exchange: Exchange) -> bool:
-        """Return whether this attempt stays in the network. Heartbeats between calls do not count."""
+        """Return whether this attempt stays in the network.
+
+        Heartbeats between calls do not count, and neither does a group, whose round would end if they were held up.
+        """
         node = self._node
-        if not (self._writes_to_delay and is_write(exchange)) or is_renewal(exchange):
+        if not (self._writes_to_delay and is_write(exchange)) or is_renewal(exchange) or node.call.startswith("gather"):
             return False
         if not (self.is_ordered(exchange) or node.is_asked or node.call not in ("", Method.JOIN)):
             return False

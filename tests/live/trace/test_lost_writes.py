@@ -17,6 +17,8 @@ from rallypoint.model.etcd.store import (
     Listing,
     Put,
 )
+from rallypoint.model.etcd3 import store as etcd3
+from rallypoint.model.etcd3 import worker as machine3
 
 
 def history(*exchanges):
