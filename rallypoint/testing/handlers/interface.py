@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import sys
-from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -26,13 +25,15 @@ WITHDRAWAL_S = 4.0
 """A join ends within this time after its timeout."""
 QUICK_LEAVE_S = 0.5
 """A node that needs longer to leave may have given up on the store."""
+OLD_STORE_LASTS_S = 400.0
+"""A store expires ten minutes after its last renewal, which may be a third of that time before its round ends."""
 
 
 class Interface:
     def __init__(self, cluster: HandlerCluster) -> None:
         self._cluster = cluster
         self._monitor = cluster.monitor
-        self.store_counters: Counter[int] = Counter()
+        self._additions: dict[int, tuple[int, float]] = {}  # By round: the counter's total, and when it last grew.
         """How often the nodes have added to the counter in the store of each round."""
 
     def perform(self, step: Ask | Leave | AwaitTimeout | End, node: HandlerNode) -> None:
@@ -145,11 +146,15 @@ class Interface:
             problem = f"expected the store of node {node.name} to add to a key, but it has raised {answer}"
             self._monitor.expect("Group", False, problem, node)
         elif answer is not None:
-            number, total = answer
-            self.store_counters[number] += 1
-            calls = self.store_counters[number]
-            problem = f"expected the store of round {number} to count its {calls} calls of add, but it counts {total}"
-            self._monitor.expect("Group", total == calls, problem, node)
+            self.check_addition(node, *answer)
+
+    def check_addition(self, node: HandlerNode, number: int, total: int) -> None:
+        """Check the result of an ``add`` in the store of this round. That may expire once the round is over."""
+        before, added_at = self._additions.get(number, (0, self._cluster.now))
+        self._additions[number] = total, self._cluster.now
+        may_have_expired = number != self._monitor.snapshot.round and self._cluster.now - added_at > OLD_STORE_LASTS_S
+        problem = f"expected the store of round {number} to count {before + 1} calls of add, but it counts {total}"
+        self._monitor.expect("Group", total == before + 1 or (may_have_expired and total == 1), problem, node)
 
     def _leave(self, node: HandlerNode) -> None:
         """Let the node leave, and check that the others need not wait for its lease."""

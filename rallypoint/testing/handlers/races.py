@@ -7,7 +7,6 @@ two calls.
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Callable
 
 from rallypoint.testing.handlers.cluster import CALL_TIMEOUT_S, HandlerCluster
@@ -25,14 +24,17 @@ CLOSINGS = (Act.CLOSE, Act.SHUTDOWN, *OUTCOMES)
 
 
 class Races:
-    """``store_counters`` has the total of the counter in each round's store. ``join`` lets a node begin to join."""
+    """``check_addition`` judges the result of an ``add`` in a round's store. ``join`` lets a node begin to join."""
 
     def __init__(
-        self, cluster: HandlerCluster, store_counters: Counter[int], join: Callable[[HandlerNode], object]
+        self,
+        cluster: HandlerCluster,
+        check_addition: Callable[[HandlerNode, int, int], None],
+        join: Callable[[HandlerNode], object],
     ) -> None:
         self._cluster = cluster
         self._monitor = cluster.monitor
-        self._store_counters = store_counters
+        self._check_addition = check_addition
         self._join = join
         self._extra_keys: list[str] = []
 
@@ -63,7 +65,9 @@ class Races:
         race = f"{call.value} of node {node.name} has raced with {rival_call.value} of node {rival.name}"
         has_round_lasted = rival not in members or rival_call not in (Act.JOIN, Act.LEAVE, Act.SHUTDOWN)
         self._check_closing(race, calls, node in members and has_round_lasted, between)
-        self._check_counters(race, [each.result for each in calls if calls[each] is Act.ADD and each.result])
+        adders = [each for each in calls if calls[each] is Act.ADD and each.result]
+        for adder in sorted(adders, key=lambda each: each.result):
+            self._check_addition(adder, *adder.result)
         if Act.PUBLISH in calls.values():
             self._check_extra_data(race, node if node.is_ready else rival)
         if node.is_ours and is_quick:
@@ -126,13 +130,6 @@ class Races:
         if not is_closed:
             monitor.closing_since, monitor.outcomes = None, set()
         self._cluster.counts["closings"] += is_closed
-
-    def _check_counters(self, race: str, results: list[tuple[int, int]]) -> None:
-        for number, total in sorted(results):
-            self._store_counters[number] += 1
-            expected = self._store_counters[number]
-            problem = f"the store of round {number} should count {expected}, but counts {total}: {race}"
-            self._monitor.expect("Group", total == expected, problem, None)
 
     def _check_extra_data(self, race: str, reader: HandlerNode) -> None:
         for key in self._extra_keys:

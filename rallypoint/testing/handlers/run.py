@@ -74,7 +74,7 @@ class HandlerRun(JobRun):
         super().__init__(cluster, policies=False, only=only)
         self._interface = Interface(cluster)
         self._limits = Limits(cluster)
-        self._races = Races(cluster, self._interface.store_counters, partial(self._call, method=Method.JOIN))
+        self._races = Races(cluster, self._interface.check_addition, partial(self._call, method=Method.JOIN))
         self.monitor.invariants = only or HANDLER_INVARIANTS
         self.history.ledger = self.monitor.observations.ledger
 
