@@ -114,6 +114,13 @@ Again(i, hasLeft) ==
         leases == IF kept THEN {w[i].lease} ELSE {w[i].lease, None}
     IN  \E lease \in leases : Become(i, Reenter([next EXCEPT !.lease = lease])) /\ UNCHANGED left
 
+\* Delay, without a limit: a long outage has thousands of them.
+Delayed(i) ==
+    /\ store' = [store EXCEPT !.late = @ \cup {Want(w[i])}]
+    /\ w' = [w EXCEPT ![i] = Unanswered(w[i])]
+    /\ left' = [left EXCEPT !.delays = 0]
+    /\ UNCHANGED hist
+
 Still == UNCHANGED vars
 
 Move(e) ==
@@ -123,7 +130,7 @@ Move(e) ==
                  THEN Woke(i)
                  ELSE IF e.guests # <<>> THEN Look(i, [AdmitOrConfirm(w[i]) EXCEPT !.guests = e.guests])
                  ELSE Progress(i)
-          [] e.kind = "lost" /\ IsWrite(e.ask) -> Delay(i)
+          [] e.kind = "lost" /\ IsWrite(e.ask) -> Delayed(i)
           [] e.kind = "key" /\ e.ask.op = "delete" /\ e.ok -> Drop(e.ask.key) /\ UNCHANGED left
           [] e.kind = "attempt" -> Again(i, e.has_left)
           [] e.kind = "close" ->

@@ -73,6 +73,14 @@ def test_a_node_that_has_left_may_still_read() -> None:
     assert (validated.failure, validated.refusals) == ("", (None,))
 
 
+def test_a_write_may_go_unanswered_any_number_of_times() -> None:
+    [one] = traces(1, 30, seed=7)
+    first = next(at for at, item in enumerate(one.items) if isinstance(item.request, etcd.Cas))
+    outage = [Item(one.items[first].slot, "lost", one.items[first].request)] * (tlc_trace.GENEROUS + 1)
+    validated = validate([replace(one, items=[*one.items[:first], *outage, *one.items[first:]])], ETCD)
+    assert (validated.failure, validated.refusals) == ("", (None,))
+
+
 @pytest.mark.slow
 def test_one_jvm_validates_a_thousand_runs(capsys: pytest.CaptureFixture[str]) -> None:
     drawn = traces(1_000, 30, seed=5)
