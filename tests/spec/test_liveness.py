@@ -126,6 +126,7 @@ def test_a_waiter_that_does_not_watch_its_own_key_can_stay_uncounted(monkeypatch
 NOT_LIVE = {
     "mixed": "PyTorch's member is never told (L-W): the other waits for it in vain",
     "mixed-lost-run": "as mixed",
+    "address-mixed": "as mixed",
     "other-bounds": "who is left alone waits for its minimum, which is not the run's",
     "other-bounds-early-wake": "as other-bounds",
 }
