@@ -123,7 +123,8 @@ class Limits:
             return
         cluster.let_all_run()
         cluster.counts["absences"] += 1
-        began_at, safe_s = cluster.now, 2 * ttl_s / 3 - JUST_BEFORE_S
+        # A heartbeat that races with those of the other nodes can be late.
+        began_at, safe_s = cluster.now, (ttl_s / 2 if self._protocol.contention_s else 2 * ttl_s / 3) - JUST_BEFORE_S
         cluster.inject(Fault(step.kind, node.name))
         if has_other_endpoint or step.is_brief:
             away_s = 2 * ttl_s if has_other_endpoint else safe_s - RETRY_S * (step.kind is not FaultKind.PAUSE)
