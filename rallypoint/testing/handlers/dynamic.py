@@ -116,7 +116,7 @@ class Dynamic(Protocol):
     default_heartbeat: ClassVar[dict[str, str]] = {"keep_alive_interval": "3", "keep_alive_max_attempt": "3"}
     standby_times_out = False
     operations_beyond_deadline = 2  # These are a heartbeat that is under way, and the call's own operation.
-    contention_s = 3.0
+    heartbeats_race = True
     answer_lag_s = 2.0  # A handler answers from what it has read a second ago.
     pytorch_fails_on_rejoin = True
     needs_own_network = True

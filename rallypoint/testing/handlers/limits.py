@@ -123,8 +123,8 @@ class Limits:
             return
         cluster.let_all_run()
         cluster.counts["absences"] += 1
-        # A heartbeat that races with those of the other nodes can be late.
-        began_at, safe_s = cluster.now, (ttl_s / 2 if self._protocol.contention_s else 2 * ttl_s / 3) - JUST_BEFORE_S
+        safe_s = (ttl_s / 2 if self._protocol.heartbeats_race else 2 * ttl_s / 3) - JUST_BEFORE_S
+        began_at = cluster.now
         cluster.inject(Fault(step.kind, node.name))
         if has_other_endpoint or step.is_brief:
             away_s = 2 * ttl_s if has_other_endpoint else safe_s - RETRY_S * (step.kind is not FaultKind.PAUSE)
@@ -208,7 +208,7 @@ class Limits:
         late_s = self._giving_up_s(node)
         cluster.begin_to_ask(node, method.value)
         if step.is_brief:
-            cluster.advance(limit_s - 2 * RETRY_S - self._protocol.contention_s * (method is Method.CLOSE))
+            cluster.advance(limit_s - 2 * RETRY_S)
             self._recover([node], step.kind)
         cluster.wait_until(lambda: not node.is_asked, began_at + limit_s + late_s - cluster.now)
         seconds, answer = cluster.now - began_at, node.answer

@@ -34,8 +34,8 @@ class Protocol(ABC):
     standby_times_out: ClassVar[bool] = True
     operations_beyond_deadline: ClassVar[int] = 0
     """How many unanswered operations a call can still wait for when its deadline has passed."""
-    contention_s: ClassVar[float] = 0.0
-    """For how long a write can keep losing its race with the other nodes' heartbeats."""
+    heartbeats_race: ClassVar[bool] = False
+    """Whether a heartbeat can be late because it loses a race with the other nodes' writes."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()
