@@ -59,8 +59,14 @@ def encode_message(value: Any) -> dict[str, Any] | None:
     """Return a request or reply as a JSON object, with its kind under "is"."""
     if value is None:
         return None
-    names = value._fields if hasattr(value, "_fields") else [field.name for field in fields(value)]
-    return {"is": type(value).__name__, **{name: _to_json(getattr(value, name)) for name in names}}
+    return {"is": type(value).__name__, **{name: _to_json(getattr(value, name)) for name in recorded_fields(value)}}
+
+
+def recorded_fields(message: Any) -> list[str]:
+    """Return the fields of a message, or of its class, that a trace has."""
+    if hasattr(message, "_fields"):
+        return list(message._fields)
+    return [field.name for field in fields(message) if field.metadata.get("is_recorded", True)]
 
 
 def _to_json(value: Any) -> Any:

@@ -146,6 +146,8 @@ class StateClient:
         """Return the reply, or None if none came in time. Raises Unavailable and RendezvousStateError."""
         with unavailable_on_error():
             if isinstance(request, requests.Await):
+                if request.seen is None and not request.must_know_lost:
+                    return self._confirmed_view()
                 return self._wait_for_change(request.seen, deadline)
             if isinstance(request, requests.Swap):
                 return self._swap(request, deadline)

@@ -9,7 +9,7 @@ notice a loss at different moments. The model therefore lets a node see any of t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -29,9 +29,11 @@ class View(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Await:
-    """Wait until the node's view differs from ``seen``, and return it. With None, return it at once."""
+    """Wait until the node's view differs from ``seen``, and return it. With None, any view will do."""
 
     seen: View | None = None
+    must_know_lost: bool = field(default=True, compare=False, repr=False, metadata={"is_recorded": False})
+    """Whether a first view must wait until the node knows whose old heartbeat has stopped. Only the time differs."""
 
 
 @dataclass(frozen=True, slots=True)

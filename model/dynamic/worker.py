@@ -270,14 +270,17 @@ def _want_find(rules: Rules, worker: Worker) -> Request:
 def _want_withdraw(rules: Rules, worker: Worker) -> Request:
     """Remove this node from the shared state. A node that has not read that state yet reads it first."""
     if worker.seen is None:
-        return Await()
+        return Await(must_know_lost=False)
     return _swap(worker, _without_node(rules, worker, _seen_document(rules, worker)))
 
 
 def _want_close(rules: Rules, worker: Worker) -> Request:
-    """Mark the run as closed, with the job's outcome. A node that has not read the shared state yet reads it first."""
+    """Mark the run as closed, with the job's outcome. A node that has not read the shared state yet reads it first.
+
+    Only a member's outcome depends on who is lost.
+    """
     if worker.seen is None:
-        return Await()
+        return Await(must_know_lost=bool(worker.roster))
     return _swap(worker, docs.close_run(_seen_document(rules, worker), worker.outcome))
 
 

@@ -189,6 +189,16 @@ def test_an_outage_gets_its_whole_limit_if_the_node_has_joined_a_round_since_the
     play(machine, lambda state: state.guest_calls_during_an_outage("is_closed", "cut store", True, ["brief", "long"]))
 
 
+def test_closing_a_run_does_not_wait_until_a_dead_node_counts_as_lost():
+    def example(state):
+        state.pytorch_node_joins(ROUND)
+        state.etcd_has_an_outage(1)
+        state.member_is_away("N0", "pause", False, 0)
+        state.guest_calls_during_an_outage("set_closed", "cut store", False, ["brief"])
+
+    play(EtcdV2Machine, example, (1, 1), heartbeat="default")
+
+
 def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():
     def example(state):
         state.writes_arrive_after_their_retries("N1", "N0", 1, 1000, ROUND)

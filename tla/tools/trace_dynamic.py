@@ -7,9 +7,10 @@ that published it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import Any
 
+from rallypoint.impl.core.trace import recorded_fields
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, view_of
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Publish, View
@@ -66,7 +67,7 @@ class _Translation:
 
     def _ask(self, request: Any) -> str:
         request = Await() if request is None or isinstance(request, Poll) else request
-        parts = {field.name: self._field(request, getattr(request, field.name)) for field in fields(request)}
+        parts = {name: self._field(request, getattr(request, name)) for name in recorded_fields(request)}
         return record({"what": show(type(request).__name__.lower()), **parts})
 
     def _start(self, live: Worker) -> Worker:

@@ -12,7 +12,7 @@ from functools import cache
 from types import UnionType
 from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_origin, get_type_hints
 
-from rallypoint.impl.core.trace import ASK, LEASE, MEET
+from rallypoint.impl.core.trace import ASK, LEASE, MEET, recorded_fields
 
 __all__ = ["ASK", "LEASE", "MEET"]  # A record has the same kinds as a request in a trace file.
 
@@ -145,4 +145,5 @@ def _types(kind: Any) -> dict[str, Any]:
 
 @cache
 def _hints(kind: Any) -> dict[str, Any]:
-    return get_type_hints(kind)
+    hints = get_type_hints(kind)
+    return {name: hints[name] for name in recorded_fields(kind)}

@@ -108,12 +108,12 @@ class Keeper:
     def _must_delay(self, exchange: Exchange) -> bool:
         """Return whether this attempt stays in the network.
 
-        Heartbeats between calls do not count, and neither does a group, whose round would end if they were held up.
+        What a node writes between its calls does not count, and neither does a group, whose round would end.
         """
         node = self._node
         if not (self._writes_to_delay and is_write(exchange)) or is_renewal(exchange) or node.call.startswith("gather"):
             return False
-        if not (self.is_ordered(exchange) or node.is_asked or node.call not in ("", Method.JOIN)):
+        if not (node.is_asked or (self.is_ordered(exchange) if node.call == Method.JOIN else node.call)):
             return False
         self._failed_attempts = (self._failed_attempts + 1) % (self._attempts + 1)
         self._writes_to_delay -= self._failed_attempts == 0

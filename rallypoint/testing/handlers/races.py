@@ -46,6 +46,8 @@ class Races:
             return
         must_rejoin = node.member and self._monitor.expected_answer(node, Method.COUNT_WAITING, before)
         node.gate.hold_request(1 if call is Act.RENEW else step.request)
+        if not node.is_ours:  # PyTorch's handler sends no request while it remembers what it has read.
+            cluster.wait_until(lambda: node.gate.overtaken, cluster.protocol.answer_lag_s)
         self._begin(node, call)
         if call is Act.RENEW:
             cluster.wait_until(lambda: node.gate.overtaken, min(cluster.protocol.ttl_s / 2, CALL_TIMEOUT_S))
