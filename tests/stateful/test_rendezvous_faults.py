@@ -8,13 +8,15 @@ from planted_machines import find_failure
 from samples import slow_except
 
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.testing import CreateBackendMachine, Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
+from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.simulated_hosts import _load_program
-from rallypoint.testing.schedule import Leave
+from rallypoint.testing.schedule import Leave, Recover, Wait
 
 pytestmark = pytest.mark.ci
-DRIVER, V2_CLIENT = "core.driver:ProtocolDriver", "etcd.client:EtcdV2"
+DRIVER, V2_CLIENT, V3_CLIENT = "core.driver:ProtocolDriver", "etcd.client:EtcdV2", "etcd3.client:EtcdV3"
 
 
 @pytest.fixture
@@ -30,9 +32,9 @@ def plant(monkeypatch):
     return wrap
 
 
-def play(machine, example, nnodes=(2, 3), **options):
+def play(machine, example, nnodes=(2, 3), late_nodes=0, **options):
     with closing(machine()) as state:
-        state.run_begins(nnodes, 0, ROUND, "simulated", **options)
+        state.run_begins(nnodes, late_nodes, ROUND, "simulated", **options)
         example(state)
         state.zero_promises_are_broken()
         state.teardown()
@@ -93,6 +95,10 @@ def taking_lost_closing_for_success(perform, client, request, deadline):
     return etcd.Done(request.value) if is_closing else reply
 
 
+def dropping_a_failure(perform, client, request, deadline):
+    return etcd3.Done() if "value='failed" in repr(request) else perform(client, request, deadline)
+
+
 ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_endpoint_at", lambda right, endpoints, turn: right(endpoints, 0)
 RARE_RENEWALS = "core.leases:LeaseKeeper", "_renew", lambda renew, *given: 2.7 * renew(*given)
 UNKEPT_STORE = "etcd3.rendezvous:StoreLease", "hold", lambda hold, lease: None
@@ -115,6 +121,10 @@ def both_publish(state):
 
 def newcomer_overtakes_closing(state):
     state.run_is_closed_in_a_race("N0", "set_closed", 2, None, "next_rendezvous")
+
+
+def success_overtakes_failure(state):
+    state.run_is_closed_in_a_race("N0", "failed", 2, "N1", "succeeded")
 
 
 def briefly_away(state):
@@ -150,6 +160,12 @@ CASES = {
         EtcdMachine,
         newcomer_overtakes_closing,
         (V2_CLIENT, "perform", taking_lost_closing_for_success),
+        "ClosingCloses",
+    ),
+    "success stays": (
+        Etcd3Machine,
+        success_overtakes_failure,
+        (V3_CLIENT, "perform", dropping_a_failure),
         "ClosingCloses",
     ),
     "heartbeats too rare": (Etcd3Machine, briefly_away, RARE_RENEWALS, "ToldForNothing"),
@@ -197,6 +213,18 @@ def test_closing_a_run_does_not_wait_until_a_dead_node_counts_as_lost():
         state.guest_calls_during_an_outage("set_closed", "cut store", False, ["brief"])
 
     play(EtcdV2Machine, example, (1, 1), heartbeat="default")
+
+
+def test_leaving_after_an_outage_does_not_wait_until_a_dead_node_counts_as_lost():
+    def example(state):
+        state.run.perform(Fault(FaultKind.CUT_STORE, "N0"))
+        state.node_is_killed("N1", 0)
+        state.run.perform(Wait(state.cluster.protocol.ttl_s + 1))
+        state.run.perform(Recover("N0", FaultKind.CUT_STORE))
+        state.run.perform(Leave("N0"))
+        assert not state.cluster.protocol.has_lease(state.cluster.nodes["N0"].lease)
+
+    play(EtcdV2Machine, example, (1, 2), late_nodes=1, heartbeat="default")
 
 
 def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():

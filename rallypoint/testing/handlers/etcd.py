@@ -159,6 +159,7 @@ class EtcdMonitor(Monitor):
 class Etcd(Protocol):
     default_conf = TTLS_S
     has_extra_data = True
+    failure_replaces_outcome = False
     expiries = (FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN)
     server_type = OwnEtcd
     monitor_type = EtcdMonitor

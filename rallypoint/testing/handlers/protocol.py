@@ -31,6 +31,8 @@ class Protocol(ABC):
     default_heartbeat: ClassVar[Mapping[str, str]] = {"keep_alive_ttl": "10"}
     """The options that give a job the manual's heartbeat timeout."""
     has_extra_data: ClassVar[bool] = False
+    failure_replaces_outcome: ClassVar[bool] = True
+    """Whether a member's failure still becomes the outcome of a run that is closed."""
     standby_times_out: ClassVar[bool] = True
     operations_beyond_deadline: ClassVar[int] = 0
     """How many unanswered operations a call can still wait for when its deadline has passed."""

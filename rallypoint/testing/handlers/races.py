@@ -113,13 +113,14 @@ class Races:
         self._monitor.expect("BoundedCalls", has_ended, f"a call should end after its race, but {node}", node)
 
     def _check_closing(self, race: str, calls: dict[HandlerNode, Act], may_decide: bool, between: Snapshot) -> None:
-        """Check that the run is closed if it must be, and that only a failure replaces its first outcome.
+        """Check that the run is closed if it must be, and that its outcome changes only as the protocol says.
 
         ``may_decide`` says that the overtaken node is a member of a whole round, which its rival has left intact.
         """
         monitor, after = self._monitor, self._cluster.check_store()
         (node, call), _ = calls.items()
         is_closed = after.status == CLOSED
+        replaces_outcome = call is Act.FAILED and self._cluster.protocol.failure_replaces_outcome
         has_said_so = any(each.result is True for each in calls if calls[each] in OUTCOMES)
         if Act.CLOSE in calls.values() or has_said_so or (call in CLOSINGS and may_decide):
             monitor.expect("ClosingCloses", is_closed, f"the run should be closed, but is {after.status}: {race}", node)
@@ -128,7 +129,10 @@ class Races:
         if between.status == CLOSED:
             first, last = _outcome_of(between), _outcome_of(after)
             problem = f"the outcome should stay {first!r}, but is {last!r}: {race}"
-            monitor.expect("ClosedIsFinal", last == first or last == call == Act.FAILED, problem, node)
+            monitor.expect("ClosedIsFinal", last == first or (replaces_outcome and last == call), problem, node)
+        if replaces_outcome and may_decide:
+            problem = f"a member's failure should be the outcome, but that is {_outcome_of(after)!r}: {race}"
+            monitor.expect("ClosingCloses", _outcome_of(after) == Act.FAILED, problem, node)
         if not is_closed:
             monitor.closing_since, monitor.outcomes = None, set()
         self._cluster.counts["closings"] += is_closed
