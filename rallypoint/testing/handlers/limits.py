@@ -122,6 +122,8 @@ class Limits:
         if node not in members or (has_other_endpoint and ttl_s < SAFE_HEARTBEAT_TIMEOUT_S):
             return
         cluster.let_all_run()
+        if self._protocol.stretches_ttl and node.slack_s:  # After a slow heartbeat, a node sends the next one later.
+            cluster.advance(ttl_s)
         cluster.counts["absences"] += 1
         safe_s = (ttl_s / 2 if self._protocol.heartbeats_race else 2 * ttl_s / 3) - JUST_BEFORE_S
         began_at = cluster.now
