@@ -117,6 +117,7 @@ class Dynamic(Protocol):
     standby_times_out = False
     operations_beyond_deadline = 2  # These are a heartbeat that is under way, and the call's own operation.
     heartbeats_race = True
+    poll_interval_s = 1.0
     answer_lag_s = 2.0  # A handler answers from what it has read a second ago.
     pytorch_fails_on_rejoin = True
     needs_own_network = True

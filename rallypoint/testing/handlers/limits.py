@@ -101,6 +101,7 @@ class Limits:
         job, arrivals = self._cluster.job, [node.join_began_at or 0 for node in nodes]
         last_call_s = float({**self._protocol.conf, **nodes[0].options}["last_call_timeout"])
         due_at = min([arrivals[job.min_nodes - 1] + last_call_s, *arrivals[job.max_nodes - 1 :]])
+        forming_s = max(FORMING_S, self._protocol.poll_interval_s + USUAL_SLACK_S)
         for node in members:
             late_s = node.ended_at - due_at
             problem = (
@@ -108,7 +109,7 @@ class Limits:
                 f"is over, but has begun {abs(late_s):.1f} s {'later' if late_s > 0 else 'earlier'}"
             )
             self._monitor.expect("WorldBounds", late_s >= 0, problem, node)
-            self._monitor.expect("BoundedCalls", late_s <= FORMING_S, problem, node)
+            self._monitor.expect("BoundedCalls", late_s <= forming_s, problem, node)
 
     # --- the heartbeat timeout ----------------------------------------------------------------------------------
 

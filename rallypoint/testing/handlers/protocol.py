@@ -38,6 +38,8 @@ class Protocol(ABC):
     """How many unanswered operations a call can still wait for when its deadline has passed."""
     heartbeats_race: ClassVar[bool] = False
     """Whether a heartbeat can be late because it loses a race with the other nodes' writes."""
+    poll_interval_s: ClassVar[float] = 0.0
+    """How late a node that has waited for long learns that its round is complete."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()
