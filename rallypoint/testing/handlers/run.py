@@ -384,7 +384,8 @@ class HandlerRun(JobRun):
             node.runs_freely = True
             cluster.recover(node, FaultKind.PAUSE)
             cluster.recover(node, FaultKind.CUT_STORE)
-        deadline = cluster.rendezvous_time + RECOVERY_TIMEOUT_S + float(cluster.protocol.conf["last_call_timeout"])
+        limit_s = RECOVERY_TIMEOUT_S + cluster.loss_s - cluster.protocol.ttl_s  # Slow replies delay each eviction.
+        deadline = cluster.rendezvous_time + limit_s + float(cluster.protocol.conf["last_call_timeout"])
         broken_since: dict[tuple[HandlerNode, int], float] = {}
         while not monitor.violation:
             self._replace_lost_nodes()
@@ -392,7 +393,7 @@ class HandlerRun(JobRun):
             if problem := self._act_as_agents():
                 self._check_members_learn_of_deaths(broken_since, asked_at)
             if not problem or is_last_try:
-                first_line = f"expected the job to recover within {RECOVERY_TIMEOUT_S:g} s, but {problem}"
+                first_line = f"expected the job to recover within {limit_s:.0f} s, but {problem}"
                 lines = [first_line, *map(str, cluster.nodes.values()), f"the store holds: {monitor.snapshot.text}"]
                 monitor.expect("EventuallyFinal", not problem, "\n".join(lines), None)
                 break
