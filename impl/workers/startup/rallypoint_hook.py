@@ -20,9 +20,12 @@ import sys
 from _operator import attrgetter, itemgetter, methodcaller
 from _thread import allocate_lock, get_ident, start_new_thread  # Later, gevent may replace them in their module.
 from itertools import accumulate, chain, compress, islice, repeat, starmap, takewhile
-from time import monotonic, thread_time
 
 TYPE_CHECKING = False
+if TYPE_CHECKING or __package__:  # The agent imports this file, too.
+    from .rallypoint_collectives import Collectives, find_loaded
+else:
+    from rallypoint_collectives import Collectives, find_loaded
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
@@ -39,22 +42,11 @@ END_SIGNAL = 56  # It ends such a fork, unless that has installed its own handle
 STACKS_SIGNAL = 57
 
 FINISH_TIMEOUT_S = 5
-FULL_DUMP_SHARE = 0.004  # A dump of all entries of a recorder keeps the GIL, so it gets only this share of the time.
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
-C10D = "torch.distributed.distributed_c10d"
 C10D_FILE = "/torch/distributed/distributed_c10d.py"
 CONNECTING_FUNCTION = "_create_c10d_store"
 BACKWARD_FILES = ("/torch/autograd/", "/torch/nn/parallel/", "/torch/distributed/", "/torch/_ops.py")
-RECORDERS = {
-    "gloo": ("torch._C._distributed_c10d", "_dump_fr_trace_json", {}),
-    "nccl": ("torch._C._distributed_c10d", "_dump_nccl_trace_json", {}),
-    "nccl2": ("torch._C._distributed_c10d", "_dump_fr_trace_json", {"backend": "nccl2"}),
-    "hccl": ("torch_npu._C._distributed_c10d", "_dump_hccl_trace_json", {}),
-}
-RECORDER_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, AttributeError)
-DEVICES = {"cuda": "torch.cuda", "npu": "torch_npu.npu"}
-GRAPHS = (("torch.cuda", "CUDAGraph"), ("torch_npu.npu", "NPUGraph"), ("torch.accelerator", "Graph"))
 SAVING_FUNCTIONS = (
     *("save", "save_file", "save_state", "save_pretrained", "save_checkpoint", "_save_checkpoint"),
     "new_checkpoint",  # It syncs the files after they were closed.
@@ -82,12 +74,8 @@ class Hook:
         self._lock = allocate_lock()
         self._handled_since: dict[tuple[int, str], int] = {}
         self._inherited_errors = getattr(sys, "last_value", None), sys.exc_info()[1]  # A fork has its parent's.
-        self._entry_count = 0
-        self._full_dump_due = 0.0
-        self._graphs = 0, False
-        self._frozen_count = gc.get_freeze_count()
+        self._collectives = Collectives()
         self._was_asynchronous = self._has_script_ended = False
-        self._ended_groups: dict[str, set[str]] = {}
         self._connect(setting)
         os.register_at_fork(after_in_child=lambda: self._socket.close())  # noqa: PLW0108 (each round has a new one)
         os.register_at_fork(after_in_child=shield_inherited_handlers)
@@ -97,7 +85,7 @@ class Hook:
         """Begin another round in the same process. The agent has closed the last connection, which ends its thread."""
         with self._lock:
             last = self._socket
-            self._ended_groups = {backend: set(_read_group_statuses(backend)) for backend in RECORDERS}
+            self._collectives.begin_next_round()
             self._connect(setting)
             last.close()
 
@@ -108,10 +96,6 @@ class Hook:
         connection.connect(f"\0{address}")
         connection.sendall(f"{local_rank}\n".encode())
         self._socket, self._setting = connection, setting
-        self._collectives: dict[str, int] = {}
-        self._had_groups = False
-        self._records: dict[str, dict[str, object]] = {}
-        self._recorded_count = 0
         faulthandler.register(STACKS_SIGNAL, connection.fileno())
         start_new_thread(self._serve, (connection,))
 
@@ -164,17 +148,8 @@ class Hook:
             return None
 
     def _read_status(self, is_exiting: bool) -> "dict[str, object]":
-        collectives, backends = _count_collectives()
-        stands_still = collectives == self._collectives and not is_exiting
-        self._collectives = collectives
-        # Groups can come and go between two questions, but the exception hook of ``init_process_group`` stays.
-        self._had_groups |= bool(collectives) or getattr(sys.excepthook, "__module__", "") == C10D
-        device = next((kind for kind, module in DEVICES.items() if _find(module, "_initialized")), "")
-        has_graphs = bool(device) and self._may_have_graphs()
-        if not is_exiting:
-            self._update_records(backends, stands_still, has_graphs)
-        is_asynchronous = bool(backends - {"gloo"})
-        if is_asynchronous and not self._was_asynchronous and not is_exiting:
+        collectives = self._collectives.read(is_exiting)
+        if collectives["is_asynchronous"] and not self._was_asynchronous and not is_exiting:
             self._was_asynchronous = True
             atexit.register(self._tell_of_end)  # It is registered after the backend's handler, so it runs before that.
         uncaught = self._find_uncaught_error()
@@ -184,56 +159,25 @@ class Hook:
         file, function, line, instruction, names = stack[0] if stack else ("", "", 0, 0, ())
         is_destroying = function == "destroy_process_group"
         is_joining = any(name == "join" and path.endswith("/multiprocessing/process.py") for path, name, *_ in stack)
-        has_left_groups = self._had_groups and not collectives
+        has_left = self._has_script_ended or is_destroying or collectives["has_left_groups"]
         phases = _marked_phases()
         return {
             "exceptions": errors,
             "is_uncaught": uncaught is not None,
             "is_exiting": is_exiting,
-            "uses_torch": C10D in sys.modules,
-            "collectives": collectives,
-            "has_left_groups": has_left_groups,
-            "records": self._records,
-            "are_records_current": stands_still,
-            "is_asynchronous": is_asynchronous,
-            "has_left": self._was_asynchronous and (self._has_script_ended or is_destroying or has_left_groups),
-            "has_graphs": has_graphs,
+            **collectives,
+            "has_left": self._was_asynchronous and has_left,
             "is_in_collective": file.endswith(C10D_FILE),
             "is_in_backward": any(part in file for part in BACKWARD_FILES),
             "may_call_wait": "wait" in names,
             "position": f"{file}:{line}:{instruction}" if stack else "",
             "in_long_phase": phases["in_long_phase"],
             "is_saving": phases["is_saving"] or _is_saving(stack, list(stacks.values())),
-            "device": device,
             "handlers": _list_handlers(),
             "awaited_store": _read_awaited_store(self._thread_id) if function == CONNECTING_FUNCTION else None,
             # An agent of 0.3.6 that outlasts an upgrade of the package drops each answer with this field.
             **({"joins_after_signal": True} if errors and is_joining and _has_handler_raised(self._thread_id) else {}),
         }
-
-    def _update_records(self, backends: "set[str]", stands_still: bool, has_graphs: bool) -> None:
-        """Read the flight recorders again, if that is due.
-
-        While the training advances, they are read only each time that its count has doubled, to see which ones work.
-        """
-        count = sum(self._collectives.values())
-        if stands_still or count >= 2 * self._recorded_count or backends != self._records.keys():
-            records = {each: _read_recorder(each, self._ended_groups.get(each, set())) for each in sorted(backends)}
-            if records.get("hccl") and stands_still and not has_graphs:  # A query of events would break a capture.
-                try:
-                    records["hccl"]["entries"] = self._count_hccl_entries()
-                except RECORDER_ERRORS:
-                    records["hccl"] = {}
-            self._records, self._recorded_count = records, count
-
-    def _count_hccl_entries(self) -> "tuple[int, int]":
-        """Return how many operations were enqueued and completed. Only the entries show HCCL's sends and receives."""
-        is_full, began = monotonic() >= self._full_dump_due, thread_time()
-        entries = _dump_recorder("hccl", includeCollectives=True, onlyActive=not is_full).get("entries") or ()
-        if is_full:
-            self._full_dump_due = monotonic() + (thread_time() - began) / FULL_DUMP_SHARE
-        self._entry_count = max([self._entry_count, *(entry["record_id"] + 1 for entry in entries)])
-        return self._entry_count, self._entry_count - sum(entry["state"] != "completed" for entry in entries)
 
     def _find_uncaught_error(self) -> "BaseException | None":
         """Return the exception that has ended the script, if any.
@@ -250,7 +194,7 @@ class Hook:
             found = _read_errors(lambda: _find_handled_error(self._thread_id), _read_text_arguments)
         else:
             found = _read_errors(lambda: iter([uncaught]), lambda errors: map(_read_message, errors))
-        total, errors, since = sum(self._collectives.values()), [], {}
+        total, errors, since = self._collectives.total, [], {}
         for identity, kind, message in found[:MAX_ERRORS]:
             if issubclass(kind, StopIteration | GeneratorExit) or identity in map(id, self._inherited_errors):
                 break
@@ -260,21 +204,6 @@ class Hook:
             errors.append((text, issubclass(kind, RuntimeError), total - since[key]))
         self._handled_since = since
         return errors
-
-    def _may_have_graphs(self) -> bool:
-        """Return whether an instance of one of the ``GRAPHS`` may exist.
-
-        Each instance refers to its class, so the classes' reference counts tell when to repeat the slow search.
-        """
-        kinds = [kind for kind in starmap(_find, GRAPHS) if isinstance(kind, type)]
-        for kind in kinds:
-            kinds += kind.__subclasses__()
-        references, (known_references, has_graphs) = sum(map(sys.getrefcount, kinds)), self._graphs
-        if references < known_references or (references > known_references and not has_graphs):
-            has_graphs = not set(kinds).isdisjoint(map(type, chain.from_iterable(starmap(gc.get_referrers, [kinds]))))
-            has_graphs |= gc.get_freeze_count() > self._frozen_count  # The search misses what the script has frozen.
-        self._graphs = references, has_graphs
-        return has_graphs
 
 
 def start(preload: "Callable[[], None]" = lambda: None) -> None:
@@ -421,13 +350,8 @@ def _read_message(error: BaseException) -> str:
         return ""
 
 
-def _find(module: str, name: str) -> "Any":
-    """Return a name of a module, or None. This imports nothing, and the module may be only half imported."""
-    return getattr(sys.modules.get(module), "__dict__", {}).get(name)
-
-
 def _list_handlers() -> "tuple[int, ...]":
-    if (is_suspended := _find("rallypoint.impl.rounds.outdated", "is_suspended")) and is_suspended():
+    if (is_suspended := find_loaded("rallypoint.impl.rounds.outdated", "is_suspended")) and is_suspended():
         return ()
     return tuple(number for number in range(1, _signal.NSIG) if callable(_signal.getsignal(number)))
 
@@ -441,7 +365,7 @@ def _has_handler_raised(thread_id: int) -> bool:
 
 
 def _marked_phases() -> "dict[str, bool]":
-    phases = _find("rallypoint.worker", "_open_phases") or ()
+    phases = find_loaded("rallypoint.worker", "_open_phases") or ()
     return {"in_long_phase": bool(phases), "is_saving": "saving" in phases}
 
 
@@ -452,57 +376,3 @@ def _is_saving(main_stack: "Stack", other_stacks: "list[Stack]") -> bool:
     """
     frames = [*main_stack, *(frame for stack in other_stacks for frame in stack if "/torch/" in frame[0])]
     return any(function in SAVING_FUNCTIONS for _, function, *_ in frames)
-
-
-def _count_collectives() -> "tuple[dict[str, int], set[str]]":
-    """Return the sequence number of each process group by its name, and the names of their backends."""
-    world = _find(C10D, "_world")
-    counts: dict[str, int] = {}
-    used: set[str] = set()
-    for group, name in list(world.pg_names.items()) if world else ():
-        for backend, count in _count_by_backend(group).items():
-            if backend != "fake":  # It never waits for another rank.
-                counts[str(name)] = counts.get(str(name), 0) + count
-                used.add(backend)
-    return counts, used
-
-
-def _count_by_backend(group: "Any") -> "dict[str, int]":
-    """Return the number of collectives for each backend of a group, or 0 for one that does not tell it.
-
-    A group can have one backend for each kind of device.
-    """
-    counts = {}
-    try:
-        backends = {backend.name(): backend for backend in map(group._get_backend, group._device_types)}
-    except (RuntimeError, AttributeError):
-        backends = {}
-    for name, backend in backends.items():
-        try:
-            counts[name] = int(backend._get_sequence_number_for_group())
-        except (RuntimeError, AttributeError):
-            counts[name] = 0
-    return counts or {"unknown": 0}
-
-
-def _dump_recorder(backend: str, **options: bool) -> "Any":
-    module, function, arguments = RECORDERS[backend]
-    return sys.modules["json"].loads(_find(module, function)(**arguments, **options))
-
-
-def _read_group_statuses(backend: str) -> "dict[str, Any]":
-    """Return the flight recorder's status of each group. This reads no entry, and asks no device."""
-    try:
-        return dict(_dump_recorder(backend, includeCollectives=False)["pg_status"])
-    except RECORDER_ERRORS:
-        return {}
-
-
-def _read_recorder(backend: str, ended_groups: "set[str]") -> "dict[str, object]":
-    """Return the arguments of a ``Record``. The groups of earlier rounds would seem to wait for good."""
-    numbers = itemgetter("last_enqueued_collective", "last_completed_collective")
-    try:
-        groups = _dump_recorder(backend, includeCollectives=False)["pg_status"]
-        return {"groups": [tuple(map(int, numbers(groups[name]))) for name in groups if name not in ended_groups]}
-    except RECORDER_ERRORS:
-        return {}

@@ -96,10 +96,10 @@ def test_without_the_hook_a_worker_has_no_second_thread_and_the_log_says_what_th
 @isolated(120)
 def test_a_hook_that_keeps_failing_is_reported_and_not_taken_for_a_hang():
     script = """
-        hook = sys.modules["rallypoint_hook"]
-        hook._count_collectives = lambda: ({"0": time.monotonic_ns()}, {"gloo"})
+        collectives = sys.modules["rallypoint_collectives"]
+        collectives._count_collectives = lambda: ({"0": time.monotonic_ns()}, {"gloo"})
         wait_for("break")
-        hook._count_collectives = None
+        collectives._count_collectives = None
         wait_for("finish")
     """
     job = ScriptJob(C10D, "1", conf="hang_timeout=0.8").runs(script, "A")
