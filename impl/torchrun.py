@@ -121,9 +121,24 @@ def _explaining_errors(create: Creator, backend: str) -> Creator:
                 for mistake in find_mistakes(args, options, (params.min_nodes, params.max_nodes)):
                     tell(mistake, logging.WARNING)
             check_private_names(options)
+            _await_earlier_workers(params.run_id, options.timeout)
             return create(params)
 
     return create_or_explain
+
+
+def _await_earlier_workers(run_id: str, timeout_s: float) -> None:
+    """This comes before the handler, because the other nodes could start a round as soon as it hosts a new store."""
+    from torch.distributed.elastic.rendezvous import RendezvousTimeoutError
+
+    from rallypoint.impl.core.options import check_run_id
+    from rallypoint.impl.workers.fencing import await_orphaned_guards
+
+    if guards := await_orphaned_guards(check_run_id(run_id), timeout_s):
+        raise RendezvousTimeoutError(
+            f"the workers of a dead agent on this machine have not stopped within {timeout_s:g} s (join_timeout): "
+            f"start this node again later, or end them with `kill -KILL {' '.join(map(str, guards))}`"
+        )
 
 
 def _read_options(config: dict[str, Any], backend: str) -> Options:

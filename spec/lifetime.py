@@ -17,6 +17,7 @@ def type_ok(config: Config, state: State) -> bool:
     return (
         world.doubt in (0, world.written)
         and -config.kill_takes_s <= (world.deadline or 0) <= config.longest_s
+        and 0 <= world.stop <= config.stop_s
         and all(0 <= seconds <= config.longest_s for seconds in durations)
     )
 
@@ -33,6 +34,11 @@ def never_taken_over(config: Config, state: State) -> bool:
     return successor.pc != "started"
 
 
+def never_outlives_agent(config: Config, state: State) -> bool:
+    """The workers of a dead agent never have time left."""
+    return state.store.agent != "dead" or (state.store.deadline or 0) <= 0
+
+
 INVARIANTS: dict[str, Check] = {"TypeOK": type_ok, "GuardKillsFirst": guard_kills_first}
-NEVER: dict[str, Check] = {"NeverTakenOver": never_taken_over}
+NEVER: dict[str, Check] = {"NeverTakenOver": never_taken_over, "NeverOutlivesAgent": never_outlives_agent}
 LIVENESS: dict[str, Liveness] = {}

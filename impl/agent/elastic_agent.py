@@ -164,7 +164,7 @@ class RallypointAgent(_AgentSelector):
         was_signalled = False
         with (
             self._choosing_exit_code(),
-            closing(Guard(self._driver.connections.liveness.listener, self._driver.name)) as self._guard,
+            closing(Guard(self._driver.connections.liveness.listener, self._driver.name, run_id)) as self._guard,
             without_traceback(RendezvousError, UnhealthyNodeError, SignalException),
             self._driver.history,
             Signals() as self._signals,
@@ -237,8 +237,12 @@ class RallypointAgent(_AgentSelector):
                 self._run_rounds()
         except BaseException as error:
             if not (isinstance(error, SignalException) and self._driver.ordered_exit):
+                number = int(error.sigval) if isinstance(error, SignalException) else 0
                 with self._signals.held():
-                    self._driver.run(Aborted(int(error.sigval) if isinstance(error, SignalException) else 0))
+                    if number and self._workers is not None and not self._workers.is_stopped:
+                        # The agent may be killed while it still announces the signal to the other nodes.
+                        self._workers.processes.begin_stop(self._stop_timeout, number)
+                    self._driver.run(Aborted(number))
                 raise
             self._signals.acknowledge()
             self._handover = self._driver.run(Aborted(problem=self._driver.ordered_exit))
@@ -492,6 +496,7 @@ class RallypointAgent(_AgentSelector):
             self._workers.processes.release()
             return
         stop = stop._replace(needs_new_processes=is_restart_ordered(self._driver.phase))
+        self._workers.processes.begin_stop(stop.timeout_s, order.received_signal)
         self._workers.stop(stop, order.root_cause, self._signals.follow(skips_first=stop.is_forwarded))
         for local_rank in self._workers.kept:
             self._keeper.keep(local_rank, take_process(self._pcontext, local_rank))

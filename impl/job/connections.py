@@ -21,7 +21,7 @@ from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.rendezvous import rendezvous_errors
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.job.exchange import RankExchange
-from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, is_port_free, is_refusing
+from rallypoint.impl.job.liveness import LivenessSocket, LivenessWatcher, await_guards, is_port_free, is_refusing
 from rallypoint.impl.job.progress import progress_logged
 from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.requests import read_round
@@ -32,6 +32,7 @@ from rallypoint.model.job.machine.actions import (
     AgreeWhetherMixed,
     AwaitAddress,
     AwaitAssignment,
+    AwaitGuards,
     CheckOffers,
     CloseWorkerStore,
     CollectOffers,
@@ -60,6 +61,7 @@ from rallypoint.model.job.machine.events import (
     Event,
     ExchangeOpened,
     FoundMixed,
+    GuardsAwaited,
     JoinAbandoned,
     Joined,
     MachineInspected,
@@ -181,6 +183,8 @@ class Connections:
             case CountRefusals(members, seconds):
                 refusals = (is_refusing(it.host, it.liveness_port, seconds / len(members)) for it in members)
                 return RefusalsCounted(sum(refusals))
+            case AwaitGuards(members, answer_s, limit_s):
+                return GuardsAwaited(await_guards(members, answer_s, limit_s))
             case InspectMachine(members):
                 own_addresses = frozenset(filter(is_this_host, sorted({member.host for member in members})))
                 free_ports = frozenset(filter(is_port_free, sorted({member.liveness_port for member in members})))

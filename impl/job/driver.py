@@ -35,6 +35,7 @@ from rallypoint.model.job.machine import life
 from rallypoint.model.job.machine.actions import (
     Action,
     AnnounceSignal,
+    AwaitGuards,
     AwaitNews,
     AwaitWallTime,
     BestEffort,
@@ -210,6 +211,8 @@ class Driver:
             case ExchangeAction():
                 return self.connections.perform_exchange(action)
             case SocketAction():
+                if isinstance(action, AwaitGuards):
+                    self.watchdog.feed(action.limit_s)
                 return self.connections.perform_on_sockets(action)
             case WorkerAction():
                 return self._agent.perform_on_workers(action)

@@ -2,7 +2,8 @@
 
 Every member listens on one socket and holds a connection to the member with the next rank, and a standby holds one
 to some member. The agent's guard holds the same socket. When the agent has died, the guard kills its workers, and then
-sends the node's name on each connection. An agent that leaves does so itself. That *last word* is proof.
+sends the node's name on each connection. An agent that leaves does so itself. That *last word* is proof. If the agent
+was stopping its workers, the guard first lets that stop run out, and says so to a node that asks.
 
 A connection that is only refused is a hint, because a firewall does the same. The node is then asked through the store
 before it is evicted (``probing.py``), and its workers do not count as stopped. Where the connection cannot be made, or
@@ -11,14 +12,19 @@ a whole machine goes silent, heartbeats decide.
 
 from __future__ import annotations
 
+import logging
 import socket
 import threading
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 
 from rallypoint.impl.core.addresses import connect
-from rallypoint.impl.workers.guard import BACKLOG, tell_watchers
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.workers.guard import BACKLOG, QUESTION, STILL_STOPPING, tell_watchers
 from rallypoint.model.job.fencing import Sign
+from rallypoint.model.job.messages import list_nodes
+from rallypoint.model.job.record import Member
 
 CONNECT_TIMEOUT_S = 5.0
 RECONNECT_PAUSE_S = 0.02
@@ -65,6 +71,46 @@ def is_refusing(host: str, port: int, timeout: float) -> bool:
     except (OSError, ValueError, OverflowError) as error:
         return isinstance(error, ConnectionRefusedError)
     return False
+
+
+class _GuardQuestion:
+    """Asks one member's guard from a thread, which ends within these limits."""
+
+    def __init__(self, member: Member, answer_s: float, limit_s: float) -> None:
+        self.member = member
+        self.is_stopping = self.has_ended = False
+        self.thread = threading.Thread(target=self._ask, args=(answer_s, limit_s), name="rallypoint-ask", daemon=True)
+        self.thread.start()
+
+    def _ask(self, answer_s: float, limit_s: float) -> None:
+        word = self.member.node.encode()
+        with (
+            suppress(OSError, ValueError, OverflowError),
+            connect(self.member.host, self.member.liveness_port, answer_s) as connection,
+        ):
+            connection.settimeout(answer_s)
+            connection.sendall(QUESTION)
+            if (answer := connection.recv(len(STILL_STOPPING))) == STILL_STOPPING:
+                self.is_stopping, answer = True, b""
+                connection.settimeout(limit_s)
+            self.has_ended = answer + connection.recv(len(word)) == word
+
+
+def await_guards(members: Iterable[Member], answer_s: float, limit_s: float) -> tuple[Member, ...]:
+    """Perform ``AwaitGuards``, and return the members whose guard has said its last word."""
+    questions = [_GuardQuestion(member, answer_s, limit_s) for member in members]
+    _join(questions, answer_s)
+    if stopping := [it for it in questions if it.is_stopping and it.thread.is_alive()]:
+        names = list_nodes([it.member for it in stopping])
+        tell(f"waiting up to {limit_s:.0f} s for the workers of {names}, whose agent died in a stop", logging.WARNING)
+        _join(stopping, limit_s)
+    return tuple(it.member for it in questions if it.has_ended)
+
+
+def _join(questions: Iterable[_GuardQuestion], seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    for question in questions:
+        question.thread.join(max(0.0, deadline - time.monotonic()))
 
 
 class LivenessWatcher:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import logging
+import math
 import os
 import signal
 import socket
@@ -16,9 +18,14 @@ from contextlib import suppress
 from functools import cache
 from typing import IO
 
+from rallypoint.impl.core.log import tell
+from rallypoint.impl.core.options import NO_ID
 from rallypoint.impl.workers import guard
+from rallypoint.model.job.fencing import limit_orphaned_stop
 
 logger = logging.getLogger(__name__)
+
+ORPHAN_POLL_INTERVAL_S = 0.1
 
 _agent_pipes: weakref.WeakSet[IO[bytes] | socket.socket] = weakref.WeakSet()
 """The pipes whose end tells of the agent's death."""
@@ -37,8 +44,10 @@ os.register_at_fork(after_in_child=_close_agent_pipes)
 class Guard:
     """The agent's end of its guard process (``guard.py``), which says ``word`` on ``listener`` if the agent dies."""
 
-    def __init__(self, listener: socket.socket | None = None, word: str = "") -> None:
+    def __init__(self, listener: socket.socket | None = None, word: str = "", run_id: str = NO_ID) -> None:
         self._listener = listener
+        self._owner = _describe_owner(os.getpid(), run_id)
+        self._deadline = math.inf
         self._word = word
         self._orders: dict[str, bytes] = {}
         self._output = b""
@@ -54,6 +63,7 @@ class Guard:
         with self._lock:
             if command == "round":
                 self._orders.clear()
+                self._deadline = math.inf
                 self._read()
                 self._output = b""  # Under a low hard limit, a later round can get the same token.
             self._orders[command] = " ".join(map(str, (command, *values))).encode() + b"\n"
@@ -67,8 +77,13 @@ class Guard:
         The guard's clock gains on the monotonic one in a suspend. Their difference from before that read is used, so
         neither a suspend nor a pause after the read extends the lifetime.
         """
-        self.tell("deadline", kill_time + self._clock_lead_s)
+        self._deadline = kill_time + self._clock_lead_s
+        self.tell("deadline", self._deadline)
         self.compare_clocks()
+
+    def begin_stop(self, timeout_s: float) -> None:
+        """Have the guard leave the workers this much time from now, even if the agent dies."""
+        self.tell("stop", limit_orphaned_stop(guard.now() + timeout_s, self._deadline))
 
     def compare_clocks(self) -> None:
         """Measure how far the guard's clock is ahead of the monotonic one.
@@ -125,6 +140,7 @@ class Guard:
                 stderr=subprocess.DEVNULL,
                 pass_fds=[*([descriptor] if descriptor >= 0 else []), *list_shared_descriptors()],
                 start_new_session=True,
+                env={**os.environ, guard.OWNER_VARIABLE: self._owner},
             )
         except OSError as error:
             logger.warning("the workers will keep running if this agent is paused: %s", error)
@@ -134,6 +150,35 @@ class Guard:
         _agent_pipes.add(process.stdin)
         os.set_blocking(process.stdout.fileno(), False)
         return process
+
+
+def _describe_owner(agent_pid: int | str, run_id: str) -> str:
+    """A job without an id gets a new one at each start, so all such jobs count as one."""
+    job = NO_ID if run_id.startswith(f"{NO_ID}-") else run_id
+    return f"{agent_pid} {hashlib.sha256(job.encode(errors='replace')).hexdigest()}"
+
+
+def _list_orphaned_guards(run_id: str) -> list[int]:
+    """Only a likely guard's environment is read, because that waits for a lock which a hung worker may hold forever."""
+    likely = (it for it in guard.list_processes() if it.ignores_stop_signals and it.session == it.pid and it.is_alive)
+    owners = {it: guard.read_variable(it.pid, guard.OWNER_VARIABLE) for it in likely}
+    ours = {it: owner for it, owner in owners.items() if owner == _describe_owner(owner.partition(" ")[0], run_id)}
+    return [it.pid for it, owner in ours.items() if owner != _describe_owner(it.parent, run_id)]
+
+
+def await_orphaned_guards(run_id: str, timeout_s: float) -> list[int]:
+    """Wait for the guards on this machine that are ending the workers of this job's dead agents. Return those left.
+
+    This needs no store, which may have died with such an agent.
+    """
+    deadline = time.monotonic() + timeout_s
+    if guards := _list_orphaned_guards(run_id):
+        line = f"waiting for the workers of a dead agent on this machine to stop (their guard is process {guards[0]})"
+        tell(line, logging.WARNING)
+    while guards and time.monotonic() < deadline:
+        time.sleep(ORPHAN_POLL_INTERVAL_S)
+        guards = _list_orphaned_guards(run_id)
+    return guards
 
 
 class _SignalPipe:
@@ -204,12 +249,18 @@ class KillOnAgentDeath:
 
     def __init__(self, pid: int) -> None:
         leads_group = os.getpgid(pid) == pid
-        self._pipes = [_SignalPipe(pid, signal.SIGKILL)]
+        self._with_agent = [_SignalPipe(pid, signal.SIGKILL)]
         if leads_group:
-            self._pipes += [_SignalPipe(-pid, signal.SIGSTOP), _SignalPipe(-pid, signal.SIGKILL)]
-            _get_shared_pipes().add(self._pipes[-1])
+            self._with_agent.append(_SignalPipe(-pid, signal.SIGSTOP))
+        self._with_guard = _SignalPipe(-pid if leads_group else pid, signal.SIGKILL)
+        _get_shared_pipes().add(self._with_guard)
+
+    def leave_to_guard(self) -> None:
+        """From now on, the kernel does nothing until the guard has ended, too."""
+        while self._with_agent:
+            self._with_agent.pop().cancel()
 
     def cancel(self) -> None:
-        _get_shared_pipes().remove(self._pipes[-1])
-        for pipe in self._pipes:
-            pipe.cancel()
+        self.leave_to_guard()
+        _get_shared_pipes().remove(self._with_guard)
+        self._with_guard.cancel()

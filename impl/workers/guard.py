@@ -3,10 +3,13 @@
 The agent runs this file as a script, with ``python -I -S``, so it may import the standard library only.
 
 Arguments: AGENT-PID LISTENER WORD. LISTENER is the descriptor of the agent's liveness socket, or -1. When the agent has
-died and its workers are killed, the guard sends WORD to the nodes that are connected there.
+died and its workers are killed, the guard sends WORD to the nodes that are connected there. While it waits for a stop,
+it answers a QUESTION there with STILL_STOPPING.
 Standard input, one line each: ``round TOKEN`` begins a round, and ``round 0`` ends it. ``workers PID...`` names the
 workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, at which the processes are killed; it may
-be ``inf``. The input ends when the agent dies.
+be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the processes
+until that time to end by themselves, and ``signal NUMBER PID...`` names those that still lack that stop's signal.
+A negative PID includes the process group, if that process leads one.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
@@ -24,16 +27,19 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
 GUARD_VARIABLE = "RALLYPOINT_GUARD"
+OWNER_VARIABLE = "RALLYPOINT_GUARD_OF"  # Only a guard has it. It names the agent's process id and job.
+QUESTION, STILL_STOPPING = b"?", b"!"  # No WORD begins with the latter.
 RLIMIT_LOCKS = 10
 PF_FORKNOEXEC = 0x40
 CHECK_INTERVAL_S = 0.25  # The timeout of ``select`` stands still while the machine is suspended.
 KILL_TIMEOUT_S = 5.0  # A process that hangs in a device driver does not end on SIGKILL.
 KILL_INTERVAL_S = 0.01
+STOP_INTERVAL_S = 0.05
 REPARENT_TIMEOUT_S = 1.0
 REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128
@@ -141,9 +147,15 @@ class ProcessFamily:
         with suppress(AttributeError, OSError):
             if resource.prlimit(pid, RLIMIT_LOCKS) == (self._token, self._hard_limit):
                 return True
-        with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as environment:
-            return f"{GUARD_VARIABLE}={self._token}".encode() in environment.read().split(b"\0")
-        return False
+        return read_variable(pid, GUARD_VARIABLE) == str(self._token)
+
+
+def read_variable(pid: int, name: str) -> str:
+    """Return the value with which a process was started, or ""."""
+    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as environment:
+        value = (b"\0" + environment.read()).partition(f"\0{name}=".encode())[2]
+        return value.partition(b"\0")[0].decode(errors="replace")
+    return ""
 
 
 def create_token() -> int:
@@ -198,11 +210,37 @@ def _kill_all_but_cleaners(pids: Collection[int]) -> None:
 
 def tell_watchers(listener: socket.socket, word: bytes) -> None:
     """Send the word to all who are connected to a liveness socket, and end their connections."""
-    with suppress(OSError):
-        for _ in range(BACKLOG + 1):
-            with listener.accept()[0] as connection, suppress(OSError):
-                if word:
-                    connection.sendall(word)
+    _say_last_word(_accept_all(listener), word)
+
+
+def _accept_all(listener: socket.socket | None) -> Iterator[socket.socket]:
+    if listener is not None:
+        with suppress(OSError):
+            for _ in range(BACKLOG + 1):
+                yield listener.accept()[0]
+
+
+def _say_last_word(connections: Iterable[socket.socket], word: bytes) -> None:
+    for connection in connections:
+        with connection, suppress(OSError):
+            if word:
+                connection.sendall(word)
+
+
+def _answer(connection: socket.socket) -> bool:
+    """Answer a node that has asked, and return whether it is still connected. One that only watches hears nothing."""
+    try:
+        connection.setblocking(False)
+        if (data := connection.recv(len(QUESTION))) == QUESTION:
+            connection.sendall(STILL_STOPPING)
+        if data:
+            return True
+    except BlockingIOError:
+        return True
+    except OSError:
+        pass
+    connection.close()
+    return False
 
 
 def read_process(pid: int, entry: str = "stat") -> Process | None:
@@ -237,12 +275,32 @@ def _await_new_parent(agent_pid: int) -> None:
         time.sleep(REPARENT_INTERVAL_S)
 
 
+def _finish_stop(
+    family: ProcessFamily, workers: list[int], deadline: float, listener: socket.socket | None
+) -> list[socket.socket]:
+    """Wait until only cleaners are left, or until the deadline. Return the connections that were accepted meanwhile.
+
+    Those that end are removed from ``workers``, because other processes may get their ids.
+    """
+    connections: list[socket.socket] = []
+    awaited: list[int] = []
+    while now() < deadline:
+        awaited = [it.pid for it in map(read_process, awaited) if it and it.is_alive]
+        if not (awaited := awaited or [pid for pid in family.find(workers) if not is_cleaner(pid)]):
+            break
+        connections = list(filter(_answer, [*connections, *_accept_all(listener)]))
+        time.sleep(max(0.0, min(STOP_INTERVAL_S, deadline - now())))
+        workers[:] = filter(read_process, workers)
+    return connections
+
+
 def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
     for name in "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2":
         signal.signal(signal.Signals[name], signal.SIG_IGN)
     token = 0
     workers: list[int] = []
-    deadline, has_expired, unread = math.inf, False, b""
+    owed_signal: list[int] = []
+    deadline, stop_deadline, has_expired, unread = math.inf, -math.inf, False, b""
     while os.getppid() == agent_pid or select.select([0], [], [], 0)[0]:  # A dead agent may have left orders.
         wait_s = CHECK_INTERVAL_S if has_expired or not token else min(CHECK_INTERVAL_S, max(0.0, deadline - now()))
         if select.select([0], [], [], wait_s)[0]:
@@ -252,8 +310,13 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
             for command, *values in map(bytes.split, lines):
                 if command == b"round":
                     token, workers, deadline, has_expired = int(values[0]), [], math.inf, False
+                    stop_deadline, owed_signal = -math.inf, []
                 elif command == b"workers":
                     workers = [int(value) for value in values]
+                elif command == b"stop":
+                    [stop_deadline] = map(float, values)
+                elif command == b"signal":
+                    owed_signal = [int(value) for value in values]
                 else:
                     deadline = float(values[0])
         if token and not has_expired and now() >= deadline:
@@ -263,12 +326,20 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
         if has_expired:  # This is repeated, because an agent that was paused may still start workers.
             ProcessFamily(token, agent_pid).kill(workers)
             workers = []
-    if token:
-        _await_new_parent(agent_pid)
-        ProcessFamily(token, agent_pid).doom(workers)
+    listener, connections = None, []
     if listener_descriptor >= 0:
-        with socket.socket(fileno=listener_descriptor) as listener:
-            listener.setblocking(False)
+        listener = socket.socket(fileno=listener_descriptor)
+        listener.setblocking(False)
+    if token:
+        for pid in owed_signal[1:]:
+            with suppress(OSError):
+                (os.kill if pid > 0 else send_signal)(abs(pid), owed_signal[0])
+        _await_new_parent(agent_pid)
+        connections = _finish_stop(ProcessFamily(token, agent_pid), workers, stop_deadline, listener)
+        ProcessFamily(token, agent_pid).doom(workers)
+    if listener is not None:
+        with listener:
+            _say_last_word(connections, word)
             tell_watchers(listener, word)
     if token:  # When the guard exits, the kernel kills what is left of the workers' process groups.
         ProcessFamily(token, agent_pid).await_cleaners(workers)

@@ -29,6 +29,9 @@ class Processes(Protocol):
     def kill_at(self, kill_time: float | None) -> None:
         """Have the guard kill the workers at this monotonic time, or never. It is too late once it has done so."""
 
+    def begin_stop(self, timeout_s: float, number: int = 0) -> None:
+        """Leave the processes this time even if the agent dies. Those that lack the signal then get it at once."""
+
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         """Take note of the workers that were started."""
 

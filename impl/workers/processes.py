@@ -62,6 +62,8 @@ class WorkerProcesses:
         self._listed_at = -math.inf
         self._hooks = WorkerHooks()
         self._kernel_kills: list[KillOnAgentDeath] = []
+        self._owed_signal = 0
+        self._signalled: set[int] = set()
         self._is_released = False
         self._family = ProcessFamily(self._token, os.getpid())
         self._guard = round_guard
@@ -81,6 +83,21 @@ class WorkerProcesses:
 
     def kill_at(self, kill_time: float | None) -> None:
         self._guard.set_deadline(math.inf if kill_time is None else kill_time)
+
+    def begin_stop(self, timeout_s: float, number: int = 0) -> None:
+        self._owed_signal = number
+        self._guard.begin_stop(timeout_s)
+        self._tell_of_owed_signal()
+        for kernel_kill in self._kernel_kills:
+            kernel_kill.leave_to_guard()
+
+    def _tell_of_owed_signal(self, *signalled: int) -> None:
+        """The guard cannot tell forks apart, so it signals the script alone. Without a hook, it signals the group."""
+        self._signalled.update(signalled)
+        if self._owed_signal:
+            lacking = {rank: pid for rank, pid in self._pids.items() if rank not in self._signalled}
+            targets = [self._hooks.pid_of(rank) or -pid for rank, pid in lacking.items()]
+            self._guard.tell("signal", self._owed_signal, *targets)
 
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         self._pids, self._error_files = dict(pids), error_files
@@ -143,6 +160,7 @@ class WorkerProcesses:
         self._history, deliveries = descendants.signal_group(self._history, worker, number, everyone, self._handlers)
         for delivery in deliveries:
             _deliver(delivery)
+        self._tell_of_owed_signal(local_rank)
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
         waits = {pid: self.awaits_child(rank) for rank in self.exit_codes if (pid := self._hooks.pid_of(rank))}
@@ -241,3 +259,4 @@ class WorkerProcesses:
         if local_rank in self._descriptors:
             os.close(self._descriptors.pop(local_rank))
         self._guard.tell("workers", *self._pids.values())
+        self._tell_of_owed_signal()

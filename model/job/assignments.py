@@ -107,6 +107,12 @@ def find_absent(roster: Roster, offers: Sequence[Offer]) -> list[Member]:
     return [member for member in roster.members if member.node not in present]
 
 
+def find_unaccounted(last: LastRound, offers: Sequence[Offer]) -> tuple[Member, ...]:
+    """Return the members whose guard may be finishing a stop. One whose liveness port was closed has no guard left."""
+    ended = last.fates.dead | {it.ticket for rank, it in enumerate(last.roster.members) if rank in last.stopped}
+    return tuple(it for it in find_absent(last.roster, offers) if it.liveness_port and it.ticket not in ended)
+
+
 def with_distinct_labels(applications: Sequence[Application]) -> tuple[Application, ...]:
     """Add the process id to the labels of nodes that share a host."""
     counts = Counter(application.offer.member.label for application in applications)

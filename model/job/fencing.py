@@ -7,6 +7,10 @@ last read the record without a doubt. So if the doubt stays for that long, all w
 
 A hint may end a round, but only proof lets the next one start. ``Sign`` lists both.
 
+The workers of a dead agent are killed at once, unless it was stopping them. They then keep the rest of that stop's
+time, and their guard gives no proof before they have ended. Even where another member has given proof, the next round
+waits for them, because they may be writing the checkpoint from which it will resume.
+
 A single stale worker can outlive its round for that same time. Its ``MASTER_PORT`` is not used again until then.
 """
 
@@ -29,7 +33,7 @@ class Sign(Enum):
     REFUSED = "refused"
     """A connection to its agent was refused. A firewall does that, too, and workers can outlive their agent."""
     GUARD_WORD = "guard word"
-    """Its guard has said that the agent is dead, and that all its workers are killed."""
+    """Its guard has said that the agent is dead, and that all its workers have ended or are killed."""
     PORT_FREE = "port free"
     """On its own machine, nobody holds its liveness port. So both the agent and the guard have ended."""
     LIFETIME_OVER = "lifetime over"
@@ -102,6 +106,11 @@ def find_stopped_members(
 def renews_lifetime(record: Record, round_id: str) -> bool:
     """Does this record allow a member of that round to keep its workers for another ``outage_timeout``?"""
     return record.round_id == round_id and record.phase in ACTIVE and not record.doubt
+
+
+def limit_orphaned_stop(stop_deadline: float, kill_time: float) -> float:
+    """Return when the guard kills the workers if their agent dies in a stop. A takeover relies on ``kill_time``."""
+    return min(stop_deadline, kill_time)
 
 
 def is_lost_round_unsettled(record: Record, offers: Sequence[Offer]) -> bool:

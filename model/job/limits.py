@@ -116,6 +116,8 @@ class Limits:
     """How long a node goes on waiting for its ranks after somebody has closed the run."""
     linger_s: float = 5.0
     """How long the store's host waits for the other nodes to exit, once the run is closed."""
+    guard_answer_s: float = 0.5
+    """How long the guard of a lost member may take to say that its workers are still stopping."""
 
     def takeover_s(self, members: Iterable[Member]) -> float:
         """Return how long a doubt must last until the workers of all these members have ended.
@@ -123,6 +125,10 @@ class Limits:
         Members of early releases state no lifetime, and are assumed to have this node's.
         """
         return CLOCK_RATE_MARGIN * max((member.lifetime or self.lifetime_s for member in members), default=0.0)
+
+    def orphaned_stop_s(self, members: Iterable[Member]) -> float:
+        """Return how long the workers of these members can live once their guards have taken over a stop."""
+        return CLOCK_RATE_MARGIN * (max((member.stop_timeout for member in members), default=0.0) + KILL_MARGIN_S)
 
     def outage_spread_s(self) -> float:
         """Return how much earlier than this node another member may reach its ``outage_timeout``.

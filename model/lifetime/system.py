@@ -1,7 +1,8 @@
 """A member, its guard and a successor as a labelled transition relation. ``tla/Lifetime.tla`` explains each step.
 
 This module supplies only the clocks, the network and the guard. Every deadline comes from the agent's own
-``renew_lifetime``, and every takeover from its state machine. So a change of their arithmetic changes this graph.
+``renew_lifetime`` and ``limit_orphaned_stop``, and every takeover from its state machine and its limits. So a change of
+their arithmetic changes this graph.
 
 The state holds durations. The agent's functions take moments, and get them on a clock that shows 0 when the node has
 sent its current read.
@@ -15,6 +16,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from rallypoint.model.job.fencing import Sign, limit_orphaned_stop
 from rallypoint.model.job.limits import DEFAULT_LIMITS, Limits, compute_limits
 from rallypoint.model.job.machine import life
 from rallypoint.model.job.machine.actions import LimitLifetime, MarkStopped, ReadRound
@@ -54,6 +56,12 @@ class Config:
     """A fault: this is added to each renewal."""
     renews_from_reply: bool = False
     """A fault: a renewal counts from the reply, and not from the request."""
+    may_die: bool = False
+    """Whether the member's agent may stop its workers, and may die."""
+    has_early_word: bool = False
+    """A fault: the guard says its last word when the agent dies."""
+    has_late_stop: bool = False
+    """A fault: a stop keeps its deadline even if the lifetime ends before."""
     workers: int = 2
     """The explorer's name for the number of nodes."""
 
@@ -73,7 +81,8 @@ class Config:
 
     @cached_property
     def roster(self) -> Roster:
-        return Roster((Member(MEMBER, "ticket", "lease", lifetime=self.member.limits.lifetime_s),))
+        limits = self.member.limits
+        return Roster((Member(MEMBER, "ticket", "lease", stop_timeout=limits.stop_s, lifetime=limits.lifetime_s),))
 
     @cached_property
     def longest_s(self) -> int:
@@ -133,6 +142,12 @@ class World(NamedTuple):
     """The doubt that the successor waits out, or 0."""
     waited: int = 0
     """For how many seconds it had known that doubt when it last sent a read, or by now if none is under way."""
+    agent: str = "acting"
+    """The member's agent is "acting", "stopping" or "dead"."""
+    stop: int = 0
+    """The seconds that are left of the stop that is under way."""
+    is_guard_awaited: bool = False
+    """Whether ``waited`` counts the successor's wait for the guard."""
 
     def read_of(self, node: str) -> Read:
         return self.member_read if node == MEMBER else self.successor_read
@@ -144,7 +159,10 @@ class World(NamedTuple):
 class Node(NamedTuple):
     id: str
     pc: str
-    """A member's workers are "starting", "running" or "ended". A successor is "joining", "doubting" or "started"."""
+    """A member's workers are "starting", "running" or "ended".
+
+    A successor is "joining", "doubting", "awaiting" or "started".
+    """
 
 
 class State(NamedTuple):
@@ -165,12 +183,15 @@ def moves(config: Config, world: World, node: Node) -> Iterator[Move]:
     if node.pc not in ("ended", "started"):
         yield from _network_moves(config, world, node)
         yield from _member_moves(config, world, node) if node.id == MEMBER else _successor_moves(config, world, node)
+        if config.may_die:
+            yield from _dying_moves(config, world, node) if node.id == MEMBER else _guard_moves(config, world, node)
 
 
 def _network_moves(config: Config, world: World, node: Node) -> Iterator[Move]:
     read = world.read_of(node.id)
     if read == NO_READ:
-        yield Move("Send", world.with_read(node.id, Read("sent")), node)
+        if world.agent == "acting" if node.id == MEMBER else node.pc != "awaiting":
+            yield Move("Send", world.with_read(node.id, Read("sent")), node)
         return
     if read.stage == "sent":
         doubt = world.written if node.pc == "starting" else world.doubt
@@ -189,7 +210,36 @@ def _member_moves(config: Config, world: World, node: Node) -> Iterator[Move]:
     if node.pc == "starting" and read == NO_READ:
         yield Move("StartWorkers", world, node._replace(pc="running"))
     if world.deadline <= 0:
-        yield Move("Kill", without_read._replace(deadline=None), node._replace(pc="ended"))
+        yield Move("Kill", without_read._replace(deadline=None, stop=0), node._replace(pc="ended"))
+
+
+def _dying_moves(config: Config, world: World, node: Node) -> Iterator[Move]:
+    assert world.deadline is not None
+    if node.pc != "running":
+        return
+    if world.agent == "acting" and world.member_read == NO_READ:
+        yield Move("BeginStop", world._replace(agent="stopping", stop=config.stop_s), node)
+    if world.agent == "stopping" or world.stop:
+        yield Move("Exit", world._replace(deadline=None, stop=0), node._replace(pc="ended"))
+    if world.agent != "dead":
+        is_unlimited = config.has_late_stop and world.stop > 0
+        deadline = config.capped(limit_orphaned_stop(world.stop, math.inf if is_unlimited else world.deadline))
+        yield Move("Die", world._replace(agent="dead", deadline=deadline, member_read=NO_READ), node)
+
+
+def _guard_moves(config: Config, world: World, node: Node) -> Iterator[Move]:
+    """Yield the steps in which the successor deals with the guard of a dead agent."""
+    if world.agent != "dead":
+        return
+    successor, have_workers_ended = config.successor, world.deadline is None
+    after = world._replace(successor_read=NO_READ, watched=0, waited=0, is_guard_awaited=False)
+    if (have_workers_ended or config.has_early_word) and successor.rules.proves_stop(Sign.GUARD_WORD):
+        yield Move("HearGuard", after, node._replace(pc="started"))
+    if node.pc == "joining" and not have_workers_ended:
+        yield Move("AskGuard", after._replace(is_guard_awaited=True), node._replace(pc="awaiting"))
+    limit_s = successor.limits.orphaned_stop_s(config.roster.members)
+    if node.pc == "awaiting" and config.on_successors_clock(world.waited) > limit_s:
+        yield Move("OutwaitGuard", after, node._replace(pc="started"))
 
 
 def _renew(config: Config, read: Read, deadline: int, node: Node, *, was_guard_just_told: bool) -> int:
@@ -246,9 +296,10 @@ def _tick(config: Config, world: World) -> World:
     def older(read: Read) -> Read:
         return read if read == NO_READ else read._replace(age=config.capped(read.age + 1))
 
-    is_counting = world.watched and world.successor_read == NO_READ
+    is_counting = (world.watched or world.is_guard_awaited) and world.successor_read == NO_READ
     return world._replace(
         deadline=None if world.deadline is None else world.deadline - 1,
+        stop=max(0, world.stop - 1),
         member_read=older(world.member_read),
         successor_read=older(world.successor_read),
         waited=config.capped(world.waited + 1) if is_counting else world.waited,

@@ -200,6 +200,8 @@ class Script:
                 return events.DevicesChecked("")
             case do.CountRefusals(members):
                 return events.RefusalsCounted(sum(member.liveness_port in self.free_ports for member in members))
+            case do.AwaitGuards():
+                return events.GuardsAwaited()
             case do.InspectMachine(members):
                 return events.MachineInspected(members, self.addresses, self.free_ports)
             case do.OpenWorkerStore(in_use=in_use):

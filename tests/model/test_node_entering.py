@@ -100,7 +100,8 @@ def test_the_coordinator_records_its_plan_before_it_tells_anybody(case, own, is_
     last = LastRound(record, ROSTER, living, roll_call(MEMBERS, living, {}) if resumes else None, (0, 1), Fates())
     node = {"outsider": make_node(), "member unawares": make_node("a")}.get(case, make_member(own))
     exchanging = phases.Exchanging(phases.Joining(), True, START_TIME if resumes else None)
-    play = Play(phases.Coordinating(exchanging, applications), node, record=record if is_written else RECORD)
+    coordinating = phases.Coordinating(exchanging, applications, has_awaited_guards=True)
+    play = Play(coordinating, node, record=record if is_written else RECORD)
     play.run(phases.Exchanging, event=events.LastRoundRead(last, "next", 0.0))
     kinds = [type(action) for _, action in play.performed]
     if case in ("lost node", "outsider"):

@@ -18,6 +18,7 @@ from rallypoint.tla.tools.manifest import Expected, load_manifest
 from rallypoint.tla.tools.tlc import run
 
 CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_lifetime.toml")}
+SAME_GRAPH = ["lifetime-takeover", "lifetime-two-doubts", "lifetime-dead-agent"]
 
 
 @pytest.mark.ci
@@ -27,7 +28,7 @@ def test_tlc_has_the_verdicts_of_the_manifest(name):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", slow_except(["lifetime-takeover", "lifetime-two-doubts"], "lifetime-takeover"))
+@pytest.mark.parametrize("name", slow_except(SAME_GRAPH, "lifetime-dead-agent"))
 def test_tlc_and_the_model_have_the_same_graph(name):
     rows = check_tla([CONFIGS[name]]).rows
     assert [(row.part, row.verdict, row.detail) for row in rows] == [("TLC", "holds", ""), ("TLC = model", "holds", "")]
@@ -46,6 +47,13 @@ MISTAKES = {
     "a wait from the first request": (joining.step_joining, "record, since=now", "record, since=event.asked_at"),
     "a wait until the last reply": (doubting._settle, "phase.confirmed_at - phase.since", "now - phase.since"),
     "one doubt for another": (doubting._is_still_doubted, "== phase.doubted.doubt", "!= ''"),
+    "a stop beyond the lifetime": (fencing.limit_orphaned_stop, "min(stop_deadline, kill_time)", "stop_deadline"),
+    "no time for a dead agent's guard": (limits.Limits.orphaned_stop_s, " + KILL_MARGIN_S", ""),
+}
+FOUND_IN = {
+    "one doubt for another": "lifetime-two-doubts",
+    "a stop beyond the lifetime": "lifetime-dead-agent",
+    "no time for a dead agent's guard": "lifetime-dead-agent",
 }
 
 
@@ -58,6 +66,6 @@ def test_a_mistake_in_the_agents_arithmetic_lets_two_rounds_run(mistake, monkeyp
     defined = {}
     exec(source.replace(old, new), vars(sys.modules[function.__module__]), defined)
     monkeypatch.setattr(function, "__code__", defined[function.__name__].__code__)
-    name = "lifetime-two-doubts" if mistake == "one doubt for another" else "lifetime-takeover"
+    name = FOUND_IN.get(mistake, "lifetime-takeover")
     config = replace(CONFIGS[name], invariants=("GuardKillsFirst",), expected=Expected("violated", "GuardKillsFirst"))
     assert spaces.explore(config).surprises() == []

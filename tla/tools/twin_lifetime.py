@@ -16,6 +16,8 @@ CONSTANTS = Constants(
     kill_takes_s="KillTakes",
     excess_s="Excess",
     renews_from_reply="FromReply",
+    has_early_word="EarlyWord",
+    has_late_stop="LateStop",
     workers="",
 )
 
@@ -31,6 +33,8 @@ def tla_state(config: Config, state: State) -> tla.State:
     return tla.State(
         {
             "pc": tla.canonical({node.id: node.pc for node in state.workers}),
+            "agent": world.agent,
+            "stop": world.stop,
             "doubt": world.doubt,
             "written": world.written,
             "read": tla.canonical({node.id: world.read_of(node.id)._asdict() for node in state.workers}),

@@ -457,6 +457,18 @@ class CountRefusals(SocketAction):
 
 
 @dataclass(frozen=True)
+class AwaitGuards(SocketAction):
+    """Ask these members' guards whether they are finishing a dead agent's stop. It is answered by ``GuardsAwaited``.
+
+    Those that say so within ``answer_s`` get ``limit_s`` to finish it.
+    """
+
+    members: tuple[Member, ...]
+    answer_s: float
+    limit_s: float
+
+
+@dataclass(frozen=True)
 class InspectMachine(SocketAction):
     """Look for these members' addresses and liveness ports here. It is answered by ``MachineInspected``."""
 

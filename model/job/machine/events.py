@@ -252,6 +252,12 @@ class RefusalsCounted(Event):
 
 
 @dataclass(frozen=True)
+class GuardsAwaited(Event):
+    ended: tuple[Member, ...] = ()
+    """The members whose guard has said its last word."""
+
+
+@dataclass(frozen=True)
 class MachineInspected(Event):
     members: tuple[Member, ...]
     own_addresses: frozenset[str]

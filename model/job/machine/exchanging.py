@@ -18,20 +18,24 @@ from rallypoint.model.job.assignments import (
     assign,
     complete_plan,
     find_lost_ports,
+    find_unaccounted,
     with_distinct_labels,
 )
 from rallypoint.model.job.events import Planned
+from rallypoint.model.job.fencing import Sign
 from rallypoint.model.job.losses import find_returning_nodes
 from rallypoint.model.job.machine.actions import (
     Action,
     AgreeWhetherMixed,
     AwaitAssignment,
+    AwaitGuards,
     BestEffort,
     CheckOffers,
     CloseWorkerStore,
     CollectOffers,
     DeleteRound,
     ExchangeAsPyTorch,
+    MarkDead,
     OpenExchange,
     PublishAssignments,
     PublishOffer,
@@ -50,6 +54,7 @@ from rallypoint.model.job.machine.events import (
     Event,
     ExchangeOpened,
     FoundMixed,
+    GuardsAwaited,
     LastRoundRead,
     OffersChecked,
     OffersCollected,
@@ -166,6 +171,9 @@ def step_coordinating(phase: Coordinating, event: Event, node: NodeState, now: f
                 return perform(replace(phase, lost_ports=lost), node, _request(phase.caller, ReadPorts()))
             own, *others = phase.applications  # The exchange itself adds to the down time.
             return _plan(replace(phase, applications=(_with_current_times(own, node, now), *others)), event, node)
+        case GuardsAwaited(ended):
+            marks = (BestEffort(MarkDead(it.ticket, node.rules.proves_stop(Sign.GUARD_WORD))) for it in ended)
+            return _read_last_round(replace(phase, has_awaited_guards=True), node).after(*marks)
         case PortsRead(listed):
             rounds = {port.round_id for port in listed}
             missing = (port for port in phase.lost_ports if port.round_id not in rounds)
@@ -187,6 +195,10 @@ def _read_last_round(phase: Coordinating, node: NodeState) -> Ready:
 def _plan(phase: Coordinating, read: LastRoundRead, node: NodeState) -> Ready:
     last, offers = read.last, tuple(application.offer for application in phase.applications)
     draft = planning.plan_round(node.rules, last.record, last.call, offers, read.new_id, last.roster, last.stopped)
+    is_handing_over = draft.action == planning.START or draft.record.doubt == read.new_id
+    if is_handing_over and not phase.has_awaited_guards and (members := find_unaccounted(last, offers)):
+        wait = AwaitGuards(members, node.limits.guard_answer_s, node.limits.orphaned_stop_s(members))
+        return perform(phase, node, wait, reason="the workers of a dead agent may still be stopping")
     plan, roster = complete_plan(node.rules, last, draft, phase.applications, node.limits.heartbeat_s, read.wall_time)
     returning = tuple(offer.member for offer in find_returning_nodes(draft, roster.losses, read.wall_time))
     planned = Planned(last.record, last.roster.members, last.call, last.stopped, offers, plan, returning)

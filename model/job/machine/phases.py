@@ -157,6 +157,7 @@ class Coordinating(Errand):
     """What is to be done once the plan is recorded."""
     lost_ports: tuple[GivenPort, ...] = ()
     """It lists these again before it plans, because afterwards nobody can tell that they are missing."""
+    has_awaited_guards: bool = False
 
 
 @dataclass(frozen=True)

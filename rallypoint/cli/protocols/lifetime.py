@@ -22,6 +22,8 @@ def is_theirs(config: Config, slot: int) -> bool:
 def state_text(config: Config, state: State) -> str:
     world, (member, _) = state.store, state.workers
     parts = [f"doubt {world.doubt}" if world.doubt else "no doubt", f"workers {member.pc}"]
+    if world.agent != "acting":
+        parts.append(f"agent {world.agent}")
     if world.deadline is not None:
         parts.append(f"deadline in {world.deadline} s")
     if world.watched:

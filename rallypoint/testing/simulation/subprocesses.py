@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rallypoint.testing.simulation.kernel import Task, WaitQueue, current_task
@@ -23,10 +23,17 @@ class Popen:
     stdin: PipeWriter | None = None
     stdout: Pipe | None = None
 
-    def __init__(self, command: str | Sequence[str], pass_fds: Sequence[int] = (), **_: object) -> None:
+    def __init__(
+        self,
+        command: str | Sequence[str],
+        pass_fds: Sequence[int] = (),
+        env: Mapping[str, str] | None = None,
+        **_: object,
+    ) -> None:
         agent = current_agent()
         self._command = command
         self._child = _start_health_command(agent) if isinstance(command, str) else self._start_guard(agent, pass_fds)
+        self._child.environment = dict(env or {})
         self._exit = WaitQueue()
         self._child.on_exit.append(self._exit.wake_all)
         self.pid = self._child.pid

@@ -156,12 +156,23 @@ class KillOnAgentDeath:
     """The class of this name in ``impl/workers/fencing.py``."""
 
     def __init__(self, pid: int) -> None:
-        self._agent = current_process()
+        self._agent = current_agent()
         self._kill = partial(linux.find_process(pid).send_signal, signal.SIGKILL)
-        self._agent.on_death.append(self._kill)
+        self._is_left_to_guard = False
+        self._agent.on_death.append(self._strike)
+
+    def leave_to_guard(self) -> None:
+        if not self._agent.is_dead:  # The threads of a killed process still unwind.
+            self._is_left_to_guard = True
 
     def cancel(self) -> None:
-        self._agent.on_death.remove(self._kill)
+        self._agent.on_death.remove(self._strike)
+
+    def _strike(self) -> None:
+        if self._is_left_to_guard and self._agent.guard is not None and not self._agent.guard.is_dead:
+            self._agent.guard.on_death.append(self._kill)
+        else:
+            self._kill()
 
 
 class Poll(polling.Poll):
@@ -184,7 +195,8 @@ class Poll(polling.Poll):
 def read_process(pid: int) -> guard.Process | None:
     if (child := linux.current_launcher().table.get(pid)) is None:
         return None
-    return guard.Process(pid, b"python", child.parent, pid, pid, child.exit_code is None, False, 0)
+    is_guard = guard.OWNER_VARIABLE in child.environment
+    return guard.Process(pid, b"python", child.parent, pid, pid, child.exit_code is None, False, 0, is_guard)
 
 
 def list_processes() -> Iterator[guard.Process]:

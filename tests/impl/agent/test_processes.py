@@ -1,8 +1,10 @@
 """The guard: no process of a round outlives the round, its agent or its lifetime."""
 
 import os
+import secrets
 import select
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -12,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from rallypoint.impl.workers import guard as guard_program
-from rallypoint.impl.workers.fencing import Guard
+from rallypoint.impl.workers.fencing import Guard, await_orphaned_guards
 from rallypoint.impl.workers.hooks import startup_path
 from rallypoint.impl.workers.processes import WorkerProcesses
 from rallypoint.live.processes.child import wait_until
@@ -60,8 +62,17 @@ def is_alive(pid):
         "processes.kill_at(time.monotonic() + 0.2); os.kill(os.getpid(), signal.SIGSTOP)",
         f"processes.kill_at(time.monotonic() + 5); {KILL_GUARD}; processes.wait(3); "
         "os.kill(os.getpid(), signal.SIGSTOP)",
+        "processes.begin_stop(0.3); os.kill(os.getpid(), signal.SIGKILL)",
+        "processes.kill_at(time.monotonic() + 0.3); processes.begin_stop(3600); os.kill(os.getpid(), signal.SIGKILL)",
     ],
-    ids=["the round ends", "the agent dies", "the agent is paused", "the guard is replaced"],
+    ids=[
+        "the round ends",
+        "the agent dies",
+        "the agent is paused",
+        "the guard is replaced",
+        "a dead agent's stop times out",
+        "the lifetime ends in a dead agent's stop",
+    ],
 )
 def test_no_process_of_a_round_outlives_it(event):
     bystander = subprocess.Popen(["sleep", "60"])
@@ -78,14 +89,51 @@ def test_no_process_of_a_round_outlives_it(event):
             process.communicate()
 
 
-def test_the_kernel_kills_a_worker_whose_agent_and_guard_are_both_dead():
+@pytest.mark.parametrize("before", ["pass", "processes.begin_stop(3600)"])
+def test_the_kernel_kills_a_worker_whose_agent_and_guard_are_both_dead(before):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", AGENT], text=True, **pipes) as agent:
         worker, daemon = (int(agent.stdout.readline()) for _ in range(2))
         os.kill(daemon, signal.SIGKILL)
         assert is_alive(worker)
-        print(f"{KILL_GUARD}; os.kill(os.getpid(), signal.SIGKILL)", file=agent.stdin, flush=True)
+        print(f"{before}; {KILL_GUARD}; os.kill(os.getpid(), signal.SIGKILL)", file=agent.stdin, flush=True)
         assert wait_until(lambda: not is_alive(worker), 30)
+
+
+DYING_AGENT = """
+import os, signal, socket, subprocess, sys
+from rallypoint.impl.workers.fencing import Guard
+from rallypoint.impl.workers.processes import WorkerProcesses
+listener = socket.socket(fileno=int(sys.argv[1]))
+processes = WorkerProcesses(Guard(listener, "node", sys.argv[2]))
+script = "trap 'echo saving; read done; exit' TERM; kill -STOP $$; while :; do sleep 0.05; done"
+worker = subprocess.Popen(["sh", "-c", script], start_new_session=sys.argv[3] == "True")
+os.waitpid(worker.pid, os.WUNTRACED), worker.send_signal(signal.SIGCONT)
+processes.watch({0: worker.pid}, {})
+processes.begin_stop(120, signal.SIGTERM)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.parametrize("leads_group", [True, False])
+def test_a_guard_finishes_the_stop_of_its_dead_agent_before_it_says_its_last_word(leads_group):
+    run_id, pipes = secrets.token_hex(), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        command = [sys.executable, "-c", DYING_AGENT, str(listener.fileno()), run_id, str(leads_group)]
+        agent = subprocess.Popen(command, pass_fds=[listener.fileno()], bufsize=0, **pipes)
+    with agent, socket.create_connection(address, 60) as watcher:
+        assert agent.stdout.readline() == b"saving\n"
+        agent.wait()
+        assert await_orphaned_guards(run_id, 0)
+        assert not await_orphaned_guards("another job", 0)
+        assert not select.select([watcher], [], [], 0)[0]
+        with socket.create_connection(address, 60) as asker:
+            asker.sendall(guard_program.QUESTION)
+            assert asker.recv(100) == guard_program.STILL_STOPPING
+            agent.stdin.close()
+            assert asker.recv(100) == watcher.recv(100) == b"node"
+        assert not await_orphaned_guards(run_id, 60)
 
 
 @pytest.mark.parametrize("renewed", [60, None])

@@ -83,7 +83,7 @@ def last_activities(history: History) -> list[Activity]:
     return _activities(history, Habit.HANDLER, Habit.CLEAN_UP, Habit.BUSY_CHILD)
 
 
-@excuse("guides/workers.md#descendants-of-workers")
+@excuse("guides/workers.md#when-the-agent-dies")
 def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
     """A worker's last work may be cut short if its agent has died, or if faults took half of ``--shutdown-timeout``.
     The guard then kills the workers, or their time has run out.

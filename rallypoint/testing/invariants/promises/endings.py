@@ -167,11 +167,22 @@ def workers_of_ended_agents(history: History) -> list[Worker]:
     return [worker for worker in history.cluster.workers() if history.nodes[worker.node].exited_at < math.inf]
 
 
+def _may_have_died_in_stop(history: History, worker: Worker) -> bool:
+    """Was the worker's agent killed alone, after a fault or a newcomer that can end a round?"""
+    exited_at, size = history.nodes[worker.node].exited_at, int(worker.environment["GROUP_WORLD_SIZE"])
+    faults = [fault for _, fault in history.faults_affecting(worker.started_at, exited_at)]
+    deaths = [fault for fault in faults if fault.node == worker.node and fault.kind is FaultKind.KILL_AGENT]
+    has_other_fault = any(fault not in deaths and fault.kind is not FaultKind.KILL_GUARD for fault in faults)
+    can_grow = history.round_size(sum(start <= exited_at for start in history.starts)) > size
+    return bool(deaths) and (has_other_fault or can_grow)
+
+
 @ENDINGS.add("WorkersEndWithAgent", workers_of_ended_agents)
 def workers_end_with_their_agent(history: History, worker: Worker) -> Iterator[str]:
-    """Workers and their children end within a second of their agent."""
+    """Workers and their children end within a second of their agent, or with the stop in which it has died."""
     alive_at = history.cluster.now if worker.ended_at is None else worker.ended_at
-    deadline = history.nodes[worker.node].exited_at + 1 + history.cluster.slack_s
+    stop_s = limits.SHUTDOWN_TIMEOUT_S if _may_have_died_in_stop(history, worker) else 0
+    deadline = history.nodes[worker.node].exited_at + stop_s + 1 + history.cluster.slack_s
     if alive_at > deadline:
         yield f"the worker with rank {worker.rank} has outlived {worker.node}"
     for child in children_of(history, worker.node) if history.cluster.is_simulated else ():
