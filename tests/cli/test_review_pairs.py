@@ -213,7 +213,7 @@ def test_twins_find_each_other(function, operator):
         "model/dynamic/batch.py:_place_of",
         "model/dynamic/variants.py:without",
         "model/dynamic/worker.py:_rejoin",
-        "model/job/commands.py:_fail",
+        "model/job/inquiries.py:fail",
         "model/job/machine/state.py:perform",
         "model/job/planning.py:_refused",
     ],
