@@ -94,6 +94,15 @@ def _watch_launch_line() -> None:
     from rallypoint.impl.agent.launch_line import read_option
 
     backend = "".join(read_option("rdzv-backend", sys.argv)[-1:])
+    own_words = [*sys.argv[:1], *takewhile(lambda word: not word.endswith(".py"), sys.argv[1:])]
+    *earlier, last = read_option("rdzv-backend", own_words) or [""]
+    if not last.startswith("rallypoint") and (ours := [it for it in earlier if it.startswith("rallypoint")]):
+        logger.warning(
+            "this job runs without rallypoint, because --rdzv-backend=%s replaces your choice of %s. If a front end "
+            "adds that option, give it our backend there, or call torchrun yourself",
+            last,
+            ours[-1],
+        )
     if backend.startswith("rallypoint"):
         from rallypoint.impl.agent.mistakes import explain_rejections
 

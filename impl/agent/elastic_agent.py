@@ -38,6 +38,7 @@ from rallypoint.impl.agent.patches import (
     find_foreign_methods,
     read_failure,
     replaced,
+    require_own_method,
     sparing_workers,
     starting_from,
     take_process,
@@ -386,6 +387,7 @@ class RallypointAgent(_AgentSelector):
         return Ranks(info.rank, info.world_size, *workers)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
+        require_own_method(hasattr(self, "_round"), self, "_rendezvous")
         spec, hang_timeout = worker_group.spec, self._handler.options.hang_timeout
         self._keeper.forbid_start_in_advance()
         self._signals.check()
@@ -411,6 +413,7 @@ class RallypointAgent(_AgentSelector):
                 with without_traceback(OSError):
                     raise
             self._signals.take_over()
+            require_own_method(hasattr(self, "_environments"), self, "_setup_local_watchdog")
             error_files = {rank: env.get("TORCHELASTIC_ERROR_FILE", "") for rank, env in self._environments.items()}
             processes.watch(pids, error_files)
             self._log_folders.remember(self._round.attempt, error_files[0])
@@ -421,6 +424,7 @@ class RallypointAgent(_AgentSelector):
 
         This is the one method to which PyTorch hands the environments before it starts the workers.
         """
+        require_own_method(self._workers is not None, self, "_start_workers")
         assert self._workers is not None
         self._environments = envs
         self._log_folders.make_room(self._round.attempt, self._round.number)
@@ -436,6 +440,8 @@ class RallypointAgent(_AgentSelector):
         super()._setup_local_watchdog(envs)
 
     def wait_for_workers(self, seconds: float, alarms: Sequence[int], *, is_job_ending: bool) -> str:
+        method = "_start_workers" if self._last_workers is None else "_invoke_run"
+        require_own_method(self._workers is not None, self, method)
         assert self._workers is not None
         self._signals.check()
         if self._result.state == WorkerState.HEALTHY:
@@ -480,6 +486,7 @@ class RallypointAgent(_AgentSelector):
             super()._shutdown(*args, **kwargs)
 
     def _stop(self, order: StopOrder) -> None:
+        require_own_method(hasattr(self, "_signals"), self, "run")
         with self._signals.deferred():
             self._end_processes(order)
             if order.received_signal:

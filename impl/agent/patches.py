@@ -57,6 +57,18 @@ def find_foreign_methods(agent: type) -> list[str]:
     ]
 
 
+def require_own_method(has_run: bool, agent: object, method: str) -> None:
+    """Raise TypeError if the state is missing that this method of ``RallypointAgent`` keeps.
+
+    Only that shows the mistake, because a subclass can call the method in any way, and may never need that state.
+    """
+    if not has_run:
+        raise TypeError(
+            f"{type(agent).__name__} overrides {method} without calling RallypointAgent's: call super().{method}, "
+            "or derive the agent from PyTorch's LocalElasticAgent, which also works with rallypoint's handlers"
+        )
+
+
 def _is_foreign(name: str, value: object) -> bool:
     """A wrapper may have copied the name and module of PyTorch's method, but not the place of its code."""
     if isinstance(value, staticmethod | classmethod):

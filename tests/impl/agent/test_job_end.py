@@ -182,6 +182,36 @@ def test_a_patch_of_pytorchs_agent_runs_and_the_log_says_what_is_lost(owner, nam
     assert "hang_timeout" in template
 
 
+def run_own_loop(agent, role):
+    agent._initialize_workers(agent.get_worker_group())
+    agent._restart_workers(agent.get_worker_group())
+
+
+REPLACEMENTS = {
+    "_start_workers": lambda agent, group: {},
+    "_invoke_run": run_own_loop,
+    "_rendezvous": lambda agent, group: None,
+    "_setup_local_watchdog": lambda agent, envs: None,
+    "run": lambda agent: LocalElasticAgent.run(agent),
+}
+
+
+@isolated(120)
+def test_a_derived_agent_runs_if_it_calls_super_and_is_told_if_it_does_not():
+    def launch(methods):
+        launcher.LocalElasticAgent = type("Own", (elastic_agent.RallypointAgent,), methods)
+        config = launcher.LaunchConfig(1, 1, 1, run_id="none", rdzv_backend=C10D, rdzv_endpoint="127.0.0.1:0")
+        launcher.elastic_launch(config, "true")()
+
+    def wrap(name):
+        return lambda *args, **kwargs: getattr(elastic_agent.RallypointAgent, name)(*args, **kwargs)
+
+    launch({name: wrap(name) for name in REPLACEMENTS})
+    for name, method in REPLACEMENTS.items():
+        with pytest.raises(TypeError, match=rf"Own overrides {name} .* call super"):
+            launch({name: method})
+
+
 @isolated(60)
 def test_other_backends_keep_pytorchs_agent():
     install_agent()

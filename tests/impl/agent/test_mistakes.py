@@ -142,3 +142,21 @@ def test_a_backend_that_standalone_replaces_is_pointed_out(line, is_lost, type_l
     type_line(line)
     torchrun.rallypoint()
     assert ("--standalone" in caplog.text) == is_lost
+
+
+@pytest.mark.parametrize(
+    ("variable", "line", "is_lost"),
+    [
+        ("rallypoint-c10d", "--rdzv-backend c10d train.py", True),
+        ("", "--rdzv-backend=rallypoint-c10d --rdzv_backend c10d train.py", True),
+        ("c10d", "--rdzv-backend=rallypoint-c10d train.py", False),
+        ("rallypoint-c10d", "--rdzv-backend=rallypoint-etcd3 train.py", False),
+        ("rallypoint-c10d", "train.py --rdzv-backend=c10d", False),
+        ("", "--rdzv-backend=static --rdzv-backend=c10d train.py", False),
+    ],
+)
+def test_a_backend_that_a_front_end_replaces_is_pointed_out(variable, line, is_lost, type_line, monkeypatch, caplog):
+    monkeypatch.setenv("PET_RDZV_BACKEND", variable)
+    monkeypatch.setattr(sys, "argv", ["/lib/torch/distributed/run.py", *line.split()])
+    torchrun.rallypoint()
+    assert ("without rallypoint" in caplog.text) == is_lost
