@@ -192,7 +192,7 @@ REPLACEMENTS = {
     "_invoke_run": run_own_loop,
     "_rendezvous": lambda agent, group: None,
     "_setup_local_watchdog": lambda agent, envs: None,
-    "run": lambda agent: LocalElasticAgent.run(agent),
+    "run": LocalElasticAgent.run,
 }
 
 
@@ -204,7 +204,7 @@ def test_a_derived_agent_runs_if_it_calls_super_and_is_told_if_it_does_not():
         launcher.elastic_launch(config, "true")()
 
     def wrap(name):
-        return lambda *args, **kwargs: getattr(elastic_agent.RallypointAgent, name)(*args, **kwargs)
+        return lambda agent, *args, **kwargs: getattr(super(type(agent), agent), name)(*args, **kwargs)
 
     launch({name: wrap(name) for name in REPLACEMENTS})
     for name, method in REPLACEMENTS.items():
