@@ -392,6 +392,7 @@ QUOTED_LIMITS = {
     "leftover_idle_s": "computed for {} s",
     "device_wait_s": "After {} s, the new workers",
     "npu_recovery_s": "{} s (EJ0001)",
+    "guard_answer_s": "delays a round by {} s",
 }
 
 
