@@ -101,9 +101,7 @@ def observe(
         or any(track.bulk_bytes for track in working)
         or any(track.advanced_at == now or track.sample.status.in_long_phase for track in tracks.values())
     )
-    is_active = bool(working) or any(
-        track.posture == UNCLEAR and track.sample.status.is_asynchronous for track in tracks.values()
-    )
+    is_active = bool(working) or any(map(_may_device_work_unseen, tracks.values()))
     if has_progress or is_ending or not is_complete or not is_training(tracks):
         watch = watch._replace(progress_at=now, activity_at=now, counters=None, bulk_bytes=0)
     elif is_active:
@@ -117,6 +115,12 @@ def observe(
         return watch._replace(told_activity_at=now), Counters(activity=1)
     is_read_due = now >= max(watch.progress_at, watch.read_at) + interval_s
     return watch, Counters() if is_read_due or find_hang(watch, tracks, now) is not None else None
+
+
+def _may_device_work_unseen(track: Track) -> bool:
+    """A queue of sends and receives may also advance in front of the collective for which a worker waits."""
+    status = track.sample.status
+    return status.is_asynchronous and (track.posture == UNCLEAR or status.transfers > 0)
 
 
 def _follow_background(watch: HangWatch, tracks: Mapping[int, Track], now: float) -> HangWatch:
@@ -174,6 +178,8 @@ def why_devices_are_unseen(tracks: Mapping[int, Track]) -> str:
     statuses = [track.sample.status for track in tracks.values() if track.sample.status.is_asynchronous]
     if unrecorded := sorted({backend for status in statuses for backend in status.unrecorded}):
         return f"no flight recorder shows the collectives of the backend {' or '.join(unrecorded)}"
+    if any(status.transfers for status in statuses):
+        return "hccl does not show when a send or a receive is complete"
     return "a worker may replay graphs" if any(status.has_graphs for status in statuses) else ""
 
 

@@ -31,10 +31,7 @@ class WorkerStatus(NamedTuple):
     has_left_groups: bool = False
     """Whether it was seen with process groups and has destroyed them, so that it no longer trains."""
     recorder: tuple[tuple[int, int], ...] | None = None
-    """The flight recorder's last enqueued and last completed number for each group, if they were read.
-
-    One more such pair counts the entries of a recorder that shows sends and receives only there.
-    """
+    """The flight recorder's last enqueued and last completed number for each group, if they were read."""
     unrecorded: tuple[str, ...] = ()
     """Its asynchronous backends whose flight recorder has not been seen to work."""
     is_asynchronous: bool = False
@@ -43,6 +40,8 @@ class WorkerStatus(NamedTuple):
     """Whether it has had such a backend, and has ended its script or is destroying its process groups."""
     has_graphs: bool = False
     """Whether it may have captured graphs. No counter shows their replays."""
+    transfers: int = 0
+    """How many sends and receives it has begun on a backend that does not show when they are complete."""
     is_in_collective: bool = False
     """Whether its main thread is in a function of ``torch.distributed``."""
     is_in_backward: bool = False
@@ -72,7 +71,6 @@ class Record(NamedTuple):
     """What the flight recorder of one backend says, as pairs of the last enqueued and the last completed number."""
 
     groups: Sequence[tuple[int, int]] = ()
-    entries: tuple[int, int] | None = None
 
     @property
     def is_live(self) -> bool:
@@ -97,7 +95,7 @@ def make_status(
     by_backend = {backend: Record(**record) for backend, record in records.items()}
     live = [record for record in by_backend.values() if record.is_live]
     unrecorded = tuple(backend for backend, record in by_backend.items() if backend != "gloo" and not record.is_live)
-    numbers = tuple(pair for record in live for pair in (*record.groups, record.entries) if pair is not None)
+    numbers = tuple(pair for record in live for pair in record.groups)
     recorder = numbers if numbers and are_records_current and not unrecorded else None
     status = WorkerStatus(recorder=recorder, unrecorded=unrecorded, **fields)
     for depth, (text, is_runtime_error, collectives) in enumerate(exceptions):
@@ -137,9 +135,8 @@ def find_posture(status: WorkerStatus) -> str:
         return UNCLEAR if status.is_asynchronous else IDLE
     if status.is_in_collective or any(enqueued != completed for enqueued, completed in status.recorder or ()):
         return WAITING
-    if status.has_graphs or (status.recorder is None and (status.is_asynchronous or status.is_in_backward)):
-        return UNCLEAR
-    return IDLE
+    is_unrecorded = status.recorder is None and (status.is_asynchronous or status.is_in_backward)
+    return UNCLEAR if is_unrecorded or status.has_graphs or status.transfers else IDLE
 
 
 def may_wait_unseen(status: WorkerStatus) -> bool:
@@ -153,7 +150,7 @@ def may_wait_unseen(status: WorkerStatus) -> bool:
 def has_advanced(before: WorkerStatus, after: WorkerStatus) -> bool:
     if before.recorder is not None and after.recorder is not None and before.recorder != after.recorder:
         return True
-    return before.collectives != after.collectives
+    return before.collectives != after.collectives or before.transfers != after.transfers
 
 
 class Usage(NamedTuple):

@@ -173,6 +173,17 @@ def test_a_thread_that_writes_much_in_short_bursts_is_no_hang(mebibytes, period_
     assert min(hung_at, default=None) == (None if is_save else 31)
 
 
+@pytest.mark.parametrize(("completed", "posture"), [(49, WAITING), (50, UNCLEAR)])
+def test_sends_and_receives_are_progress_and_may_be_under_way_until_the_longer_limit(completed, posture):
+    watch, track, hung_at = hangs.HangWatch(3), None, []
+    for now in range(100):
+        last = ON_DEVICE._replace(recorder=((50, completed),), transfers=1 + min(now, 60))
+        track = status.follow(track, Sample(last), now)
+        watch, _ = hangs.observe(watch, {0: track}, now, is_ending=False)
+        hung_at += [now] * (hangs.find_hang(watch, {0: track}, now) is not None)
+    assert (track.posture, min(hung_at)) == (posture, 91)
+
+
 @pytest.mark.parametrize("backend", ["nccl", "nccl2", "hccl"])
 @pytest.mark.parametrize(
     ("record", "posture"),
@@ -182,8 +193,7 @@ def test_a_thread_that_writes_much_in_short_bursts_is_no_hang(mebibytes, period_
         ({"groups": [(0, 0)]}, UNCLEAR),
         ({"groups": [(50, -1)]}, UNCLEAR),
         ({"groups": [(50, 49)]}, WAITING),
-        ({"groups": [(50, 50)], "entries": (70, 69)}, WAITING),
-        ({"groups": [(50, 50), (-1, -1)], "entries": (70, 70)}, IDLE),
+        ({"groups": [(50, 50), (-1, -1)]}, IDLE),
     ],
 )
 def test_only_a_recorder_that_has_moved_shows_that_a_device_is_idle(backend, record, posture):
@@ -200,6 +210,7 @@ def test_only_a_recorder_that_has_moved_shows_that_a_device_is_idle(backend, rec
         (ON_DEVICE, 8),
         (ON_DEVICE._replace(unrecorded=("xccl",)), 80),
         (ON_DEVICE._replace(has_graphs=True), 80),
+        (ON_DEVICE._replace(transfers=1), 80),
     ],
 )
 def test_the_log_promises_only_the_limit_that_applies(last, limit_s):

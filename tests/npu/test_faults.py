@@ -58,12 +58,12 @@ train({fault.steps_ahead})
 """
 PROGRESSING = """
 train(8, kernel_s=1)  # The hosts stand still while their devices work off the queues.
-for _ in range(16):  # Sends and receives do not count as collectives.
-    (dist.recv if RANK else dist.send)(loss, 1 - RANK)
-    float(loss), time.sleep(0.5 * (1 - RANK))
 busy_until = time.monotonic() + 8 * RANK
 while time.monotonic() < busy_until:  # One rank evaluates while the other waits.
     print(float(loss + 1)), time.sleep(0.1)
+for _ in range(8):  # No counter shows when these are complete.
+    stall_device(1 - RANK)
+    (dist.recv if RANK else dist.send)(loss, 1 - RANK)
 train(1)
 dist.destroy_process_group()
 """
@@ -80,6 +80,41 @@ while not FAILURES:
     train(1), time.sleep(0.1)
 dist.destroy_process_group()
 """
+PAUSING = """
+def fail():
+    try:
+        dist.all_reduce(torch.empty(1, dtype=torch.float64, device="npu"))  # HCCL cannot add this type.
+    except RuntimeError:
+        return
+    sys.exit("the collective has not failed")
+
+def use_a_group():
+    group = dist.new_group()
+    for _ in range(20):
+        dist.all_reduce(loss, group=group)
+    float(loss), dist.destroy_process_group(group)
+
+for _ in range(2):
+    train(5), {action}
+    for _ in range(10):  # This uses the freed memory again.
+        train(1), [str(loss.shape) * size for size in range(50)]
+    time.sleep(1.5)
+dist.destroy_process_group()
+"""
+TUNED = "TASK_QUEUE_ENABLE=2 COMBINED_ENABLE=1 MULTI_STREAM_MEMORY_REUSE=2 CPU_AFFINITY_CONF=1 HCCL_EXEC_TIMEOUT=7200"
+PAUSES = {
+    "without the watchdog": (f"HCCL_ASYNC_ERROR_HANDLING=0 {TUNED}", "None"),
+    "after a failed collective": ("", "fail()"),
+    "after the end of a group": ("", "use_a_group()"),
+    "tuned": (f"{TUNED} HCCL_WHITELIST_DISABLE=1 INF_NAN_MODE_ENABLE=1 PTCOPY_ENABLE=1", "None"),
+    "with blocking waits": ("HCCL_BLOCKING_WAIT=1", "None"),
+    "with blocking launches": ("ASCEND_LAUNCH_BLOCKING=1 TASK_QUEUE_ENABLE=0", "None"),
+    "with a report of desyncs": ("HCCL_DESYNC_DEBUG=1 TORCH_HCCL_ENABLE_MONITORING=1", "None"),
+    "with a large recorder": ("TORCH_HCCL_ASYNC_ERROR_HANDLING=0 TORCH_HCCL_TRACE_BUFFER_SIZE=20000", "None"),
+    "with a setting of the script": ("", "os.environ.update(HCCL_BLOCKING_WAIT='1'), use_a_group()"),
+}
+"""The variables of the launch script, and what the script does before each pause."""
+PAUSES_IN_CI = ("without the watchdog", "after a failed collective")
 
 
 class Fault(NamedTuple):
@@ -114,13 +149,14 @@ class NpuJob(ScriptJob):
     def until(self, condition):
         assert wait_until(condition, PATIENCE_S), self.logs()
 
-    def run_on(self, environment, nodes, script, rounds):
+    def run_on(self, environment, nodes, script, rounds, **settings):
         """After so many rounds with a failure, the workers only say that they have survived."""
         os.environ.update(environment, RALLYPOINT_EMULATED_NPUS="6", RALLYPOINT_EMULATED_START="0")
         os.environ[LOCKS] = str(self.path / "devices")
         os.environ["PYTHONPATH"] += os.pathsep + str(Path(__file__).parent)
         for name in RELEASE, *WATCHDOG_VARIABLES:
             del os.environ[name]
+        os.environ.update(settings)
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         self.runs(SCRIPT.format(rounds=rounds) + script, nodes)
 
@@ -198,7 +234,21 @@ def test_a_rank_that_waits_in_a_recv_is_not_named(environment):
     job = NpuJob(C10D, "2", "--max-restarts=0", conf=WATCHED)
     job.run_on(environment, "AB", PIPELINE, rounds=1)
     job.ends(A=1, B=1)
-    check_verdict(job, FAULTS["stalls"])
+    assert not job.named_nodes(), job.logs()
+    assert "hccl does not show when a send or a receive is complete" in job.log("A"), job.logs()
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.ci if name in PAUSES_IN_CI else pytest.mark.slow) for name in PAUSES]
+)
+@isolated(600)
+def test_a_healthy_job_survives_its_pauses(environment, name):
+    variables, action = PAUSES[name]
+    job = NpuJob(C10D, "1", "--max-restarts=0", conf="hang_timeout=600")
+    settings = dict(word.split("=") for word in variables.split())
+    job.run_on(environment, "A", PAUSING.format(action=action), rounds=1, **settings)
+    job.ends(A=0)
+    assert "hangs are watched" in job.log("A"), job.logs()
 
 
 def kill_a_worker_once(environment, nodes):

@@ -14,7 +14,6 @@ them to plain values within one call, during which no other thread runs.
 import _socket
 import atexit
 import faulthandler
-import gc
 import os
 import sys
 from _operator import attrgetter, itemgetter, methodcaller
@@ -23,9 +22,9 @@ from itertools import accumulate, chain, compress, islice, repeat, starmap, take
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:  # The agent imports this file, too.
-    from .rallypoint_collectives import Collectives, find_loaded
+    from .rallypoint_collectives import Collectives, find_loaded, list_at_once
 else:
-    from rallypoint_collectives import Collectives, find_loaded
+    from rallypoint_collectives import Collectives, find_loaded, list_at_once
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
@@ -275,17 +274,6 @@ def shield_inherited_handlers() -> None:
         _signal.signal(END_SIGNAL, end)
 
 
-def _list_at_once(values: "Iterator[Any]") -> "list[Any]":
-    """Run a chain of iterators that looks at other threads. CPython 3.11 deadlocks if it collects garbage meanwhile."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return list(values)
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
 def _find_for_thread(take_snapshot: "Callable[[], dict[int, Any]]", thread_id: int) -> "Iterator[Any]":
     """Yield the thread's entry, or None. The snapshot is taken only when the iterator is used."""
     return map(methodcaller("get", thread_id), starmap(take_snapshot, [()]))
@@ -299,10 +287,10 @@ def _follow_links(first: "Iterator[Any]", link: str, kind: type) -> "Iterator[An
 def _read_stacks() -> "dict[int, Stack]":
     describe = attrgetter("f_code.co_filename", "f_code.co_name", "f_code.co_firstlineno", "f_lasti", "f_code.co_names")
     stacks = {}
-    for thread_id in _list_at_once(chain.from_iterable(starmap(sys._current_frames, [()]))):
+    for thread_id in list_at_once(chain.from_iterable(starmap(sys._current_frames, [()]))):
         if thread_id != get_ident():
             frames = _follow_links(_find_for_thread(sys._current_frames, thread_id), "f_back", _FrameType)
-            stacks[thread_id] = _list_at_once(map(describe, frames))
+            stacks[thread_id] = list_at_once(map(describe, frames))
     return stacks
 
 
@@ -312,7 +300,7 @@ def _read_awaited_store(thread_id: int) -> "tuple[str, int] | None":
         return None
     frames, named = (_find_for_thread(sys._current_frames, thread_id) for _ in range(2))
     connecting = compress(frames, map(CONNECTING_FUNCTION.__eq__, map(attrgetter("f_code.co_name"), named)))
-    found = _list_at_once(map(itemgetter("hostname", "port"), map(attrgetter("f_locals"), connecting)))
+    found = list_at_once(map(itemgetter("hostname", "port"), map(attrgetter("f_locals"), connecting)))
     return (str(found[0][0]), int(found[0][1])) if found else None
 
 
@@ -331,7 +319,7 @@ def _read_errors(
         return zip(map(id, ids), map(type, kinds), read_messages(messages), strict=False)
 
     # At its end, ``islice`` lets go of the iterators before it, and so of the exception at which they stand.
-    found = [_list_at_once(islice(describe(link), MAX_ERRORS)) for link in ("__cause__", "__context__")]
+    found = [list_at_once(islice(describe(link), MAX_ERRORS)) for link in ("__cause__", "__context__")]
     return list(dict.fromkeys(chain(*found)))
 
 

@@ -97,7 +97,7 @@ def test_without_the_hook_a_worker_has_no_second_thread_and_the_log_says_what_th
 def test_a_hook_that_keeps_failing_is_reported_and_not_taken_for_a_hang():
     script = """
         collectives = sys.modules["rallypoint_collectives"]
-        collectives._count_collectives = lambda: ({"0": time.monotonic_ns()}, {"gloo"})
+        collectives._count_collectives = lambda: ({"0": time.monotonic_ns()}, {"gloo": [0]})
         wait_for("break")
         collectives._count_collectives = None
         wait_for("finish")

@@ -41,7 +41,7 @@ PLACES = {
 }
 """The module and the function in which a worker's main thread stands."""
 TRAINING = f"""
-import contextlib, json, types
+import contextlib, dis, json, types
 def module(name, **names):
     vars(sys.modules.setdefault(name, types.ModuleType(name))).update(names)
     return sys.modules[name]
@@ -53,11 +53,8 @@ def join(groups, pending=0, unrecorded=()):
     def dump(backend):
         counts = [count for name, count in groups if name == backend and backend not in unrecorded]
         status = [dict(last_enqueued_collective=str(n), last_completed_collective=str(n - pending)) for n in counts]
-        states = ["completed"] * (50 - pending) + ["scheduled"] * pending
-        entries = [dict(record_id=n, state=state) for n, state in enumerate(states)]
-        may_read = lambda includeCollectives: backend == "hccl" or not includeCollectives
-        text = json.dumps(dict(pg_status=dict(enumerate(status)), entries=entries))
-        return lambda includeCollectives, onlyActive=False: text if may_read(includeCollectives) else None
+        text = json.dumps(dict(pg_status=dict(enumerate(status))))
+        return lambda includeCollectives: os.abort() if includeCollectives else text
     by_name = lambda backend="gloo", **options: dump(backend)(**options)
     module("torch._C._distributed_c10d", _dump_fr_trace_json=by_name, _dump_nccl_trace_json=dump("nccl"))
     module("torch_npu._C._distributed_c10d", _dump_hccl_trace_json=dump("hccl"))
@@ -156,8 +153,6 @@ def test_the_status_tells_what_the_worker_does(scenes, device, has_graphs):
         had_groups, was_asynchronous = had_groups or bool(scene.groups), was_asynchronous or is_asynchronous
         unrecorded, backends = {*scene.unrecorded, "xccl"}, {backend for backend, _ in scene.groups}
         recorded = [(count, count - scene.pending) for name, count in scene.groups if name not in unrecorded]
-        if "hccl" in backends and not (device and has_graphs):
-            recorded.append((50, 50 - scene.pending))
         blind = tuple(sorted(backends & unrecorded - {"gloo"}))
         assert sorted(status.recorder or ()) == ([] if blind else sorted(recorded))
         assert status.recorder != ()
@@ -191,6 +186,89 @@ def test_an_exception_no_longer_counts_once_the_script_trains_in_its_block(colle
     assert _observe(hooks, script, "before").errors == ("OSError: 1",)
     assert bool(_observe(hooks, script, "after").errors) == (collectives <= 10)
     assert script.read_line() == "True"
+
+
+CALLS = {
+    "native.allreduce(*wait)": "never",
+    "native.barrier([reader], [], [] if native else None)": "never",
+    "native.send([reader], list(), list())": "never",
+    "native.ProcessGroupGloo(wait[0], (), ())": "never",
+    "native.recv(wait[0], (), ())": "always",
+    "native.gather([], (), (), 0) and native.item(*wait)": "always",
+    "native.run_backward(*wait)": "always",
+    "model = Model(); native.run_backward(*wait)": "with old groups",
+    "call_in('/torch/_ops.py', '__call__')": "with old groups",
+    "call_in('/torch/distributed/distributed_c10d.py', '_new_process_group_helper')": "never",
+    "call_in('/torch/distributed/distributed_c10d.py', 'all_reduce')": "always",
+}
+"""A statement in which a thread blocks, and when the flight recorder may be read meanwhile."""
+BLOCKED_THREAD = """
+import select, threading
+class Native:
+    def __getattr__(self, name): return select.select
+class Model: pass
+def call_in(file, function):
+    exec(compile(f"def {function}(): native.wait(*wait)\\n{function}()", file, "exec"), dict(globals()))
+def is_blocked(thread):
+    return open(f"/proc/self/task/{thread.native_id}/syscall").read().split()[1:2] == [hex(reader + 1)]
+module("torch.nn.parallel.distributed", DistributedDataParallel=Model)
+native, (reader, _) = Native(), os.pipe()
+wait = [reader], (), ()
+join([("nccl", 20), ("nccl", 20)]), stand("start")
+(thread := threading.Thread(target=exec, args=[CALL, dict(globals())], daemon=True)).start()
+while not is_blocked(thread):
+    time.sleep(0.01)
+for label, count in ("old", 20), ("new", 0):
+    join([("nccl", 20), ("nccl", count)]), stand(f"before {label}"), stand(label)
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("call", [*CALLS])
+@in_own_process
+def test_the_recorder_is_not_read_while_a_thread_may_add_a_group_to_it(call):
+    hooks = WorkerHooks()
+    script = Script(f"{TRAINING}CALL = {call!r}{BLOCKED_THREAD}", hooks.environment(0))
+    statuses = {it: _observe(hooks, script, it) for it in ("start", "before old", "old", "before new", "new")}
+    read = [label for label in ("old", "new") if statuses[label].recorder is not None]
+    assert read == {"never": [], "with old groups": ["old"], "always": ["old", "new"]}[CALLS[call]]
+
+
+RACING = """
+import functools, operator
+state = [0]
+steps = [functools.partial(*it) for it in [(state.insert, 0, 1), (time.sleep, 0), (state.pop, 0)]]
+native = types.SimpleNamespace(allreduce=list)
+text = '{{"pg_status": {{"0": {{"last_enqueued_collective": {0[0]}, "last_completed_collective": 1}}}}}}'
+join([("nccl", 20)])
+module("torch._C._distributed_c10d", _dump_nccl_trace_json=functools.partial(text.format, state))
+sys.setswitchinterval(1e-6)
+say()
+while True:
+    native.allreduce(map(operator.methodcaller("__call__"), steps))
+    time.sleep(0)
+"""
+
+
+@pytest.mark.ci
+@in_own_process
+def test_no_collective_begins_between_the_look_at_the_threads_and_the_read_of_the_recorder():
+    """This recorder shows 1 as enqueued only while the script is inside a native call that releases the GIL."""
+    hooks, recorders = WorkerHooks(), []
+    script = Script(f"{TRAINING}{RACING}", hooks.environment(0))
+    script.read_line()
+    while len(recorders) < 200:
+        recorders += filter(None, [hooks.read_status()[0].recorder])
+    assert set(recorders) == {((0, 1),)}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("version", "unrecorded"), [(None, ()), ("6.4.1", ()), ("7.2.0", ("nccl",))])
+@in_own_process
+def test_the_recorder_is_not_read_on_a_rocm_that_also_dumps_the_communicators(version, unrecorded):
+    hooks = WorkerHooks()
+    source = f"{TRAINING}module('torch.version', hip={version!r}); join([('nccl', 20)]); stand('step')"
+    assert _observe(hooks, Script(source, hooks.environment(0)), "step").unrecorded == unrecorded
 
 
 STEPS = """
