@@ -200,6 +200,8 @@ def read_process(pid: int) -> guard.Process | None:
 
 
 def list_processes() -> Iterator[guard.Process]:
+    if not isinstance(current_process(), linux.Launcher | linux.Script) or not linux.current_launcher().table:
+        return iter(())
     current_task().allow_preemption()
     return filter(None, map(read_process, list(linux.current_launcher().table)))
 

@@ -173,7 +173,7 @@ def _may_have_died_in_stop(history: History, worker: Worker) -> bool:
     faults = [fault for _, fault in history.faults_affecting(worker.started_at, exited_at)]
     deaths = [fault for fault in faults if fault.node == worker.node and fault.kind is FaultKind.KILL_AGENT]
     has_other_fault = any(fault not in deaths and fault.kind is not FaultKind.KILL_GUARD for fault in faults)
-    can_grow = history.round_size(sum(start <= exited_at for start in history.starts)) > size
+    can_grow = history.round_size(sum(start < exited_at for start in history.starts)) > size
     return bool(deaths) and (has_other_fault or can_grow)
 
 
