@@ -164,7 +164,7 @@ MISTAKES = {
         "return False and any(node.has_any",
     ),
     "no wait for the step": ("model/job/machine/obeying.py", "waited_s < order.patience_s", "False"),
-    "a signal to all": ("model/job/drain.py", "stop_signal=NO_SIGNAL", "stop_signal=SIGTERM"),
+    "a signal to all": ("model/job/drain.py", "stop_signal=NO_SIGNAL", "stop_signal=15"),
 }
 
 
