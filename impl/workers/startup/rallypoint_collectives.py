@@ -273,8 +273,8 @@ def _call_unless(is_unsafe: "Callable[[Position], bool]", function: "Callable[[]
         [positions] = list_at_once(find_positions())
         if any(map(is_unsafe, positions)):
             return None
-        calls = starmap(function, map({positions: ()}.get, filter(positions.__eq__, find_positions())))
-        if results := list_at_once(calls):
+        no_arguments = {positions: ()}.__getitem__
+        if results := list_at_once(starmap(function, map(no_arguments, filter(positions.__eq__, find_positions())))):
             return results[0]
     return None
 
