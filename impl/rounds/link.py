@@ -101,7 +101,8 @@ class AgentLink:
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
         self._is_closed = self._has_trained = False
-        self._answers: queue.SimpleQueue[_NextRound | Fate] = queue.SimpleQueue()
+        self._answers: queue.SimpleQueue[_NextRound | Fate | None] = queue.SimpleQueue()
+        """None says that the agent has died."""
         self._socket = connection
         os.register_at_fork(after_in_child=self._socket.close)
         self._thread = threading.Thread(target=self._listen, name="rallypoint-rounds", daemon=True)
@@ -176,7 +177,9 @@ class AgentLink:
     def _await_round(self) -> bool:
         while (answer := self._answers.get()) is Fate.KEEP:
             outdated.suspend()
-        if isinstance(answer, Fate):
+        if answer is None:
+            _kill_this_process()
+        if not isinstance(answer, _NextRound):
             return False
         self._round = answer
         _enter(answer)
@@ -191,17 +194,23 @@ class AgentLink:
     def _listen(self) -> None:
         """Obey the agent's orders, and kill this process if they end before the link is closed.
 
-        The connection ends only with the loop of rounds, or with the agent.
+        The connection ends only with the loop of rounds, or with the agent. A worker that is in a round is left to the
+        guard until it parks, because it may be saving in a stop that keeps its deadline.
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They must interrupt the main thread.
+        is_left_to_guard = False
         try:
-            while (received := socket.recv_fds(self._socket, MAX_MESSAGE_BYTES, len(OUTPUTS)))[0]:
-                self._obey(json.loads(received[0]), received[1])
+            with suppress(ConnectionResetError):  # The agent has died before it read this worker's last message.
+                while (received := socket.recv_fds(self._socket, MAX_MESSAGE_BYTES, len(OUTPUTS)))[0]:
+                    self._obey(json.loads(received[0]), received[1])
+            is_left_to_guard = self._has_begun
         except Exception as error:
             tell(f"this worker can take no more orders, so it ends: {error!r}")
         finally:
-            if not self._is_closed:  # No handler or ``finally`` block of the script may save an outdated state.
-                os.kill(os.getpid(), signal.SIGKILL)
+            if is_left_to_guard and not self._is_closed:
+                self._answers.put(None)
+            elif not self._is_closed:
+                _kill_this_process()
 
     def _obey(self, message: str | list[Any], outputs: list[int]) -> None:
         """Pass one message of the agent on to the main thread, and interrupt the round if it must end at once.
@@ -219,6 +228,11 @@ class AgentLink:
             if must_leave_at_once(Fate(message), has_begun=self.has_begun):
                 self.is_interrupted = True
                 self._interrupt()
+
+
+def _kill_this_process() -> None:
+    """No handler or ``finally`` block of the script may save an outdated state."""
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _enter(round: _NextRound) -> None:

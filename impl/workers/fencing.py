@@ -158,12 +158,19 @@ def _describe_owner(agent_pid: int | str, run_id: str) -> str:
     return f"{agent_pid} {hashlib.sha256(job.encode(errors='replace')).hexdigest()}"
 
 
+def _read_own_pid(pid: int) -> str:
+    """Return the id by which a process knows itself. It differs from ours if that process runs in a container."""
+    with suppress(OSError, StopIteration), open(f"/proc/{pid}/status", "rb") as status:
+        return next(line for line in status if line.startswith(b"NSpid:")).split()[-1].decode()
+    return str(pid)
+
+
 def _list_orphaned_guards(run_id: str) -> list[int]:
     """Only a likely guard's environment is read, because that waits for a lock which a hung worker may hold forever."""
     likely = (it for it in guard.list_processes() if it.ignores_stop_signals and it.session == it.pid and it.is_alive)
     owners = {it: guard.read_variable(it.pid, guard.OWNER_VARIABLE) for it in likely}
     ours = {it: owner for it, owner in owners.items() if owner == _describe_owner(owner.partition(" ")[0], run_id)}
-    return [it.pid for it, owner in ours.items() if owner != _describe_owner(it.parent, run_id)]
+    return [it.pid for it, owner in ours.items() if owner != _describe_owner(_read_own_pid(it.parent), run_id)]
 
 
 def await_orphaned_guards(run_id: str, timeout_s: float) -> list[int]:
