@@ -348,7 +348,7 @@ def _has_handler_raised(thread_id: int) -> bool:
     """Return whether the exception that this thread is handling comes from a signal handler."""
     errors = filter(BaseException.__instancecheck__, _find_handled_error(thread_id))
     entries = _follow_links(map(attrgetter("__traceback__"), errors), "tb_next", _TracebackType)
-    codes = _list_at_once(map(attrgetter("tb_frame.f_code"), entries))
+    codes = list_at_once(map(attrgetter("tb_frame.f_code"), entries))
     return any(getattr(_signal.getsignal(number), "__code__", None) in codes for number in RELAYED_SIGNALS)
 
 
