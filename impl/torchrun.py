@@ -91,11 +91,10 @@ def _watch_launch_line() -> None:
     """torchrun rejects some lines, and replaces the backend of others, before it calls any creator."""
     if "TORCHELASTIC_RUN_ID" in os.environ:  # This is a worker, which has inherited torchrun's variables.
         return
-    from rallypoint.impl.agent.launch_line import read_option
+    from rallypoint.impl.agent.launch_line import cut_before_script, read_option
 
     backend = "".join(read_option("rdzv-backend", sys.argv)[-1:])
-    own_words = [*sys.argv[:1], *takewhile(lambda word: not word.endswith(".py"), sys.argv[1:])]
-    *earlier, last = read_option("rdzv-backend", own_words) or [""]
+    *earlier, last = read_option("rdzv-backend", cut_before_script(sys.argv)) or [""]
     if not last.startswith("rallypoint") and (ours := [it for it in earlier if it.startswith("rallypoint")]):
         logger.warning(
             "this job runs without rallypoint, because --rdzv-backend=%s replaces your choice of %s. If a front end "

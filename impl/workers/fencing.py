@@ -153,8 +153,8 @@ class Guard:
 
 
 def _describe_owner(agent_pid: int | str, run_id: str) -> str:
-    """A job without an id gets a new one at each start, so all such jobs count as one."""
-    job = NO_ID if run_id.startswith(f"{NO_ID}-") else run_id
+    """A job without an id gets a new one at each start, so its command line tells it from other jobs."""
+    job = " ".join(sys.argv) if run_id.partition("-")[0] == NO_ID else run_id
     return f"{agent_pid} {hashlib.sha256(job.encode(errors='replace')).hexdigest()}"
 
 

@@ -152,6 +152,7 @@ def test_a_backend_that_standalone_replaces_is_pointed_out(line, is_lost, type_l
         ("c10d", "--rdzv-backend=rallypoint-c10d train.py", False),
         ("rallypoint-c10d", "--rdzv-backend=rallypoint-etcd3 train.py", False),
         ("rallypoint-c10d", "train.py --rdzv-backend=c10d", False),
+        ("", "--rdzv-backend=rallypoint-c10d -m train --rdzv_backend static", False),
         ("", "--rdzv-backend=static --rdzv-backend=c10d train.py", False),
     ],
 )
