@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from rallypoint.impl.core.trace import recorded_fields
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, view_of
+from rallypoint.live.traces.record import recorded_fields
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Publish, View
 from rallypoint.model.dynamic.worker import Worker
