@@ -7,11 +7,10 @@ that published it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, view_of
-from rallypoint.live.traces.record import recorded_fields
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Await, Find, Publish, View
 from rallypoint.model.dynamic.worker import Worker
@@ -67,7 +66,7 @@ class _Translation:
 
     def _ask(self, request: Any) -> str:
         request = Await() if request is None or isinstance(request, Poll) else request
-        parts = {name: self._field(request, getattr(request, name)) for name in recorded_fields(request)}
+        parts = {it.name: self._field(request, getattr(request, it.name)) for it in fields(request) if it.compare}
         return record({"what": show(type(request).__name__.lower()), **parts})
 
     def _start(self, live: Worker) -> Worker:

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_ori
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET, recorded_fields
 
-__all__ = ["ASK", "LEASE", "MEET", "recorded_fields"]  # A record has the kinds and fields of a trace file.
+__all__ = ["ASK", "LEASE", "MEET"]  # A record has the same kinds as a request in a trace file.
 
 
 class MachinePosition(NamedTuple):
