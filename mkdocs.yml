@@ -79,6 +79,7 @@ nav:
           - guides/troubleshooting.md
           - guides/checkpoints.md
           - guides/survivors.md
+          - guides/trainer.md
           - guides/etcd.md
           - guides/slurm.md
           - guides/kubernetes.md
