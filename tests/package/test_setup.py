@@ -70,8 +70,15 @@ def test_the_set_up_names_the_pinned_torch() -> None:
 
 def test_base_dependencies_are_light() -> None:
     base = {Requirement(text).name for text in PROJECT["project"]["dependencies"]}
-    light = "python-etcd httptools urllib3 click rich prometheus-client networkx packaging tomli"
+    light = "python-etcd httptools urllib3 click rich prometheus-client networkx packaging numpy tomli"
     assert base == set(light.split())
+
+
+def test_what_a_user_installs_has_a_lowest_version() -> None:
+    """pip keeps any installed version that is admitted, and `make matrix` can only run a version that is named."""
+    extras = PROJECT["project"]["optional-dependencies"]
+    declared = [*PROJECT["project"]["dependencies"], *extras["torch"], *extras["check"], *extras["npu"]]
+    assert [text for text in declared if not {">=", "=="} & {one.operator for one in Requirement(text).specifier}] == []
 
 
 def test_the_version_is_the_same_everywhere() -> None:
