@@ -35,7 +35,7 @@ unexport PYTHONPATH PYTHONHOME
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup environment check test lint docs matrix figures frameworks clean $(RESULTS) $(EXPLORED)
+.PHONY: help setup environment check test lint docs matrix figures figures-etcd frameworks clean $(RESULTS) $(EXPLORED)
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
@@ -44,6 +44,7 @@ help:
 	@echo 'make docs    build the manual as a searchable site in $(SITE)'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
 	@echo 'make figures measure everything in docs/reference/benchmarks.md anew (it says first how long that takes) and draw it'
+	@echo 'make figures-etcd  the same for docs/reference/etcd_benchmarks.md, in about eight minutes'
 	@echo 'make frameworks  install Trainer, accelerate, Lightning and torchx for the tests of examples/; CI=1 does so, too'
 	@echo 'make setup   only the set-up that the others do when it is due, with torch-npu for NPU workers'
 	@echo 'make clean   remove .venv, build and the caches; .matrix stays'
@@ -104,6 +105,10 @@ figures: environment frameworks
 	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/run.py $(ARGS)
 	PYTHONPATH=$(CURDIR)/$(VENV)/ft $(BIN)/python benchmarks/time_lost.py
 	$(BIN)/python benchmarks/report.py
+
+figures-etcd: environment
+	@$(PIP) -q matplotlib
+	$(BIN)/python benchmarks/etcd_classes.py $(ARGS)
 
 clean:
 	rm -rf $(VENV) build .mypy_cache .ruff_cache .hypothesis *.egg-info

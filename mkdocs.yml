@@ -99,6 +99,7 @@ nav:
       - guides/workers.md
       - reference/preload.md
       - reference/rare_cases.md
+      - reference/etcd_benchmarks.md
       - reference/benchmarks.md
       - reference/glossary.md
       - architecture.md

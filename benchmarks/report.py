@@ -14,8 +14,7 @@ from typing import Any
 import machine
 import plan
 import restart_traffic
-from agents import RECOVERY_TIMEOUT_S
-from launchers import FT, OUR_PRELOAD, TIMEOUT_S, Launcher
+from launchers import OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
 from results import RESULTS, ROOT, TIME_LOST_RESULTS, Results, Values
 
@@ -40,33 +39,18 @@ HEADLINES = {
     SILENT: "a node falls silent",
     HANG: "a worker hangs",
 }
-ENGLISH = {
-    "real model": "This is the time that a killed node costs distilgpt2, halfway between two checkpoints that are "
-    "{steps} steps apart. The job has 2 nodes and standbys (median and range; "
-    "`make figures` on {cores} cores of {cpu}). "
-    "That time includes the repeated steps. `keep_workers` saves them, and needs "
-    "[a few changed lines in the script](docs/guides/survivors.md). "
-    "The time for a step varies from run to run under every launcher, so compare the delays in steps.",
-    "foot": "torch is {torch}, and ft_launcher {ft} is tuned. [The benchmarks](docs/reference/benchmarks.md) "
-    "have the settings, other faults and frameworks, and up to 1,024 nodes.",
-}
-CHINESE = {
-    "real model": "下表是一个节点被杀死使 distilgpt2 的训练延误的时间。每 {steps} 步保存一次 checkpoint，"
-    "故障发生在两次保存的正中间。作业有 2 个节点，另有备用节点（中位数及范围；在 {cores} 核的 {cpu} 上运行 "
-    "`make figures`）。该时间包含重复的步骤。`keep_workers` 能省去这些步骤，"
-    "它需要[修改脚本中的几行](docs/guides/survivors.md)。"
-    "无论使用哪种启动器，每步的耗时在各次运行之间都有波动，因此请比较折合步数。",
-    "foot": "torch 版本为 {torch}，ft_launcher {ft} 已调优。"
-    "设置、其他故障和框架，以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。",
-    "seconds of delay": "延误的秒数",
-    "in steps": "折合步数",
-    "faults": "故障次数",
-    "steps repeated": "重复的步数",
-    "seconds for a step": "每步的秒数",
-    "not measured": "未测量",
-    "the job fails": "作业失败",
-    f"not in {RECOVERY_TIMEOUT_S} s": f"{RECOVERY_TIMEOUT_S} 秒内未恢复",
-}
+ENGLISH = (
+    "A killed node delays distilgpt2 with DDP by {kept} steps with [`keep_workers`](docs/guides/survivors.md), and by "
+    "{preload} with `preload`, against {c10d} with `c10d`, {ft} with `ft_launcher` and {torchft} with torchft "
+    "(medians on {cores} cores, with a checkpoint every {steps} steps). "
+    "[The benchmarks](docs/reference/benchmarks.md) have ranges, other faults, and up to 1,024 nodes.\n"
+)
+CHINESE = (
+    "一个节点被杀死后，distilgpt2 的 DDP 训练在使用 [`keep_workers`](docs/guides/survivors.md) 时延误 {kept} 步，"
+    "使用 `preload` 时延误 {preload} 步；`c10d` 为 {c10d} 步，`ft_launcher` 为 {ft} 步，torchft 为 {torchft} 步"
+    "（{cores} 核上的中位数，每 {steps} 步保存一次 checkpoint）。"
+    "范围、其他故障以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。\n"
+)
 READMES = {ROOT / "README.md": ENGLISH, ROOT / "README.zh.md": CHINESE}
 
 
@@ -138,26 +122,21 @@ def _traffic_table() -> str:
     return table(["", "nodes", "requests", "of the busiest node", "MB", "kB of a typical node"], rows)
 
 
-def _translated_table(lines: Iterable[Sequence[str]], words: dict[str, str]) -> str:
-    titles, *rows = ([words.get(text, text) for text in line] for line in lines)
-    return table(titles, rows)
-
-
 def _checkpoint_steps(results: Results) -> float:
     return results.records[0].values.get("checkpoint_steps", 20)  # Earlier releases did not store it.
 
 
-def _real_model_table(results: Results, words: dict[str, str]) -> str:
+def _real_model_table(results: Results) -> str:
     def show(faults: Sequence[Values], name: str) -> str:
         values = [each["lost_s"] / each["step_s"] if name == "lost_steps" else each[name] for each in faults]
         return re.sub(r"\.0+\b", "", spread(values)) if name == "repeated_steps" else spread(values)
 
-    rows = [["", *REAL_MODEL_COLUMNS.values(), "faults"]]
+    rows = []
     for run in plan.ON_REAL_MODEL.values():
         if faults := [record.values for record in results.runs(*run.key)]:
             title = f"{REAL_MODEL_SCRIPTS[run.part]}: {label(run.launcher)}"
             rows.append([title, *(show(faults, name) for name in REAL_MODEL_COLUMNS), str(len(faults))])
-    return _translated_table(rows, words)
+    return table(["", *REAL_MODEL_COLUMNS.values(), "faults"], rows)
 
 
 def page(results: Results) -> str:
@@ -190,7 +169,7 @@ def page(results: Results) -> str:
         checkpoint_steps=_checkpoint_steps(real_model),
         real_model_date=real_model.date,
         real_model_cpu=real_model.origin().cpu,
-        real_model=_real_model_table(real_model, ENGLISH),
+        real_model=_real_model_table(real_model),
         commit_ms=digits(1000 * commit_s),
         commit_percent=digits(100 * commit_s / step_s),
         killed=_training_table(results, KILL, lost_s="delay"),
@@ -207,13 +186,13 @@ def page(results: Results) -> str:
     )
 
 
-def summary(results: Results, words: dict[str, str]) -> str:
-    """Return the block of a README. ``words`` translates from English."""
-    real = Results.load(TIME_LOST_RESULTS)
-    top = words["real model"].format(steps=_checkpoint_steps(real), cores=real.machine["cores"], cpu=real.origin().cpu)
-    torch = str(results.versions.get("torch")).partition("+")[0]
-    foot = words["foot"].format(torch=torch, ft=results.versions.get(FT.name, ""))
-    return "\n\n".join([top, _real_model_table(real, words), foot]) + "\n"
+def summary(template: str) -> str:
+    """Return the block of a README. A row of the real model that was not measured gets a question mark."""
+    real, delays = Results.load(TIME_LOST_RESULTS), {}
+    for name, run in plan.ON_REAL_MODEL.items():
+        steps = [record.values["lost_s"] / record.values["step_s"] for record in real.runs(*run.key)]
+        delays[name] = digits(statistics.median(steps)) if steps else "?"
+    return template.format(steps=_checkpoint_steps(real), cores=real.machine["cores"], **delays)
 
 
 def _median(results: Results, run: Run | None, name: str) -> float:
@@ -265,8 +244,8 @@ def main() -> int:
         print(f"report.py: {error}: run `make figures`", file=sys.stderr)
         return 2
     PAGE.write_text(text, encoding="utf-8")
-    for readme, words in READMES.items():
-        text = README_BLOCK.sub(summary(results, words), readme.read_text(encoding="utf-8"))
+    for readme, template in READMES.items():
+        text = README_BLOCK.sub(summary(template), readme.read_text(encoding="utf-8"))
         readme.write_text(text, encoding="utf-8")
     try:
         write_plots(results)

@@ -172,8 +172,8 @@ def test_the_documentation_shows_the_stored_figures() -> None:
     results, advice = Results.load(RESULTS), "run python benchmarks/report.py"
     assert {one.key for one in results.records} == {one.key for one in PLAN}, "run make figures, with ft_launcher"
     assert report.PAGE.read_text() == report.page(results), advice
-    for readme, words in report.READMES.items():
-        assert report.summary(results, words) in readme.read_text(), advice
+    for readme, template in report.READMES.items():
+        assert report.summary(template) in readme.read_text(), advice
 
 
 def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_path: Path) -> None:
