@@ -398,7 +398,7 @@ QUOTED_LIMITS = {
 
 @pytest.mark.parametrize("name", QUOTED_LIMITS)
 def test_the_manual_quotes_a_fixed_limit_once_and_rightly(name: str) -> None:
-    manual = "".join(page.read_text() for page in PAGES if page.parent.name in ("guides", "reference"))
+    manual = "".join(page.read_text() for part in ("guides", "reference") for page in ROOT.glob(f"docs/{part}/*.md"))
     assert manual.count(QUOTED_LIMITS[name].format(f"{getattr(DEFAULT_LIMITS, name):g}")) == 1
 
 
