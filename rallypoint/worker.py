@@ -39,7 +39,7 @@ def rounds(
 
     Raises:
         TypeError: An argument is wrong, or the state is sharded.
-        RuntimeError: The ranks' states differ, or the script has broken a rule of the loop.
+        RuntimeError: The ranks' states differ after a hand-over, or the script has broken a rule of the loop.
     """
     _check_arguments(state, may_differ, options)
     from rallypoint.impl.rounds.member import Member

@@ -2,13 +2,13 @@
 
 If each round builds them anew, or if they do not act on the weights, no comparison of the ranks shows that they were
 lost. So a worker that leaves a round notes what they contain, and all workers of the next round must have the same.
-A script that restores them in a way of its own passes this check.
+A script that restores them in a way of its own passes this check. An object that cannot be read is passed over.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -21,6 +21,7 @@ from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves,
 
 KINDS = (torch.nn.Module, torch.nn.Parameter, torch.optim.Optimizer, LRScheduler)
 Kind = TypeVar("Kind")
+Result = TypeVar("Result")
 
 
 class Unlisted(NamedTuple):
@@ -41,11 +42,14 @@ class Census:
 
     def __init__(self) -> None:
         self._objects: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._owned: set[int] = set()
+        """The ids of the tensors that are reached through their modules. A weak reference would break swap_tensors."""
         self._first: dict[int, Unlisted] = {}
         self._find_new_objects()
 
     def find(self, kind: type[Kind]) -> list[Kind]:
-        return [each for each in self._objects.values() if isinstance(each, kind)]
+        objects = self._list_all() if issubclass(kind, torch.Tensor) else self._objects
+        return [each for each in objects.values() if isinstance(each, kind)]
 
     def take(self, listed: Collection[int]) -> set[Unlisted]:
         """Return what this process has beside the state. ``listed`` are the ids and addresses of what is in there."""
@@ -63,14 +67,43 @@ class Census:
         Such a tensor may be an average of that weight.
         """
         found = _find_instances((*KINDS, torch.Tensor))
-        shapes = {each.shape for each in found if type(each) is torch.nn.Parameter and each.dim() > 1}
-        wanted = (each for each in found if isinstance(each, KINDS) or (is_dense(each) and each.shape in shapes))
-        self._objects.update({id(each): each for each in wanted})
+        shapes = {each.shape for each in found if type(each) is torch.nn.Parameter and is_dense(each)}
+        shapes = {shape for shape in shapes if len(shape) > 1}
+        wanted = {id(it): it for it in found if issubclass(type(it), KINDS) or (is_dense(it) and it.shape in shapes)}
+        self._owned = wanted.keys() & _list_own_tensors(wanted.values()).keys()
+        skipped = self._owned | _find_gradients(wanted.values())
+        self._objects.update({key: each for key, each in wanted.items() if key not in skipped})
+
+    def _list_all(self) -> dict[int, Any]:
+        objects = dict(self._objects.items())
+        return objects | {key: each for key, each in _list_own_tensors(objects.values()).items() if key in self._owned}
 
     def _describe_all(self, listed: Collection[int]) -> dict[int, Unlisted]:
-        gradients = {id(weight.grad) for weight in self.find(torch.nn.Parameter) if weight.is_leaf}
-        others = {key: each for key, each in self._objects.items() if key not in listed and key not in gradients}
-        return {key: found for key, each in others.items() if (found := _describe(each, listed))}
+        objects = self._list_all()
+        others = objects.keys() - listed - _find_gradients(objects.values())
+        described = map_readable(lambda key: (key, _describe(objects[key], listed)), others)
+        return {key: found for key, found in described if found}
+
+
+def map_readable(read: Callable[[Kind], Result], objects: Iterable[Kind]) -> Iterator[Result]:
+    """Apply a function to objects that the script has never passed to ``rounds``, and skip those for which it fails."""
+    for each in objects:
+        try:
+            yield read(each)
+        except Exception:
+            continue
+
+
+def _list_own_tensors(objects: Iterable[Any]) -> dict[int, Any]:
+    """Return the weights and buffers of the modules among these objects, by their ids."""
+    modules = (each for each in objects if issubclass(type(each), torch.nn.Module))
+    owned = map_readable(lambda module: [*module._parameters.values(), *module._buffers.values()], modules)
+    return {id(each): each for tensors in owned for each in tensors}
+
+
+def _find_gradients(objects: Iterable[Any]) -> set[int]:
+    weights = (each for each in objects if issubclass(type(each), torch.nn.Parameter))
+    return set(map_readable(lambda weight: id(weight.grad if weight.is_leaf else None), weights))
 
 
 def _find_instances(kinds: tuple[type, ...]) -> list[Any]:

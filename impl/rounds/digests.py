@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import marshal
 import math
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from numbers import Number
 from typing import Any, TypeGuard
@@ -18,6 +19,7 @@ FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 MARSHAL_VERSION = 2  # Later versions also record which objects are shared.
 PIECE_BYTES, ROW_BYTES = 1 << 26, 1 << 13
 WINDOW = 64
+CHECKSUM_ROW = 1021  # It is odd, so that a row of equal changes cannot add up to zero.
 GOLDEN_RATIO = (1 + 5**0.5) / 2  # Its multiples spread evenly.
 
 
@@ -26,7 +28,12 @@ def is_dense(value: object) -> TypeGuard[torch.Tensor]:
     if type(value) not in (torch.Tensor, torch.nn.Parameter):
         return False
     assert isinstance(value, torch.Tensor)
-    return value.layout == torch.strided and not (value.is_quantized or value.is_meta) and value.numel() > 0
+    if value.layout != torch.strided or value.is_quantized or value.is_nested or not value.numel():
+        return False
+    try:
+        return value.untyped_storage().data_ptr() != 0
+    except RuntimeError:  # The tensors of torch.func have no memory of their own.
+        return False
 
 
 def list_leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
@@ -90,6 +97,24 @@ def take_window(tensor: torch.Tensor, turn: int = 0) -> torch.Tensor:
     return flat[first : first + WINDOW]
 
 
+def take_checksum(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return small tensors that depend on every value. They are computed on its device, without waiting for it."""
+    content = _view_bytes(tensor)
+    if content.storage_offset() % torch.int64.itemsize:
+        content = content.clone()
+    whole = len(content) - len(content) % (CHECKSUM_ROW * torch.int64.itemsize)
+    sums = [content[:whole].view(torch.int64).view(-1, CHECKSUM_ROW).sum(1)] if whole else []
+    return [*sums, content[whole:].clone()]
+
+
+def sort_by_kind(rows: Iterable[tuple[Any, ...]]) -> list[list[Any]]:
+    """Group the rows by the device and type of their first item, a tensor. One operation can copy a group."""
+    kinds = defaultdict(list)
+    for row in rows:
+        kinds[row[0].device, row[0].dtype].append(row)
+    return list(kinds.values())
+
+
 def is_finite(tensor: torch.Tensor) -> bool:
     """Return whether all values are finite.
 
@@ -103,6 +128,11 @@ def is_array(leaf: Any) -> bool:
     return type(leaf).__module__ == "numpy" and hasattr(leaf, "tobytes") and not leaf.dtype.hasobject
 
 
+def _view_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    plain = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return plain.as_strided((plain.numel(),), (1,)).view(torch.uint8)
+
+
 def _digest_tensor(tensor: torch.Tensor) -> int:
     """Return a checksum of the tensor's bytes.
 
@@ -110,7 +140,10 @@ def _digest_tensor(tensor: torch.Tensor) -> int:
     """
     digest = 0
     for piece in torch.split(tensor.detach().reshape(-1), PIECE_BYTES // tensor.itemsize):
-        content = piece.cpu().resolve_conj().contiguous().as_strided((len(piece),), (1,)).view(torch.uint8).numpy()
+        on_host = _view_bytes(piece.cpu())
+        # Once numpy() has been called on a tensor, its memory can never be resized.
+        memory = (ctypes.c_char * len(on_host)).from_address(on_host.data_ptr())
+        content = torch.frombuffer(memory, dtype=torch.uint8).numpy()
         whole = len(content) - len(content) % ROW_BYTES
         if whole:
             digest = zlib.crc32(content[:whole].reshape(-1, ROW_BYTES).view("uint64").sum(1).data, digest)

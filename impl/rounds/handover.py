@@ -28,8 +28,8 @@ from rallypoint.impl.rounds.digests import (
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.loop import Held
 from rallypoint.impl.rounds.meeting import Attendance, Meeting
-from rallypoint.impl.rounds.state import Settings, State, StateError
-from rallypoint.impl.rounds.tracker import Legacy, Tracker
+from rallypoint.impl.rounds.state import Settings, State, StateError, name_roots
+from rallypoint.impl.rounds.tracker import Legacy, StateDiscardedError, Tracker
 from rallypoint.model.workers.handover import (
     FRESH,
     HandoverPlan,
@@ -37,12 +37,14 @@ from rallypoint.model.workers.handover import (
     is_fault_of_receivers,
     loads_in_place,
 )
+from rallypoint.model.workers.trust import Doubt, must_end_job_for_drift
 
 UNEQUAL = (
     "the state's {name!r} differs between ranks {source} and {rank} after the hand-over, at {key}. Either its "
-    "load_state_dict does not restore all that its state_dict returns, or the ranks had drifted apart before. "
-    "If the difference does no harm, pass the name to rounds in may_differ"
+    "load_state_dict does not restore all that its state_dict returns, or the ranks had drifted apart before"
 )
+UNSENT = "{}. But its weights differ between the ranks: build it with the same seed on all of them"
+UNLOADABLE = "rank {} cannot load it, although it has built its own like the sender ({}: {})"
 SPOILED = (
     "the state's {name!r} has changed the tensor {key} while loading it. Its load_state_dict may get the tensors that "
     "its state_dict has returned, so it must not reset or scale them"
@@ -67,19 +69,27 @@ class Handover:
     attendance: Attendance
     is_checked: bool
     _has_nothing_to_send: bool = False
+    _is_drift_fatal: bool = False
+    _is_built_alike: bool = False
+    """Whether this worker has built its state as the source of a kept state once did."""
 
     def copy(self, legacy: Legacy | None, last: Tracker | None) -> tuple[Legacy | None, Tracker]:
         """Load the source's state. Take what this worker has from its last round, and return that for this round."""
-        state, settings, names = self.state, None, list(self.state.entries)
+        state, settings = self.state, None
         state.survey()
+        names = state.list_names()
+        self._is_drift_fatal = last is not None and must_end_job_for_drift(last.began_with)
         if not self.attendance.are_all_current:
             self.is_checked, legacy = False, None
         else:
+            if self.meeting.rank == self.plan.source and self.plan.version != FRESH:
+                self.meeting.publish("build", state.build)
             self._await_all("surveyed")
             self.is_checked = all(row[0] for row in self.groups.gather([self.is_checked]))
-            self._refuse_other_entries()
+            self._is_built_alike = self.meeting.look_up("build") == state.build
+            partial = self._compare_names()
             if self.plan.version == FRESH:
-                legacy, names = None, self._choose_first_entries()
+                legacy, names = None, self._choose_first_entries(partial)
             else:
                 legacy, settings = self.groups.share((legacy, state.read_settings()), self.plan.source)
         values = None
@@ -87,7 +97,12 @@ class Handover:
             values = last.savepoint.read_entries() if last and settings else {name: state.read(name) for name in names}
         copy = self._copy_entries(values, names)
         self.held.is_torn = True
-        tracker = Tracker(state, legacy, self._load(copy, settings), is_checked=self.is_checked)
+        try:
+            loaders = self._load(copy, settings)
+        except Exception as error:
+            self._discard_if_built_alike(error)
+            raise
+        tracker = Tracker(state, self.plan.version, legacy, loaders, is_checked=self.is_checked)
         self.held.is_torn = False
         if self.held.version != FRESH:  # A new worker's state counts only once it has been compared.
             self.held.version = self.plan.version
@@ -103,7 +118,7 @@ class Handover:
             if ranks := list_distant_ranks(pieces.get(key), self.groups, self.plan.version.step, self._reference):
                 name, *keys = key[:-1] if self.attendance.can_all_stream else key
                 problem = UNEQUAL.format(name=name, source=self._reference, rank=ranks[0], key=keys or "its top level")
-                self._refuse(ranks, StateError(problem))
+                self._refuse(ranks, problem, StateError if self._is_drift_fatal else StateDiscardedError)
         self.held.version = self.plan.version
 
     @property
@@ -116,37 +131,56 @@ class Handover:
         if self.attendance.can_all_stream:
             self.meeting.await_all(name)
 
-    def _refuse_other_entries(self) -> None:
-        if unequal := list_unequal(dict.fromkeys(self.state.objects, 0), self.groups, self._reference):
+    def _compare_names(self) -> set[str]:
+        """Return the entries that only some ranks have. With a kept state, there must be none."""
+        unequal = list_unequal(dict.fromkeys(self.state.objects, 0), self.groups, self._reference)
+        if self.plan.version == FRESH:
+            self.state.exclude(unequal, Doubt.PARTIAL)
+        elif unequal:
             problem = f"the ranks have passed different states to rounds: only some have {list(unequal)}"
-            self._refuse([rank for ranks in unequal.values() for rank in ranks], ValueError(problem))
+            self._refuse([rank for ranks in unequal.values() for rank in ranks], problem, ValueError)
+        return set(unequal)
 
-    def _refuse(self, ranks: Sequence[int], error: Exception) -> NoReturn:
+    def _discard_if_built_alike(self, error: Exception) -> None:
+        """Send the job back if the next receiver would fail like this one. One with another script only fails."""
+        if self.meeting.rank in self.plan.receivers and self._is_built_alike:
+            raise StateDiscardedError(UNLOADABLE.format(self.meeting.rank, type(error).__name__, error)) from None
+
+    def _refuse(self, ranks: Sequence[int], problem: str, kind: type[Exception]) -> NoReturn:
         """Raise an error because these ranks differ from the source.
 
         If all of them are receivers, only they fail, and the others may park.
         """
         if not (self.attendance.can_all_stream and is_fault_of_receivers(ranks, self.plan)):
-            raise error
+            raise kind(problem)
         self.held.is_torn = self.meeting.rank in ranks
         with suppress(RuntimeError):  # The first worker that gets past this point ends the round for the others.
             self.meeting.await_all("refused")
         if self.held.is_torn:
-            raise ValueError(*error.args)
-        raise dist.DistNetworkError(f"rank {ranks[0]} cannot take the state: {error}")
+            self._discard_if_built_alike(error := ValueError(problem))
+            raise error
+        raise dist.DistNetworkError(f"rank {ranks[0]} cannot take the state: {problem}")
 
-    def _choose_first_entries(self) -> list[str]:
+    def _choose_first_entries(self, partial: set[str]) -> list[str]:
         """Return the entries that rank 0 must send if nobody holds a state.
 
         As in plain DDP, nothing is loaded without need, and each rank keeps its own loaders and random generators.
         """
-        values = self.state.read_all_but_loaders()
-        snapshots = {name: transfer.take_snapshot(each) for name, each in values.items() if not _is_generator(each)}
-        digests = {name: digest_leaves(self._split(dict(list_leaves(each)))) for name, each in snapshots.items()}
+        digests = {}
+        for name, value in self.state.read_all_but_loaders().items():
+            with self.state.inspecting(name):
+                if not _is_generator(value):
+                    digests[name] = digest_leaves(self._split(dict(list_leaves(transfer.take_snapshot(value)))))
+        weights = self.state.list_weights()
+        unsent = name_roots(weights).intersection(self.state.excluded) - partial
+        for name in unsent:
+            digests[name] = digest_leaves((path, each) for path, each in weights.items() if path[0] == name)
         self._await_all("digested")
         unequal = list_unequal(digests, self.groups)
+        if names := unsent.intersection(unequal):  # The script relies on rounds for equal weights.
+            raise ValueError(UNSENT.format(self.state.excluded[min(names)]))
         self._has_nothing_to_send = not unequal
-        return [name for name in unequal if name in values]
+        return [name for name in unequal if name in self.state.list_names()]
 
     def _copy_entries(self, values: Mapping[str, Any] | None, names: list[str]) -> transfer.Snapshot | stream.Receiver:
         """Copy the source's entries, and return what this rank must load. A holder passes its ``values``."""
@@ -194,15 +228,17 @@ class Handover:
         tensors = list_tensors(values) if self.is_checked else {}
         trained = state.find_trained(tensors)
         digests = self._digest_own(tensors, trained)
+        spare = _copy_tensors(values, digests.keys() - trained) if self.plan.version == FRESH else None
         if settings:
             state.apply_settings(settings)
             state.drop_values(but=values)
         if self.attendance.are_all_current or self.meeting.rank in self.plan.receivers:
             state.load(values)
-        for path, digest in self._digest_own(tensors, trained).items():
-            if digest != digests[path]:
-                error = ValueError if is_fault_of_receivers([self.meeting.rank], self.plan) else StateError
-                raise error(SPOILED.format(name=path[0], key=list(path[1:])))
+        spoiled = [path for path, digest in self._digest_own(tensors, trained).items() if digest != digests[path]]
+        if spoiled and spare and trained.isdisjoint(spoiled):
+            state.load(spare.unpack())
+        elif spoiled:
+            raise ValueError(SPOILED.format(name=spoiled[0][0], key=list(spoiled[0][1:])))
         return loaders
 
     def _digest_own(self, tensors: Mapping[Path, torch.Tensor], trained: set[Path]) -> dict[Path, int]:
@@ -236,6 +272,14 @@ class Handover:
                 yield from (((*path, number), piece) for number, piece in enumerate(pieces))
             else:
                 yield path, leaf
+
+
+def _copy_tensors(values: Mapping[str, Any], paths: set[Path]) -> transfer.Snapshot:
+    """Return the entries that these paths lead into, with copies of the tensors at these paths."""
+    names = {path[0] for path in paths}
+    snapshot = transfer.take_snapshot({name: value for name, value in values.items() if name in names})
+    addresses = {each.data_ptr() for path, each in list_tensors(values).items() if path in paths}
+    return snapshot._replace(tensors=[it.clone() if it.data_ptr() in addresses else it for it in snapshot.tensors])
 
 
 def _is_generator(value: object) -> bool:

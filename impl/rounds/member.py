@@ -60,7 +60,7 @@ class Member:
 
     def __init__(self, state: State, options: Mapping[str, Any], script: FrameType, *, is_checked: bool) -> None:
         self.held = Held()
-        self._check: ScriptCheck | None = ScriptCheck(state.objects, script)
+        self._check: ScriptCheck | None = ScriptCheck(state, script)
         self._state, self._options, self._is_checked = state, options, is_checked
         self._lacks_state = not state.entries
         self._groups: Groups | None = None

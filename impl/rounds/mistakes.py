@@ -5,14 +5,15 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
-from collections.abc import Mapping
 from itertools import pairwise
 from types import FrameType
 
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import link, transfer
+from rallypoint.impl.rounds import link
+from rallypoint.impl.rounds.census import map_readable
+from rallypoint.impl.rounds.state import State, list_schedulers
 
 NO_SCHEDULER = (
     "an optimizer seems to have a scheduler that is not in the state of rounds. "
@@ -23,21 +24,21 @@ NO_SCHEDULER = (
 class ScriptCheck:
     """Checks a script before its first fault. ``script`` is the frame that calls ``rounds``."""
 
-    def __init__(self, state: Mapping[str, transfer.Stateful], script: FrameType) -> None:
+    def __init__(self, state: State, script: FrameType) -> None:
         self._state, self._script = state, script
         variables = _read_variables(script)
-        self._names = [name for name, value in variables.items() if any(value is each for each in state.values())]
+        entries = set(map(id, state.objects.values()))
+        self._names = [name for name, value in variables.items() if id(value) in entries]
 
     def run(self) -> None:
         """Raise or warn if the script has a mistake.
 
         Call this in the first commit, when the script has built everything.
         """
-        transfer.take_snapshot([each.state_dict() for each in self._state.values()])
-        groups = (group for each in self._state.values() for group in getattr(each, "param_groups", ()))
-        parts = (part for each in self._state.values() for part in (each, *getattr(each, "_schedulers", ())))
-        has_scheduler = any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in parts)
-        if any("initial_lr" in group for group in groups) and not has_scheduler and dist.get_rank() == 0:
+        objects = self._state.objects
+        self._state.exclude_unpicklable(objects)
+        is_scheduled = any(map_readable(_is_scheduled, objects.values()))
+        if is_scheduled and not any(map_readable(_has_scheduler, objects.values())) and dist.get_rank() == 0:
             link.tell(NO_SCHEDULER)
         variables = _read_variables(self._script)
         for name in self._names:
@@ -46,6 +47,18 @@ class ScriptCheck:
                     f"`{name}` has been replaced by a wrapper that works only in this round. "
                     f"Give the wrapper a name of its own: `parallel = DistributedDataParallel({name})`"
                 )
+
+
+def _is_scheduled(entry: object) -> bool:
+    return any("initial_lr" in group for group in getattr(entry, "param_groups", ()))
+
+
+def _has_scheduler(entry: object) -> bool:
+    """Is this a scheduler, or does it hold one? Those of other libraries are known only by their optimizer."""
+    parts = entry, *list_schedulers(entry), *getattr(entry, "__dict__", {}).values()
+    if any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in parts):
+        return True
+    return not hasattr(entry, "param_groups") and any(isinstance(each, torch.optim.Optimizer) for each in parts)
 
 
 def _read_variables(frame: FrameType) -> dict[str, object]:

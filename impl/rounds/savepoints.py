@@ -8,14 +8,24 @@ Taking a savepoint does not wait for the device, so the digests are computed onl
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 import torch
 
-from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves, take_window
+from rallypoint.impl.rounds.buffers import Buffers
+from rallypoint.impl.rounds.digests import (
+    Path,
+    digest_leaves,
+    is_dense,
+    list_leaves,
+    list_tensors,
+    sort_by_kind,
+    take_checksum,
+    take_window,
+)
 from rallypoint.impl.rounds.state import MAX_SMALL_BYTES, State
 from rallypoint.impl.rounds.transfer import Snapshot, take_snapshot
 
@@ -36,7 +46,7 @@ class Sample:
 
     @cached_property
     def digests(self) -> dict[str, int]:
-        return {name: digest_leaves(list_leaves(each)) for name, each in self.values.items()}
+        return digest_entries(self.values)
 
 
 @dataclass
@@ -46,32 +56,38 @@ class Savepoint:
     """Of an optimizer, it has only the options of the groups, such as their rates. Of a large entry, it only
     refers to the tensors."""
     watched: dict[str, list[torch.Tensor]]
-    """Some values of the large entries' tensors."""
-    buffers: list[tuple[list[tuple[torch.nn.Module, str, torch.Size]], torch.Tensor]]
+    """Samples and checksums of the large entries' tensors."""
+    buffers: dict[str, Buffers]
     modes: Modes
     sample: Sample
 
     @cached_property
     def digests(self) -> dict[str, int]:
-        """A digest of each copied entry. An entry with nothing to compare is left out."""
-        leaves = defaultdict(list)
+        """A digest of each copied entry. An entry with nothing to compare is left out.
+
+        An excluded entry counts as 0, so that the other ranks notice if only this one has excluded it.
+        """
+        digests = {}
         for name, copy in self.copies.items():
-            for path, leaf in self.state.list_compared({name: copy.unpack()}).items():
-                if name not in self.watched or not is_dense(leaf):
-                    leaves[name].append((path, leaf))
-        return {name: digest_leaves(each) for name, each in leaves.items()}
+            with self.state.inspecting(name):
+                compared = self.state.list_compared({name: copy.unpack()}).items()
+                if leaves := [each for each in compared if name not in self.watched or not is_dense(each[1])]:
+                    digests[name] = digest_leaves(leaves)
+        return digests | dict.fromkeys(self.state.excluded, 0)
 
     def find_lasting_changes(self, later: Savepoint) -> frozenset[str]:
-        """Return the entries whose changes this savepoint could not undo."""
-        watched = (
-            {name: digest_leaves(list_leaves(it)) for name, it in each.watched.items()} for each in (self, later)
-        )
+        """Return the entries whose changes this savepoint could not undo, apart from those of buffers."""
         started = self.state.loaders & later.copies.keys() - self.copies.keys()
         return (
             find_changes(self.sample.digests, later.sample.digests)
-            | find_changes(*watched).intersection(self.watched)
+            | find_changes(digest_entries(self.watched), digest_entries(later.watched)).intersection(self.watched)
             | started
         )
+
+    def find_lost_buffers(self, later: Savepoint) -> frozenset[str]:
+        """Return the entries with a changed buffer that this savepoint could not restore."""
+        marks = ({name: buffers.marks for name, buffers in each.buffers.items()} for each in (self, later))
+        return find_changes(*map(digest_entries, marks))
 
     def read_entries(self) -> dict[str, Any]:
         """Return the whole state, with each small entry as it was."""
@@ -81,12 +97,8 @@ class Savepoint:
     def restore_modules(self) -> None:
         for (_, attribute), (owner, value) in self.modes.items():
             setattr(owner, attribute, value)
-        for places, joined in self.buffers:
-            pieces = torch.split(joined, [shape.numel() for _, _, shape in places])
-            for (module, name, shape), piece in zip(places, pieces, strict=True):
-                if is_dense(buffer := getattr(module, name, None)) and buffer.shape == shape and buffer.is_contiguous():
-                    with torch.inference_mode(buffer.is_inference()):
-                        buffer.detach().copy_(piece.view(shape))
+        for buffers in self.buffers.values():
+            buffers.restore()
 
     def restore_groups(self) -> None:
         for name in self.state.optimizers.keys() & self.copies.keys():
@@ -99,25 +111,22 @@ class Savepoint:
 class Sampler:
     """Takes the savepoints of one round."""
 
-    def __init__(self, state: State) -> None:
-        self._state = state
+    def __init__(self, state: State, *, is_checked: bool) -> None:
+        self._state, self._is_checked = state, is_checked
         self._unfollowed = set(state.models)
         self._large: set[str] = set()
-        self._persistent = {(name, key) for name in state.models for key in state.read(name)}
         self.move_windows(0)
 
     def move_windows(self, turn: int) -> None:
         """Look for new modules and weights, and sample other values. Only samples of one turn can be compared."""
         self._turn = turn
-        self._modules = self._state.list_modules()
-        self._buffers = [
-            (module, name)
-            for (entry, *_, key), module in self._modules.items()
-            for name, _ in module.named_buffers(recurse=False)
-            if entry not in self._state.models or (entry, f"{key}.{name}".lstrip(".")) in self._persistent
-        ]
+        self._modules: dict[Any, dict[Path, torch.nn.Module]] = defaultdict(dict)
+        for path, module in self._state.list_modules().items():
+            self._modules[path[0]][path] = module
+        weights = self._state.list_weights()
+        self._shapes = {weight.shape for weight in weights.values()}
         self._weights: dict[str, list[torch.Tensor]] = defaultdict(list)
-        for path, weight in self._state.list_weights().items():
+        for path, weight in weights.items():
             if path[0] not in self._state.may_differ:
                 self._weights[str(path[0])].append(weight)
         self._windows: dict[str, tuple[list[int], list[list[torch.Tensor]]]] = {}
@@ -125,33 +134,55 @@ class Sampler:
     def read_modes(self) -> Modes:
         weights = (weight for each in self._weights.values() for weight in each)
         modes: Modes = {(id(weight), "requires_grad"): (weight, weight.requires_grad) for weight in weights}
-        return modes | {(id(module), "training"): (module, module.training) for module in self._modules.values()}
+        modules = (module for each in self._modules.values() for module in each.values() if hasattr(module, "training"))
+        return modes | {(id(module), "training"): (module, module.training) for module in modules}
 
     def take_sample(self) -> Sample:
-        weights = self._weights.items()
-        return Sample(
-            {name: [torch.cat(windows) for windows in self._find_windows(name)] for name, _ in weights},
-            {name: sum(weight._version for weight in each if weight.requires_grad) for name, each in weights},
-            frozenset(name for name, each in weights if any(weight.grad is not None for weight in each)),
-        )
+        sample = Sample({}, {}, frozenset())
+        for name, weights in self._weights.items():
+            with self._state.inspecting(name):
+                sample.values[name] = [torch.cat(windows) for windows in self._find_windows(name)]
+                sample.writes[name] = sum(weight._version for weight in weights if weight.requires_grad)
+                if any(weight.grad is not None for weight in weights):
+                    sample.with_gradients |= {name}
+        return sample
 
     def take_savepoint(self, last: Mapping[str, Snapshot], *, reads_loaders: bool = True) -> Savepoint:
         """Copy the small entries and the buffers, and sample the large tensors.
 
         A loader that is not read keeps its ``last`` copy.
         """
-        state, copies, watched = self._state, {}, {}
-        for name in (name for name in state.entries if name not in self._unfollowed):
-            if name in state.loaders and (state.is_unstarted(name) or not reads_loaders):
-                if name in last:
-                    copies[name] = last[name]
-            elif _is_small(snapshot := take_snapshot(value := self._read_small_part(name))):
-                copies[name] = snapshot.copy()
-            elif self._can_follow(name, snapshot):
-                tensors = list(filter(is_dense, state.list_compared({name: value}).values()))
-                chosen = tensors[:: 1 + len(tensors) // WATCHED_TENSORS]
-                copies[name], watched[name] = snapshot, [take_window(each).clone() for each in chosen]
-        return Savepoint(state, copies, watched, self._copy_buffers(), self.read_modes(), self.take_sample())
+        state = self._state
+        saved = Savepoint(state, {}, {}, {}, self.read_modes(), self.take_sample())
+        for name in state.list_names():
+            with state.inspecting(name):
+                if name in self._modules:
+                    saved.buffers[name] = Buffers(self._modules[name], is_checked=self._is_checked)
+                if name in self._unfollowed:
+                    continue
+                if name in state.loaders and (state.is_unstarted(name) or not reads_loaders):
+                    if name in last:
+                        saved.copies[name] = last[name]
+                elif _is_small(snapshot := take_snapshot(value := self._read_small_part(name))):
+                    saved.copies[name] = snapshot.copy()
+                elif self._can_follow(name, snapshot):
+                    saved.copies[name], saved.watched[name] = snapshot, self._watch(name, value)
+        return saved
+
+    def _watch(self, name: str, value: object) -> list[torch.Tensor]:
+        """Return small tensors that change when the tensors of this large entry do.
+
+        Many tensors with the shapes of weights are moments or an average. These change as a whole, so a sample of them
+        is enough. Any other tensor may change in part, as a queue does.
+        """
+        compared = list(filter(is_dense, self._state.list_compared({name: value}).values()))
+        marks = [take_window(each).clone() for each in compared[:: 1 + len(compared) // WATCHED_TENSORS]]
+        if self._is_checked and name not in self._state.may_differ:
+            tensors = compared if name in self._modules else list(list_tensors(value).values())
+            if len(tensors) > WATCHED_TENSORS:
+                tensors = [each for each in tensors if each.dim() and each.shape not in self._shapes]
+            marks += [part for each in tensors for part in take_checksum(each)]
+        return marks
 
     def _can_follow(self, name: str, snapshot: Snapshot) -> bool:
         """Return whether this large entry can be read in every step.
@@ -171,15 +202,6 @@ class Sampler:
             return [{key: each for key, each in group.items() if key != "params"} for group in optimizer.param_groups]
         return self._state.read(name)
 
-    def _copy_buffers(self) -> list[Any]:
-        buffers = [(getattr(module, name, None), module, name) for module, name in self._buffers]
-        small = [(each, *place) for each, *place in buffers if is_dense(each) and each.nbytes <= MAX_SMALL_BYTES]
-        with torch.no_grad():
-            return [
-                ([(*place, each.shape) for each, *place in kind], torch.cat([each.flatten() for each, *_ in kind]))
-                for kind in _sort_by_kind(small)
-            ]
-
     def _find_windows(self, name: str) -> list[list[torch.Tensor]]:
         """Return views of the sampled values of this entry's weights, grouped by device and type.
 
@@ -187,9 +209,13 @@ class Sampler:
         """
         addresses = [weight.data_ptr() for weight in self._weights[name]]
         if name not in self._windows or self._windows[name][0] != addresses:
-            kinds = _sort_by_kind((take_window(each, self._turn),) for each in self._weights[name] if is_dense(each))
+            kinds = sort_by_kind((take_window(each, self._turn),) for each in self._weights[name] if is_dense(each))
             self._windows[name] = addresses, [[window for (window,) in kind] for kind in kinds]
         return self._windows[name][1]
+
+
+def digest_entries(values: Mapping[str, Any]) -> dict[str, int]:
+    return {name: digest_leaves(list_leaves(each)) for name, each in values.items()}
 
 
 def find_changes(before: Mapping[str, int], after: Mapping[str, int]) -> frozenset[str]:
@@ -199,11 +225,3 @@ def find_changes(before: Mapping[str, int], after: Mapping[str, int]) -> frozens
 def _is_small(snapshot: Snapshot) -> bool:
     size = len(snapshot.pickled) + sum(tensor.nbytes for tensor in snapshot.tensors)
     return size <= MAX_SMALL_BYTES and len(snapshot.tensors) <= MAX_COPIED_TENSORS
-
-
-def _sort_by_kind(rows: Iterable[tuple[Any, ...]]) -> list[list[Any]]:
-    """Group the rows by the device and type of their first item, a tensor. One operation can copy a group."""
-    kinds = defaultdict(list)
-    for row in rows:
-        kinds[row[0].device, row[0].dtype].append(row)
-    return list(kinds.values())

@@ -5,15 +5,18 @@ from __future__ import annotations
 import weakref
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import chain, repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
 
-from rallypoint.impl.rounds.census import Census
+from rallypoint.impl.rounds.census import Census, map_readable
 from rallypoint.impl.rounds.digests import (
     SCALARS,
     Path,
+    digest_leaves,
     is_array,
     is_comparable,
     is_dense,
@@ -21,6 +24,8 @@ from rallypoint.impl.rounds.digests import (
     list_leaves,
     list_tensors,
 )
+from rallypoint.impl.rounds.transfer import SHARDED, take_snapshot
+from rallypoint.model.workers.trust import Doubt
 
 MAX_SMALL_BYTES = 1 << 20
 
@@ -63,7 +68,12 @@ class State:
         self.optimizers = {name: each for name, each in entries.items() if isinstance(each, torch.optim.Optimizer)}
         self.loaders = {name for name, each in self.objects.items() if _is_loader(each)}
         """They are not read before the script's first step, because that can start their iteration too early."""
+        self.excluded: dict[str, str] = {}
+        """The entries that cannot be handed over, each with the reason. They are no longer read."""
+        self.build = ""
+        """It is the same for workers that have built their states alike."""
         self.census = Census()
+        self._layouts: dict[str, dict[str, tuple[int, ...] | None]] = {}
         self._wrapped_weights: dict[Path, torch.Tensor] = {}
         self._roots: dict[Path, torch.nn.Module] = {(name,): model for name, model in self.models.items()}
         self._buffer_names: set[str] = set()
@@ -76,26 +86,67 @@ class State:
     def read(self, name: str) -> Any:
         return self.objects[name].state_dict() if name in self.objects else self.entries[name]
 
+    def list_names(self) -> list[str]:
+        return [name for name in self.entries if name not in self.excluded]
+
+    def read_each(self, names: Collection[str]) -> dict[str, Any]:
+        """Return those of these entries that can be read."""
+        values = {}
+        for name in self.list_names():
+            if name in names:
+                with self.inspecting(name):
+                    values[name] = self.read(name)
+        return values
+
     def read_all_but_loaders(self) -> dict[str, Any]:
-        return {name: self.read(name) for name in self.entries if name not in self.loaders}
+        return self.read_each(self.entries.keys() - self.loaders)
+
+    @contextmanager
+    def inspecting(self, name: str) -> Iterator[None]:
+        """Surround a check of this entry. If the check fails, the training goes on, and the entry is excluded."""
+        try:
+            yield
+        except Exception as error:
+            if str(error) == SHARDED:
+                raise
+            self.excluded.setdefault(name, f"{Doubt.UNREADABLE.describe([name])} ({type(error).__name__}: {error})")
+
+    def exclude(self, names: Iterable[str], doubt: Doubt) -> None:
+        for name in names:
+            self.excluded.setdefault(name, doubt.describe([name]))
+
+    def exclude_unpicklable(self, names: Collection[str]) -> None:
+        for name, value in self.read_each(names).items():
+            with self.inspecting(name):
+                take_snapshot(value)
 
     def survey(self) -> None:
         """Find the weights that the script's own classes hold. Call this when a round begins."""
+        self.excluded.clear()
         weights = {each.data_ptr(): each for each in self.census.find(torch.nn.Parameter) if is_dense(each)}
-        others = self.entries.keys() - self.models.keys() - self.optimizers.keys() - self.loaders
-        tensors = list_tensors({name: self.read(name) for name in self.entries if name in others})
+        tensors = self._read_tensors(self.entries.keys() - self.models.keys() - self.optimizers.keys() - self.loaders)
         addresses = {path: tensor.data_ptr() for path, tensor in tensors.items()}
         self._wrapped_weights = {path: weights[address] for path, address in addresses.items() if address in weights}
         modules = [*self.census.find(torch.nn.Module), *self.list_modules().values()]
-        self._buffer_names = {"_extra_state", *(name for each in modules for name in vars(each).get("_buffers", ()))}
+        self._buffer_names = {"_extra_state"}.union(*map_readable(lambda each: each._buffers.keys(), modules))
         self._surveyed = weakref.WeakSet(each.untyped_storage() for each in tensors.values())
         if self._never_finite is None:
             self._never_finite = self._find_not_finite()  # A mask can hold infinities.
             self._roots |= self._find_wrapped_models()
             # Memory that PyTorch has not allocated, such as that of a file, may be read-only.
             self._writable = {path for path, each in tensors.items() if each.untyped_storage().resizable()}
-            tensors |= list_tensors({name: self.read(name) for name in self.optimizers})
+            tensors |= self._read_tensors(self.optimizers)
             self._originals = {path: _locate(each) for path, each in tensors.items()}
+            self._layouts, self.build = self._read_layouts(), self._describe_build()
+
+    def find_reshaped(self) -> frozenset[str]:
+        """Return the models whose ``state_dict`` no longer fits what a new worker builds."""
+        reshaped = set()
+        for name, layout in self._read_layouts().items():
+            first = self._layouts.get(name, layout)
+            if first.keys() != layout.keys() or any(first[key] not in (None, layout[key]) for key in first):
+                reshaped.add(name)
+        return frozenset(reshaped)
 
     def find_overwritable(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
         """Return the paths of the tensors that may be copied in place, if both source and receiver find them.
@@ -118,7 +169,7 @@ class State:
     def find_trained(self, tensors: Mapping[Path, torch.Tensor]) -> set[Path]:
         """Return the paths of the weights and buffers of the state's modules, and of any optimizer's moments."""
         optimizers = [*self.optimizers.values(), *self.census.find(torch.optim.Optimizer)]
-        moments = list_tensors([vars(each).get("state") for each in optimizers]).values()
+        moments = chain(*map_readable(lambda each: list_tensors(vars(each).get("state")).values(), optimizers))
         buffers = (buffer for model in self._roots.values() for buffer in model.buffers() if is_dense(buffer))
         addresses = {each.data_ptr() for each in chain(self.list_weights().values(), buffers, moments)}
         return {path for path, tensor in tensors.items() if tensor.data_ptr() in addresses}
@@ -131,15 +182,11 @@ class State:
         each = self.entries[name]
         return name in self.loaders and hasattr(each, "next_iter_state") and getattr(each, "_iterator", 1) is None
 
-    def refuse_other_objects(self) -> None:
+    def exclude_other_objects(self) -> None:
         for name in [*self.objects, *self.entries]:
             each = self.entries.get(name)
             if each is not self.objects.get(name) and (name in self.objects or is_stateful(each)):
-                raise StateError(
-                    f"{name!r} has been added to the state, replaced or removed after the call of rounds, so a new "
-                    "worker could not load it. Build it before rounds. If it needs a process group, as a sharded "
-                    "optimizer does, call rounds() without a state, and load a checkpoint in each round"
-                )
+                self.exclude([name], Doubt.REPLACED)
 
     def list_modules(self) -> dict[Path, torch.nn.Module]:
         return {(*path, key): each for path, model in self._roots.items() for key, each in model.named_modules()}
@@ -156,10 +203,10 @@ class State:
 
     def list_identities(self) -> set[int]:
         """Return the ids of its objects, and the addresses of its tensors."""
-        tensors = [leaf for _, leaf in list_leaves(self.read_all_but_loaders()) if is_dense(leaf)]
+        tensors = self._read_tensors(self.entries.keys() - self.loaders).values()
         objects = list(self.objects.values())
         for each in objects:
-            objects.extend(getattr(each, "_schedulers", ()))  # SequentialLR and ChainedScheduler save these.
+            objects.extend(list_schedulers(each))
         return {*map(id, objects), *(each.data_ptr() for each in tensors)}
 
     def find_poisoned(self) -> frozenset[str]:
@@ -169,7 +216,7 @@ class State:
         weights = self.list_weights()
         paths = {id(weight): path for path, weight in weights.items()}
         return Settings(
-            {path: module.training for path, module in self.list_modules().items()},
+            {path: module.training for path, module in self.list_modules().items() if hasattr(module, "training")},
             {path: weight.requires_grad for path, weight in weights.items()},
             {
                 name: [[paths.get(id(weight)) for weight in group["params"]] for group in each.param_groups]
@@ -179,7 +226,8 @@ class State:
 
     def apply_settings(self, settings: Settings) -> None:
         for path, module in self.list_modules().items():
-            module.training = settings.modes.get(path, module.training)
+            if path in settings.modes:
+                module.training = settings.modes[path]
         self._forget_views(self._wrapped_weights.keys() - settings.trained)
         weights: dict[Any, torch.Tensor] = self.list_weights()
         for path, weight in weights.items():
@@ -209,6 +257,27 @@ class State:
         for name in self.entries.keys() - self.objects.keys() - set(but):
             del self.entries[name]
 
+    def _read_tensors(self, names: Collection[str]) -> dict[Path, torch.Tensor]:
+        tensors: dict[Path, torch.Tensor] = {}
+        for name, value in self.read_each(names).items():
+            with self.inspecting(name):
+                tensors |= list_tensors({name: value})
+        return tensors
+
+    def _read_layouts(self) -> dict[str, dict[str, tuple[int, ...] | None]]:
+        """Return the keys of each model that PyTorch loads strictly, with the shapes of its weights.
+
+        A lazy weight takes any shape, and so do the buffers of some modules.
+        """
+        strict = [name for name, each in self.models.items() if _is_loaded_strictly(each)]
+        shapes = {path: tuple(weight.shape) for path, weight in self.list_weights().items()}
+        return {name: {key: shapes.get((name, key)) for key in keys} for name, keys in self.read_each(strict).items()}
+
+    def _describe_build(self) -> str:
+        classes = [(name, type(each).__name__) for name, each in self.objects.items()]
+        weights = [(path, f"{each.shape} {each.dtype}") for path, each in self.list_weights().items()]
+        return str(digest_leaves([*classes, *weights]))
+
     def _forget_views(self, paths: Iterable[Path]) -> None:
         """Stop treating these tensors as weights, and let a load replace them.
 
@@ -224,10 +293,11 @@ class State:
         Each is named after its first weight in the state, so that all ranks give it the same name.
         """
         modules = [each for each in self.census.find(torch.nn.Module) if "_modules" in vars(each)]
-        children = {id(child) for each in modules for child in each.children()}
+        children = set(chain(*map_readable(lambda each: list(map(id, each.children())), modules)))
         paths = {id(weight): path for path, weight in self._wrapped_weights.items()}
         roots = (each for each in modules if id(each) not in children)
-        found = (([paths[key] for key in map(id, each.parameters()) if key in paths], each) for each in roots)
+        weights = map_readable(lambda each: (list(map(id, each.parameters())), each), roots)
+        found = (([paths[key] for key in keys if key in paths], each) for keys, each in weights)
         return {own[0]: each for own, each in found if own}
 
     def _fill(self, target: Any, value: Any) -> Any:
@@ -256,14 +326,25 @@ class State:
         """Return whether this leaf may differ between ranks: a module's buffer, or the seed of a loader's processes."""
         if path[-1] == "_base_seed":
             return True
-        keys = path[1:2] if path[0] in self.models else path[1:][-1:] if isinstance(leaf, torch.Tensor) else ()
-        names = {str(key).rpartition(".")[2] for key in keys}
-        return path[0] not in self.optimizers and bool(names & self._buffer_names - {"weight", "bias"})
+        if len(path) == 1 or path[0] in self.optimizers:
+            return False
+        if path[0] in self.models:
+            key = path[1]
+        elif isinstance(leaf, torch.Tensor):
+            key = path[-1]
+        else:
+            return False
+        name = str(key).rpartition(".")[2]
+        return name in self._buffer_names and name not in ("weight", "bias")
 
     def _find_not_finite(self) -> set[Path]:
-        leaves = list_leaves({name: self.read(name) for name in [*self.models, *self.optimizers]})
-        tensors = dict(leaves) | self._wrapped_weights
+        tensors = self._read_tensors([*self.models, *self.optimizers]) | self._wrapped_weights
         return {path for path, each in tensors.items() if is_dense(each) and not is_finite(each)}
+
+
+def list_schedulers(entry: object) -> list[Any]:
+    """Return the schedulers that this entry saves with its own state, as SequentialLR and ChainedScheduler do."""
+    return next(map_readable(lambda each: list(attrgetter("_schedulers")(each)), [entry]), [])
 
 
 def name_roots(paths: Iterable[Path]) -> frozenset[str]:
@@ -276,6 +357,10 @@ def _locate(tensor: torch.Tensor) -> tuple[weakref.ref[torch.UntypedStorage], in
     An address alone would not do, because it can be used again.
     """
     return weakref.ref(tensor.untyped_storage()), tensor.data_ptr()
+
+
+def _is_loaded_strictly(model: torch.nn.Module) -> bool:
+    return getattr(model.load_state_dict, "__func__", None) is torch.nn.Module.load_state_dict
 
 
 def _is_loader(each: object) -> bool:

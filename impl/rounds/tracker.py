@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
@@ -15,22 +16,24 @@ from rallypoint.impl.rounds.census import Unlisted
 from rallypoint.impl.rounds.comparison import find_difference, list_unequal
 from rallypoint.impl.rounds.digests import digest_leaves, list_leaves
 from rallypoint.impl.rounds.groups import Groups, count_collectives
-from rallypoint.impl.rounds.savepoints import Sample, Sampler, Savepoint, find_changes
-from rallypoint.impl.rounds.state import State, StateError
+from rallypoint.impl.rounds.savepoints import Sample, Sampler, Savepoint, digest_entries, find_changes
+from rallypoint.impl.rounds.state import State, StateError, name_roots
 from rallypoint.impl.rounds.transfer import Snapshot
 from rallypoint.impl.rounds.writes import WriteCounter
 from rallypoint.model.workers import trust
+from rallypoint.model.workers.handover import Version
 from rallypoint.model.workers.trust import Doubt, Findings, Position, Progress, name_entries
 
 STEPS_PER_TURN = 16
 DRIFT = (
-    "the state's {name!r} differs between ranks 0 and {rank} after {step} steps. Is a scheduler, a scaler or another "
-    "value that the steps change missing from the state, or are some gradients not reduced? A checkpoint of the last "
-    "steps may be wrong. If the ranks are meant to differ, pass check=False to rounds"
+    "{} differs between the ranks after {} steps, which the last hand-over may have caused. Is a scheduler, "
+    "a scaler or another value that the steps change missing from the state? A checkpoint of the last steps may be "
+    "wrong. If the ranks are meant to differ, run the job without keep_workers"
 )
-UNEQUAL_VALUES = (
-    "{} differs between the ranks. Compute it on all ranks from reduced numbers, and not on rank 0 alone. "
-    "If the difference does no harm, pass the name to rounds in may_differ"
+WOULD_GO_BACK = "a fault would send the job back to its checkpoint: {}"
+UNEQUAL_DATA = (
+    ". If the ranks split one shuffled order of the data, give them the same seed, "
+    "or each epoch repeats some samples and leaves out others"
 )
 NOT_RESTORED = "{} differs between the ranks after the hand-over. Does its load_state_dict restore all of it?"
 SKIPPED = (
@@ -58,10 +61,19 @@ class Tracker:
     """Follows the script's state through one round. ``legacy`` is None if the round begins with no step behind it."""
 
     def __init__(
-        self, state: State, legacy: Legacy | None, loaders: Mapping[str, Snapshot], *, is_checked: bool
+        self,
+        state: State,
+        began_with: Version,
+        legacy: Legacy | None,
+        loaders: Mapping[str, Snapshot],
+        *,
+        is_checked: bool,
     ) -> None:
         self._state, self._is_checked = state, is_checked
-        self._sampler = Sampler(state)
+        self.began_with = began_with
+        self._drift = ""
+        """Why the state cannot be kept, once its weights or plain values have differed. Nothing is compared then."""
+        self._sampler = Sampler(state, is_checked=is_checked)
         self.savepoint = self._sampler.take_savepoint(loaders, reads_loaders=False)
         self.writes, self._world_size = WriteCounter(state), dist.get_world_size()
         self.progress = legacy.progress if legacy else Progress()
@@ -81,7 +93,9 @@ class Tracker:
         """The weights before and after the commit of this round's last step."""
         self._unread: list[tuple[Savepoint, Savepoint, Callable[[Progress, frozenset[str]], Progress]]] = []
         """Pairs of savepoints that have not been compared yet, each with the function that notes its changes."""
-        self._reported: frozenset[str] = frozenset()
+        self._unsaved: deque[dict[str, Any]] = deque(maxlen=2)
+        """The marks of the buffers that no new worker gets, after each of the last two steps."""
+        self._warnings: set[str] = set()
 
     @property
     def owes_after_step(self) -> bool:
@@ -167,12 +181,12 @@ class Tracker:
             self.progress = self.progress._replace(saves=self.progress.saves.add(step))
 
     def take_savepoint(self, *, has_loaded: bool = False) -> Savepoint:
-        self._state.refuse_other_objects()
+        self._state.exclude_other_objects()
         return self._sampler.take_savepoint({} if has_loaded else self.savepoint.copies, reads_loaders=not has_loaded)
 
     def prepare_step(self, step: int) -> None:
         """Raise if the script must not commit a step."""
-        self._state.refuse_other_objects()
+        self._state.exclude_other_objects()
         self._doubt_first_step()
         self.take_census()
         if self._legacy:
@@ -189,6 +203,8 @@ class Tracker:
     def commit(self, before: int, after: int, *, is_step: bool) -> Iterator[None]:
         """Surround the block of a commit, which leads from one number of steps to the other."""
         self._read_changes()
+        if is_step:
+            self._warn_of_doubts()
         if not self._steps_taken or after % STEPS_PER_TURN == 0:
             self._sampler.move_windows(after // STEPS_PER_TURN)
         previous, sample, modes = self.savepoint, self._sampler.take_sample(), self._sampler.read_modes()
@@ -200,6 +216,8 @@ class Tracker:
             self._unread.append((previous, saved, trust.note_step if is_step else trust.note_extra_commit))
         self._collectives_at_exit = None
         self._last_step = (sample, saved.sample) if is_step else None
+        if is_step:
+            self._unsaved.append({name: buffers.unsaved for name, buffers in saved.buffers.items()})
         if is_step or after != before:
             self._legacy, self._unlisted, self._loaded = None, frozenset(), {}
             self._steps_taken, self._has_step_behind = self._steps_taken + 1 if is_step else 0, is_step
@@ -207,7 +225,7 @@ class Tracker:
 
     def take_fingerprints(self, savepoint: Savepoint) -> tuple[int, int]:
         """Return one number for the weights and one for the small entries, without those that are known to differ."""
-        if not self._is_checked:
+        if self._drift or not self._is_checked:
             return 0, 0
         values = [each for each in savepoint.digests.items() if each[0] not in self.progress.differing]
         return digest_leaves(self._sampler.take_sample().digests.items()), digest_leaves(values)
@@ -221,12 +239,22 @@ class Tracker:
             samples = self._last_step[1], self._sampler.take_sample()
             after_commit, now = (find_difference(dict(list_leaves(each.values)), groups, step) for each in samples)
             if after_commit and now:
-                raise StateError(DRIFT.format(name=now[0][0], rank=now[1], step=step))
-        if not has_equal_values or (self.progress.differing and step % STEPS_PER_TURN == 0):
-            self._note_differing(frozenset(list_unequal(savepoint.digests, groups)), is_first=is_first)
+                self._note_drift(name_roots([now[0]]), step)
+        if not self._drift and (not has_equal_values or (self.progress.differing and step % STEPS_PER_TURN == 0)):
+            self._note_differing(frozenset(list_unequal(savepoint.digests, groups)), step, is_first=is_first)
 
     def leave(self) -> tuple[Legacy | None, str]:
         """Undo what the interrupted work has changed. Return what the next round inherits, and any doubt."""
+        self._state.exclude_other_objects()
+        legacy, doubt = (None, "") if self._obstacle else self._roll_back()
+        return legacy, self._obstacle or doubt
+
+    @property
+    def _obstacle(self) -> str:
+        """Why the state cannot be kept, wherever a fault comes, or ""."""
+        return next(iter(self._state.excluded.values()), self._drift)
+
+    def _roll_back(self) -> tuple[Legacy | None, str]:
         self._read_changes()
         if self._collectives_at_exit is not None and count_collectives() > self._collectives_at_exit:
             self.progress = trust.note_leaving_loop(self.progress)
@@ -249,7 +277,12 @@ class Tracker:
             applied = find_changes(before.digests, after.digests) | find_changes(before.writes, after.writes)
             if not applied & before.with_gradients:
                 accumulating = saved.sample.with_gradients
+        lost_buffers = saved.find_lost_buffers(now)
+        if self._unsaved:
+            lost_buffers |= find_changes(digest_entries(self._unsaved[0]), digest_entries(self._unsaved[-1]))
         return Findings(
+            lost_buffers=lost_buffers,
+            reshaped=self._state.find_reshaped(),
             not_finite=self._state.find_poisoned(),
             changed_weights=saved.find_lasting_changes(now),
             changed_values=find_changes(saved.digests, now.digests) - optimizers,
@@ -282,12 +315,39 @@ class Tracker:
             self.progress = note(self.progress, changed)
         self._unread.clear()
 
-    def _note_differing(self, names: frozenset[str], *, is_first: bool) -> None:
-        if plain := names.difference(self._state.objects):
-            raise StateError(UNEQUAL_VALUES.format(name_entries(plain)))
-        if is_first and names:
+    def _note_drift(self, names: frozenset[str], step: int) -> None:
+        if trust.must_end_job_for_drift(self.began_with):
+            raise StateError(DRIFT.format(name_entries(names), step))
+        self._drift = Doubt.DIFFERING.describe(names)
+        self._warn_of_difference(names)
+
+    def _note_differing(self, names: frozenset[str], step: int, *, is_first: bool) -> None:
+        if names.difference(self._state.objects):
+            self._note_drift(names, step)
+        elif is_first and names:
             raise StateDiscardedError(NOT_RESTORED.format(name_entries(names)))
-        self.progress = self.progress._replace(differing=names)
-        if names - self._reported and dist.get_rank() == 0:
-            link.tell(f"a fault would send the job back to its checkpoint: {Doubt.DIFFERING.describe(names)}")
-        self._reported |= names
+        else:
+            self._warn_of_difference(names - self.progress.differing)
+            self.progress = self.progress._replace(differing=names)
+
+    def _warn_of_difference(self, names: frozenset[str]) -> None:
+        if names.difference(self._state.excluded):
+            self._warn(Doubt.DIFFERING.describe(names) + (UNEQUAL_DATA if names & self._state.loaders else ""))
+
+    def _warn_of_doubts(self) -> None:
+        """Say what a fault before this commit would have cost. The second step is tried, as the first fills caches."""
+        for reason in self._state.excluded.values():
+            self._warn(reason)
+        if self._steps_taken == 1 and self._is_checked and not self._obstacle:
+            now = self._sampler.take_savepoint(self.savepoint.copies, reads_loaders=False)
+            findings = Findings(
+                changed_weights=self.savepoint.find_lasting_changes(now) - self._state.loaders,
+                lost_buffers=self.savepoint.find_lost_buffers(now),
+                reshaped=self._state.find_reshaped(),
+            )
+            self._warn(trust.find_doubt(Progress(), findings, is_checked=True))
+
+    def _warn(self, reason: str) -> None:
+        if reason and reason not in self._warnings and dist.get_rank() == 0:
+            self._warnings.add(reason)
+            link.tell(WOULD_GO_BACK.format(reason))

@@ -14,6 +14,11 @@ import torch.distributed as dist
 
 from rallypoint.impl.rounds.digests import is_dense
 
+SHARDED = (
+    "the state that was passed to rounds is sharded, so no single rank could hand it over. "
+    "Call rounds() without a state, and build the model and load its checkpoint inside each round"
+)
+
 
 class Stateful(Protocol):
     def state_dict(self) -> Any: ...
@@ -75,10 +80,7 @@ class _Pickler(pickle.Pickler):
         Tied weights get one index, so they are sent once. A sharded tensor raises TypeError.
         """
         if isinstance(value, torch.Tensor) and type(value).__name__ in ("DTensor", "ShardedTensor"):
-            raise TypeError(
-                "the state that was passed to rounds is sharded, so no single rank could hand it over. "
-                "Call rounds() without a state, and build the model and load its checkpoint inside each round"
-            )
+            raise TypeError(SHARDED)
         if not is_dense(value):
             return None
         if (index := self._indexes.setdefault(identify(value), len(self.tensors))) == len(self.tensors):

@@ -9,13 +9,14 @@ process. So the job goes on from another holder, or from its checkpoint, as it w
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-from rallypoint.model.workers.handover import HandoverPlan
+from rallypoint.model.workers.handover import FRESH, HandoverPlan, Version
 
 ADVICE = "Use one loop of round.steps, and pass such work as its after_step, which is repeated after a fault"
+RULES = "See docs/guides/survivors.md#the-rules-for-a-script"
 
 
 class Position(IntEnum):
@@ -93,18 +94,25 @@ class Findings(NamedTuple):
     """These had gradients that the last commit has not applied."""
     small: frozenset[str] = frozenset()
     is_evaluating: bool = False
+    lost_buffers: frozenset[str] = frozenset()
+    """These have a changed buffer that the savepoint cannot restore, or that a new worker would not get."""
+    reshaped: frozenset[str] = frozenset()
 
 
 class Doubt(Enum):
     NOT_FINITE = "{} has values that are not finite"
-    CHANGED = (
-        "{} has changed outside a commit, which cannot be undone. "
-        "If your own code has changed it, do that inside `with round.commit():`"
+    UNREADABLE = "{} cannot be read or pickled, so each rank keeps its own"
+    REPLACED = "{} has been added, replaced or removed after the call of rounds, so no new worker can load it. " + RULES
+    RESHAPED = "{} has other weights or buffers than at the call of rounds, so no new worker can load it. " + RULES
+    PARTIAL = "{} exists on some ranks only, so no rank can stand in for another"
+    CHANGED = "{} has changed outside a commit, which cannot be undone. " + RULES
+    BUFFER_LOST = (
+        "{} has changed a buffer that cannot be restored: one of over 1 MiB, one with a new shape, "
+        "one that is not persistent, or a module's extra state"
     )
     ACCUMULATING = "{} had accumulated gradients, which are lost. Make all micro-batches of an update one step"
     DIFFERING = (
-        "{} differs between the ranks, so no rank can stand in for another. Derive such values from the step and the "
-        "rank. If the difference does no harm, pass the name to rounds in may_differ"
+        "{} differs between the ranks, so no rank can stand in for another. Each keeps its own values, as in plain DDP"
     )
     MOVED = (
         "{} does not go on where it was. Does its load_state_dict restore the position, and does only a step move it? "
@@ -115,11 +123,11 @@ class Doubt(Enum):
     SAVE_LOST = "a fault has come after a commit when a save was due, and no later save has followed. " + ADVICE
     STOP_LOST = "the script had left its loop, and would now train on. Call round.stop() in after_step instead"
 
-    def describe(self, names: frozenset[str] = frozenset()) -> str:
+    def describe(self, names: Iterable[str] = ()) -> str:
         return self.value.format(name_entries(names))
 
 
-def name_entries(names: frozenset[str]) -> str:
+def name_entries(names: Iterable[str]) -> str:
     return "the state's " + " and ".join(sorted(map(repr, names)))
 
 
@@ -197,14 +205,24 @@ def find_dependents(progress: Progress, findings: Findings) -> frozenset[str]:
 def find_doubt(progress: Progress, findings: Findings, *, is_checked: bool) -> str:
     """Return why a worker that leaves its round gives up its state, or ""."""
     interrupted = find_dependents(progress, findings) if progress.position is Position.COMMITTED else frozenset()
-    doubts = {Doubt.NOT_FINITE: findings.not_finite}
+    doubts = {Doubt.NOT_FINITE: findings.not_finite, Doubt.RESHAPED: findings.reshaped}
     if is_checked:
         doubts |= {
             Doubt.CHANGED: findings.changed_weights,
+            Doubt.BUFFER_LOST: findings.lost_buffers,
             Doubt.ACCUMULATING: findings.accumulating,
             Doubt.WORK_LOST: interrupted | progress.unconfirmed,
         }
     return next((doubt.describe(names) for doubt, names in doubts.items() if names), "")
+
+
+def must_end_job_for_drift(began_with: Version) -> bool:
+    """Return whether weights or plain values that differ between the ranks end the job.
+
+    In a round that began with a kept state, the hand-over may be the cause, and a checkpoint may already be wrong.
+    Otherwise the script itself lets them differ, as it would in plain DDP, and its state only cannot be kept.
+    """
+    return began_with != FRESH
 
 
 def find_doubt_at_arrival(inherited: Progress, *, is_resized: bool) -> str:

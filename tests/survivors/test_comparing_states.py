@@ -1,4 +1,4 @@
-"""Ranks that drift apart end the job, and what rightly differs raises no alarm."""
+"""Ranks that drift apart after a hand-over end the job. Any other state that cannot be kept sends it back."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from composed_training import Values, note
+from composed_training import RandomLoader, Values, note
 from forked_workers import ForkedJob
 from surviving_jobs import SurvivingJob
 
@@ -19,7 +19,7 @@ from rallypoint.live.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 REPOSITORY = Path(__file__).parents[2]
-KEPT = [0, 0, 3, 3]
+KEPT, WENT_BACK = [0, 0, 3, 3], [0, 0, 0, 0]
 
 
 @pytest.fixture(autouse=True)
@@ -75,10 +75,64 @@ class Forgetful(Values):
         note("loads", os.environ["RANK"])
 
 
-def test_drift_ends_the_job_before_any_fault():
+def test_ranks_that_differ_before_any_fault_get_one_warning_and_go_back():
     begins, log = run(lambda: train(drift))
+    assert begins == WENT_BACK, log
+    assert log.partition("gives up")[0].count("'model' differs") == 1
+
+
+def test_drift_after_a_hand_over_ends_the_job():
+    begins, log = run(lambda: train(lambda state, rank: os.environ["RALLYPOINT_ROUND"] == "2" and drift(state, rank)))
     assert begins is None
-    assert "'model' differs between ranks 0 and 1 after 1 steps" in log
+    assert "'model' differs between the ranks after 4 steps" in log
+
+
+def test_each_rank_keeps_its_unseeded_sampler_and_the_log_says_what_that_means():
+    def worker():
+        sampler = RandomLoader(os.getpid())
+        train(more={"sampler": sampler})
+        assert sampler.generator.initial_seed() == os.getpid()
+
+    begins, log = run(worker)
+    assert begins == WENT_BACK, log
+    assert re.search("'sampler' differs.*repeats some samples", log)
+
+
+class Strict(Values):
+    def load_state_dict(self, saved):
+        self.update({key: type(self[key])(value) for key, value in saved.items()})
+
+
+@pytest.mark.parametrize(
+    ("change", "last_round"),
+    [
+        (lambda state, _: state["model"].register_buffer("late", torch.ones(1)), "2"),
+        (lambda state, _: state["box"].update(late=1), "3"),
+    ],
+    ids=["the holder knows", "only the load shows it"],
+)
+def test_a_state_that_no_new_worker_can_load_is_tried_at_most_once(change, last_round):
+    def worker():
+        train(change, more={"box": Strict()})
+        assert os.environ["RALLYPOINT_ROUND"] == last_round
+
+    begins, log = run(worker)
+    assert begins == WENT_BACK, log
+
+
+@pytest.mark.parametrize("is_seeded", [True, False])
+def test_weights_that_cannot_be_sent_must_be_equal_from_the_start(is_seeded):
+    class Unpicklable(torch.nn.Linear):
+        def get_extra_state(self):
+            return lambda: None
+
+    def worker():
+        torch.manual_seed(0 if is_seeded else os.getpid())
+        train(more={"head": Unpicklable(2, 2)})
+
+    begins, log = run(worker)
+    assert begins == (WENT_BACK if is_seeded else None), log
+    assert ("with the same seed" in log) != is_seeded
 
 
 @pytest.mark.parametrize(
@@ -100,7 +154,7 @@ def test_the_hand_over_compares_every_value_of_a_large_entry():
         state["table"]["values"] = state["table"]["values"] + (torch.arange(10**6) == 123_456)
 
     begins, log = run(lambda: train(change, more={"table": Forgetful(values=torch.zeros(10**6))}))
-    assert begins is None
+    assert begins == WENT_BACK, log
     assert re.search("'table' differs .* after the hand-over.*load_state_dict", log)
 
 
@@ -143,6 +197,7 @@ def test_real_agents_restart_for_a_discarded_state_and_end_the_job_for_a_wrong_o
     workers = job.goes_on("AB", lambda: job.order("B", "step", "round.discard_state('the loss has jumped')"))
     assert [(worker["step"], worker["failures"]) for worker in workers] == [(0, 1)] * 2
     assert "the loss has jumped" in job.log("B")
+    workers = job.goes_on("AB", lambda: job.order("B", "step", "1 / 0"))
     job.order("B", "commit", "model[0].bias.data += 1")
     job.ends(A=1, B=1)
     assert job.last_round() == workers[0]["round"]

@@ -262,10 +262,20 @@ class Total(Values):
     [lambda state: state["box"]["total"][0].add_(1), lambda state: state["box"].update(total=torch.ones(MIB))],
     ids=["one value", "replaced"],
 )
-def test_an_entry_that_resets_itself_before_it_loads_ends_the_job(change):
+def test_an_entry_that_resets_itself_before_it_loads_sends_the_job_back(change):
     begins, log = run(lambda: train({"box": Total(total=torch.zeros(MIB))}, change))
-    assert begins is None
+    assert begins == {0}, log
     assert "'box' has changed the tensor ['total']" in log
+
+
+def test_an_entry_that_resets_itself_before_it_loads_begins_with_the_values_of_rank_0():
+    def worker():
+        box = Total(total=torch.full([MIB], 1.0 + int(os.environ["RANK"])))
+        train({"box": box}, lost=())
+        assert (box["total"] == 1).all()
+
+    begins, log = run(worker)
+    assert begins == set(), log
 
 
 @pytest.mark.parametrize("kind", [Values, dict])
