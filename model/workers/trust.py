@@ -2,8 +2,8 @@
 
 A version names the state at the end of a commit. But a script also works between its commits: it reads a batch,
 validates, saves, or decides to stop. ``Progress`` says how far that work had come. If the next round can neither repeat
-it nor do without it, the worker has a ``Doubt`` and gives up its state. In ``tla/Handover.tla``, it is then a new
-process. So the job goes on from another holder, or from its checkpoint, as it would without ``keep_workers``.
+it nor do without it, the worker has a ``Doubt`` and gives up its state. In ``tla/Handover.tla``, that is the action
+``GiveUp``. So the job goes on from another holder, or from its checkpoint, as it would without ``keep_workers``.
 """
 
 from __future__ import annotations
