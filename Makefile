@@ -15,6 +15,11 @@ WHOLE := $(if $(ARGS)$(filter-out 1,$(SLOW)),,$(CI)$(SLOW))
 # A part of the slow suite has few files, so its processes share the tests of a file.
 PARALLEL := $(if $(SLOW),-n 4 --dist worksteal,-n $(if $(CI)$(ARGS),6,4) --dist loadfile --no-loadscope-reorder)
 PYTEST := $(BIN)/python -m pytest $(PARALLEL)
+# The tests of the etcd classes: their models, TLA+, the live code, and PyTorch's classes beside them.
+REFERENCE := tests/model/test_document.py tests/model/test_etcd*.py tests/model/test_worker.py \
+    tests/tla/test_rendezvous_graph.py tests/tla/test_register_graph.py \
+    tests/impl/core/test_handler.py tests/impl/etcd tests/impl/test_backend*.py tests/impl/test_etcd_store*.py \
+    tests/conformance tests/interop tests/stateful/test_rendezvous.py
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
 FRAMEWORKS := $(VENV)/frameworks/ready
@@ -35,11 +40,12 @@ unexport PYTHONPATH PYTHONHOME
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup environment check test lint docs matrix figures figures-etcd frameworks clean $(RESULTS) $(EXPLORED)
+.PHONY: help setup environment check test test-reference lint docs matrix figures figures-etcd frameworks clean $(RESULTS) $(EXPLORED)
 
 help:
 	@echo 'make check   check the rendezvous: model, TLA+, real etcd and processes   ARGS="..." for rallypoint check'
 	@echo 'make test    the quick tests   ARGS="..." for pytest, CI=1 runs what CI does, SLOW=PART a part of the slow suite, SLOW=1 all'
+	@echo 'make test-reference  only the tests of the etcd classes, with TLC and the property test   ARGS="..." for pytest'
 	@echo 'make lint    ruff, and mypy --strict on the package'
 	@echo 'make docs    build the manual as a searchable site in $(SITE)'
 	@echo 'make matrix  the checks on several versions of torch and torch_npu   VERSIONS="2.7.1 2.13.0" TESTS=/path/to/pytorch'
@@ -60,6 +66,9 @@ else
 	@$(BIN)/rallypoint review --fail-on-gaps --tests $(RESULTS) --explored $(EXPLORED) >$(VENV)/review.txt; \
 	    status=$$?; grep -v '[│┃━─]' $(VENV)/review.txt; exit $$status
 endif
+
+test-reference: environment $(ARCHIVE)
+	@$(PYTEST) -m "not slow" $(REFERENCE) $(ARGS)
 
 # The searches use one processor, so they run beside the tests. Some tests call make, and must not inherit its flags.
 $(RESULTS):

@@ -91,6 +91,8 @@ def _watch_launch_line() -> None:
     """torchrun rejects some lines, and replaces the backend of others, before it calls any creator."""
     if "TORCHELASTIC_RUN_ID" in os.environ:  # This is a worker, which has inherited torchrun's variables.
         return
+    if not any("rallypoint" in str(word) for word in (*sys.argv[1:], os.environ.get("PET_RDZV_BACKEND"))):
+        return
     from rallypoint.impl.agent.launch_line import cut_before_script, read_option
 
     backend = "".join(read_option("rdzv-backend", sys.argv)[-1:])

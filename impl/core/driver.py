@@ -17,8 +17,8 @@ from rallypoint.impl.core.outage import OutageMemory
 from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.model.core.waiting import LastCall, WaitForOthers, wait_for_others
 from rallypoint.model.errors import Unavailable
-from rallypoint.model.job.admission import LastCall, WaitForOthers, wait_for_others
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousError
 
-from rallypoint.model.job import FAILED, NODE_FAILED, SUCCEEDED
+from rallypoint.model.core.run import FAILED, NODE_FAILED, SUCCEEDED
 
 
 class JobSucceededError(RendezvousClosedError):

@@ -26,7 +26,7 @@ from rallypoint.impl.core.options import DEFAULTS, Options
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.rendezvous import AnyRendezvous
-from rallypoint.model.job import SUCCEEDED, MembershipStatus
+from rallypoint.model.core.run import SUCCEEDED, MembershipStatus
 
 logger = logging.getLogger(__name__)
 

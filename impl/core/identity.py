@@ -14,7 +14,7 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rallypoint.model.job.node_ids import ID_FORM
+from rallypoint.model.core.node_ids import ID_FORM
 
 _MEMBERS = "rallypoint/members"
 _NAME_SEPARATOR = "~"

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from torch.distributed.elastic.rendezvous import RendezvousError
 
-from rallypoint.model.job.admission import LastCall
+from rallypoint.model.core.waiting import LastCall
 
 logger = logging.getLogger(__name__)
 

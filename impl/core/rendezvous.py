@@ -28,11 +28,11 @@ from rallypoint.impl.core.options import ANY_PORT, check_run_id, parse_duration,
 from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.trace import Trace
 from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.model.core.node_ids import natural_key
+from rallypoint.model.core.run import MembershipStatus
+from rallypoint.model.core.size import ROSTER_ON_ETCD2
+from rallypoint.model.core.waiting import extend_join_timeout
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
-from rallypoint.model.job import MembershipStatus
-from rallypoint.model.job.admission import extend_join_timeout
-from rallypoint.model.job.ranks import natural_key
-from rallypoint.model.job.size import ROSTER_ON_ETCD2
 from rallypoint.model.text import list_names, printable
 
 logger = logging.getLogger(__name__)
@@ -288,7 +288,7 @@ class Rendezvous(ABC, Generic[W]):
 
     @abstractmethod
     def post_refusal(self) -> None:
-        """Try once to put the notice of ``model/job/refusal.py`` on this member's round, if that is the current one."""
+        """Try once to put the notice of ``model/core/refusal.py`` on this member's round, if that is still current."""
 
     @abstractmethod
     def job_store(self) -> Store:

@@ -26,12 +26,12 @@ from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.kv import read_if_present
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
+from rallypoint.model.core.run import FAILED
 from rallypoint.model.dynamic import store as requests
 from rallypoint.model.dynamic.document import Document, is_pytorch_node, members_by_rank, participant_names
 from rallypoint.model.dynamic.heartbeats import must_renew_now, was_out_of_contact
 from rallypoint.model.dynamic.store import Done, Found, Reply, Request, View
 from rallypoint.model.errors import Unavailable
-from rallypoint.model.job import FAILED
 
 MAX_POLL_INTERVAL_S = 1.0  # seconds between two looks
 WRITE_SLOT_S = 0.004  # seconds that one node takes to read the state and write it

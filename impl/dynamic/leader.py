@@ -22,12 +22,12 @@ from rallypoint.impl.dynamic.client import StateClient, StoreLocation
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.shared_state import SharedState, dump_with_summary
 from rallypoint.impl.transport.bell import Bell
+from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.dynamic import heartbeats
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
 from rallypoint.model.dynamic.store import Swap, View
 from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.job.codec import decode, encode
 
 HEARTBEAT_KEYS = "rp/"  # It is short, because the leader sends it for every node in every tick.
 RUN_KEYS = "rallypoint/"

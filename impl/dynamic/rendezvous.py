@@ -35,17 +35,15 @@ from rallypoint.impl.dynamic.trace import TRACE_FORMAT, Poll, Told
 from rallypoint.impl.dynamic.wire import name_of, node_of
 from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.model.core.run import MembershipStatus, may_close_store
+from rallypoint.model.core.size import SHARED_STATE
+from rallypoint.model.core.waiting import STORE_LINGER_S, LastCall, awaits_former_members
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import is_pytorch_node, participant_names
 from rallypoint.model.dynamic.store import View
 from rallypoint.model.dynamic.worker import Rules, Worker
 from rallypoint.model.errors import Unavailable
-from rallypoint.model.job import MembershipStatus
-from rallypoint.model.job.admission import LastCall, awaits_former_members
-from rallypoint.model.job.fencing import may_close_store
-from rallypoint.model.job.limits import Limits
-from rallypoint.model.job.size import SHARED_STATE
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +51,6 @@ STANDBY_WARNING = (
     "run %r has all its nodes: this one is a standby, until one of them is lost. "
     "If it belongs to another job, give that an --rdzv-id of its own"
 )
-STORE_LINGER_S = Limits.linger_s
 
 
 class _StateReplacedError(Exception):

@@ -19,7 +19,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
-from rallypoint.model.job.size import SHARED_STATE
+from rallypoint.model.core.size import SHARED_STATE
 
 MAX_STATE_BYTES = SHARED_STATE.max_bytes
 MAX_STATE_DEPTH = 2

@@ -16,9 +16,9 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 
 from rallypoint.impl.dynamic.safe_pickle import unpickle_state
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
+from rallypoint.model.core.refusal import NOTICE
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.dynamic.document import NOTHING, PYTORCH_SUFFIX, Document
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.refusal import NOTICE
 
 FIRST_RALLYPOINT_ID = 1_000_000
 # From this id on, a node has a key for its heartbeat, and notifies the others when it changes the document.

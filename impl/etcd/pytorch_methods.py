@@ -25,11 +25,11 @@ from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key
+from rallypoint.model.core.refusal import NOTICE
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import ALREADY_EXISTS
 from rallypoint.model.etcd.worker import Lease, Rules, Worker, active_version_key
-from rallypoint.model.job.refusal import NOTICE
 
 logger = logging.getLogger(__name__)
 

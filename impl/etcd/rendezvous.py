@@ -38,15 +38,15 @@ from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.model.core.refusal import NOTICE
+from rallypoint.model.core.run import MembershipStatus
+from rallypoint.model.core.waiting import PyTorchArrival, await_pytorch_node
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as requests
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.participant import is_mixed
 from rallypoint.model.etcd.worker import Rules, Worker
-from rallypoint.model.job import MembershipStatus
-from rallypoint.model.job.admission import PyTorchArrival, await_pytorch_node
-from rallypoint.model.job.refusal import NOTICE
 
 if TYPE_CHECKING:
     import etcd

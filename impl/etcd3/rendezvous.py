@@ -27,15 +27,15 @@ from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.model.core.refusal import NOTICE
+from rallypoint.model.core.run import MembershipStatus
+from rallypoint.model.core.size import ROSTER_ON_ETCD3
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as requests
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.requests import unchanged
 from rallypoint.model.etcd3.worker import Rules, Worker
-from rallypoint.model.job import MembershipStatus
-from rallypoint.model.job.refusal import NOTICE
-from rallypoint.model.job.size import ROSTER_ON_ETCD3
 
 STORE_TTL_S = 600.0  # seconds that a store outlives the last of its writers
 

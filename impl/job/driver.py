@@ -25,8 +25,8 @@ from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.requests import perform_on_keys, perform_on_run
 from rallypoint.impl.job.size import check_job_size
 from rallypoint.impl.job.trace import JobTrace
+from rallypoint.model.core.waiting import LastCall
 from rallypoint.model.job import FAILED
-from rallypoint.model.job.admission import LastCall
 from rallypoint.model.job.evidence import Failure
 from rallypoint.model.job.holders import Holding
 from rallypoint.model.job.identity import Launch

@@ -19,10 +19,10 @@ from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousInfo
 
 from rallypoint.impl.job.record import decode_stored
+from rallypoint.model.core.codec import encode
+from rallypoint.model.core.refusal import NOTICE
 from rallypoint.model.job.assignments import Address, Application, Assignment, is_of_other_exchange, must_prove_origin
-from rallypoint.model.job.codec import encode
 from rallypoint.model.job.fencing import GivenPort
-from rallypoint.model.job.refusal import NOTICE
 
 _KEYS = "rallypoint/job"
 

@@ -24,15 +24,15 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.impl.job.trace import JobTrace
+from rallypoint.model.core.codec import decode, encode
+from rallypoint.model.core.node_ids import process_of
 from rallypoint.model.job import marks
-from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.commands import Answer
 from rallypoint.model.job.events import Event, Sent, Written
 from rallypoint.model.job.evidence import Evidence
 from rallypoint.model.job.fates import Fates, call_roll, find_fates, infer_evidence, must_store_evidence
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.machine.values import SaveStatus
-from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.ranks import Offer
 from rallypoint.model.job.record import Member, Record, RollCall
 from rallypoint.model.job.roster import Roster

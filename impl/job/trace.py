@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Callable
 
 from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.model.job.codec import encode
+from rallypoint.model.core.codec import encode
 from rallypoint.model.job.events import FORMAT, Began, Event, Opened
 from rallypoint.model.job.machine import events as machine_events
 from rallypoint.model.job.machine import recording

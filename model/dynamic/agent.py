@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.dynamic.participant import MEMBER, NodeState, Worker
 from rallypoint.model.dynamic.store import Round, Store, add_rank
-from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Move
 
 EXCHANGE: Final = "exchange"

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from rallypoint.model.core.run import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.participant import ENDED, MEMBER, REJOIN, Worker
 from rallypoint.model.dynamic.rules import Rules
 from rallypoint.model.dynamic.store import Request, Swap, View
-from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.text import abbreviate_names, count_nodes
 
 

@@ -15,12 +15,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias, cast
 
+from rallypoint.model.core.run import MembershipStatus
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.participant import MEMBER, NodeState, Worker
 from rallypoint.model.dynamic.store import Await, Find, Found, Publish, Reply, Request, Swap, View
 from rallypoint.model.dynamic.worker import TABLE, crash
-from rallypoint.model.job import MembershipStatus
 
 __all__ = ["crash"]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from rallypoint.model.core.run import check_bounds
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.participant import REJOIN, Worker, is_broken
-from rallypoint.model.job import check_bounds
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple, cast
 
+from rallypoint.model.core.run import FAILED
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.membership import (
@@ -57,7 +58,6 @@ from rallypoint.model.dynamic.membership import (
 from rallypoint.model.dynamic.participant import ENDED, LEAVING, MEMBER, NodeState, Worker, is_broken
 from rallypoint.model.dynamic.rules import Rules
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Found, Gather, Publish, Reply, Request, Swap, View
-from rallypoint.model.job import FAILED
 from rallypoint.model.text import count_nodes, describe_joined, describe_other_bounds
 
 # A driver needs only this module, so it also exports what the driver needs from the modules beside it.

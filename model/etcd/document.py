@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from rallypoint.model.core.refusal import NOTICE
 from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.job.refusal import NOTICE
 from rallypoint.model.text import is_number
 
 Status: TypeAlias = Literal["setup", "joinable", "frozen", "final", "closed"]

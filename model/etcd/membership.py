@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rallypoint.model.core.run import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.document import CLOSED, FINAL, Document
 from rallypoint.model.etcd.participant import (
@@ -19,7 +20,6 @@ from rallypoint.model.etcd.participant import (
     setup_text,
 )
 from rallypoint.model.etcd.rules import Rules, active_version_key, version_directory
-from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.text import count_nodes
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from rallypoint.model.core.run import MembershipStatus
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import requests
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, Document
@@ -55,7 +56,6 @@ from rallypoint.model.etcd.table import (
     is_expected,
     parse_optional,
 )
-from rallypoint.model.job import MembershipStatus
 from rallypoint.model.text import count_nodes
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, fields
 
-from rallypoint.model.job import check_bounds
+from rallypoint.model.core.run import check_bounds
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd import store as etcd
@@ -22,7 +23,6 @@ from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
-from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Event, Move, Step, address_of, held_keys, next_id, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]

@@ -46,6 +46,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from rallypoint.model.core.run import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import requests
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, SETUP, Document
@@ -90,7 +91,6 @@ from rallypoint.model.etcd.table import (
     is_expected,
     parse_optional,
 )
-from rallypoint.model.job import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.text import describe_other_bounds
 
 # A driver needs only this module, so it also exports what the driver needs from the modules beside it.

@@ -19,8 +19,8 @@ from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
 
+from rallypoint.model.core.refusal import NOTICE
 from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.job.refusal import NOTICE
 
 Status: TypeAlias = Literal["joinable", "frozen", "final"]
 

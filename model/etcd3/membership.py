@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rallypoint.model.core.run import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3.document import FINAL
 from rallypoint.model.etcd3.participant import (
@@ -23,7 +24,6 @@ from rallypoint.model.etcd3.participant import (
 from rallypoint.model.etcd3.requests import rewrite, unchanged
 from rallypoint.model.etcd3.rules import Rules, root_prefix, run_prefix
 from rallypoint.model.etcd3.store import Delete, Request, Revoke, Txn, View
-from rallypoint.model.job import FAILED, NODE_FAILED, MembershipStatus
 from rallypoint.model.text import count_nodes
 
 

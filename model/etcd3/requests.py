@@ -5,6 +5,7 @@ A transaction compares what its author has read. So one that is delayed or repea
 
 from __future__ import annotations
 
+from rallypoint.model.core.run import FAILED
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3.document import Document
 from rallypoint.model.etcd3.participant import (
@@ -25,7 +26,6 @@ from rallypoint.model.etcd3.rules import (
     worker_key,
 )
 from rallypoint.model.etcd3.store import Await, Created, Grant, Modified, Node, Put, Request, Revoke, Txn
-from rallypoint.model.job import FAILED
 
 CLOSING_LEASE_SUFFIX = "/closed"
 

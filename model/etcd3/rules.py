@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from rallypoint.model.job import check_bounds
+from rallypoint.model.core.run import check_bounds
 
 
 @dataclass(frozen=True, slots=True)

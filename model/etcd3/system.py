@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3.store import Await, Compacted, Request, Revoke, Store, Txn
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Rules, Worker
-from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.relation import Event, Move, Step, address_of, held_keys, next_id, slot_of, steps
 
 __all__ = ["Event", "Move", "Step", "held_keys", "steps"]

@@ -9,12 +9,12 @@ from __future__ import annotations
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from rallypoint.model.core.run import MembershipStatus
 from rallypoint.model.etcd3 import membership, participant, requests
 from rallypoint.model.etcd3 import worker as ours
 from rallypoint.model.etcd3.participant import Worker
 from rallypoint.model.etcd3.rules import Rules, version_key
 from rallypoint.model.etcd3.store import Put
-from rallypoint.model.job import MembershipStatus
 from rallypoint.model.variant import Instead, by_rules, varied
 
 __all__ = ["VARIANTS", "machine"]

@@ -50,6 +50,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.etcd3 import requests
 from rallypoint.model.etcd3.document import FINAL, FROZEN, JOINABLE
 from rallypoint.model.etcd3.membership import (
@@ -93,7 +94,6 @@ from rallypoint.model.etcd3.rules import (
     worker_key,
 )
 from rallypoint.model.etcd3.store import Compacted, Done, NoLease, Reply, Request, View
-from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.text import abbreviate_names, count_nodes, describe_joined, describe_other_bounds
 
 # A driver needs only this module, so it also exports what the driver needs from the modules beside it.

@@ -10,11 +10,10 @@ These decisions only delay steps of the protocols, which allow any delay. So non
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
-from enum import Enum
 from typing import NamedTuple
 
-from rallypoint.model.job.limits import Limits
-from rallypoint.model.job.node_ids import processes_of
+from rallypoint.model.core.node_ids import processes_of
+from rallypoint.model.core.waiting import LastCall
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, Member, Record
 
 
@@ -25,17 +24,6 @@ class Claims(NamedTuple):
     """The members that are to return, and the standbys that the record admits."""
     members: frozenset[str]
     """All members of the last round, including those that were lost or asked to give up their place."""
-
-
-class LastCall(Enum):
-    """What becomes of a last call."""
-
-    END = "end"
-    """It ends now."""
-    EXTEND = "extend"
-    """It goes on, even after ``last_call_timeout``."""
-    AS_CONFIGURED = "as configured"
-    """It ends after ``last_call_timeout``."""
 
 
 class Arrivals(NamedTuple):
@@ -63,25 +51,6 @@ class Patience(NamedTuple):
     silent_newcomer_s: float
     can_tell_losses: bool
     """Whether a node that stays silent for so long is lost. Otherwise, it gets the rest of ``last_call_timeout``."""
-
-
-class PyTorchArrival(NamedTuple):
-    """The wait for a node of PyTorch's ``etcd``.
-
-    Such a node has no lease while it waits. If it misses a round, it calls the members back again.
-    """
-
-    is_expected: bool = False
-    awaited_until: float = 0.0
-
-
-def await_pytorch_node(
-    arrival: PyTorchArrival, last_call_ends_at: float, now: float, *, has_arrived: bool
-) -> tuple[PyTorchArrival, bool]:
-    """Begin the wait for an expected node of PyTorch. Return the wait, and whether it keeps the last call open."""
-    if arrival.is_expected:
-        arrival = PyTorchArrival(awaited_until=min(last_call_ends_at, now + Limits.pytorch_arrival_s))
-    return arrival, now < arrival.awaited_until and not has_arrived
 
 
 def is_between_rounds(record: Record) -> bool:
@@ -141,45 +110,9 @@ def judge_last_call(arrivals: Arrivals, patience: Patience) -> LastCall:
     return LastCall.AS_CONFIGURED if living or (has_silent_nodes and not patience.can_tell_losses) else LastCall.END
 
 
-def awaits_former_members(joined: Set[str], former: Set[str], store_host: str = "") -> bool:
-    """Must the last call run its full time, because a new store cannot name the ``former`` members that still come?
-
-    A new node stands in only for the ``store_host``, which was lost with the store. If that is unknown, it may be any.
-    """
-    awaited = former - {store_host} if store_host in former else frozenset()
-    return len(joined) < len(former) or not awaited <= joined
-
-
-def extend_join_timeout(standby_until: float, join_s: float, now: float) -> float | None:
-    """Return the new deadline of a node whose attempt to join has timed out, or None if it gives up.
-
-    The time as a standby does not count. ``standby_until`` is 0 if the node has never been one.
-    """
-    return standby_until + join_s if standby_until and now < standby_until + join_s else None
-
-
 def has_job_ended(record: Record, known_job_id: str, predecessor: str) -> bool:
     """Has the job ended that this node has seen running? Then the node need not wait for the run to be closed.
 
     The end of its ``predecessor``, which had died out when the node started, is not the end of its own job.
     """
     return record.phase in ENDED and record.job_id == known_job_id != predecessor
-
-
-class WaitForOthers(NamedTuple):
-    """A node's wait in one round for other nodes that may be dead. An outage of the store makes it begin anew."""
-
-    version: int | None
-    began_at: float
-    last_look_at: float | None = None
-
-
-def wait_for_others(wait: WaitForOthers, ttl: float, last_look_s: float, now: float) -> tuple[WaitForOthers, float]:
-    """Return the wait, and until when it lasts.
-
-    After the others' ``ttl``, the node looks at the store once more. It may have been paused, and have seen nothing.
-    """
-    if now < wait.began_at + ttl:
-        return wait._replace(last_look_at=None), wait.began_at + ttl
-    last_look_at = now if wait.last_look_at is None else wait.last_look_at
-    return wait._replace(last_look_at=last_look_at), last_look_at + last_look_s

@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from rallypoint.model.core.node_ids import process_of
 from rallypoint.model.job import messages
 from rallypoint.model.job.fates import Fate, Fates, add_up_failures, find_failures, group_by_fate
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
-from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, WORKER_FAILURE, Member, Record, RollCall

@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple
 
+from rallypoint.model.core.node_ids import process_of
 from rallypoint.model.job import FAILED
 from rallypoint.model.job.evidence import HUNG, Evidence
 from rallypoint.model.job.marks import suggests_death
-from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import FINISHED, LEFT, WORKER_FAILURE, Label, Member, Record, RollCall, roll_call
 from rallypoint.model.job.roster import MAX_FAILED_HOSTS, HostFailure, Roster
 

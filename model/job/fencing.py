@@ -72,14 +72,6 @@ def choose_liveness_ports(ports: Sequence[int]) -> Sequence[int]:
     return (0,) if 0 in ports else ports[(len(ports) + 1) // 2 :][::-1]
 
 
-def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:
-    """An agent that was held up may find the store of the next job, which must not get this job's outcome.
-
-    ``joined_in`` is the incarnation of the store in which the node has made its last step, or 0 if it has made none.
-    """
-    return hosts_store or joined_in in (0, found)
-
-
 def find_stopped_members(
     record: Record,
     members: Sequence[Member],

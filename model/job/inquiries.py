@@ -7,10 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from rallypoint.model.core.node_ids import natural_key, process_of
 from rallypoint.model.job.holders import NOTHING, Holding
 from rallypoint.model.job.limits import DEFAULT_LIMITS
-from rallypoint.model.job.node_ids import process_of
-from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.job.record import (
     ENDED,
     RUNNING,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from rallypoint.model.core.waiting import PYTORCH_ARRIVAL_S, STORE_LINGER_S
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
 from rallypoint.model.job.record import Member
 
@@ -94,7 +95,7 @@ class Limits:
     """How long the loss of an agent counts against its host."""
     offer_s: float = 10.0
     """How long a node waits for the offers of the others if ``TORCH_ELASTIC_WORKER_IDENTICAL`` is set."""
-    pytorch_arrival_s: float = 2.0
+    pytorch_arrival_s: float = PYTORCH_ARRIVAL_S
     """How long a last call waits for a node of PyTorch's ``etcd``, which sleeps while a round is opened."""
     stall_s: float = 0.9
     """How long a worker's collectives or its hook may stand still before that counts as evidence."""
@@ -114,7 +115,7 @@ class Limits:
     """How long new workers wait for their devices at most."""
     closed_run_s: float = 60.0
     """How long a node goes on waiting for its ranks after somebody has closed the run."""
-    linger_s: float = 5.0
+    linger_s: float = STORE_LINGER_S
     """How long the store's host waits for the other nodes to exit, once the run is closed."""
     guard_answer_s: float = 0.5
     """How long the guard of a lost member may take to say that its workers are still stopping."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from rallypoint.model.core.run import may_close_store
 from rallypoint.model.job import FAILED, SUCCEEDED, abstraction, admission, assignments, fencing, planning
 from rallypoint.model.job.abstraction import Agent
 from rallypoint.model.job.assignments import Application
@@ -56,7 +57,7 @@ def moves(agent: Agent, store: Store, worker: Worker) -> Iterator[Move]:
         yield Move("FollowJob", store, worker._replace(memory=following))
     if memory.closes:
         joined_in = memory.home if memory.has_joined else 0
-        may_close = not agent.is_on_tcp_store or fencing.may_close_store(
+        may_close = not agent.is_on_tcp_store or may_close_store(
             joined_in, store.incarnation, hosts_store=agent.hosts_store
         )
         closed = store._replace(closed=store.closed or memory.outcome) if may_close else store

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from rallypoint.model.core.node_ids import natural_key
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import Member, Record
 
@@ -46,12 +46,6 @@ class Ranks(NamedTuple):
     world_size: int
     first_role_rank: int
     role_world_size: int
-
-
-def natural_key(name: str) -> list[tuple[int, str]]:
-    """Return a sort key that puts gpu2 before gpu10."""
-    parts = re.split("([0-9]+)", name)
-    return [(int(part), "") if index % 2 else (0, part) for index, part in enumerate(parts)]
 
 
 def choose_nodes(offers: Sequence[Offer], count: int, last_round_id: str, replaced: str) -> tuple[Offer, ...]:

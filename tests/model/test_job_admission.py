@@ -4,13 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rallypoint.model.core.waiting import LastCall, awaits_former_members
 from rallypoint.model.job import SUCCEEDED
 from rallypoint.model.job.admission import (
     Arrivals,
     Claims,
-    LastCall,
     Patience,
-    awaits_former_members,
     count_expected,
     find_claims,
     has_job_ended,

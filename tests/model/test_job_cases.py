@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from message_facts import mentions
 
+from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.job import node, planning, system
-from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.identity import Launch, merge_launches, why_another_job
 from rallypoint.model.job.ranks import Offer, assign_ranks, order_nodes
 from rallypoint.model.job.record import Member, Record, roll_call

@@ -10,8 +10,9 @@ import pytest
 from message_facts import mentions
 from scripted_node import LIMITS, MEMBER_IDS, OUTAGE, RECORD, ROSTER, make_node
 
+from rallypoint.model.core import codec
 from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.job import codec, identity, limits
+from rallypoint.model.job import identity, limits
 from rallypoint.model.job.events import Began
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.launch_time import LAUNCH_TIME_MINUTES, remove_launch_time

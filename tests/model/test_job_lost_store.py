@@ -10,7 +10,7 @@ from functools import cache, partial
 import pytest
 
 from rallypoint.model.explorer import Explorer
-from rallypoint.model.job import assignments, fencing
+from rallypoint.model.job import assignments, lost_store
 from rallypoint.model.job.machine import ending, exchanging, life, starting
 from rallypoint.model.job.machine.actions import CollectOffers
 from rallypoint.model.job.machine.events import PortsRead
@@ -51,7 +51,7 @@ def compare_only_job_ids(node, record):
 
 
 FALSE_EXITS = {
-    "a member closes the store of the next job": (fencing, "may_close_store", lambda *_, **__: True),
+    "a member closes the store of the next job": (lost_store, "may_close_store", lambda *_, **__: True),
     "a node that has never joined closes it": (ending, "_knows_own_store", lambda node: True),
     "a node forgets the failure": (ending, "_explain_closed_run", forget_the_failure(ending._explain_closed_run)),
     "a node misses the failure and the whole next job": (ending, "_has_missed_job", lambda *_: False),

@@ -18,8 +18,8 @@ from scripted_node import (
     with_limits,
 )
 
+from rallypoint.model.core.waiting import LastCall
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.admission import LastCall
 from rallypoint.model.job.fates import Fates
 from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
 from rallypoint.model.job.identity import Launch

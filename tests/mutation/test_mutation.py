@@ -47,7 +47,7 @@ SAMPLES = {
     "job": {
         "graph": "job.rules.Rules.is_worker_failure not 1",
         "contracts": "job.ranks.find_rank_conflict guard 1",
-        "tests": "job.check_bounds guard 1",
+        "tests": "core.run.check_bounds guard 1",
     },
 }
 """For each protocol and layer, a mutant that this layer kills first if only the first space is used."""

@@ -16,7 +16,7 @@ from rallypoint.live.processes.network import isolated
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "rallypoint"
-BASE = ("model.errors", "model.text", "model.job", "impl.core")
+BASE = ("model.errors", "model.text", "model.core", "model.job", "impl.core")
 VERIFICATION = ("model", "spec", "tla")
 MAY_IMPORT = {
     "model": (),
@@ -44,6 +44,26 @@ MAY_IMPORT = {
     "compat": (*VERIFICATION, "impl", "testing"),
 }
 
+LAYERS = {
+    "rendezvous": (
+        *(f"{part}.{folder}" for part in ("model", "impl") for folder in ("core", "etcd", "etcd3", "dynamic")),
+        *(f"model.{file.stem}" for file in PACKAGE.glob("model/*.py")),
+        *(f"impl.{file.stem}" for file in PACKAGE.glob("impl/etcd_*.py")),
+        *("model.register", "impl.transport", "impl.server", "impl.__init__"),
+    ),
+    "agent": (
+        *("model.job", "model.lifetime", "model.workers"),
+        *("impl.agent", "impl.job", "impl.workers", "impl.torchrun", "impl.dynamic_rendezvous"),
+    ),
+    "training": (
+        *("model.checkpoints", "model.handover", "model.workers.handover", "model.workers.trust"),
+        *("impl.checkpoints", "impl.rounds", "impl.trainer", "checkpoints", "worker"),
+    ),
+}
+"""The three layers of docs/architecture.md. A module belongs to the last one that names it or its folder."""
+WORKER_STARTUP = ("impl.workers.startup.sitecustomize", "impl.rounds.advance.prepare_to_wait")
+"""This import runs in a worker whose script imports ``rounds`` anyway, and never in an agent."""
+
 
 @cache
 def imports_of(file):
@@ -63,6 +83,41 @@ def test_a_layer_imports_only_what_lies_below_it(folder):
     imported = {name for file in (PACKAGE / folder).rglob("*.py") for name in imports_of(file)}
     assert imported
     assert {name for name in imported if not f"{name}.".startswith(allowed)} == set()
+
+
+def layer_of(name):
+    found = [layer for layer, parts in LAYERS.items() if any(f"{name}.".startswith(f"{part}.") for part in parts)]
+    return found[-1] if found else None
+
+
+def test_the_rendezvous_needs_no_agent_and_the_agent_no_helper_for_training():
+    order, upward = list(LAYERS), set()
+    for pattern in ("model/**/*.py", "impl/**/*.py", "checkpoints.py", "worker.py"):
+        for file in PACKAGE.glob(pattern):
+            module = ".".join(file.relative_to(PACKAGE).with_suffix("").parts)
+            assert layer_of(module), f"{module} is in no layer: add it to LAYERS"
+            allowed = order[: order.index(layer_of(module)) + 1]
+            upward |= {(module, name) for name in imports_of(file) if layer_of(name) not in allowed}
+    assert upward == {WORKER_STARTUP}
+
+
+@pytest.mark.ci
+def test_the_etcd_classes_load_no_other_layer(etcd_server):
+    """torch loads the entry points of all installed backends, whatever a program imports."""
+    program = f"""
+import sys
+from rallypoint.impl import etcd_rendezvous, etcd_rendezvous_backend, etcd_server
+params = etcd_rendezvous.rendezvous_parameters("etcd://{etcd_server.get_endpoint()}/layers?min_workers=1&max_workers=1")
+handler = etcd_rendezvous.create_rdzv_handler(params)
+handler.next_rendezvous().store.set("key", "value")
+handler.num_nodes_waiting()
+handler.shutdown()
+etcd_rendezvous_backend.create_backend(params)[0].set_state(b"state")
+print(*(name.removeprefix("rallypoint.") for name in sys.modules if name.startswith("rallypoint.")))
+"""
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    others = {name for name in loaded if layer_of(name) != "rendezvous"}
+    assert others == {"model", "impl", "compat", "compat.moved", "impl.torchrun"}
 
 
 def test_every_package_has_a_layer():

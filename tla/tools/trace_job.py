@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from rallypoint.model.core.codec import decode
+from rallypoint.model.core.node_ids import natural_key
 from rallypoint.model.errors import BrokenDocumentError, UnusableError
 from rallypoint.model.job import node, planning
-from rallypoint.model.job.codec import decode
 from rallypoint.model.job.events import (
     FORMAT,
     KINDS,
@@ -27,7 +28,6 @@ from rallypoint.model.job.events import (
     Written,
 )
 from rallypoint.model.job.machine import recording
-from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.job.record import Record, RollCall
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED

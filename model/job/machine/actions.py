@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from rallypoint.model.job.admission import LastCall
+from rallypoint.model.core.waiting import LastCall
 from rallypoint.model.job.assignments import Address, Application, Assignment, Neighbour
 from rallypoint.model.job.commands import Answer
 from rallypoint.model.job.events import Decided, Planned, Started
@@ -297,7 +297,7 @@ class Expire(RunAction):
 
 @dataclass(frozen=True)
 class PostRefusal(RunAction):
-    """Put the notice of ``model/job/refusal.py`` on this node's round, unless it is there."""
+    """Put the notice of ``model/core/refusal.py`` on this node's round, unless it is there."""
 
 
 @dataclass(frozen=True)

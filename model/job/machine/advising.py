@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from rallypoint.model.core.node_ids import process_of, processes_of
+from rallypoint.model.core.waiting import LastCall, awaits_former_members
 from rallypoint.model.job import admission
-from rallypoint.model.job.admission import Arrivals, LastCall, Patience
+from rallypoint.model.job.admission import Arrivals, Patience
 from rallypoint.model.job.machine.actions import ReadLiving, ReadRecord, ReadRound, Reply
 from rallypoint.model.job.machine.common import fail_as_ended, follow_job
 from rallypoint.model.job.machine.events import Asked, Event, Failed, LivingRead, RecordRead, Returned, RoundRead
@@ -11,7 +13,6 @@ from rallypoint.model.job.machine.phases import Advising, Phase, Queuing, Regrou
 from rallypoint.model.job.machine.queuing import is_outside_of, may_be_kept_out, owns_place
 from rallypoint.model.job.machine.state import LastCallWatch, NodeState, Ready, enter, perform
 from rallypoint.model.job.machine.values import Problem, Topic, Trouble
-from rallypoint.model.job.node_ids import process_of, processes_of
 from rallypoint.model.job.record import INTERRUPTED, REGROUPING, Record
 
 
@@ -21,7 +22,7 @@ def take_question(caller: Phase, question: Asked, node: NodeState, now: float) -
         return enter(Queuing(phase, is_standby=True), node, "the round before this standby has ended")
     if question.topic is Topic.GIVING_WAY:
         return perform(phase, node, ReadRecord()) if node.place.may_have_to_give_way else _reply(phase, node, False)
-    if admission.awaits_former_members(question.joined_ids, node.link.former_members, node.store_host):
+    if awaits_former_members(question.joined_ids, node.link.former_members, node.store_host):
         return _reply(phase, node, LastCall.AS_CONFIGURED)
     return perform(phase, node, ReadRecord())
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rallypoint.model.core.node_ids import process_of
 from rallypoint.model.job import messages, planning
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.machine.actions import (
@@ -68,7 +69,6 @@ from rallypoint.model.job.machine.phases import (
 from rallypoint.model.job.machine.queuing import give_place_back, may_displace_owner
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, perform, sleep
 from rallypoint.model.job.machine.values import Problem, Trouble, WorkerStart
-from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import ENDED, FINISHING, WITHDRAWN
 

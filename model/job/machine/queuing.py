@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rallypoint.model.core.node_ids import process_of, processes_of
 from rallypoint.model.job import admission, planning
 from rallypoint.model.job.admission import Claims
 from rallypoint.model.job.machine.actions import (
@@ -42,7 +43,6 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.phases import Entering, Phase, Queuing, StandingAside
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, finish, perform, sleep
 from rallypoint.model.job.machine.values import Meeting, Problem, Trouble
-from rallypoint.model.job.node_ids import process_of, processes_of
 from rallypoint.model.job.record import ENDED, REGROUPING, Record
 from rallypoint.model.job.roster import Roster
 

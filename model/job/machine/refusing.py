@@ -1,13 +1,14 @@
 """A newcomer that does not fit a running job gets the error, and the members go on.
 
 A node of this release compares its options with the job's before it joins. A node that knows nothing of ``node_unit``
-shows only in the rank exchange, and the members then refuse it as ``model/job/refusal.py`` describes.
+shows only in the rank exchange, and the members then refuse it as ``model/core/refusal.py`` describes.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from rallypoint.model.core.node_ids import process_of
 from rallypoint.model.job.machine.actions import (
     Log,
     PostRefusal,
@@ -21,7 +22,6 @@ from rallypoint.model.job.machine.events import Entered, Event, MembershipRead, 
 from rallypoint.model.job.machine.phases import ComparingOptions, Refusing
 from rallypoint.model.job.machine.state import NodeState, Ready, fail, finish, perform, sleep
 from rallypoint.model.job.machine.values import Trouble
-from rallypoint.model.job.node_ids import process_of
 from rallypoint.model.job.record import ENDED
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.text import describe_other_bounds

@@ -11,10 +11,10 @@ from rallypoint.cli.shared.runs import TCPSTORE, Runs
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd.exactly_once import HistoryLostError
 from rallypoint.impl.etcd.kv import UnreadableError
+from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.etcd.document import CLOSED
 from rallypoint.model.job import commands, marks
-from rallypoint.model.job.codec import decode, encode
 from rallypoint.model.job.commands import Answer, Command, Observation, Progress, Step, Verdict
 from rallypoint.model.job.record import STOPPED_BY_OPERATOR, Record
 from rallypoint.model.job.roster import Roster

@@ -16,8 +16,8 @@ from rallypoint.impl.etcd.kv import UnreadableError
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
 from rallypoint.impl.transport.etcd_keyspace import KeySpace
+from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.job.codec import decode
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.roster import Roster
 

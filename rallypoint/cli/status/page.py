@@ -15,9 +15,9 @@ from importlib.resources import files
 
 from rallypoint.cli.status import wording
 from rallypoint.live.history.jobs import Job, Period, Round
+from rallypoint.model.core.node_ids import natural_key
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.history import STOPPED, UNKNOWN
-from rallypoint.model.job.ranks import natural_key
 from rallypoint.model.text import count_nodes, list_names, printable
 
 MAX_LANES = 48

@@ -9,7 +9,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from rallypoint.model.job import FAILED, SUCCEEDED, codec, identity, node, planning, ranks
+from rallypoint.model.core import codec
+from rallypoint.model.core.node_ids import natural_key
+from rallypoint.model.job import FAILED, SUCCEEDED, identity, node, planning, ranks
 from rallypoint.model.job import record as records
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.ranks import Offer
@@ -77,8 +79,8 @@ def a_requested_rank_comes_before_the_last_one(asked: int, last: int, is_recent:
 
 @Contract.drawing(one=st.integers(0, 12), other=st.integers(0, 12), symbolic=False)
 def numbers_in_names_sort_as_numbers(one: int, other: int) -> None:
-    assert (ranks.natural_key(f"gpu{one}-z") < ranks.natural_key(f"gpu{other}-a")) == (one < other)
-    assert ranks.natural_key(f"gpu{one}") < ranks.natural_key(f"npu{other}")
+    assert (natural_key(f"gpu{one}-z") < natural_key(f"gpu{other}-a")) == (one < other)
+    assert natural_key(f"gpu{one}") < natural_key(f"npu{other}")
 
 
 @Contract.drawing(asked=st.lists(st.integers(-1, 2), max_size=4))

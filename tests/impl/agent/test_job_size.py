@@ -13,10 +13,10 @@ from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_ha
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.size import check_job_size
+from rallypoint.model.core.size import ROSTER_ON_ETCD2, ROSTER_ON_ETCD3, SHARED_STATE
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.job.record import Member
 from rallypoint.model.job.roster import Roster
-from rallypoint.model.job.size import ROSTER_ON_ETCD2, ROSTER_ON_ETCD3, SHARED_STATE
 from rallypoint.testing import JobSpec
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 

@@ -11,7 +11,7 @@ from whole_jobs import Job
 
 from rallypoint.impl.agent.elastic_agent import RallypointAgent
 from rallypoint.live.processes.network import isolated
-from rallypoint.model.job import codec
+from rallypoint.model.core import codec
 from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
 
 pytestmark = pytest.mark.ci

@@ -1,4 +1,4 @@
-"""Tells which rendezvous ids belong to one agent."""
+"""Tells which rendezvous ids belong to one agent, and orders the names of nodes."""
 
 import re
 from collections.abc import Iterable
@@ -14,3 +14,9 @@ def process_of(identity: str) -> str:
 
 def processes_of(identities: Iterable[str]) -> frozenset[str]:
     return frozenset(map(process_of, identities))
+
+
+def natural_key(name: str) -> list[tuple[int, str]]:
+    """Return a sort key that puts gpu2 before gpu10."""
+    parts = re.split("([0-9]+)", name)
+    return [(int(part), "") if index % 2 else (0, part) for index, part in enumerate(parts)]

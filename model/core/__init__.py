@@ -1,0 +1,1 @@
+"""What the rendezvous protocols share with each other and with the job. Nothing here depends on the agent."""

@@ -1,0 +1,79 @@
+"""How long a node waits for other nodes in a rendezvous.
+
+These decisions only delay steps of the protocols, which allow any delay. So none of them bears on safety.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from enum import Enum
+from typing import NamedTuple
+
+PYTORCH_ARRIVAL_S = 2.0  # A node of PyTorch's ``etcd`` sleeps for a second while a round is opened.
+STORE_LINGER_S = 5.0  # The host of a store keeps it open for the nodes that have yet to see that the run is closed.
+
+
+class LastCall(Enum):
+    """What becomes of a last call."""
+
+    END = "end"
+    """It ends now."""
+    EXTEND = "extend"
+    """It goes on, even after ``last_call_timeout``."""
+    AS_CONFIGURED = "as configured"
+    """It ends after ``last_call_timeout``."""
+
+
+class PyTorchArrival(NamedTuple):
+    """The wait for a node of PyTorch's ``etcd``.
+
+    Such a node has no lease while it waits. If it misses a round, it calls the members back again.
+    """
+
+    is_expected: bool = False
+    awaited_until: float = 0.0
+
+
+def await_pytorch_node(
+    arrival: PyTorchArrival, last_call_ends_at: float, now: float, *, has_arrived: bool
+) -> tuple[PyTorchArrival, bool]:
+    """Begin the wait for an expected node of PyTorch. Return the wait, and whether it keeps the last call open."""
+    if arrival.is_expected:
+        arrival = PyTorchArrival(awaited_until=min(last_call_ends_at, now + PYTORCH_ARRIVAL_S))
+    return arrival, now < arrival.awaited_until and not has_arrived
+
+
+def awaits_former_members(joined: Set[str], former: Set[str], store_host: str = "") -> bool:
+    """Must the last call run its full time, because a new store cannot name the ``former`` members that still come?
+
+    A new node stands in only for the ``store_host``, which was lost with the store. If that is unknown, it may be any.
+    """
+    awaited = former - {store_host} if store_host in former else frozenset()
+    return len(joined) < len(former) or not awaited <= joined
+
+
+def extend_join_timeout(standby_until: float, join_s: float, now: float) -> float | None:
+    """Return the new deadline of a node whose attempt to join has timed out, or None if it gives up.
+
+    The time as a standby does not count. ``standby_until`` is 0 if the node has never been one.
+    """
+    return standby_until + join_s if standby_until and now < standby_until + join_s else None
+
+
+class WaitForOthers(NamedTuple):
+    """A node's wait in one round for other nodes that may be dead. An outage of the store makes it begin anew."""
+
+    version: int | None
+    began_at: float
+    last_look_at: float | None = None
+
+
+def wait_for_others(wait: WaitForOthers, ttl: float, last_look_s: float, now: float) -> tuple[WaitForOthers, float]:
+    """Return the wait, and until when it lasts.
+
+    After the others' ``ttl``, the node looks at the store once more. It may have been paused, and have seen nothing.
+    """
+    if now < wait.began_at + ttl:
+        return wait._replace(last_look_at=None), wait.began_at + ttl
+    last_look_at = now if wait.last_look_at is None else wait.last_look_at
+    return wait._replace(last_look_at=last_look_at), last_look_at + last_look_s
