@@ -37,6 +37,7 @@ from rallypoint.impl.agent.patches import (
     find_failed_functions,
     find_foreign_methods,
     read_failure,
+    reap_workers,
     replaced,
     require_own_method,
     sparing_workers,
@@ -504,7 +505,8 @@ class RallypointAgent(_AgentSelector):
             return
         stop = stop._replace(needs_new_processes=is_restart_ordered(self._driver.phase))
         self._workers.processes.begin_stop(stop.timeout_s, order.received_signal)
-        self._workers.stop(stop, order.root_cause, self._signals.follow(skips_first=stop.is_forwarded))
+        new_signals = self._signals.follow(skips_first=stop.is_forwarded)
+        self._workers.stop(stop, order.root_cause, new_signals, lambda ranks: reap_workers(self._pcontext, ranks))
         for local_rank in self._workers.kept:
             self._keeper.keep(local_rank, take_process(self._pcontext, local_rank))
         self._fatal_exit = self.find_fatal_exit()

@@ -9,7 +9,7 @@ import json
 import os
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -120,6 +120,15 @@ def take_process(context: Any, local_rank: int) -> Any:
     handler = context.subprocess_handlers[local_rank]
     process, handler.proc = handler.proc, SimpleNamespace(pid=handler.proc.pid, poll=lambda: 0, wait=lambda *_: 0)
     return process
+
+
+def reap_workers(context: Any, local_ranks: Collection[int]) -> None:
+    """Reap workers that have ended through PyTorch's own objects, which keep their exit codes."""
+    for local_rank in local_ranks:
+        if hasattr(context, "_pc"):
+            context._pc.processes[local_rank].is_alive()
+        elif handler := getattr(context, "subprocess_handlers", {}).get(local_rank):
+            handler.proc.poll()
 
 
 def find_failed_functions(context: Any) -> dict[int, int]:

@@ -7,9 +7,10 @@ died and its workers are killed, the guard sends WORD to the nodes that are conn
 it answers a QUESTION there with STILL_STOPPING.
 Standard input, one line each: ``round TOKEN`` begins a round, and ``round 0`` ends it. ``workers PID...`` names the
 workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, at which the processes are killed; it may
-be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the processes
-until that time to end by themselves, and ``signal NUMBER PID...`` names those that still lack that stop's signal.
-A negative PID includes the process group, if that process leads one.
+be ``inf``. The input ends when the agent dies. Three orders take effect only then: ``stop SECONDS`` leaves the
+processes until that time to end by themselves, and ``signal NUMBER PID...`` names those that still lack that stop's
+signal. A negative PID includes the process group, if that process leads one. ``forks NUMBER PID...`` names the forks
+whose signal is delayed. The guard sees no saves, so they get it after half of the time that is left.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
@@ -275,8 +276,17 @@ def _await_new_parent(agent_pid: int) -> None:
         time.sleep(REPARENT_INTERVAL_S)
 
 
+def _signal_forks(members: list[Process], number: int, *forks: int) -> None:
+    """Signal those of these forks whose parent still lives."""
+    living = {process.pid for process in members if process.is_alive}
+    for process in members:
+        if process.pid in forks and process.is_fork and process.parent in living:
+            with suppress(OSError):
+                os.kill(process.pid, number)
+
+
 def _finish_stop(
-    family: ProcessFamily, workers: list[int], deadline: float, listener: socket.socket | None
+    family: ProcessFamily, workers: list[int], deadline: float, listener: socket.socket | None, delayed: list[int]
 ) -> list[socket.socket]:
     """Wait until only cleaners are left, or until the deadline. Return the connections that were accepted meanwhile.
 
@@ -284,7 +294,11 @@ def _finish_stop(
     """
     connections: list[socket.socket] = []
     awaited: list[int] = []
+    forks_due_at = (now() + deadline) / 2 if delayed else math.inf
     while now() < deadline:
+        if now() >= forks_due_at:
+            forks_due_at = math.inf
+            _signal_forks(family.list_members(workers), *delayed)
         awaited = [it.pid for it in map(read_process, awaited) if it and it.is_alive]
         if not (awaited := awaited or [pid for pid in family.find(workers) if not is_cleaner(pid)]):
             break
@@ -299,7 +313,7 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
         signal.signal(signal.Signals[name], signal.SIG_IGN)
     token = 0
     workers: list[int] = []
-    owed_signal: list[int] = []
+    signals: dict[bytes, list[int]] = {}
     deadline, stop_deadline, has_expired, unread = math.inf, -math.inf, False, b""
     while os.getppid() == agent_pid or select.select([0], [], [], 0)[0]:  # A dead agent may have left orders.
         wait_s = CHECK_INTERVAL_S if has_expired or not token else min(CHECK_INTERVAL_S, max(0.0, deadline - now()))
@@ -310,13 +324,13 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
             for command, *values in map(bytes.split, lines):
                 if command == b"round":
                     token, workers, deadline, has_expired = int(values[0]), [], math.inf, False
-                    stop_deadline, owed_signal = -math.inf, []
+                    stop_deadline, signals = -math.inf, {}
                 elif command == b"workers":
                     workers = [int(value) for value in values]
                 elif command == b"stop":
                     [stop_deadline] = map(float, values)
-                elif command == b"signal":
-                    owed_signal = [int(value) for value in values]
+                elif command in (b"signal", b"forks"):
+                    signals[command] = [int(value) for value in values]
                 else:
                     deadline = float(values[0])
         if token and not has_expired and now() >= deadline:
@@ -331,11 +345,12 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
         listener = socket.socket(fileno=listener_descriptor)
         listener.setblocking(False)
     if token:
+        owed_signal, delayed = signals.get(b"signal", []), signals.get(b"forks", [])
         for pid in owed_signal[1:]:
             with suppress(OSError):
                 (os.kill if pid > 0 else send_signal)(abs(pid), owed_signal[0])
         _await_new_parent(agent_pid)
-        connections = _finish_stop(ProcessFamily(token, agent_pid), workers, stop_deadline, listener)
+        connections = _finish_stop(ProcessFamily(token, agent_pid), workers, stop_deadline, listener, delayed)
         ProcessFamily(token, agent_pid).doom(workers)
     if listener is not None:
         with listener:

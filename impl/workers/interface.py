@@ -50,7 +50,11 @@ class Processes(Protocol):
     def keep(self, local_rank: int) -> None:
         """Take a parked worker and its descendants out of the round, without an exit code. Nothing here ends them."""
 
-    def awaits_child(self, local_rank: int) -> bool: ...
+    def find_delaying_scripts(self) -> Collection[int]:
+        """Return the workers whose script lives, and has forks that still lack its signal."""
+
+    def signal_forks(self, local_rank: int) -> None:
+        """Have the forks of this worker run the handlers that they have inherited."""
 
     def list_leftovers(self) -> tuple[Leftover, ...]: ...
 

@@ -8,7 +8,7 @@ import math
 import os
 import select
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from rallypoint.impl.workers.fencing import Guard, KillOnAgentDeath
 from rallypoint.impl.workers.gpus import GpuQuery
 from rallypoint.impl.workers.guard import GUARD_VARIABLE, ProcessFamily
 from rallypoint.impl.workers.hooks import WorkerHooks
-from rallypoint.impl.workers.startup.rallypoint_hook import END_SIGNAL, RELAY_BASE, RELAYED_SIGNALS
+from rallypoint.impl.workers.startup.rallypoint_forks import DUE_SIGNAL, END_SIGNAL, RELAY_BASE, RELAYED_SIGNALS
 from rallypoint.model.workers import descendants
 from rallypoint.model.workers.descendants import Delivery, Handlers, SignalHistory
 from rallypoint.model.workers.saves import WrittenFile
@@ -50,9 +50,10 @@ class WorkerProcesses:
         self._pids: dict[int, int] = {}
         self._descriptors: dict[int, int] = {}
         self._error_files: Mapping[int, str] = {}
-        self._all_pids: frozenset[int] = frozenset()
+        self._all_pids: Mapping[int, int] = {}
         self._history = SignalHistory()
-        self._handlers = Handlers(procfs.catches, {it: RELAY_BASE + it for it in RELAYED_SIGNALS}, END_SIGNAL)
+        relays = {number: RELAY_BASE + number for number in RELAYED_SIGNALS}
+        self._handlers = Handlers(procfs.catches, relays, END_SIGNAL, DUE_SIGNAL)
         self._reaped_at = -math.inf
         self._survivors: set[int] = set()
         self._kept_pids: set[int] = set()
@@ -101,7 +102,7 @@ class WorkerProcesses:
 
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         self._pids, self._error_files = dict(pids), error_files
-        self._all_pids = frozenset(pids.values())
+        self._all_pids = dict(pids)
         self._guard.tell("workers", *pids.values())
         for local_rank, pid in pids.items():
             self._family.mark(pid)
@@ -136,13 +137,6 @@ class WorkerProcesses:
         self._kept_pids |= {pid, self._hooks.pid_of(local_rank) or pid}
         self._stop_watching(local_rank)
 
-    def awaits_child(self, local_rank: int) -> bool:
-        if (pid := self._hooks.pid_of(local_rank) or self._pids.get(local_rank)) and procfs.awaits_child(pid):
-            return True
-        return descendants.expects_forks_to_end(
-            self._history, lambda: self.read_status().get(local_rank, WorkerStatus())
-        )
-
     def exit_alarms(self) -> list[int]:
         return self._hooks.descriptors()
 
@@ -157,20 +151,33 @@ class WorkerProcesses:
             return
         everyone = [_describe(process) for process in guard.list_processes()]
         everyone = [it._replace(is_cleaner=it.group == worker and guard.is_cleaner(it.pid)) for it in everyone]
-        self._history, deliveries = descendants.signal_group(self._history, worker, number, everyone, self._handlers)
-        for delivery in deliveries:
-            _deliver(delivery)
+        self._send(*descendants.signal_group(self._history, worker, number, everyone, self._handlers))
         self._tell_of_owed_signal(local_rank)
 
+    def find_delaying_scripts(self) -> set[int]:
+        groups = {fork.group for fork in self._history.delayed}
+        return {rank for rank, pid in self._all_pids.items() if pid in groups and self._hooks.pid_of(rank)}
+
+    def signal_forks(self, local_rank: int) -> None:
+        everyone = [_describe(process) for process in guard.list_processes()]
+        self._send(*descendants.end_delay(self._history, self._all_pids[local_rank], everyone, self._handlers))
+
+    def _send(self, history: SignalHistory, deliveries: Iterable[Delivery]) -> None:
+        for delivery in deliveries:
+            _deliver(delivery)
+        if history.delayed != self._history.delayed:
+            self._guard.tell("forks", DUE_SIGNAL, *(fork.pid for fork in history.delayed))
+        self._history = history
+
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        waits = {pid: self.awaits_child(rank) for rank in self.exit_codes if (pid := self._hooks.pid_of(rank))}
+        scripts = set(map(self._hooks.pid_of, self.exit_codes))
         lacks_hook = len(self._hooks.pids()) < len(self._all_pids)
         living = [_describe(process) for process in self._reap_orphans()]
         self._history = descendants.note_leftovers(self._history, living)
         return tuple(
             descendants.describe_leftover(
                 self._history, process, procfs.read_usage([process.pid]), self._handlers, lacks_hook=lacks_hook
-            )._replace(is_script=process.pid in waits, awaits_child=waits.get(process.pid, False))
+            )._replace(is_script=process.pid in scripts)
             for process in living
         )
 
@@ -210,7 +217,7 @@ class WorkerProcesses:
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
         holders = {process.pid for process in map(guard.read_process, self._survivors) if process and process.is_alive}
         if "cuda" in devices:
-            holders |= self._gpus.find_holders((self._all_pids | self._hooks.pids()) - self._kept_pids)
+            holders |= self._gpus.find_holders({*self._all_pids.values(), *self._hooks.pids()} - self._kept_pids)
         return holders
 
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
@@ -245,7 +252,7 @@ class WorkerProcesses:
         """Reap the adopted processes of this round that have ended, and return the living members."""
         members = self._family.list_members(set(self._pids.values()))
         for process in members:
-            if not process.is_alive and process.pid not in self._all_pids:
+            if not process.is_alive and process.pid not in self._all_pids.values():
                 with suppress(ChildProcessError):
                     os.waitpid(process.pid, os.WNOHANG)
         return [process for process in members if process.is_alive]

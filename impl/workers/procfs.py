@@ -20,10 +20,6 @@ def catches(pid: int, number: int) -> bool:
     return bool(int(_read_fields(pid, "status").get(b"SigCgt", b"0"), 16) >> (number - 1) & 1)
 
 
-def awaits_child(pid: int) -> bool:
-    return _read_wait_channel(pid) == b"do_wait"
-
-
 def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
     fields = _read_fields(pid, "status")
     awaits_disk = b"disk sleep" in fields.get(b"State", b"")

@@ -32,6 +32,7 @@ from rallypoint.model.workers.status import Sample, WorkerStatus
 from rallypoint.model.workers.stopping import (
     KillAll,
     LivingWorker,
+    SignalForks,
     SignalWorkers,
     Stop,
     StopAction,
@@ -39,7 +40,6 @@ from rallypoint.model.workers.stopping import (
     Survey,
     TellOfWait,
     TerminateLeftovers,
-    heeds_leftovers,
     step_stop,
 )
 
@@ -176,13 +176,23 @@ class LocalWorkers:
         self._forewarned |= local_ranks
         self._send(local_ranks, number)
 
-    def stop(self, stop: Stop, root_cause: Failure | None, new_signals: Callable[[], Sequence[int]]) -> None:
-        """End or keep each process. ``new_signals`` is called often, and returns signals to forward meanwhile."""
+    def stop(
+        self,
+        stop: Stop,
+        root_cause: Failure | None,
+        new_signals: Callable[[], Sequence[int]],
+        reap: Callable[[Collection[int]], None] = lambda local_ranks: None,
+    ) -> None:
+        """End or keep each process. ``new_signals`` is called often, and returns signals to forward meanwhile.
+
+        ``reap`` gets the workers that have ended, because a child may stay for as long as its parent's id exists.
+        """
         self.is_stopped = True
         self.processes.wait(0)
         self._log_stacks(root_cause)
         state = StopState(stop, time.monotonic(), frozenset(self._signalled))
         while True:
+            reap(self.processes.exit_codes)
             parking = self._park(state, root_cause)
             survey = self._survey(stop, tuple(new_signals()), parking)
             state, actions, wake_at = step_stop(state, survey, time.monotonic())
@@ -248,8 +258,17 @@ class LocalWorkers:
         return parking
 
     def _survey(self, stop: Stop, signals: tuple[int, ...], parking: Collection[int]) -> Survey:
-        if not self.processes.running:
-            return Survey((), self.processes.list_leftovers(), signals)
+        workers = self._list_living(stop, parking) if self.processes.running else ()
+        leftovers = () if workers else self.processes.list_leftovers()
+        delaying = self.processes.find_delaying_scripts()
+        if not (leftovers or delaying):
+            return Survey(workers, signals=signals)
+        statuses = self.processes.read_status()
+        self._look_at_files(statuses.values())
+        has_files = bool(saves.find_checkpoints(self._files, saves.PAUSE_S))
+        return Survey(workers, leftovers, signals, {rank: statuses[rank] for rank in delaying}, has_files)
+
+    def _list_living(self, stop: Stop, parking: Collection[int]) -> tuple[LivingWorker, ...]:
         workers, statuses = [], {} if stop.is_forwarded else self.processes.read_status()
         writing = self._find_writers(statuses) if stop.awaits_writers else set()
         for local_rank in sorted(self.processes.running):
@@ -259,8 +278,7 @@ class LocalWorkers:
             has_lost_connection = read_symptom(status.errors) is Symptom.CONNECTION_ERROR
             worker = LivingWorker(local_rank, status, is_victim, has_handler, has_lost_connection)
             workers.append(worker._replace(is_writing=local_rank in writing, may_still_park=local_rank in parking))
-        are_heeded = heeds_leftovers(self.processes.running, self.processes.awaits_child)
-        return Survey(tuple(workers), self.processes.list_leftovers() if are_heeded else (), signals)
+        return tuple(workers)
 
     def _find_handlers(self, number: int) -> set[int]:
         """Return the workers whose script catches this signal. Until the hand-over, only the kernel shows that."""
@@ -294,6 +312,9 @@ class LocalWorkers:
         match action:
             case SignalWorkers(local_ranks, number, spares_children):
                 self._send(local_ranks, number, spares_children=spares_children)
+            case SignalForks(local_rank):
+                self.processes.signal_forks(local_rank)
+                tell(f"{self._name_ranks([local_rank])} still runs, so its forks now get its signal, too")
             case TerminateLeftovers(pids):
                 for pid in pids:
                     self.processes.terminate_leftover(pid)

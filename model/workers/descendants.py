@@ -1,7 +1,7 @@
 """Decides which descendant of a worker gets which signal, and remembers who has had one.
 
-A fork inherits the handlers of its worker, and such a handler would save a stale model. So the hook *shields* the fork:
-it catches a *relay* signal, which the agent sends in place of the real one, and runs only the fork's own handlers.
+A fork inherits the handlers of its worker. The hook *shields* such a fork: it catches a *relay* signal, which the agent
+sends in place of the real one. The fork's own handler then runs at once, and an inherited one as ``forks.py`` decides.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from rallypoint.model.workers.status import Usage, WorkerStatus
-from rallypoint.model.workers.stopping import SIGTERM, Leftover
+from rallypoint.model.workers.status import Usage
+from rallypoint.model.workers.stopping import SIGKILL, SIGTERM, Leftover
 
-WORK_CPU_S = 0.2  # A leftover counts as working each time that it has used this much more.
+UNIT_OF_WORK = Usage(cpu_s=0.2, read_bytes=1 << 20, written_bytes=1 << 11)
+"""A leftover is idle while it uses less than this in ``leftover_idle_s``, as one does that logs a line each second."""
 
 
 class Process(NamedTuple):
@@ -34,6 +35,8 @@ class Handlers(NamedTuple):
     """The relay of each signal that has one."""
     end_relay: int
     """The relay that ends a fork, unless that has its own handler for SIGTERM."""
+    due_relay: int
+    """The relay on which a fork runs its inherited handlers."""
 
     def has_relay(self, process: Process, relay: int | None) -> bool:
         """Return whether this process is a fork that catches the relay signal.
@@ -50,12 +53,12 @@ class Delivery(NamedTuple):
 
 
 class SignalHistory(NamedTuple):
-    """The process ids of a round's descendants, by what has been sent to them."""
+    """A round's descendants, by what has been sent to them."""
 
     signalled: frozenset[int] = frozenset()
     """They get no further signal as leftovers."""
-    shielded: frozenset[int] = frozenset()
-    """They have got a relay in place of their worker's signal."""
+    delayed: frozenset[Process] = frozenset()
+    """These forks have got a relay in place of their worker's signal, and their delay is not over."""
     known: frozenset[int] = frozenset()
     """They were seen before, so no handler of a later signal has started them."""
 
@@ -63,25 +66,29 @@ class SignalHistory(NamedTuple):
 def signal_group(
     history: SignalHistory, worker: int, number: int, everyone: Sequence[Process], handlers: Handlers
 ) -> tuple[SignalHistory, tuple[Delivery, ...]]:
-    """Signal a worker and its process group. Beside a relay or a cleaner, each process gets its signal separately."""
-    group = [process for process in everyone if process.group == worker and process.pid != worker]
-    others = [process for process in group if not process.is_cleaner]
-    shielded = {process.pid for process in others if handlers.has_relay(process, handlers.relays.get(number))}
-    newly_signalled = {process.pid for process in others} - shielded - history.signalled
-    children = {process.pid for process in everyone if process.parent in newly_signalled}
-    history = SignalHistory(history.signalled | newly_signalled, history.shielded | shielded, history.known | children)
-    if not shielded and others == group:
+    """Signal a worker and its process group, but for the cleaners and the data loaders, which a last step may need."""
+    group = {process for process in everyone if process.group == worker and process.pid != worker}
+    shielded = {process for process in group if handlers.has_relay(process, handlers.relays.get(number))}
+    loaders = {process for process in group if process.only_loads_data and number != SIGKILL}
+    plain = {process.pid for process in group - shielded - loaders if not process.is_cleaner}
+    newly_signalled = plain - history.signalled
+    known = {process.pid for process in everyone if process.parent in newly_signalled or process in shielded}
+    history = SignalHistory(history.signalled | plain, history.delayed | (shielded - loaders), history.known | known)
+    if len(plain) == len(group):
         return history, (Delivery(worker, number, includes_group=True),)
-    pids = worker, *(process.pid for process in others)
-    return history, tuple(Delivery(pid, handlers.relays[number] if pid in shielded else number) for pid in pids)
+    signals = [Delivery(pid, number) for pid in (worker, *sorted(plain))]
+    relays = [Delivery(process.pid, handlers.relays[number]) for process in sorted(shielded)]
+    return history, (*signals, *relays)
 
 
-def expects_forks_to_end(history: SignalHistory, read_status: Callable[[], WorkerStatus]) -> bool:
-    """Return whether a worker joins a process after its handler has raised, as it would have in the shielded forks.
-
-    The kernel does not show a join with a timeout. The exception alone proves nothing, because a pool survives it.
-    """
-    return bool(history.shielded) and read_status().joins_after_signal
+def end_delay(
+    history: SignalHistory, worker: int, everyone: Sequence[Process], handlers: Handlers
+) -> tuple[SignalHistory, tuple[Delivery, ...]]:
+    """Have a worker's forks run their inherited handlers. One that has since started another program has none."""
+    due = {process for process in history.delayed if process.group == worker}
+    pids = {process.pid for process in due}
+    forks = [process for process in everyone if process.pid in pids and handlers.has_relay(process, handlers.due_relay)]
+    return history._replace(delayed=history.delayed - due), tuple(Delivery(it.pid, handlers.due_relay) for it in forks)
 
 
 def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalHistory:
@@ -89,9 +96,9 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
 
     A new child of a signalled process counts as signalled, too, because a handler may have started it to save.
     """
-    signalled, earlier = set(history.signalled), history.known | history.shielded
+    signalled = set(history.signalled)
     for process in living:
-        if process.parent in signalled and process.pid not in earlier:
+        if process.parent in signalled and process.pid not in history.known:
             signalled.add(process.pid)
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
 
@@ -109,8 +116,7 @@ def describe_leftover(
         is_fork=process.is_fork,
         only_loads_data=process.only_loads_data,
         was_signalled=process.pid in history.signalled,
-        work=usage.written_bytes + int(usage.cpu_s / WORK_CPU_S),
-        was_shielded=process.pid in history.shielded,
+        work=sum(used / unit for used, unit in zip(usage, UNIT_OF_WORK, strict=True)),
         may_run_inherited_handler=may_have_inherited and not handlers.has_relay(process, handlers.end_relay),
     )
 

@@ -63,8 +63,6 @@ class WorkerStatus(NamedTuple):
     """The signals for which its Python code has a handler, if that is known."""
     awaited_store: tuple[str, int] | None = None
     """The host and port to which it is connecting, in the belief that an agent serves a store there."""
-    joins_after_signal: bool = False
-    """Whether it is in ``Process.join`` while it handles an exception from one of its signal handlers."""
 
 
 class Record(NamedTuple):

@@ -1,7 +1,7 @@
 """The machine that stops the workers of one node.
 
 First the workers get their signal. One that is *cleaning up* after an exception, or that is writing when another has
-failed, gets it late, so that it can finish.
+failed, gets it late, so that it can finish. So do the forks that have inherited a handler: see ``forks.py``.
 When all have ended, their *leftovers* remain: the descendants that are still alive. These get no signal while any
 works, because they may be writing a checkpoint or freeing shared memory. At the timeout, everything is killed.
 
@@ -10,12 +10,14 @@ Nothing is killed before the timeout, except on a Ctrl-C that comes after the lo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import NamedTuple
 
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.values import Sequel, StopOrder
+from rallypoint.model.workers.forks import Delay, follow_delay
 from rallypoint.model.workers.status import WorkerStatus
 
 SIGINT, SIGKILL, SIGTERM = 2, 9, 15
@@ -44,6 +46,7 @@ class Stop(NamedTuple):
     """Whether an operator has ordered a restart, so that no worker is kept."""
     is_handed_over: bool = False
     """Whether this node is drained without a signal, because the workers of other nodes keep the state."""
+    has_lost_peer: bool = False
 
     @property
     def awaits_writers(self) -> bool:
@@ -79,16 +82,12 @@ class Leftover(NamedTuple):
     """Whether it is a copy of a worker. Other programs may be waiting for the end of all copies."""
     only_loads_data: bool = False
     was_signalled: bool = False
-    work: int = 0
-    """It rises whenever the process writes or computes."""
-    was_shielded: bool = False
-    """Whether it has missed the signal of its worker, because it has inherited a handler."""
+    work: float = 0.0
+    """How much it has computed, read and written so far, in the unit that tells work from idling."""
     may_run_inherited_handler: bool = False
     """Whether it is a fork that catches SIGTERM and has no hook to shield it. That handler could save a stale model."""
     is_script: bool = False
     """Whether it is a worker's script, which can outlive the shell that has started it."""
-    awaits_child: bool = False
-    """Whether it is a script that waits for a child, or expects its forks to end."""
 
 
 class Survey(NamedTuple):
@@ -96,8 +95,12 @@ class Survey(NamedTuple):
 
     workers: tuple[LivingWorker, ...] = ()
     leftovers: tuple[Leftover, ...] = ()
-    """They are listed only if the stop ``heeds_leftovers``, because that takes a look at every process."""
+    """They are listed only once the workers have ended, because that takes a look at every process."""
     signals: tuple[int, ...] = ()
+    delaying_scripts: Mapping[int, WorkerStatus] = MappingProxyType({})
+    """By local rank, the living scripts whose forks still lack their signal."""
+    has_files: bool = False
+    """Whether a process seems to write a checkpoint. This is looked up only for leftovers and delaying scripts."""
 
 
 @dataclass(frozen=True)
@@ -106,6 +109,11 @@ class SignalWorkers:
     number: int
     spares_children: bool = False
     """A worker that has failed and is exiting is only hurried. Its children get their time as leftovers."""
+
+
+@dataclass(frozen=True)
+class SignalForks:
+    local_rank: int
 
 
 @dataclass(frozen=True)
@@ -125,7 +133,7 @@ class TellOfWait:
     writing: frozenset[int] = frozenset()
 
 
-StopAction = SignalWorkers | TerminateLeftovers | KillAll | TellOfWait
+StopAction = SignalWorkers | SignalForks | TerminateLeftovers | KillAll | TellOfWait
 
 
 class StopState(NamedTuple):
@@ -135,8 +143,10 @@ class StopState(NamedTuple):
     has_told: bool = False
     is_forced: bool = False
     """Whether the user has asked for the kill."""
-    work: frozenset[tuple[int, int]] = frozenset()
+    delays: Mapping[int, Delay] = MappingProxyType({})
     idle_since: float | None = None
+    work: Mapping[int, float] = MappingProxyType({})
+    """What each leftover had done by that time."""
 
 
 class StopStep(NamedTuple):
@@ -158,15 +168,8 @@ def plan_stop(
     is_forwarded = bool(order.received_signal)
     stop = Stop(number, timeout_s, is_forwarded, is_final, has_anything_failed, has_failed, order.is_commanded)
     is_drained = order.is_commanded and order.sequel is Sequel.ERROR
-    return stop._replace(is_handed_over=is_drained and not (is_forwarded or order.peer_signal))
-
-
-def heeds_leftovers(running: Collection[int], awaits_child: Callable[[int], bool]) -> bool:
-    """Return whether the stop turns to the descendants, which it does once all running workers wait for a child.
-
-    A worker that does anything else than wait for a child may still need its descendants.
-    """
-    return all(map(awaits_child, running))
+    is_handed_over = is_drained and not (is_forwarded or order.peer_signal)
+    return stop._replace(is_handed_over=is_handed_over, has_lost_peer=order.has_lost_peer)
 
 
 def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
@@ -196,7 +199,12 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
             state = state._replace(signalled=state.signalled | running, is_forced=True)
     if now >= deadline:
         return StopStep(state, (*actions, KillAll()))
-    state, pids = _choose_leftovers(state, survey, now, is_late and not running)
+    delays = {
+        local_rank: follow_delay(state.delays.get(local_rank), status, deadline, now, has_files=survey.has_files)
+        for local_rank, status in survey.delaying_scripts.items()
+    }
+    actions += [SignalForks(local_rank) for local_rank, delay in delays.items() if delay.is_over(deadline, now)]
+    state, pids = _choose_leftovers(state._replace(delays=delays), survey, now, is_late)
     if pids:
         actions.append(TerminateLeftovers(pids))
     if now > state.began_at + Limits.slow_stop_s and not state.has_told:
@@ -225,12 +233,13 @@ def _is_answer_awaited(worker: LivingWorker, state: StopState, now: float) -> bo
     """Return whether the stop still waits for an answer of this worker's hook.
 
     The hook's earlier answer does not show an exception or a save that has begun since. Either may hold the GIL, and
-    PyTorch's agent lets them finish unless the failure is on their node.
+    PyTorch's agent lets them finish unless a worker's failure leads to a restart, or is on their node.
     """
     status, stop, elapsed_s = worker.status, state.stop, now - state.began_at
     is_patient = stop.awaits_writers and not (stop.has_failed_here or status.is_exiting)
     if status.is_silent:
-        return is_patient and status.owes_answer  # A hook that only reports its own failure counts as silent, too.
+        has_time = stop.is_final or stop.is_commanded or stop.has_lost_peer or elapsed_s < SILENCE_IS_KNOWN_S
+        return is_patient and has_time and status.owes_answer  # A hook that only reports its failure is silent, too.
     limit_s = SILENCE_IS_KNOWN_S if is_patient else Limits.stall_s
     return (status.owes_answer or status.is_unreadable) and not stop.is_forwarded and elapsed_s < limit_s
 
@@ -244,25 +253,21 @@ def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:
 def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: bool) -> tuple[StopState, frozenset[int]]:
     """Choose the descendants to signal now, and return them with the new state.
 
-    A worker can wait for a fork that was to end on the signal, and save only afterwards. A shell around a script
-    dies of the signal at once, and the script then counts as the worker. Not each of its waits can be seen, so it is
-    taken to wait after a share of the timeout.
+    A shell around a script dies of the signal at once, and the script then counts as the worker.
     """
     leftovers = survey.leftovers
-    scripts = [it for it in leftovers if it.is_script and it.was_signalled and not is_late]
-    has_workers = bool(survey.workers or scripts)
-    is_overdue = now >= state.began_at + SHARE_BEFORE_HANDLER * state.stop.timeout_s
-    if not leftovers or not (is_overdue or all(it.awaits_child for it in scripts)):
-        return state._replace(idle_since=None), frozenset()
-    work = frozenset((leftover.pid, leftover.work) for leftover in leftovers if leftover.work)
-    idle_since = now if state.idle_since is None or not work <= state.work else state.idle_since
-    candidates = [it for it in leftovers if not it.was_signalled and (it.was_shielded or not has_workers)]
+    if survey.workers or (not is_late and any(it.is_script and it.was_signalled for it in leftovers)):
+        return state, frozenset()
+    has_worked = any(it.work >= state.work.get(it.pid, 0) + 1 for it in leftovers)
+    idle_since = now if state.idle_since is None or has_worked else state.idle_since
+    candidates = [it for it in leftovers if not it.was_signalled]
     candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
     if is_late:
         chosen = candidates
-    elif now - idle_since >= Limits.leftover_idle_s:
+    elif now - idle_since >= Limits.leftover_idle_s and not survey.has_files:
         chosen = [leftover for leftover in candidates if leftover.is_fork] or candidates
     else:
-        chosen = [leftover for leftover in candidates if leftover.only_loads_data and not has_workers]
-    state = state._replace(work=work, idle_since=now if chosen else idle_since)
+        chosen = [leftover for leftover in candidates if leftover.only_loads_data]
+    if chosen or idle_since == now:
+        state = state._replace(idle_since=now, work={leftover.pid: leftover.work for leftover in leftovers})
     return state, frozenset(leftover.pid for leftover in chosen)

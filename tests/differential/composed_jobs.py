@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import composed_worker
+from composed_partners import PARTNERS
 from hypothesis import strategies as st
 from torch.distributed import run as torchrun
 from torch.distributed.launcher.api import elastic_launch
@@ -28,6 +29,7 @@ COMMANDS = {
     "os.execv": [*PROGRAM, "exec"],
 }
 REASONS = ("success", "exception", "killed", "peer killed", "SIGTERM", "SIGINT", "SIGINT twice", "join", "node lost")
+SIGNALLING_REASONS = ("SIGTERM", "SIGINT", "peer killed", "join")
 LOST_IN_A_STEP = "node lost in a long step"
 """No random case has this reason, because the agents differ in it by design."""
 REMOTE_FAILURES = ("peer aborts", "both fail")
@@ -53,8 +55,10 @@ class Case(NamedTuple):
     has_group: bool = False
     earlier_error: str = "none"
     """What the process that launches a function has done with an error that has nothing to do with the job."""
-    awaits_fork: bool = False
-    """Whether a save first waits for a fork that only the inherited handler ends. The agents differ in that."""
+    partner: str = "none"
+    """The fork that the script works with."""
+    awaits_partner: bool = False
+    """Whether the script waits for the end of that fork before its save, and not after it."""
 
     def __repr__(self):
         chosen = (f"{name}={value!r}" for name, value in self._asdict().items() if not self._is_default(name))
@@ -82,7 +86,22 @@ def cases(reason):
         helpers=st.builds(lambda own, other: (*own, *other), descendants, st.sampled_from([(), (BATCH_JOB,)])),
         has_group=st.just(False),
         earlier_error=st.just("none"),
-        awaits_fork=st.just(False),
+        partner=st.just("none"),
+        awaits_partner=st.just(False),
+    )
+
+
+def cases_with_partner(reason):
+    """The script saves on a signal, and uses a fork or waits for it."""
+    habits = {
+        "launch": st.sampled_from(["script", "shell"]),
+        "handler": st.sampled_from(["sets a flag", "exits", "saves"]),
+        "save": st.sampled_from(["quick", "slow", "to a file", "holds the GIL"]),
+        "partner": st.sampled_from([name for name in PARTNERS if name != "none"]),
+        "awaits_partner": st.booleans(),
+    }
+    return st.fixed_dictionaries(habits).map(
+        lambda drawn: Case(reason, last_save="finally" if drawn["handler"] == "exits" else "none", **drawn)
     )
 
 
@@ -99,7 +118,8 @@ def cases_with_group(reason):
         helpers=st.just(()),
         has_group=st.just(True),
         earlier_error=st.sampled_from(["printed", "handled", "none"]),
-        awaits_fork=st.just(False),
+        partner=st.just("none"),
+        awaits_partner=st.just(False),
     )
 
 

@@ -1,7 +1,7 @@
 """The worker of ``composed_jobs.py``. In the first round, rank 0 behaves as ``case.json`` says, and the others wait.
 
 Every process writes what it has done into the file ``facts``. This program does not import rallypoint, and it
-imports torch only for a case with a process group.
+imports torch only for a case with a process group or a data loader.
 """
 
 import atexit
@@ -20,6 +20,7 @@ from pathlib import Path
 SLOW_S = 4  # This is longer than any grace period of an agent, and much shorter than --shutdown-timeout.
 STEP_S = 0.1
 COLLECTIVES = 20
+GIVE_UP_S = 30  # PyTorch's agent does not kill a script that outlives its shell.
 
 
 def note(fact):
@@ -76,9 +77,13 @@ class Tensor:
 
 class Trainer:
     def __init__(self, case):
+        import composed_partners  # A helper runs this file without its folder on the path.
+
         self.case = case
+        self.pid = os.getpid()
         self.helper_name = ""
-        self.is_warned = False
+        self.warnings = composed_partners.warnings
+        self.start_partner = composed_partners.PARTNERS[case["partner"]]
 
     def run(self):
         train_together(self.case)
@@ -87,8 +92,8 @@ class Trainer:
         elif self.case["handler"] != "none":
             for number in signal.SIGTERM, signal.SIGINT:
                 signal.signal(number, self.handle)
-        if self.case["awaits_fork"]:
-            self.start_producer()
+        self.partner = self.start_partner()
+        self.partner.use()
         self.start_helpers()
         if self.case["last_save"] == "atexit":
             atexit.register(self.checkpoint, "the exit handler")
@@ -109,7 +114,7 @@ class Trainer:
     def train(self):
         note("rank 0 has started")
         while not os.path.exists("success"):
-            if self.is_warned:
+            if self.warnings:
                 self.checkpoint("the training loop")
                 sys.exit(1)
             if os.path.exists("exception"):
@@ -120,11 +125,14 @@ class Trainer:
             time.sleep(STEP_S)
 
     def handle(self, number, frame):
-        if self.is_warned:
+        if self.warnings:
             return
-        self.is_warned = True
-        if self.helper_name:
-            note(f"{self.helper_name} has run the worker's handler")
+        self.warnings.append(number)
+        if self.case["partner"] != "none":
+            signal.alarm(GIVE_UP_S)
+        if os.getpid() != self.pid:
+            if self.helper_name or self.case["handler"] == "saves":
+                note(f"{self.helper_name or self.case['partner']} has run the worker's handler")
         elif self.case["handler"] == "saves":
             self.checkpoint("the signal handler")
         if self.case["handler"] != "sets a flag":
@@ -132,8 +140,8 @@ class Trainer:
 
     def checkpoint(self, who):
         """This is not named ``save``, because our agent recognizes a save by that function name."""
-        if self.case["awaits_fork"]:
-            os.read(self.producer_pipe, 1)
+        if self.case["awaits_partner"]:
+            self.part()
         Path("save-has-begun").touch()
         if self.case["save"] == "to a file":
             write_slowly("model")
@@ -145,18 +153,15 @@ class Trainer:
             end = time.monotonic() + SLOW_S
             while (left := end - time.monotonic()) > 0:
                 ctypes.PyDLL(None).usleep(int(left * 1e6))
+        if self.partner:
+            self.partner.use()
         note(f"{who} has saved")
+        self.part()
 
-    def start_producer(self):
-        """Start a fork that ends, and so closes its pipe, when the inherited handler has run in it."""
-        self.producer_pipe, writer = os.pipe()
-        if os.fork() == 0:
-            try:
-                while not self.is_warned:
-                    time.sleep(STEP_S)
-            finally:
-                os._exit(0)
-        os.close(writer)
+    def part(self):
+        partner, self.partner = self.partner, None
+        if partner:
+            partner.await_end()
 
     def start_helpers(self):
         reader, writer = os.pipe()

@@ -7,7 +7,18 @@ import importlib
 from pathlib import Path
 
 import pytest
-from composed_jobs import DESCENDANTS, LOST_IN_A_STEP, REASONS, REMOTE_FAILURES, Case, cases, cases_with_group, run_case
+from composed_jobs import (
+    DESCENDANTS,
+    LOST_IN_A_STEP,
+    REASONS,
+    REMOTE_FAILURES,
+    SIGNALLING_REASONS,
+    Case,
+    cases,
+    cases_with_group,
+    cases_with_partner,
+    run_case,
+)
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from samples import sized
@@ -29,13 +40,11 @@ LEFT_BEHIND = "Descendants end with their round"
 ONE_TIMEOUT = "Workers and descendants share one timeout"
 EARLY_SIGNAL = "SIGTERM can come before a collective fails"
 UNSEEN_SAVE = "A failure on another node stops all workers"
-SHIELDED_FORK = "A fork does not run the handlers that it has inherited"
 LISTED = {
     LEFT_BEHIND: Case("exception", helpers=(("daemon", "server"),)),
     ONE_TIMEOUT: Case("peer killed", trains_in="except", helpers=(("daemon", "upload"),)),
     EARLY_SIGNAL: Case(LOST_IN_A_STEP, last_save="finally"),
     UNSEEN_SAVE: Case("peer aborts", last_save="finally", save="slow"),
-    SHIELDED_FORK: Case("SIGTERM", handler="sets a flag", awaits_fork=True),
 }
 FOUND_EARLIER = [
     Case("peer killed", launch="function", handler="saves", trains_in="except", save="slow"),
@@ -49,6 +58,17 @@ CUT_BY_22373EA = [
     Case("both fail", handler="native", last_save="finally", save="slow", has_group=True),
     Case("peer killed", launch="function", handler="saves", save="slow", has_group=True, earlier_error="printed"),
 ]
+LOST_BY_7B3A603 = [
+    Case("SIGTERM", handler="sets a flag", partner="monitor", awaits_partner=True),
+    Case("join", launch="shell", handler="sets a flag", partner="producer", awaits_partner=True),
+    Case("peer killed", handler="sets a flag", partner="busy pool", awaits_partner=True),
+]
+KEPT_ONLY_BY_US = [
+    Case("SIGTERM", handler="saves", partner="monitor"),
+    Case("SIGTERM", handler="exits", last_save="finally", save="to a file", partner="manager"),
+    Case("SIGTERM", launch="function", handler="sets a flag", save="slow", partner="loader"),
+]
+"""Under PyTorch's agent, a fork saves its stale model, too, or ends before the script's save has used it."""
 
 
 def draw_cases(examples, strategy=cases, reasons=REASONS, step=EXAMPLES_PER_CASE):
@@ -76,8 +96,6 @@ def find_listed(case, fact):
     is_cleaning_up = case.reason == "both fail" and (case.last_save == "thread" or not has_handler)
     if case.reason in REMOTE_FAILURES and case.save != "to a file" and not is_cleaning_up and fact.endswith("saved"):
         return UNSEEN_SAVE
-    if case.awaits_fork and fact.endswith("saved"):
-        return SHIELDED_FORK
     return ""
 
 
@@ -94,11 +112,13 @@ def differences(case, theirs, ours):
     for backend, outcome in ("c10d", theirs), (C10D, ours):
         if isinstance(outcome, ChildError):
             return {f"no result under {backend}": str(outcome)}
-    lost, added = theirs.facts - ours.facts, ours.facts - theirs.facts
+    lost = theirs.facts - ours.facts
     if case.reason == "join":  # No worker fails then, so our job must succeed. On a busy machine, PyTorch's may not.
         lost = (lost - {"the job has failed"}) | ({"the job has succeeded"} - ours.facts)
     found = [f"only under c10d: {fact}" for fact in lost if HARM not in fact and not find_listed(case, fact)]
-    found += [f"only under rallypoint: {fact}" for fact in added if HARM in fact]
+    found += [f"under rallypoint: {fact}" for fact in ours.facts if HARM in fact]
+    if case in KEPT_ONLY_BY_US and not any(fact.endswith("has saved") for fact in ours.facts):
+        found.append("under rallypoint: nothing has saved")
     return dict.fromkeys(sorted(found), ours.logs)
 
 
@@ -124,9 +144,9 @@ def describe(found):
 def test_our_agent_destroys_nothing_that_pytorchs_keeps():
     examples = settings().max_examples
     with_group = draw_cases(examples, cases_with_group, (*REMOTE_FAILURES, "peer killed"), EXAMPLES_PER_GROUP)
-    if found := find_differences(
-        [*FOUND_EARLIER, *CUT_BY_22373EA, *sized(ci=[], slow=with_group), *draw_cases(examples)]
-    ):
+    drawn = [*draw_cases(examples), *draw_cases(examples, cases_with_partner, SIGNALLING_REASONS)]
+    known = [*FOUND_EARLIER, *CUT_BY_22373EA, *LOST_BY_7B3A603, *KEPT_ONLY_BY_US]
+    if found := find_differences([*known, *sized(ci=[], slow=with_group), *drawn]):
         (case, text), logs = next(iter(found.items()))
         smallest = case if text.startswith("no result") else shrink(case, text)  # Each hang costs a whole deadline.
         pytest.fail(f"{describe(found)}\n\nThe first case shrinks to {smallest}. Its log was:\n{logs}")
@@ -151,6 +171,13 @@ def test_the_saves_that_22373ea_cuts_are_found(unpack_release):
         cut = {case for case, text in found if text.endswith("has saved")}
         missing = [case for case in missing if case not in cut]
     assert missing == []
+
+
+@pytest.mark.slow
+def test_the_search_finds_saves_that_7b3a603_loses_beside_a_fork(unpack_release):
+    drawn = draw_cases(100, cases_with_partner, SIGNALLING_REASONS, step=10)
+    found = find_differences([*LOST_BY_7B3A603, *drawn], unpack_release("7b3a603"))
+    assert {case for case, text in found if text.endswith("has saved")} > set(LOST_BY_7B3A603)
 
 
 def name_fault(case, text):

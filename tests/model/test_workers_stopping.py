@@ -21,7 +21,7 @@ from rallypoint.model.workers.stopping import (
     TerminateLeftovers,
 )
 
-RELAY, END_RELAY = 55, 56
+RELAY, END_RELAY, DUE_RELAY = 55, 56, 58
 
 
 @pytest.mark.parametrize("first", [SIGINT, SIGTERM])
@@ -56,9 +56,10 @@ def test_a_stop_waits_briefly_for_the_answer_of_a_slow_hook(first, answer, earli
 @pytest.mark.parametrize(
     ("cause", "traits", "due_s"),
     [
-        ({"has_anything_failed": True}, {}, 27),
+        ({"has_anything_failed": True}, {}, 2),
+        ({"has_anything_failed": True, "is_final": True}, {}, 27),
         ({"is_commanded": True}, {}, 27),
-        ({"has_anything_failed": True}, {"is_asynchronous": True}, 27),
+        ({"has_anything_failed": True, "has_lost_peer": True}, {}, 27),
         ({"has_anything_failed": True}, {"is_exiting": True}, 1),
         ({"has_anything_failed": True, "has_failed_here": True}, {}, 1),
         ({"has_anything_failed": True, "is_forwarded": True}, {}, 0),
@@ -90,8 +91,6 @@ def test_a_hook_that_keeps_failing_leaves_the_handler_its_time():
         ({"was_signalled": True}, 0, False, None),
         ({"may_run_inherited_handler": True}, 0, False, None),
         ({}, 0, True, None),
-        ({"was_shielded": True}, 0, True, 3),
-        ({"was_shielded": True}, 99, True, None),
     ],
 )
 def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_worker, due_s):
@@ -104,19 +103,56 @@ def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_w
 
 
 @pytest.mark.parametrize(
-    ("was_signalled", "waits_from", "traits", "due_s"),
+    ("each_second", "has_files", "due_s"),
     [
-        (True, 5, {"was_shielded": True}, 8),
-        (True, 99, {"was_shielded": True}, 18),
-        (True, 0, {}, 27),
-        (True, 0, {"only_loads_data": True}, 27),
-        (False, 99, {}, 3),
+        pytest.param(Usage(0.01, 5000, 200), False, 3, id="a log"),
+        pytest.param(Usage(written_bytes=200), True, 27, id="a slow checkpoint"),
+        pytest.param(Usage(written_bytes=1024), False, 27, id="a slow upload"),
+        pytest.param(Usage(read_bytes=10**6), False, 27, id="an upload through a plain socket"),
+        pytest.param(Usage(cpu_s=0.1), False, 27, id="a computation"),
     ],
 )
-def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, waits_from, traits, due_s):
+def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, has_files, due_s):
+    machine, times = StopState(Stop(SIGTERM, 30), 0), []
+    for now in range(30):
+        usage = Usage(*(amount * (100 + now) for amount in each_second))
+        child = descendants.describe_leftover(SignalHistory(), Process(7, 1, 1), usage, _catching(), lacks_hook=False)
+        machine, actions, _ = stopping.step_stop(machine, Survey((), (child,), has_files=has_files), now)
+        times += [now for it in actions if isinstance(it, TerminateLeftovers)]
+    assert min(times) == due_s
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "status", "has_files", "until_s", "due_s"),
+    [
+        (30, WorkerStatus(), False, 0, 5),
+        (900, WorkerStatus(), False, 0, 5),
+        (6, WorkerStatus(), False, 0, 1),
+        (30, WorkerStatus(is_saving=True), False, 4, 9),
+        (30, WorkerStatus(is_saving=True), False, 99, 14),
+        (30, WorkerStatus(is_silent=True), False, 99, 14),
+        (30, WorkerStatus(), True, 99, 14),
+        (30, WorkerStatus(is_saving=True), True, 20, 25),
+        (30, WorkerStatus(is_saving=True, position="/lib/multiprocessing/popen_fork.py:24:0"), False, 99, 5),
+    ],
+)
+def test_forks_get_their_signal_once_the_script_has_not_saved_for_a_while(timeout_s, status, has_files, until_s, due_s):
+    machine, times = StopState(Stop(SIGTERM, timeout_s), 0), []
+    before = Survey((LivingWorker(0),), delaying_scripts={0: status}, has_files=has_files)
+    after = Survey((LivingWorker(0),), delaying_scripts={0: WorkerStatus()})
+    for now in range(30):
+        machine, actions, _ = stopping.step_stop(machine, before if now <= until_s else after, now)
+        times += [now] * (stopping.SignalForks(0) in actions)
+    assert min(times) == due_s
+
+
+@pytest.mark.parametrize(
+    ("was_signalled", "traits", "due_s"), [(True, {}, 27), (True, {"only_loads_data": True}, 27), (False, {}, 3)]
+)
+def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, traits, due_s):
     machine, times, fork = StopState(Stop(SIGTERM, 30), 0), [], Leftover(7, is_fork=True, **traits)
     for now in range(30):
-        script = Leftover(6, was_signalled=was_signalled, is_script=True, awaits_child=now >= waits_from)
+        script = Leftover(6, was_signalled=was_signalled, is_script=True)
         machine, actions, _ = stopping.step_stop(machine, Survey((), (script, fork)), now)
         times += [now for it in actions if isinstance(it, stopping.TerminateLeftovers)]
     assert min(times) == due_s
@@ -133,7 +169,7 @@ def test_new_workers_wait_for_held_devices_and_for_npus_after_a_failure(device, 
 
 
 def _catching(*numbers: int) -> Handlers:
-    return Handlers(lambda _, number: number in numbers, {SIGTERM: RELAY}, END_RELAY)
+    return Handlers(lambda _, number: number in numbers, {SIGTERM: RELAY}, END_RELAY, DUE_RELAY)
 
 
 @pytest.mark.parametrize("number", [SIGTERM, SIGKILL])
@@ -144,11 +180,19 @@ def test_only_a_fork_that_catches_the_relay_is_shielded(number, caught, is_fork)
     everyone = Process(1, 0, 1, is_fork), Process(2, 1, 1, is_fork), Process(3, 1, 1), Process(4, 1, 4, is_fork)
     history, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, _catching(caught))
     if is_fork and (number, caught) == (SIGTERM, RELAY):
-        assert deliveries == (Delivery(1, number), Delivery(2, RELAY), Delivery(3, number))
-        assert (set(history.signalled), set(history.shielded)) == ({3}, {2})
+        assert set(deliveries) == {Delivery(1, number), Delivery(2, RELAY), Delivery(3, number)}
+        assert descendants.end_delay(history, 1, everyone, _catching(DUE_RELAY))[1] == (Delivery(2, DUE_RELAY),)
     else:
         assert deliveries == (Delivery(1, number, includes_group=True),)
-        assert (set(history.signalled), set(history.shielded)) == ({2, 3}, set())
+        assert descendants.end_delay(history, 1, everyone, _catching(DUE_RELAY))[1] == ()
+
+
+@pytest.mark.parametrize("caught", [(SIGTERM,), (SIGTERM, RELAY, DUE_RELAY)], ids=["before the handler", "after it"])
+def test_a_data_loader_is_spared_whenever_it_was_started(caught):
+    everyone = [Process(2, 1, 1, is_fork=True, only_loads_data=True)]
+    history, deliveries = descendants.signal_group(SignalHistory(), 1, SIGTERM, everyone, _catching(*caught))
+    assert set(deliveries) - {Delivery(2, RELAY)} == {Delivery(1, SIGTERM)}
+    assert descendants.end_delay(history, 1, everyone, _catching(*caught))[1] == ()
 
 
 @pytest.mark.parametrize("is_new", [False, True])

@@ -23,8 +23,10 @@ from itertools import accumulate, chain, compress, islice, repeat, starmap, take
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:  # The agent imports this file, too.
     from .rallypoint_collectives import Collectives, find_loaded, list_at_once
+    from .rallypoint_forks import shield_inherited_handlers
 else:
     from rallypoint_collectives import Collectives, find_loaded, list_at_once
+    from rallypoint_forks import shield_inherited_handlers
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
@@ -33,12 +35,7 @@ if TYPE_CHECKING:
     """The file, function, first line, current instruction and used names of each frame, innermost first."""
 
 HOOK_VARIABLE = "RALLYPOINT_HOOK"
-
-# These real-time signals are far from those that libraries take at either end of the range.
-RELAY_BASE = 40  # A fork gets this plus the number of a signal for which it has inherited a handler.
-RELAYED_SIGNALS = (1, 2, 3, 10, 12, 15)
-END_SIGNAL = 56  # It ends such a fork, unless that has installed its own handler for SIGTERM.
-STACKS_SIGNAL = 57
+STACKS_SIGNAL = 57  # It lies among the real-time signals of ``rallypoint_forks``.
 
 FINISH_TIMEOUT_S = 5
 MAX_ERRORS = 5
@@ -53,10 +50,6 @@ SAVING_FUNCTIONS = (
 
 _signal: "Any" = __import__("_signal")
 _FrameType = type(sys._getframe())
-try:  # The module ``types`` is not loaded yet.
-    raise RuntimeError
-except RuntimeError as _error:
-    _TracebackType = type(_error.__traceback__)
 hooks: "list[Hook]" = []
 """The hook of this process, if it has one. ``rallypoint.worker`` finds it here."""
 
@@ -157,7 +150,6 @@ class Hook:
         stack = stacks.pop(self._thread_id, [])
         file, function, line, instruction, names = stack[0] if stack else ("", "", 0, 0, ())
         is_destroying = function == "destroy_process_group"
-        is_joining = any(name == "join" and path.endswith("/multiprocessing/process.py") for path, name, *_ in stack)
         has_left = self._has_script_ended or is_destroying or collectives["has_left_groups"]
         phases = _marked_phases()
         return {
@@ -174,8 +166,6 @@ class Hook:
             "is_saving": phases["is_saving"] or _is_saving(stack, list(stacks.values())),
             "handlers": _list_handlers(),
             "awaited_store": _read_awaited_store(self._thread_id) if function == CONNECTING_FUNCTION else None,
-            # An agent of 0.3.6 that outlasts an upgrade of the package drops each answer with this field.
-            **({"joins_after_signal": True} if errors and is_joining and _has_handler_raised(self._thread_id) else {}),
         }
 
     def _find_uncaught_error(self) -> "BaseException | None":
@@ -248,32 +238,6 @@ def _follow_exec(read_setting: "Callable[[], str]") -> None:
     vars(os).update(execv=execv_with_hook, execve=execve_with_hook)
 
 
-def shield_inherited_handlers() -> None:
-    """Keep the agent's signals from the handlers that this fork has inherited, which would save a stale model.
-
-    The agent sees in ``/proc`` that the relay signals are caught, and sends those. Other senders notice no difference.
-    """
-    handlers = {number: _signal.getsignal(number) for number in RELAYED_SIGNALS}
-    inherited = {n: it for n, it in handlers.items() if callable(it) and it is not _signal.default_int_handler}
-    delivered = set()
-
-    def relay(relay_number: int, frame: object) -> None:
-        number = relay_number - RELAY_BASE
-        if _signal.getsignal(number) is not inherited[number]:
-            delivered.add(number)
-            _signal.raise_signal(number)
-
-    def end(*_: object) -> None:
-        if not delivered:
-            if _signal.getsignal(_signal.SIGTERM) is inherited.get(_signal.SIGTERM):
-                _signal.signal(_signal.SIGTERM, _signal.SIG_DFL)
-            _signal.raise_signal(_signal.SIGTERM)
-
-    for number in inherited:
-        _signal.signal(RELAY_BASE + number, relay)
-        _signal.signal(END_SIGNAL, end)
-
-
 def _find_for_thread(take_snapshot: "Callable[[], dict[int, Any]]", thread_id: int) -> "Iterator[Any]":
     """Yield the thread's entry, or None. The snapshot is taken only when the iterator is used."""
     return map(methodcaller("get", thread_id), starmap(take_snapshot, [()]))
@@ -342,14 +306,6 @@ def _list_handlers() -> "tuple[int, ...]":
     if (is_suspended := find_loaded("rallypoint.impl.rounds.outdated", "is_suspended")) and is_suspended():
         return ()
     return tuple(number for number in range(1, _signal.NSIG) if callable(_signal.getsignal(number)))
-
-
-def _has_handler_raised(thread_id: int) -> bool:
-    """Return whether the exception that this thread is handling comes from a signal handler."""
-    errors = filter(BaseException.__instancecheck__, _find_handled_error(thread_id))
-    entries = _follow_links(map(attrgetter("__traceback__"), errors), "tb_next", _TracebackType)
-    codes = list_at_once(map(attrgetter("tb_frame.f_code"), entries))
-    return any(getattr(_signal.getsignal(number), "__code__", None) in codes for number in RELAYED_SIGNALS)
 
 
 def _marked_phases() -> "dict[str, bool]":

@@ -244,7 +244,6 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
     "rallypoint.impl.workers.orphans": {"adopt_orphans": set_subreaper(True), "stop_adopting": set_subreaper(False)},
     "rallypoint.impl.workers.procfs": {
         "catches": catches,
-        "awaits_child": lambda pid: False,
         "read_sample": lambda status, *_: Sample(status),
         "read_usage": read_usage,
         "list_written_files": list_written_files,

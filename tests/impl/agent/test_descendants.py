@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from scripts import ScriptJob
+from scripts import ScriptJob, needs_option
 from test_processes import is_alive
 
 from rallypoint.impl.workers import guard
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.ci
 
 @pytest.mark.parametrize("event", ["the worker dies", "a node joins"])
 @isolated(120)
-def test_a_fork_runs_its_own_handler_and_never_an_inherited_one(event):
+def test_a_fork_that_outlives_its_script_runs_its_own_handler_and_no_inherited_one(event):
     script = """
         if ROUND > 1:
             say("restarted"), sys.exit()
@@ -53,16 +53,22 @@ def test_a_fork_runs_its_own_handler_and_never_an_inherited_one(event):
 
 
 @isolated(120)
-def test_a_child_that_is_still_writing_finishes_before_the_next_round():
+def test_a_restart_waits_for_an_upload_that_awaits_the_end_of_its_worker_but_not_for_a_log():
     script = """
-        if ROUND == 1 and not os.fork():
-            for _ in range(25):
-                say("part"), time.sleep(0.2)
+        if ROUND == 1:
+            worker = os.getpid()
+            os.system("while sleep 1; do date; done >> usage.log &")
+            if not os.fork():
+                with open("upload", "wb", buffering=0) as file:
+                    while os.path.exists(f"/proc/{worker}") or file.tell() < 25:
+                        file.write(b"x"), time.sleep(0.2)
+                say("uploaded")
         sys.exit(ROUND == 1)
     """
+    os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "900"  # No share of it passes during the test.
     job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
     job.ends(A=0)
-    assert len(job.said("part")) == 25
+    assert job.said("uploaded")
 
 
 @pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])
@@ -108,56 +114,25 @@ def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
     assert job.said("saved")
 
 
-@pytest.mark.parametrize("wrapper", [(), WRAPPER], ids=["directly", "in a shell"])
-@pytest.mark.parametrize(("reaction", "wait_s", "has_fork"), [("sys.exit", 900, False), ("warned.append", 5, True)])
+@needs_option("--shutdown-timeout")
 @isolated(120)
-def test_a_last_save_finds_an_idle_fork_as_the_handler_would_have_left_it(reaction, wait_s, has_fork, wrapper):
-    script = f"""
-        import multiprocessing
-        warned = []
-        signal.signal(signal.SIGTERM, lambda *_: {reaction}(1))
-        fork = multiprocessing.get_context("fork").Process(target=lambda: (say("started"), time.sleep(900)))
-        fork.start()
-        try:
-            say("started")
-            while not warned:
-                time.sleep(0.05)
-            sys.exit(1)
-        finally:
-            fork.join({wait_s})
-            say("saved", has_fork=fork.is_alive())
-            fork.kill()
-    """
-    job = ScriptJob(C10D, "1").runs(script, "")
-    job.command = [*wrapper, *job.command]
-    os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "900"  # No share of it passes during the test.
-    job.start("A")
-    job.hears("started", 2)
-    job.send_signal("A", signal.SIGTERM)
-    job.ends(A=1)
-    assert job.said("saved", has_fork=has_fork)
-
-
-@isolated(120)
-def test_a_last_save_can_use_a_pool_that_was_idle_since_the_handler_raised():
-    """A pool survives an exception in its processes, but one that a signal kills keeps the lock of the queue."""
+def test_a_fork_gets_its_signal_although_the_agent_dies_during_the_delay():
     script = """
-        import multiprocessing
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-        pool = multiprocessing.get_context("fork").Pool(1, say, ["started"])
-        try:
-            say("started")
-            time.sleep(900)
-        finally:
-            time.sleep(5)
-            pool.apply(say, ["saved"])
+        warned = []
+        signal.signal(signal.SIGTERM, lambda *_: warned.append(1))
+        child = os.fork()
+        say("started")
+        while not warned:
+            time.sleep(0.05)
+        if child:
+            os.wait(), say("saved")
     """
-    job = ScriptJob(C10D, "1").runs(script, "")
-    job.start("A")
+    job = ScriptJob(C10D, "1", "--shutdown-timeout=12").runs(script, "A")
     job.hears("started", 2)
     job.send_signal("A", signal.SIGTERM)
-    job.ends(A=1)
-    assert job.said("saved")
+    job.until(lambda: "sent SIGTERM" in job.log("A"))
+    job.send_signal("A", signal.SIGKILL)
+    assert wait_until(lambda: job.said("saved"), 60)
 
 
 def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signalled():

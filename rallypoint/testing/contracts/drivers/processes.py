@@ -118,16 +118,14 @@ def a_fork_runs_its_own_handler_and_never_an_inherited_one(number: int, is_wrapp
         processes.send_signal(0, number, spares_children=spares)
         handled = {f"script {worker}"} if spares else {f"script {worker}", f"own {saver}"}
         await_that(lambda: handled <= set(read_file("handled").splitlines()))
-        if not spares and number == signal.SIGTERM:
-            await_that(lambda: not is_alive(loader))
+        assert processes.find_delaying_scripts() == (set() if spares else {0})
         leftovers = {it.pid: it for it in processes.list_leftovers()}
         for pid in heir, saver, program:
             assert leftovers[pid].is_fork == (pid != program)
-            assert leftovers[pid].was_shielded == (pid != program and not spares)
             assert not leftovers[pid].was_signalled
             assert not leftovers[pid].only_loads_data
             assert not leftovers[pid].may_run_inherited_handler
-        assert not spares or leftovers[loader].only_loads_data
+        assert loader not in leftovers or leftovers[loader].only_loads_data
         for pid in heir, saver, loader, program:
             if pid in leftovers:
                 processes.terminate_leftover(pid)

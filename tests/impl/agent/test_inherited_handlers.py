@@ -1,0 +1,117 @@
+"""What the handler that a fork has inherited can do when its delay is over: it sets flags, and changes no file."""
+
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from os import remove
+from pathlib import Path
+
+import pytest
+import torch
+from isolated_tests import in_own_process
+
+from rallypoint.impl.workers.startup import rallypoint_forks
+from rallypoint.impl.workers.startup.rallypoint_forks import DUE_SIGNAL, RELAY_BASE, shield_inherited_handlers
+
+FORK = multiprocessing.get_context("fork")
+
+
+def replace_atomically(_):
+    with tempfile.NamedTemporaryFile(dir="saves", delete=False) as file:
+        torch.save(0, file)
+        os.fsync(file.fileno())
+    os.replace(file.name, "saves/last")
+
+
+DISCARDED = {
+    "open": lambda _: open("saves/last", "w").close(),
+    "a new file": lambda _: Path("saves/step-0").write_text("stale"),
+    "torch.save": lambda _: torch.save(0, "saves/last"),
+    "a temporary file": replace_atomically,
+    "rmtree": lambda _: shutil.rmtree("saves"),
+    "a file that was open": lambda file: file.write(b"stale"),
+    "a shell": lambda _: os.system("echo stale > saves/last"),
+}
+REFUSED = {
+    "native code": lambda _: torch._C.PyTorchFileWriter("saves/last"),
+    "an imported name": lambda _: remove("saves/last"),
+}
+
+
+def receive_delayed_signal():
+    signal.raise_signal(RELAY_BASE + signal.SIGTERM)
+    signal.raise_signal(DUE_SIGNAL)
+
+
+def install(handler):
+    signal.signal(signal.SIGTERM, handler)
+    os.register_at_fork(after_in_child=shield_inherited_handlers)
+
+
+@pytest.mark.parametrize("way", DISCARDED | REFUSED)
+@in_own_process
+def test_it_changes_no_checkpoint_and_the_fork_can_write_afterwards(way):
+    def work():
+        try:
+            receive_delayed_signal()
+        finally:
+            Path("result").write_text(f"{len(flags)} flags")
+
+    flags = []
+    Path("saves").mkdir()
+    Path("saves/last").write_text("current")
+    with open("saves/last", "r+b", buffering=0) as file:
+        install(lambda *_: flags.append((DISCARDED | REFUSED)[way](file)))
+        (fork := FORK.Process(target=work)).start()
+        fork.join()
+    assert {path.name: path.read_text() for path in Path("saves").iterdir()} == {"last": "current"}
+    assert Path("result").read_text() == ("1 flags" if way in DISCARDED else "0 flags")
+
+
+@pytest.mark.parametrize(
+    ("handler", "program"),
+    [
+        ("sys.exit()", "try: start_fork()\nfinally: save()"),
+        ("sys.exit()", "atexit.register(save); start_fork()"),
+        ("None", "atexit.register(save); start_fork()"),
+    ],
+)
+def test_a_bare_fork_does_not_save_on_its_way_out_of_the_script(handler, program, tmp_path):
+    prelude = f"""if True:
+        import atexit, os, signal, sys, rallypoint_forks
+        os.register_at_fork(after_in_child=rallypoint_forks.shield_inherited_handlers)
+        signal.signal(signal.SIGTERM, lambda *_: {handler})
+        def save():
+            print("saved", file=open({str(tmp_path / "saves")!r}, "a"), flush=True)
+        def start_fork():
+            if os.fork():
+                return os.wait()
+            signal.raise_signal({RELAY_BASE + signal.SIGTERM}), signal.raise_signal({DUE_SIGNAL}), sys.exit()
+    """
+    command = [sys.executable, "-S", "-c", f"{prelude}\n{program}"]
+    output = subprocess.check_output(command, cwd=Path(rallypoint_forks.__file__).parent, stderr=subprocess.STDOUT)
+    assert (tmp_path / "saves").read_text() == "saved\n"
+    assert b"a handler of its own" in output
+
+
+@in_own_process
+def test_it_sends_no_state_to_a_process_that_saves():
+    queue, (near, far) = FORK.Queue(), FORK.Pipe()
+    install(lambda *_: (queue.put("stale"), near.send("stale")))
+    FORK.Process(target=lambda: (receive_delayed_signal(), queue.put("own"), near.send("own"))).start()
+    assert (queue.get(timeout=30), far.recv()) == ("own", "own")
+
+
+@in_own_process
+def test_its_exit_does_not_lose_the_task_of_a_pool():
+    install(lambda *_: sys.exit(143))
+    pool = FORK.Pool(1)
+    task = pool.apply_async(receive_delayed_signal)
+    task.wait(30)
+    assert task.successful()
+    pool.close()
+    pool.join()
