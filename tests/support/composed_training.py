@@ -17,6 +17,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel
 from training_devices import CPUS
+from unusual_parts import KEPT, NOT_KEPT
 
 from rallypoint.impl.rounds.chain import Chain
 from rallypoint.worker import rounds
@@ -89,6 +90,7 @@ class Script(NamedTuple):
     validation: str = "in after_step"
     parts: frozenset = frozenset()
     mistake: str = ""
+    unusual: str = ""
 
     @property
     def size(self):
@@ -179,11 +181,12 @@ class Training:
         self.round = None
         self.device, self.backend = devices.select(self.rank), devices.backend
         self.dtype = getattr(torch, script.precision, torch.float32)
+        self.state, self.is_local, self.in_commit = {}, False, id
         self.build_model()
         self.build_optimizer()
         scaler = torch.npu.amp.GradScaler if devices.kind == "npu" else partial(torch.amp.GradScaler, devices.kind)
         self.scaler = scaler(growth_interval=2, enabled="scaler" in script.precision)
-        self.state = {"model": self.model, "optimizer": self.optimizer, "scaler": self.scaler}
+        self.state |= {"model": self.model, "optimizer": self.optimizer, "scaler": self.scaler}
         if self.has("wrapped model"):
             self.state["model"] = SimpleNamespace(
                 state_dict=self.model.state_dict, load_state_dict=self.model.load_state_dict
@@ -203,7 +206,9 @@ class Training:
     def build_model(self):
         torch.manual_seed(self.rank * self.has("unseeded weights"))
         norm = nn.BatchNorm1d(6) if self.has("batch norm") else nn.Identity()
-        self.model = nn.Sequential(nn.Linear(4, 6), norm, nn.Tanh(), nn.Dropout(0.2), nn.Linear(6, 4))
+        self.model = nn.Sequential(nn.Linear(4, 6), norm, nn.Sequential(nn.Tanh()), nn.Dropout(0.2), nn.Linear(6, 4))
+        if self.script.unusual:
+            (KEPT | NOT_KEPT)[self.script.unusual](self)
         self.model.to(self.device, self.dtype)
         self.average = AveragedModel(self.model) if self.has("average") or self.has("forgotten average") else None
         self.shadow = torch.zeros_like(self.model[0].weight)
@@ -274,7 +279,8 @@ class Training:
         if self.has("accumulation"):
             with self.parallel.no_sync():
                 self.scaler.scale(self.compute_loss(self.parallel, batch + 5000)).backward()
-        loss = self.compute_loss(self.parallel, batch)
+        with self.parallel.no_sync() if self.is_local else nullcontext():
+            loss = self.compute_loss(self.parallel, batch)
         self.reach("backward")
         self.scaler.scale(loss).backward()
         is_update = not (self.has("commit for each micro-batch") and step % 2)
@@ -284,6 +290,7 @@ class Training:
         with self.round.commit():
             if is_update and not self.has("step before the commit"):
                 self.update(step)
+            self.in_commit(step)
             self.reach("commit")
             self.spread_poison()
         note("steps", f"{os.environ['RALLYPOINT_ROUND']} {step}")

@@ -38,7 +38,9 @@ class Devices(NamedTuple):
         return torch.device(self.kind, rank)
 
     def can_run(self, script):
-        """An NPU has no float64, and not every torch_npu has PyTorch's fused optimizers."""
+        """An NPU has no float64, and not every torch_npu has PyTorch's fused optimizers. Unusual parts need CPUs."""
+        if script.unusual and self.kind != "cpu":
+            return False
         is_unusual = script.precision == "float64" or "fused" in script.optimizer
         return script.size <= self.count and not (self.kind == "npu" and is_unusual)
 
