@@ -98,6 +98,7 @@ nav:
       - reference/metrics.md
       - guides/workers.md
       - reference/preload.md
+      - reference/kept_workers.md
       - reference/rare_cases.md
       - reference/etcd_benchmarks.md
       - reference/benchmarks.md
