@@ -4,7 +4,7 @@ site_description: A formally modelled reference implementation of PyTorch's elas
 site_dir: build/site
 use_directory_urls: false  # The paths of pictures in HTML then mean the same as in plain Markdown.
 exclude_docs: requirements.txt
-hooks: [tools/site_hooks.py]
+hooks: [tools/site_hooks.py, tools/site_tla.py]
 extra_css: [site.css]
 
 validation:
