@@ -176,7 +176,8 @@ def test_the_tests_are_found_from_a_checkout_or_from_their_folder(tmp_path: Path
     for name in ("etcd_server_test.py", "dynamic_rendezvous_test.py", "rendezvous_backend_test.py", "api_test.py"):
         (folder / name).write_text("")
     for named in (tmp_path, folder):
-        assert [file.name for file in find_tests(named)] == ["dynamic_rendezvous_test", "etcd_server_test"]
+        assert [file.name for file in find_tests(named)] == ["etcd_server_test"]
+    assert [file.name for file in find_tests(folder, dynamic=True)] == ["dynamic_rendezvous_test", "etcd_server_test"]
     with pytest.raises(UnusableError, match="name a checkout"):
         find_tests(tmp_path / "test")
 

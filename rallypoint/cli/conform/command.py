@@ -33,6 +33,7 @@ from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
     type=FOLDER,
     help="A checkout of PyTorch, or its folder test/distributed/elastic/rendezvous.",
 )
+@click.option("--dynamic", is_flag=True, help="Also run dynamic_rendezvous_test.py, which tests only PyTorch's code.")
 @click.option(
     "--include",
     multiple=True,
@@ -49,7 +50,12 @@ from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 @file_option("--record", "record", "Write a Markdown record to this file too.")
 @json_option
 def command(
-    tests: Path | None, lang: str, record: Path | None, json_file: Path | None, include: tuple[Path, ...] = ()
+    tests: Path | None,
+    lang: str,
+    record: Path | None,
+    json_file: Path | None,
+    include: tuple[Path, ...] = (),
+    dynamic: bool = False,
 ) -> int:
     """Run PyTorch's own rendezvous tests on PyTorch's etcd modules and on rallypoint's.
 
@@ -64,7 +70,7 @@ def command(
         raise click.UsageError("Missing option '--tests'.")
     reports = [load_report(path) for path in include]
     if tests is not None:
-        reports.append(_run_all(find_tests(tests), console))
+        reports.append(_run_all(find_tests(tests, dynamic=dynamic), console))
     for report in reports:
         _print(report, words, console)
     write_json(json_file, as_json(reports[-1]))

@@ -63,9 +63,10 @@ class TestFile:
         return [call for call in self.calls("EtcdRendezvousHandler") if len(call.args) == 1 and not call.keywords]
 
 
-def find_tests(path: Path) -> list[TestFile]:
+def find_tests(path: Path, *, dynamic: bool = False) -> list[TestFile]:
     """Return the test files in a checkout of PyTorch, or in a folder.
 
+    The test of the dynamic handler uses none of our modules, so it is included only with ``dynamic``.
     A file that omits local_addr is followed by its repaired copy. Raises UnusableError if there is no file, or one
     cannot be read.
     """
@@ -76,8 +77,8 @@ def find_tests(path: Path) -> list[TestFile]:
             "--tests",
             "name a checkout of PyTorch, in the version of the installed torch, or that folder of it",
         )
-    files = []
-    for found in sorted({one for pattern in PATTERNS for one in folder.glob(pattern)}):
+    files, patterns = [], PATTERNS if dynamic else PATTERNS[:1]
+    for found in sorted({one for pattern in patterns for one in folder.glob(pattern)}):
         try:
             file = TestFile(found, found.read_text(encoding="utf-8"))
         except (OSError, UnicodeDecodeError) as error:
