@@ -246,13 +246,16 @@ def test_the_read_only_commands_run(endpoint: str, capsys: pytest.CaptureFixture
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if any(one.language == "python" for one in blocks(page))])
-def test_the_python_of_a_page_runs(page: Path, endpoint: str) -> None:
+def test_the_python_of_a_page_runs(page: Path, endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """A comment behind a ``print`` is a line of the output."""
     scope: dict[str, object] = {"__name__": page.stem}
     for block in blocks(page):
         if block.language == "python":
             code = compile(block.text.replace(HERE, endpoint), f"{page.name}:{block.line}", "exec")
             if not re.match(r"# \w+\.py\n", block.text):  # else a file, for a script of the page
                 exec(code, scope)
+                promised = re.findall(r"print\(.*\)  # (.*)", block.text)
+                assert set(promised) <= set(capsys.readouterr().out.splitlines())
 
 
 @pytest.fixture
@@ -416,10 +419,17 @@ def test_the_target_of_every_link_exists() -> None:
 
 def test_the_chinese_page_has_the_commands_of_the_english_one() -> None:
     def scripts(page: str) -> list[str]:
-        return [block.text for block in BLOCKS if block.page == page and block.language == "sh"]
+        return [block.text for block in BLOCKS if block.page == page and block.language in ("sh", "python")]
 
     for page in ("README", "docs/guides/ascend"):
         assert scripts(f"{page}.zh.md") == scripts(f"{page}.md")
+
+
+@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
+def test_each_file_in_the_map_has_what_the_reader_is_to_find(readme: str) -> None:
+    rows = re.findall(r"^\| `\w+/` \|.*?\]\((\S+)\) \| `(.+?)`", (ROOT / readme).read_text(), re.M)
+    assert len(rows) == 5
+    assert [name for file, name in rows if name not in (ROOT / file).read_text()] == []
 
 
 def test_the_readme_counts_the_defects() -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import requests, system
@@ -15,10 +16,21 @@ from rallypoint.model.etcd.store import Done
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
-from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.spec.etcd import INVARIANTS
 
 ONE_OR_TWO, BOTH = Rules(1, 2), Rules(2, 2)
+
+
+def test_join_gives_each_admitted_node_the_next_rank() -> None:
+    """The leader A admits B and C with one compare-and-swap, which fills the round."""
+    rules = Rules(3, 3)
+    before = docs.render(docs.Document("joinable", 1, (0,), owners=((0, "A"),)))
+    leader = Worker("A", "join", before, version=1, rank=0, lease="/v_1/alive_A", guests=("B", "C"))
+    request = machine.want(rules, leader)
+    assert isinstance(request, etcd.Cas)
+    after = docs.parse(request.value)
+    assert (after.status, after.owners) == ("frozen", ((0, "A"), (1, "B"), (2, "C")))
+    assert machine.step(rules, leader, Done(request.value)).rank == 0
 
 
 @pytest.mark.parametrize("text", ["", "-1", "1.0", "one", None])
