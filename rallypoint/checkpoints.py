@@ -20,7 +20,7 @@ from typing import Any
 from rallypoint.impl.checkpoints import files, rollback
 from rallypoint.impl.checkpoints.folder import find_newest, read_checkpoints
 from rallypoint.impl.checkpoints.start import Start
-from rallypoint.impl.checkpoints.trainer import SafeTrainer
+from rallypoint.impl.trainer.saves import SafeTrainer
 
 __all__ = ["find_checkpoint", "new_checkpoint", "newest_checkpoint", "prepare_trainer", "roll_back", "step_of"]
 
@@ -143,16 +143,11 @@ def prepare_trainer(trainer: Any) -> str | None:
         The folder of the newest complete checkpoint, or None.
 
     Raises:
-        TypeError: ``trainer`` is not a Trainer.
+        TypeError: ``trainer`` is not a Trainer of a supported version.
         ValueError: ``output_dir`` is a URL.
         RuntimeError: The ranks do not share ``output_dir``, or a plain Trainer has left only broken checkpoints there.
     """
-    if not callable(getattr(type(trainer), "_save_checkpoint", None)):
-        raise TypeError(
-            f"{type(trainer).__name__} has no method _save_checkpoint: pass a transformers.Trainer, "
-            "of a version that rallypoint's manual names"
-        )
-    checkpoint = _register(SafeTrainer(trainer, files.as_path(trainer.args.output_dir)).start)
+    checkpoint = _register(SafeTrainer(trainer).start)
     return str(checkpoint) if checkpoint else None
 
 

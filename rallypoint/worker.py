@@ -79,7 +79,7 @@ def trainer_state(model: Any) -> dict[str, Any]:
 
     if not isinstance(model, torch.nn.Module):
         raise TypeError(f"trainer_state takes the model, and not a {type(model).__name__}")
-    return {"model": model, "optimizer": KeptOptimizer(), "trainer": KeptProgress()}
+    return {"model": model, "optimizer": KeptOptimizer(), "trainer": KeptProgress(model)}
 
 
 class Round:
@@ -156,27 +156,25 @@ class Round:
         It saves as after ``prepare_trainer``. The next round repeats an evaluation or a save that a fault interrupts.
 
         Args:
-            trainer: A Trainer that was built in this round, as were its ``TrainingArguments``.
+            trainer: A Trainer that was built in this round. If its constructor is untested, no worker is kept.
             ignore_keys_for_eval: As for ``Trainer.train``.
 
         Returns:
             The result of ``Trainer.train``.
 
         Raises:
-            TypeError: ``trainer`` is not a Trainer, or the state is not from ``trainer_state``.
+            TypeError: ``trainer`` is no Trainer of a supported version, or the state is not from ``trainer_state``.
             ValueError: The Trainer has another model than the state, or a setting that cannot be kept.
             RuntimeError: This round has trained before, or the ranks do not share ``output_dir``.
         """
-        from rallypoint.impl.checkpoints.files import as_path
-        from rallypoint.impl.checkpoints.trainer import SafeTrainer
         from rallypoint.impl.trainer.training import Training
 
         self._check_is_open()
         if self._has_trained:
             raise RuntimeError("a round can call train only once, because the state holds one training")
-        training = Training(trainer, self, self._state, self._loop.groups, ignore_keys_for_eval)
+        training = Training(trainer, self, self._state, self._member, ignore_keys_for_eval)
         self._has_trained = True
-        return training.run(SafeTrainer(trainer, as_path(trainer.args.output_dir)))
+        return training.run()
 
     def stop(self) -> None:
         """End ``steps`` on all ranks, in this round and in any later one. Any rank can call this in ``after_step``.

@@ -1,6 +1,6 @@
 """Performs for ``rallypoint.checkpoints`` what ``model/checkpoints/`` decides. It imports no framework.
 
 Every script uses ``files``, ``marks``, ``folder``, ``owner``, ``group`` and ``start``. Read them in this order.
-Hugging Face's Trainer also needs ``publishing``, ``trainer_files``, ``resizing`` and ``trainer``.
+The folders of Hugging Face's Trainer also need ``publishing`` and ``trainer_files``. Its adapter is ``impl/trainer``.
 ``rollback`` serves both.
 """

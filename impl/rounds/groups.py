@@ -17,8 +17,9 @@ from weakref import WeakValueDictionary
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
+from torch.distributed import PrefixStore, distributed_c10d  # type: ignore[attr-defined]
 from torch.distributed.constants import default_pg_timeout
+from torch.distributed.rendezvous import rendezvous
 
 from rallypoint.impl.rounds import libraries, link
 from rallypoint.impl.rounds.nccl import NcclGuard
@@ -50,6 +51,8 @@ class Groups:
         self._held_votes: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
     def create(self, options: Mapping[str, Any]) -> None:
+        if dist.is_initialized():
+            options = self._replace_early_group(options)
         if self._agent is not None and dist.is_nccl_available():
             self.nccl.disarm_watchdog()
         dist.init_process_group(**options)
@@ -66,6 +69,14 @@ class Groups:
         if kind and dist.get_rank() == 0:
             _warn_once_of_device(kind)
         self._check()  # An earlier interruption has found no group to abort.
+
+    def _replace_early_group(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Destroy the group from before ``rounds``, and return options that avoid its addresses in the store."""
+        backend = dist.get_backend()
+        self._free_groups()
+        store, rank, size = next(rendezvous("env://", timeout=options.get("timeout") or default_pg_timeout))
+        place = {"store": PrefixStore("rallypoint/groups", store), "rank": rank, "world_size": size}
+        return {"backend": None if backend == dist.Backend.UNDEFINED else backend, **options, **place}
 
     def gather(self, numbers: Sequence[int]) -> list[list[int]]:
         """Return the numbers of each rank."""
@@ -134,11 +145,15 @@ class Groups:
             torch.ones(1, device=self.device).cpu()
 
     def _destroy_groups(self) -> None:
+        self.nccl.await_aborts()
+        self._free_groups()
+        self.nccl.close()
+
+    def _free_groups(self) -> None:
         """Destroy all process groups, and abort HCCL's communicators to free their names.
 
         HCCL refuses a name that is in use, and torch_npu before 2.10 frees it only with a group's last reference.
         """
-        self.nccl.await_aborts()
         if self.device.type == "cpu":
             self._destroyed = list(distributed_c10d._world.pg_names)
         if backends := _list_hccl_backends():
@@ -147,7 +162,6 @@ class Groups:
             dist.destroy_process_group()
         for backend in backends:
             backend.abort_hccl_comm("the round is over")
-        self.nccl.close()
 
     def _check(self, *, is_complete: bool = True) -> None:
         if self._is_interrupted or not is_complete or (self.device.type == "cuda" and self.nccl.has_failed()):

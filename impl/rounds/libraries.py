@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from abc import ABC, abstractmethod
 from contextlib import suppress
 from operator import attrgetter
 
@@ -16,6 +17,18 @@ DTENSOR_CACHES = (
     "distributed.tensor._redistribute.clear_redistribute_planner_cache",
 )
 """The functions below ``torch`` that clear its caches of meshes. Not every version has each of these caches."""
+
+
+class LibraryEntry(ABC):
+    """An entry of the state that keeps what a library adds to a model anew in each round."""
+
+    @abstractmethod
+    def is_added(self, model: torch.nn.Module, key: str) -> bool:
+        """Return whether this key of the model's ``state_dict`` is such an addition."""
+
+    @abstractmethod
+    def remove_additions(self) -> None:
+        """Make the model fit that of a new worker again."""
 
 
 def forget_round() -> None:

@@ -133,7 +133,7 @@ class AgentLink:
         if changed := next((path for path, mtime in mtimes.items() if _read_mtime(path) != mtime), ""):
             self.start_anew(f"{changed} has changed")
 
-    def start_anew(self, reason: str) -> NoReturn:
+    def start_anew(self, reason: str, **more_variables: str) -> NoReturn:
         """Replace a process that was started before its round by what the agent would have started for it."""
         assert self._round is not None
         command, environment = self._round.command, self._round.environment
@@ -141,7 +141,7 @@ class AgentLink:
         if not self._has_trained:  # The children of a kept worker may be uploading a checkpoint.
             children.kill_all()
         os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
-        os.execvpe(command[0], command, environment)
+        os.execvpe(command[0], command, environment | more_variables)
 
     def offer_to_park(self, word: Word, interrupt: Callable[[], None]) -> None:
         """Tell the agent that this worker can park.

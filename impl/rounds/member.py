@@ -17,8 +17,10 @@ from typing import Any
 import torch.distributed as dist
 
 from rallypoint.impl.rounds import link, memory, outdated
+from rallypoint.impl.rounds.early_group import EarlyGroup
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.handover import Handover
+from rallypoint.impl.rounds.libraries import LibraryEntry
 from rallypoint.impl.rounds.loop import Held, Loop, RoundOver
 from rallypoint.impl.rounds.meeting import Attendance, Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
@@ -74,6 +76,10 @@ class Member:
             if weight.requires_grad:  # A standby has time for this now, and none in the hand-over.
                 memory.prepare_for_writes(weight)
         self._agent = link.connect()
+        self._early_group = EarlyGroup()
+        if self._agent is not None and (obstacle := self._early_group.find_obstacle()):
+            self._build_again_if_needed(is_state_held=False)
+            self.stop_being_kept(obstacle)
         if self._agent is not None:
             if self._agent.was_started_before_round:
                 outdated.suspend()
@@ -152,6 +158,12 @@ class Member:
             self._agent = None
             agent.close()
 
+    def stop_being_kept(self, reason: str) -> None:
+        """Go on like a worker without ``keep_workers``, and say why."""
+        if self._agent is not None and os.environ["RANK"] == "0":
+            link.tell(f"the workers are not kept, so a fault would send the job back to its checkpoint: {reason}")
+        self.close()
+
     def _check_script(self) -> None:
         if (check := self._check) is not None:
             self._check = None
@@ -168,6 +180,8 @@ class Member:
         for each in self._state.objects.values():
             if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
                 each.zero_grad()
+            if isinstance(each, LibraryEntry):
+                each.remove_additions()
 
     def _give_up_state_if(self, doubt: str) -> None:
         if doubt and self.held.version != FRESH:
@@ -193,6 +207,7 @@ class Member:
         try:
             self._meet_peers()
             self._groups.create(self._options)
+            self._early_group.update_arguments()
             tracker = self._take_over_state(plan := self._plan_handover(self._groups), self._groups)
         except Exception as error:
             if self.park(error):
@@ -223,6 +238,7 @@ class Member:
         if serves_store() and not self._discards_state:  # A later start would take the store from its peers.
             self._build_again_if_needed(is_state_held=self.held.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
+        self._early_group.join()
         attendance = self._meeting.arrive(holds_state=self.held.version != FRESH, discards_state=self._discards_state)
         self._attendance = attendance
         if attendance.is_state_discarded and attendance.is_state_held:
@@ -238,7 +254,8 @@ class Member:
         if (agent := self._agent) is not None and not self._lacks_state:
             is_early = agent.was_started_before_round
             if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_state_held):
-                agent.start_anew("it knows of no committed state, and has built its own before the round")
+                reason = "it knows of no committed state, and has built its own before the round"
+                agent.start_anew(reason, **self._early_group.choose_variables())
 
     def _take_over_state(self, plan: HandoverPlan, groups: Groups) -> Tracker:
         rank = dist.get_rank()

@@ -24,6 +24,7 @@ from rallypoint.impl.rounds.digests import (
     list_leaves,
     list_tensors,
 )
+from rallypoint.impl.rounds.libraries import LibraryEntry
 from rallypoint.impl.rounds.transfer import SHARDED, take_snapshot
 from rallypoint.model.workers.trust import Doubt
 
@@ -142,9 +143,11 @@ class State:
     def find_reshaped(self) -> frozenset[str]:
         """Return the models whose ``state_dict`` no longer fits what a new worker builds."""
         reshaped = set()
+        libraries = [each for each in self.objects.values() if isinstance(each, LibraryEntry)]
         for name, layout in self._read_layouts().items():
             first = self._layouts.get(name, layout)
-            if first.keys() != layout.keys() or any(first[key] not in (None, layout[key]) for key in first):
+            added = {key for each in libraries for key in layout if each.is_added(self.models[name], key)}
+            if first.keys() != layout.keys() - added or any(first[key] not in (None, layout[key]) for key in first):
                 reshaped.add(name)
         return frozenset(reshaped)
 

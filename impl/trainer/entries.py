@@ -8,6 +8,9 @@ from typing import Any
 
 import torch
 
+from rallypoint.impl.rounds.libraries import LibraryEntry
+from rallypoint.impl.trainer import dpo
+
 
 class KeptOptimizer(torch.optim.Optimizer):
     """Holds the moments and the groups of Trainer's optimizer, which a new worker builds only after the hand-over."""
@@ -21,14 +24,17 @@ class KeptOptimizer(torch.optim.Optimizer):
         self.state, self.param_groups = optimizer.state, [dict(group) for group in optimizer.param_groups]
 
 
-class KeptProgress:
+class KeptProgress(LibraryEntry):
     """Holds pickled copies of all else that a Trainer needs to go on.
 
     They are tensors, which a savepoint does not copy once they are large. They lie in a namespace, which the ranks do
     not compare, because each has its own timings in its log.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._model = model
+        self.had_reference = dpo.has_adapter(model)
+        """Whether the script itself has given the model an adapter with the name that DPOTrainer uses."""
         self._parts: dict[str, torch.Tensor] = {}
         self._schedulers: list[object] = []  # State.list_identities counts these as a part of the state.
 
@@ -37,6 +43,16 @@ class KeptProgress:
 
     def load_state_dict(self, parts: SimpleNamespace) -> None:
         self._parts = dict(vars(parts))
+
+    def is_added(self, model: torch.nn.Module, key: str) -> bool:
+        return self.has("reference") and model is self._model and dpo.is_in_adapter(model, key)
+
+    def remove_additions(self) -> None:
+        if self.has("reference"):
+            dpo.remove_adapter(self._model)
+
+    def has(self, name: str) -> bool:
+        return name in self._parts
 
     def stand_for(self, scheduler: object) -> None:
         self._schedulers = [scheduler]

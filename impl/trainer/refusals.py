@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from rallypoint.impl.trainer.entries import KeptProgress
+from rallypoint.impl.trainer.private_names import Feature, check_private_names
 
 WITHOUT_ROUNDS = "Train without rounds, and resume with rallypoint.checkpoints.prepare_trainer"
 
 
-def check_trainer(trainer: Any, state: Mapping[str, Any], methods: Iterable[str]) -> None:
+def check_trainer(trainer: Any, state: Mapping[str, Any]) -> None:
     if not isinstance(state.get("trainer"), KeptProgress):
         raise TypeError("round.train needs a state of its own: call rounds(trainer_state(model), ...)")
-    if missing := [name for name in methods if not hasattr(trainer, name)]:
-        raise TypeError(
-            f"{type(trainer).__name__} has no method {missing[0]}: pass a transformers.Trainer, "
-            "of a version that rallypoint's manual names"
-        )
+    check_private_names(trainer, Feature.KEEPING)
     args = trainer.args
     unsupported = {
         "DeepSpeed": trainer.is_deepspeed_enabled,
@@ -37,13 +34,14 @@ def check_trainer(trainer: Any, state: Mapping[str, Any], methods: Iterable[str]
     if trainer.model is not state["model"]:
         raise ValueError(
             "the Trainer has another model than the one that was passed to trainer_state. "
-            "Build the model and its adapters before rounds"
+            "Build the model before rounds. In place of peft_config, call transformers.set_seed and then "
+            "peft.get_peft_model there, and pass the result to both"
         )
     if (args.process_index, args.world_size) != (dist.get_rank(), dist.get_world_size()):
         raise ValueError(
             f"the Trainer takes itself for rank {args.process_index} of {args.world_size}, and not for rank "
-            f"{dist.get_rank()} of {dist.get_world_size()}. Build its TrainingArguments inside `with round:`, "
-            "and on CPUs with use_cpu=True"
+            f"{dist.get_rank()} of {dist.get_world_size()}. Build it inside `with round:`, "
+            "and on CPUs give its TrainingArguments use_cpu=True"
         )
 
 

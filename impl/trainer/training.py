@@ -19,17 +19,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rallypoint.impl.checkpoints.resizing import NOTE, Resizing
-from rallypoint.impl.checkpoints.trainer import SafeTrainer, replacing
 from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
-from rallypoint.impl.rounds.groups import Groups
+from rallypoint.impl.rounds.member import Member
 from rallypoint.impl.rounds.state import undo_casts
-from rallypoint.impl.trainer import ranks, refusals
+from rallypoint.impl.trainer import constructors, dpo, ranks, refusals
 from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
+from rallypoint.impl.trainer.private_names import Feature, check_private_names
+from rallypoint.impl.trainer.resizing import NOTE, Resizing
+from rallypoint.impl.trainer.saves import KeptTraining, SafeTrainer, replacing
 from rallypoint.model.checkpoints.position import Position
 
 Method = Callable[..., Any]
 LOSS_COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+TRL_COUNTERS = ("_total_train_tokens", "_metrics")
+UNTESTED = "{} would run again on trained weights, which is not known to be safe"
+OTHER_REFERENCE = "this DPOTrainer lacks the reference with which the training began. Build any ref_model before rounds"
 
 
 class Training:
@@ -39,7 +43,7 @@ class Training:
     _position: Position
 
     def __init__(
-        self, trainer: Any, round: Any, state: Mapping[str, Any], groups: Groups, ignored_keys: list[str] | None
+        self, trainer: Any, round: Any, state: Mapping[str, Any], member: Member, ignored_keys: list[str] | None
     ) -> None:
         self._methods: dict[str, Method] = {
             "_run_epoch": self._run_epoch,
@@ -47,8 +51,9 @@ class Training:
             "_get_grad_norm": self._note_norm,
             "_finalize_training": self._finish,
         }
-        refusals.check_trainer(trainer, state, self._methods)
-        self._trainer, self._round, self._groups, self._ignored_keys = trainer, round, groups, ignored_keys
+        refusals.check_trainer(trainer, state)
+        self._trainer, self._round, self._ignored_keys = trainer, round, ignored_keys
+        self._member, self._groups = member, member.loop.groups
         self._optimizer: KeptOptimizer = state["optimizer"]
         self._progress: KeptProgress = state["trainer"]
         self._commit = ExitStack()
@@ -61,9 +66,14 @@ class Training:
         self._at_first_batch: dict[str, Any] | None = None
         """The ranks' generators when this epoch began. A sampler may have drawn its order from them."""
         self._resumes_epoch = False
+        self._counters: tuple[str, ...] = LOSS_COUNTERS
+        self._keeps_reference = False
 
-    def run(self, saver: SafeTrainer) -> Any:
-        trainer, self._saver, checkpoint = self._trainer, saver, saver.start.resumed
+    def run(self) -> Any:
+        self._account_for_constructor()
+        trainer = self._trainer
+        self._saver = saver = SafeTrainer(trainer, KeptTraining(self._round.step > 0, self._locate))
+        checkpoint = saver.start.resumed
         events: dict[str, Method] = {
             "on_train_begin": self._begin_training,
             "on_pre_optimizer_step": self._begin_commit,
@@ -90,6 +100,33 @@ class Training:
             resumed = str(checkpoint) if checkpoint else None
             return trainer.train(resume_from_checkpoint=resumed, ignore_keys_for_eval=self._ignored_keys)
 
+    def _account_for_constructor(self) -> None:
+        """Correct what the Trainer has derived from trained weights, or let every fault restart this worker."""
+        trainer, is_dpo = self._trainer, constructors.is_instance(self._trainer, constructors.DPO)
+        untested = constructors.find_untested(trainer)
+        if is_dpo and self._progress.had_reference:
+            untested = f"the constructor of DPOTrainer with the script's own adapter {dpo.ADAPTER!r}"
+        if untested:
+            if self._round.step:  # A worker of 0.4.0 has kept its state.
+                self._round.discard_state(UNTESTED.format(untested))
+            self._member.stop_being_kept(UNTESTED.format(untested))
+            return
+        if constructors.is_instance(trainer, constructors.TRL_BASE):
+            self._counters += TRL_COUNTERS
+        self._keeps_reference = is_dpo
+        if is_dpo and self._round.step:
+            self._restore_reference()
+
+    def _restore_reference(self) -> None:
+        trainer, progress = self._trainer, self._progress
+        reference = progress.read("reference") if progress.has("reference") else {}
+        if not (reference and dpo.can_restore(trainer, reference)):
+            self._round.discard_state(OTHER_REFERENCE)
+        dpo.restore_reference(trainer, reference)
+        trained = progress.read("trained")  # Adding an adapter freezes all weights outside the adapters.
+        for name, weight in trainer.model.named_parameters():
+            weight.requires_grad = name in trained
+
     @property
     def _resizing(self) -> Resizing:
         assert self._saver.resizing is not None
@@ -107,7 +144,6 @@ class Training:
         read = self._progress.read
         (folder / STATE).write_text(json.dumps(read("state") | {"log_history": read("log")}, default=_as_plain))
         (folder / NOTE).write_text(json.dumps(read("batching")))
-        self._saver.is_state_kept = True
         self._methods |= {
             "_load_from_checkpoint": lambda *_: None,
             "_load_optimizer_and_scheduler": self._load_optimizer,
@@ -125,8 +161,9 @@ class Training:
 
     def _begin_training(self, plain: Method, *args: Any) -> Any:
         trainer = self._trainer
+        check_private_names(trainer, Feature.KEEPING, has_begun=True)
         refusals.check_optimizer(trainer.optimizer.optimizer, trainer.model)
-        self._position, self._resizing.locate = self._resizing.first_position, self._locate
+        self._position = self._resizing.first_position
         self._progress.stand_for(trainer.lr_scheduler)
         trainer.control = plain(*args)
         if self._round.step:
@@ -267,12 +304,16 @@ class Training:
             state={name: getattr(trainer.state, name) for name in trainer.state.__dataclass_fields__}
             | {"log_history": []},
             control=vars(trainer.control),
-            counters={name: getattr(trainer, name) for name in LOSS_COUNTERS},
+            counters={name: getattr(trainer, name) for name in self._counters},
             callbacks={name: [each.state() for each in found] for name, found in self._list_callbacks().items()},
             scheduler=trainer.lr_scheduler.state_dict(),
             scaler=scaler and scaler.state_dict(),
             batching=self._resizing.note,
         )
+        if self._keeps_reference:
+            self._progress.write(trained={name for name, it in trainer.model.named_parameters() if it.requires_grad})
+            if not self._progress.has("reference"):
+                self._progress.write(reference=dpo.read_reference(trainer))
         if self._log_length != len(log := trainer.state.log_history):
             self._log_length = len(log)
             self._progress.write(log=log)

@@ -72,7 +72,7 @@ class SmallTrainer:
     """Finds its folders and its best checkpoint as Trainer does. test_trainer_checkpoints.py has the real one."""
 
     def __init__(self, folder, keep):
-        self.args = SimpleNamespace(output_dir=str(folder), save_total_limit=keep, should_save=True)
+        self.args = SimpleNamespace(output_dir=str(folder), save_total_limit=keep, should_save=True, max_steps=-1)
         vars(self.args).update(save_only_model=False, per_device_train_batch_size=1, gradient_accumulation_steps=1)
         self.state = TrainerState(global_step=0, best_global_step=None, best_model_checkpoint=None)
         self.control, self._train_batch_size = SimpleNamespace(should_save=True), 1

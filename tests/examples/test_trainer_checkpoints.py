@@ -15,6 +15,7 @@ from samples import sized, slow_except
 pytestmark = [pytest.mark.ci, needs_frameworks]
 PROGRAM = Path(__file__).with_name("trainer_cases.py")
 CASES = re.findall(r"^def case_(\w+)", PROGRAM.read_text(), re.M)
+SLOW_CASES = {"any_sizes_train_on_all_of_the_data", "a_new_global_batch_works_unless_the_start_has_warned_of_it"}
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +30,7 @@ def interpreter(pytestconfig):
         process.kill()
 
 
-@pytest.mark.parametrize("case", slow_except(CASES, *set(CASES) - {"any_sizes_train_on_all_of_the_data"}))
+@pytest.mark.parametrize("case", slow_except(CASES, *set(CASES) - SLOW_CASES))
 def test_trainer(case, interpreter, tmp_path):
     print(json.dumps([case, str(tmp_path)]), file=interpreter.stdin, flush=True)
     assert interpreter.stdout.readline() == "0\n", (tmp_path / "log").read_text()[-5000:]

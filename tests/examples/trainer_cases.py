@@ -13,7 +13,7 @@ import time
 import traceback
 from collections import Counter
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -21,12 +21,13 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+import transformers
 from huggingface_hub import HfApi
 from huggingface_hub.utils import filter_repo_objects
 from hypothesis import HealthCheck, example, given, seed, settings
 from hypothesis import strategies as st
+from packaging.version import Version
 from transformers import Trainer, TrainerCallback, TrainingArguments
-from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from rallypoint.checkpoints import find_checkpoint, newest_checkpoint, prepare_trainer, roll_back, step_of
@@ -195,6 +196,8 @@ def case_saves_best_model_and_uploads_are_those_of_plain_trainer(options, killed
 
 
 def case_the_newest_and_the_best_checkpoint_are_whole_at_every_moment():
+    from transformers.trainer_jit_checkpoint import JITCheckpointCallback
+
     whole = {"model.safetensors", "optimizer.pt", "scheduler.pt", "rng_state.pth", "trainer_state.json"}
     steps, looking = [0], threading.Lock()
 
@@ -419,6 +422,18 @@ def case_any_sizes_train_on_all_of_the_data():
     assert train_at_sizes([1, 2], max_steps=13)[0] == Counter(range(24))
 
 
+def case_a_new_global_batch_works_unless_the_start_has_warned_of_it():
+    """Which of the two happens depends on the version of transformers."""
+    launch(2, lambda _: train(killed_after=2, max_steps=-1, num_train_epochs=1, samples=16))
+    has_warned = "stops with an error" in Path("../log").read_text()
+
+    def grow(_):
+        with pytest.raises(RuntimeError, match="works with transformers") if has_warned else nullcontext():
+            assert len(train(max_steps=-1, num_train_epochs=1, samples=16)["seen"]) == 3
+
+    launch(4, grow)
+
+
 def case_a_position_that_cannot_be_converted_is_refused():
     (first, second) = launch(2, lambda _: train(killed_after=2))
     assert first["saves"] == second["saves"]
@@ -484,6 +499,8 @@ def run_case(name, folder):
 
 
 if __name__ == "__main__":
+    if Version(transformers.__version__) < Version("5.18"):  # Its plain Trainer cannot resume on several CPU workers.
+        torch.load = lambda file, load=torch.load, **options: load(file, **options | {"map_location": "cpu"})
     gc.freeze()  # Each training collects garbage, which would copy all memory of its fork.
     for line in sys.stdin:
         print(os.waitpid(fork(run_case, *json.loads(line)), 0)[1], flush=True)

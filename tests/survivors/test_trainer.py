@@ -1,20 +1,17 @@
 """Whatever a fault interrupts, ``round.train`` ends with the weights, the log and the saves of a plain Trainer."""
 
-import importlib
 import json
 import os
 import random
-import signal
-import sys
 from functools import partial
 from pathlib import Path
 
-import forked_workers
 import pytest
 import torch
-from forked_workers import ForkedJob, ask_for
-from frameworks import FRAMEWORKS, needs_frameworks
+from forked_workers import ForkedJob
+from frameworks import needs_frameworks
 from resized_job import ResizedJob
+from trainer_faults import import_trainer, inject
 
 from rallypoint.impl.rounds.mistakes import NO_SCHEDULER
 from rallypoint.live.processes.network import isolated
@@ -76,27 +73,29 @@ def use_own_loader(trainer):
     trainer.get_train_dataloader = lambda: torch.utils.data.DataLoader(share, batch_size=2)
 
 
-def import_trainer():
-    sys.path.append(str(FRAMEWORKS))
-    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
-    importlib.import_module("transformers.trainer")
-    forked_workers.MAX_ROUNDS = 16
+def build_arguments(settings):
+    from transformers import TrainingArguments
+
+    return TrainingArguments(
+        "output",
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        learning_rate=0.01,
+        logging_steps=2,
+        load_best_model_at_end=True,
+        metric_for_best_model="distance",
+        greater_is_better=False,
+        save_total_limit=2,
+        use_cpu=True,
+        ddp_backend="gloo",
+        ddp_find_unused_parameters=False,
+        disable_tqdm=True,
+        **settings,
+    )
 
 
-def inject(faults, point, trainer):
-    """A fault is a point, a step, and the ranks that are killed there once, or a command."""
-    rank, step = trainer.args.process_index, trainer.state.global_step
-    victims, done = faults.get((point, step), ()), Path(f"fault-{point}-{step}")
-    if not victims or (done.is_symlink() and os.readlink(done) != os.environ["RALLYPOINT_ROUND"]):
-        return
-    if rank in ([0] if victims == "join" else victims):
-        Path(f"link-{rank}").symlink_to(os.environ["RALLYPOINT_ROUND"])
-        Path(f"link-{rank}").replace(done)
-        ask_for("join") if victims == "join" else os.kill(os.getpid(), signal.SIGKILL)
-
-
-def build_trainer(model, settings, faults):
-    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+def build_trainer(model, settings, faults, arguments=None):
+    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
     class Faults(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -115,25 +114,9 @@ def build_trainer(model, settings, faults):
     settings.pop("dtype", None)
     for point in ("substep_end", "prediction_step", "save", "epoch_end", "train_begin", "train_end"):
         setattr(callback, f"on_{point}", lambda *_, point=point, **__: inject(faults, point, trainer))
-    arguments = TrainingArguments(
-        "output",
-        per_device_train_batch_size=2,
-        gradient_accumulation_steps=2,
-        learning_rate=0.01,
-        logging_steps=2,
-        load_best_model_at_end=True,
-        metric_for_best_model="distance",
-        greater_is_better=False,
-        save_total_limit=2,
-        use_cpu=True,
-        ddp_backend="gloo",
-        ddp_find_unused_parameters=False,
-        disable_tqdm=True,
-        **settings,
-    )
     trainer = FaultyTrainer(
         model,
-        arguments,
+        arguments or build_arguments(settings),
         train_dataset=data,
         eval_dataset=DATA[:32],
         compute_metrics=lambda _: {"distance": abs(trainer.state.global_step - 6)},
@@ -153,11 +136,12 @@ def train_plainly(settings, noise):
     torch.distributed.barrier()
 
 
-def train_in_rounds(settings, noise, faults):
+def train_in_rounds(settings, noise, faults, parses_first):
+    arguments = build_arguments(settings) if parses_first else None
     model = Model(noise, settings.get("dtype"))
     for round in rounds(trainer_state(model), backend="gloo"):
         with round:
-            trainer = build_trainer(model, settings, faults)
+            trainer = build_trainer(model, settings, faults, arguments)
             if round.step:  # A fault during this broadcast could hang a worker that has a state to lose.
                 torch.nn.parallel.distributed._sync_module_states = None
             round.train(trainer)
@@ -179,10 +163,10 @@ def run(folder, script, *, is_resized=False):
     return weights, log, len(steps) - len(set(steps))
 
 
-def compare_with_plain_run(folder, settings, faults, *, repeated=0, is_resized=False):
+def compare_with_plain_run(folder, settings, faults, *, repeated=0, is_resized=False, parses_first=False):
     noise = 0 if is_resized else 0.2
     weights, log, _ = run(folder.with_suffix(".plain"), partial(train_plainly, settings, noise))
-    found = run(folder, partial(train_in_rounds, settings, noise, faults), is_resized=is_resized)
+    found = run(folder, partial(train_in_rounds, settings, noise, faults, parses_first), is_resized=is_resized)
     assert (len(list(folder.glob("fault-*"))), found[2]) == (len(faults), repeated), Path("log").read_text()
     assert NO_SCHEDULER not in Path("log").read_text()
     assert len(weights) == 3
@@ -208,11 +192,17 @@ def test_faults_leave_no_trace_in_the_results(tmp_path):
     }
     compare_with_plain_run(tmp_path / "steps", BY_STEPS | {"sampler": UnseededSampler}, anywhere)
     at_epochs = {("epoch_end", 5): [0], ("saving", 10): [0], ("substep_end", 15): [1], ("prediction_step", 20): [0]}
-    compare_with_plain_run(tmp_path / "epochs", BY_EPOCHS, at_epochs)
+    compare_with_plain_run(tmp_path / "epochs", BY_EPOCHS, at_epochs, parses_first=True)
     going_back = {("substep_end", 14): [0, 1], ("substep_end", 16): [0], ("train_end", 18): [0]}
     compare_with_plain_run(tmp_path / "back", BY_STEPS, going_back, repeated=2)
     resizes = {("prediction_step", 3): [1], ("commit", 7): "join"}
-    compare_with_plain_run(tmp_path / "resized", BY_STEPS, resizes, is_resized=True)
+    compare_with_plain_run(tmp_path / "resized", BY_STEPS, resizes, is_resized=True, parses_first=True)
+
+
+@pytest.mark.slow
+@isolated(600)
+def test_faults_leave_no_trace_if_a_stream_or_a_callback_ends_the_epochs(tmp_path):
+    import_trainer()
     in_passes = {("epoch_end", 5): [0], ("substep_end", 7): [1], ("substep_end", 11): [0, 1]}
     compare_with_plain_run(tmp_path / "stream", BY_EPOCHS | {"data": Stream(), "max_steps": 13}, in_passes, repeated=1)
     cut = BY_STEPS | {"changes": [end_epochs_early, use_own_loader], "max_steps": 16}
@@ -253,7 +243,21 @@ def test_what_cannot_be_kept_is_refused_before_the_first_step(tmp_path):
                 with pytest.raises(RuntimeError, match="only once"):
                     round.train(trainer)
 
+    def worker_with_older_transformers(name):
+        def hide(trainer, wanted):
+            return object.__getattribute__(trainer, "missing" if wanted == name else wanted)
+
+        model = Model(0)
+        for round in rounds(trainer_state(model), backend="gloo"):
+            with round:
+                trainer = build_trainer(model, BY_STEPS, {})
+                type(trainer).__getattribute__ = hide
+                with pytest.raises(TypeError, match=rf"lacks {name}:.* works with transformers 5\.\d+\.\d+ to"):
+                    round.train(trainer)
+
     import_trainer()
     os.chdir(tmp_path)
     assert ForkedJob(worker, 1).run(), Path("log").read_text()
+    for name in ("_run_epoch", "_initial_global_step"):
+        assert ForkedJob(partial(worker_with_older_transformers, name), 1).run(), Path("log").read_text()
     assert not Path("steps").exists()

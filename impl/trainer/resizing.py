@@ -16,6 +16,7 @@ from rallypoint.impl.checkpoints import files
 from rallypoint.impl.checkpoints.folder import logger
 from rallypoint.impl.checkpoints.group import Group
 from rallypoint.impl.checkpoints.trainer_files import STATE, read_json
+from rallypoint.impl.trainer.private_names import Feature, describe_versions, list_missing
 from rallypoint.model.checkpoints import position
 from rallypoint.model.checkpoints.position import Batching, Position
 
@@ -26,7 +27,9 @@ _FIXED_ORDERS = ("random", "sequential")  # These depend neither on the world si
 class Resizing:
     """Adapts one call of ``Trainer.train`` to the checkpoint that it resumes from."""
 
-    def __init__(self, trainer: Any, group: Group, checkpoint: Path | None) -> None:
+    def __init__(
+        self, trainer: Any, group: Group, checkpoint: Path | None, locate: Callable[[], Position] | None
+    ) -> None:
         self._trainer, self._group, args = trainer, group, trainer.args
         self._state = read_json(checkpoint / STATE) if checkpoint else {}
         self._note = read_json(checkpoint / NOTE) if checkpoint else {}
@@ -42,8 +45,8 @@ class Resizing:
         self._position: Position | None = None
         self._noted = Position(**self._note["position"]) if is_same_request and "position" in self._note else None
         self.first_position = Position(0, 0)
-        self.locate: Callable[[], Position] | None = None
-        """Returns the position for the note. The step does not tell it once a stream or a callback has cut an epoch."""
+        self._locate = locate
+        self.is_supported = not list_missing(trainer, Feature.RESIZING)
         self.accumulation = self._choose_accumulation()
         self._global_batch = args.per_device_train_batch_size * self.accumulation * group.size
         has_new_batch = self._saved_size != group.size and self._note.get("global_batch") != self._global_batch
@@ -51,6 +54,16 @@ class Resizing:
         self._is_converted = bool(self._note.get("is_converted")) or (has_new_batch and not self._splits_batches)
         if self._is_converted and (obstacle := self._find_obstacle()):
             self._give_up(obstacle)
+        elif not self.is_supported and group.rank == 0:
+            self._warn_of_resizing()
+
+    def _warn_of_resizing(self) -> None:
+        logger.warning(
+            "if the job changes its size, and cannot keep its global batch by another accumulation, the "
+            "training %s. Its position in the data could not be converted, because %s",
+            "may skip or repeat samples" if self._trainer.args.max_steps > 0 else "stops with an error",
+            describe_versions(Feature.RESIZING),
+        )
 
     @property
     def _splits_batches(self) -> bool:
@@ -78,8 +91,8 @@ class Resizing:
             print(text, flush=True)
 
     def _find_obstacle(self) -> str | None:
-        if not hasattr(self._trainer, "_init_training_state"):
-            return "this version of transformers is not one that rallypoint's manual names"
+        if not self.is_supported:
+            return describe_versions(Feature.RESIZING)
         if self._order not in (*_FIXED_ORDERS, "group_by_length"):
             return f"the order of train_sampling_strategy={self._order!r} depends on the number of workers"
         if not self._group.have_all_started():
@@ -152,7 +165,7 @@ class Resizing:
 
     @property
     def note(self) -> dict[str, Any]:
-        place = {"position": asdict(self.locate()), "steps_per_epoch": self._steps_per_epoch} if self.locate else {}
+        place = {"position": asdict(self._locate()), "steps_per_epoch": self._steps_per_epoch} if self._locate else {}
         return place | {
             "world_size": self._group.size,
             "first_world_size": self._first_size,

@@ -11,13 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rallypoint.impl.checkpoints import files, marks, publishing
 from rallypoint.impl.checkpoints.folder import read_checkpoints, read_recorded_starts
 from rallypoint.impl.checkpoints.group import CACHE_TIMEOUT_S, wait_until
 from rallypoint.impl.checkpoints.owner import Owner
-from rallypoint.impl.checkpoints.resizing import Resizing
 from rallypoint.impl.checkpoints.start import Start
 from rallypoint.impl.checkpoints.trainer_files import (
     STATE,
@@ -25,7 +24,10 @@ from rallypoint.impl.checkpoints.trainer_files import (
     read_best_step,
     read_json,
 )
+from rallypoint.impl.trainer.private_names import Feature, check_private_names
+from rallypoint.impl.trainer.resizing import Resizing
 from rallypoint.model.checkpoints import choice
+from rallypoint.model.checkpoints.position import Position
 
 # A rank waits this long for the others to begin the same save. A signal may reach them at different steps.
 _REGULAR_SAVE_TIMEOUT_S, _SIGNALLED_SAVE_TIMEOUT_S = 60.0, 3.0
@@ -44,17 +46,26 @@ def replacing(target: Any, **values: Any) -> Iterator[None]:
         vars(target).update(before)
 
 
+class KeptTraining(NamedTuple):
+    """What the saves must know of a training by ``round.train``."""
+
+    has_state: bool
+    """Whether it goes on from a kept state. That continues the history in the folder, so it is no rollback."""
+    locate: Callable[[], Position]
+    """Returns the next step's position, which the step does not tell once a stream or a callback has cut an epoch."""
+
+
 class SafeTrainer:
     """Begins a start in the ``output_dir`` of a Trainer, and takes over its saves."""
 
-    def __init__(self, trainer: Any, folder: Path) -> None:
-        self._trainer, self._folder = trainer, folder
+    def __init__(self, trainer: Any, kept: KeptTraining | None = None) -> None:
+        check_private_names(trainer, Feature.SAVING)
+        self._trainer, self._folder, self._kept = trainer, files.as_path(trainer.args.output_dir), kept
         self._limit: int | None = trainer.args.save_total_limit
         self._places: dict[int, Path] = {}  # Where the steps of this history were found or saved.
         self._unusable_steps: set[int] = set()  # What lies at their places in output_dir is not whole.
         self.resizing: Resizing | None = None
-        self.is_state_kept = False  # Such a state continues the history in the folder, so it is no rollback.
-        self.start = Start.begin(folder, self._prepare_folder)
+        self.start = Start.begin(self._folder, self._prepare_folder)
         # It is too late to replace train, which trainer.train(prepare_trainer(trainer)) has looked up already.
         for name, replacement in (
             ("_inner_training_loop", self._train),
@@ -78,12 +89,13 @@ class SafeTrainer:
         if self.start.saves:  # A second training may go back behind the checkpoints of the first.
             self.start = Start.begin(self._folder, self._prepare_folder)
         checkpoint = Path(given) if (given := kwargs.get("resume_from_checkpoint")) else None
-        self.resizing = resizing = Resizing(trainer, self.start.group, checkpoint)
-        self._follow(checkpoint)
+        locate = self._kept.locate if self._kept else None
+        self.resizing = resizing = Resizing(trainer, self.start.group, checkpoint, locate)
+        self._follow(checkpoint, is_state_kept=bool(self._kept and self._kept.has_state))
         methods: dict[str, Callable[..., Any]] = {}
         if checkpoint and hasattr(trainer, "_load_callback_state"):
             methods["_load_callback_state"] = partial(self._restore_best, trainer._load_callback_state, checkpoint)
-        if hasattr(trainer, "_init_training_state"):
+        if resizing.is_supported:
             for name, replacement in (
                 ("set_initial_training_values", resizing.plan_training),
                 ("_init_training_state", resizing.find_position),
@@ -97,9 +109,11 @@ class SafeTrainer:
             stack.enter_context(replacing(trainer.args, gradient_accumulation_steps=resizing.accumulation))
             if (handler := getattr(trainer, "callback_handler", None)) and self.start.group.rank == 0:
                 stack.enter_context(replacing(handler, on_save=partial(self._on_save, handler.on_save)))
-            return plain(*args, **kwargs)
+            result = plain(*args, **kwargs)
+        self._kept = None  # A further call of train is the script's own.
+        return result
 
-    def _follow(self, checkpoint: Path | None) -> None:
+    def _follow(self, checkpoint: Path | None, *, is_state_kept: bool) -> None:
         """Note where the earlier checkpoints are. Propose a rollback if Trainer loads another than the chosen one."""
         step = read_json(checkpoint / STATE).get("global_step", -1) if checkpoint else -1
         history = choice.list_history(read_checkpoints(self._folder))
@@ -107,10 +121,10 @@ class SafeTrainer:
         is_chosen = checkpoint and self.start.resumed and checkpoint.resolve() == self.start.resumed.resolve()
         if checkpoint and (best := read_best_step(checkpoint)) is not None:
             place = checkpoint if best == step else checkpoint.parent / f"checkpoint-{best}"
-            is_known = self.is_state_kept or (is_chosen and best in self._places)
+            is_known = is_state_kept or (is_chosen and best in self._places)
             if place.is_dir() and not is_known:  # A copy may bring its own best one.
                 self._places[best] = place
-        if self.start.resumed and not is_chosen and not self.is_state_kept:
+        if self.start.resumed and not is_chosen and not is_state_kept:
             self.start.propose_rollback(step + 1, is_inferred=checkpoint is None)
 
     def _locate(self, step: int | None) -> str | None:

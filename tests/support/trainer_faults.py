@@ -1,0 +1,30 @@
+"""Runs a Trainer in forked workers, and injects faults into it."""
+
+import importlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import forked_workers
+from forked_workers import ask_for
+from frameworks import FRAMEWORKS
+
+
+def import_trainer():
+    sys.path.append(str(FRAMEWORKS))
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
+    importlib.import_module("transformers.trainer")
+    forked_workers.MAX_ROUNDS = 16
+
+
+def inject(faults, point, trainer):
+    """A fault is a point, a step, and the ranks that are killed there once, or a command."""
+    rank, step = trainer.args.process_index, trainer.state.global_step
+    victims, done = faults.get((point, step), ()), Path(f"fault-{point}-{step}")
+    if not victims or (done.is_symlink() and os.readlink(done) != os.environ["RALLYPOINT_ROUND"]):
+        return
+    if rank in ([0] if victims == "join" else victims):
+        Path(f"link-{rank}").symlink_to(os.environ["RALLYPOINT_ROUND"])
+        Path(f"link-{rank}").replace(done)
+        ask_for("join") if victims == "join" else os.kill(os.getpid(), signal.SIGKILL)
