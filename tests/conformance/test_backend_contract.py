@@ -78,7 +78,7 @@ def test_a_value_that_decodes_to_nothing_is_an_error(
     side: Side, backend: Any, etcd_server: EtcdServer, prefix: str, text: str
 ) -> None:
     etcd_server.get_client().write(f"{prefix}/job", text)
-    with documented(side, "B-D", "DID NOT RAISE RendezvousStateError"), pytest.raises(RendezvousStateError):
+    with documented(side, "B-D", "DID NOT RAISE .*RendezvousStateError"), pytest.raises(RendezvousStateError):
         backend.get_state()
 
 
