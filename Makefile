@@ -105,7 +105,7 @@ docs:
 	@echo 'To read and search it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory $(SITE)'
 
 # Not in CI: an environment of its own for each version, in .matrix (see docs/reference/versions.md).
-matrix: environment
+matrix: environment frameworks
 	@$(BIN)/python -m tools.matrix $(if $(VERSIONS),--versions "$(VERSIONS)") $(if $(TESTS),--tests "$(TESTS)") $(ARGS)
 
 # On a machine that does nothing else. ARGS=--resume goes on with what was interrupted. ft_launcher is in .venv/ft.
