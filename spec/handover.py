@@ -6,7 +6,7 @@ The statement of each invariant is its docstring. The claims in ``NEVER`` must b
 from __future__ import annotations
 
 from rallypoint.model.explorer import Check
-from rallypoint.model.handover.system import Config, State, Worker, World, age
+from rallypoint.model.handover.system import CALL, Config, State, Worker, World, age, is_call_due
 from rallypoint.model.workers.handover import FRESH
 from rallypoint.spec.liveness import Liveness
 
@@ -31,10 +31,11 @@ def members_agree(config: Config, state: State) -> bool:
 
 
 def state_was_committed(config: Config, state: State) -> bool:
-    """Outside a commit, a worker trains with or offers only the state of a new process, or one that a vote allowed."""
+    """Outside a commit and after_step, a worker uses or offers only a new state, or one that a vote allowed."""
     world = state.store
     holders = (each for each in world.workers if each.pc in ("ready", "voted") or each.version != FRESH)
-    return all(each.pc == "changing" or len(each.state) == 1 or each.state in world.committed for each in holders)
+    states = (each.state for each in holders if each.pc not in ("changing", "called"))
+    return all(len(each) == 1 or each in world.committed for each in states)
 
 
 def latest_state_wins(config: Config, state: State) -> bool:
@@ -42,12 +43,21 @@ def latest_state_wins(config: Config, state: State) -> bool:
     return all(age(worker.state) >= state.store.floor for worker in _training(state.store))
 
 
+def after_step_once(config: Config, state: State) -> bool:
+    """A member that may take a step has the result of exactly one call of after_step for each commit."""
+    histories = (worker.state[1:] for worker in _training(state.store) if not is_call_due(worker.mark))
+    calls = ([change > CALL for change in history] for history in histories)
+    return not config.has_after_step or all(each == [False, True] * (len(each) // 2) for each in calls)
+
+
 def last_copy_stays(config: Config, state: State) -> bool:
-    """Unless a worker has crashed, a member holds the round's state or a later one, or is changing it."""
-    world = state.store
-    members = [world.workers[slot] for slot in world.members]
-    is_held = any(each.pc == "changing" or age(each.state) >= world.floor for each in members)
-    return is_held or not members or state.left.crashes < config.budget.crashes
+    """The members lose the round's state only if its last holder crashes or doubts it, whatever has happened before."""
+    return state.store.loss in ("", "Crash", "GiveUp")
+
+
+def never_given_up(config: Config, state: State) -> bool:
+    """The last holder of a round's state never gives it up."""
+    return state.store.loss != "GiveUp"
 
 
 def never_overruled(config: Config, state: State) -> bool:
@@ -60,7 +70,8 @@ INVARIANTS: dict[str, Check] = {
     "MembersAgree": members_agree,
     "StateWasCommitted": state_was_committed,
     "LatestStateWins": latest_state_wins,
+    "AfterStepOnce": after_step_once,
     "LastCopyStays": last_copy_stays,
 }
-NEVER: dict[str, Check] = {"NeverOverruled": never_overruled}
+NEVER: dict[str, Check] = {"NeverGivenUp": never_given_up, "NeverOverruled": never_overruled}
 LIVENESS: dict[str, Liveness] = {}

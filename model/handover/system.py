@@ -18,6 +18,7 @@ from rallypoint.model.workers.handover import (
     FRESH,
     Claim,
     HandoverPlan,
+    Mark,
     Version,
     commit,
     loads_in_place,
@@ -25,10 +26,14 @@ from rallypoint.model.workers.handover import (
     plan_handover,
 )
 from rallypoint.model.workers.parking import may_park
+from rallypoint.model.workers.trust import Position, prefer_furthest
 
 Contents = tuple[int, ...]
-"""A state: the negated number of the worker that built it, and then the round of each commit."""
+"""A state: the negated number of the worker that built it, and then the round of each commit and each call."""
 HALF_DONE = 0
+CALL = 10
+"""A call of ``after_step`` is written as this number plus its round."""
+NO_MARK = Mark(Position.CONFIRMED)
 NO_PLAN = HandoverPlan(0, FRESH, frozenset(), 0, 0)
 
 
@@ -39,6 +44,7 @@ class Budget:
     crashes: int = 0
     store_losses: int = 0
     drains: int = 0
+    give_ups: int = 0
 
 
 @dataclass(frozen=True)
@@ -49,6 +55,7 @@ class Config:
     budget: Budget
     mistake: str = ""
     """A wrong design, as the constant ``Mistake`` lists them."""
+    has_after_step: bool = False
 
     @property
     def rules(self) -> Config:
@@ -63,6 +70,8 @@ class Worker(NamedTuple):
     round: int = 0
     plan: HandoverPlan = NO_PLAN
     source_state: Contents = ()
+    mark: Mark = NO_MARK
+    source_mark: Mark = NO_MARK
 
 
 class World(NamedTuple):
@@ -75,6 +84,8 @@ class World(NamedTuple):
     floor: int = 0
     """The ``age`` of the newest state that one of them has brought along."""
     committed: frozenset[Contents] = frozenset()
+    loss: str = ""
+    """The action that has taken the members' last copy of the round's state, or "" while they have one."""
 
     @property
     def is_whole(self) -> bool:
@@ -99,7 +110,17 @@ class State(NamedTuple):
 
 
 def age(state: Contents) -> int:
-    return 0 if len(state) == 1 else 10 * state[-1] + len(state)
+    if state[-1] > CALL:
+        return 100 * state[-2] + 10 * len(state) + state[-1] - CALL
+    return 0 if len(state) == 1 else 100 * state[-1] + 10 * len(state)
+
+
+def is_call_due(mark: Mark) -> bool:
+    return mark.position < Position.CONFIRMED
+
+
+def _spoil(state: Contents) -> Contents:
+    return state[0], HALF_DONE
 
 
 def _new_process(slot: int) -> Worker:
@@ -112,13 +133,32 @@ def initial(config: Config) -> State:
 
 
 def moves(config: Config, world: World, node: Node) -> Iterator[Move]:
-    """Yield all steps that one worker takes by itself. "Crash" also stands for discarding its state on purpose."""
+    """Yield all steps that one worker takes by itself."""
     slot = int(node.id)
-    for action, worker in _change_worker(config.mistake, world, world.workers[slot]):
-        yield Move(action, world.with_worker(slot, worker), node)
-    yield Move("Crash", world.with_worker(slot, _new_process(slot)), node, "crashes")
-    if slot in world.members and _may_drain(config.mistake, world, slot):
-        yield Move("Drain", world.with_worker(slot, _new_process(slot)), node, "drains")
+    for action, worker in _change_worker(config, world, world.workers[slot]):
+        yield Move(action, _note_loss(world.with_worker(slot, worker), action), node)
+    for action, worker, cost in _take_state(config.mistake, world, slot):
+        yield Move(action, _note_loss(world.with_worker(slot, worker), action), node, cost)
+
+
+def _note_loss(world: World, action: str) -> World:
+    members = [world.workers[slot] for slot in world.members]
+    is_held = not members or any(each.pc == "changing" or age(each.state) >= world.floor for each in members)
+    return world._replace(loss="" if is_held else world.loss or action)
+
+
+def _take_state(mistake: str, world: World, slot: int) -> Iterator[tuple[str, Worker, str]]:
+    """Yield the ways in which a worker loses its state, each with the part of the budget that pays for it."""
+    me = world.workers[slot]
+    yield "Crash", _new_process(slot), "crashes"
+    if me.version != FRESH:
+        without_state = me._replace(state=_spoil(me.state), version=FRESH, mark=NO_MARK)
+        if me.pc == ("ready" if mistake == "gives up silently" else "parked"):
+            yield "GiveUp", without_state, "give_ups"
+        if me.pc == "copying":
+            yield "MakeRoom", without_state, "give_ups"
+    if slot in world.members and _may_drain(mistake, world, slot):
+        yield "Drain", _new_process(slot), "drains"
 
 
 def _may_drain(mistake: str, world: World, slot: int) -> bool:
@@ -130,25 +170,40 @@ def _may_drain(mistake: str, world: World, slot: int) -> bool:
 
 def _holding(world: World, slot: int) -> Holding:
     worker = world.workers[slot]
-    has_current = worker.round == world.latest and worker.pc in ("ready", "voted", "changing")
+    has_current = worker.round == world.latest and worker.pc not in ("parked", "copying")
     return Holding(can_hold=True, has_current=has_current, has_earlier=worker.version != FRESH)
 
 
-def _change_worker(mistake: str, world: World, me: Worker) -> Iterator[tuple[str, Worker]]:
+def _change_worker(config: Config, world: World, me: Worker) -> Iterator[tuple[str, Worker]]:
+    mistake = config.mistake
     if me.pc == "copying":
-        yield "Load", me._replace(pc="ready", state=me.source_state, version=me.plan.version)
+        yield "Load", me._replace(pc="ready", state=me.source_state, version=me.plan.version, mark=me.source_mark)
     is_round_broken = not (world.is_whole and me.round == world.latest)
     if me.pc == "voted" or (mistake == "no vote" and me.pc == "ready" and is_round_broken):
         yield "Change", me._replace(pc="changing", state=(*me.state, HALF_DONE))
     if me.pc == "changing":
         version = commit(me.version, me.plan, me.version.step + 1)
-        yield "Commit", me._replace(pc="ready", state=(*me.state[:-1], me.round), version=version)
+        mark = me.mark._replace(position=Position.STEP_ENDED) if config.has_after_step else me.mark
+        yield "Commit", me._replace(pc="ready", state=(*me.state[:-1], me.round), version=version, mark=mark)
+    if me.pc == "ready" and is_call_due(me.mark):
+        yield "AfterStep", me._replace(pc="called", state=(*me.state, CALL + me.round))
+    if me.pc == "confirmed":
+        yield "Adopt", me._replace(pc="ready", mark=Mark(Position.CONFIRMED, round=me.plan.round, token=me.plan.token))
     is_torn = me.pc == "changing" and mistake != "parks torn"
     if me.pc != "parked" and may_park(
         Symptom.PEER_LOST, was_told_to_leave=False, is_state_torn=is_torn, is_error_old=False
     ):
-        is_half_copied = me.pc == "copying" and (loads_in_place(me.version) or mistake == "copies in place")
-        yield "Park", Worker((me.state[0], HALF_DONE) if is_half_copied else me.state, me.version)
+        yield "Park", _park(mistake, me)
+
+
+def _park(mistake: str, me: Worker) -> Worker:
+    state = me.state
+    if me.pc == "copying" and (loads_in_place(me.version) or mistake == "copies in place"):
+        state = _spoil(state)
+    if me.pc in ("called", "confirmed") and mistake != "no savepoint":
+        state = state[:-1]
+    mark = me.mark._replace(position=Position.CONFIRMED) if mistake == "no repetition" else me.mark
+    return Worker(state, me.version, mark=mark)
 
 
 def environment(config: Config, world: World, held: frozenset[str]) -> Iterator[Event]:
@@ -157,8 +212,11 @@ def environment(config: Config, world: World, held: frozenset[str]) -> Iterator[
     for size in () if world.is_whole else range(len(parked)):
         for group in combinations(parked, size + 1):
             yield Event("Begin", _begin(config.mistake, world, group), "rounds")
-    if world.is_whole and all(world.workers[slot].pc == "ready" for slot in world.members):
-        yield Event("Vote", _vote(world), "commits")
+    members = [world.workers[slot] for slot in world.members]
+    if world.is_whole and all(each.pc == "ready" and not is_call_due(each.mark) for each in members):
+        yield Event("Vote", _vote(world, "voted", {(*each.state, world.latest) for each in members}), "commits")
+    if world.is_whole and all(each.pc == "called" for each in members):
+        yield Event("Confirm", _vote(world, "confirmed", {each.state for each in members}), None)
     yield Event("LoseStore", world._replace(number=0), "store_losses")
 
 
@@ -168,25 +226,28 @@ def _begin(mistake: str, world: World, group: tuple[int, ...]) -> World:
     if must_build_again(was_started_before_round=True, does_anybody_hold_state=is_held) and mistake != "keeps mixture":
         workers = list(map(_new_process, group))
     nonce = 0 if mistake == "no token" else 10 - latest
-    plan = _plan(mistake, [Claim(each.version, number, nonce) for each in workers])
+    plan = _plan(mistake, [Claim(each.version, number, nonce) for each in workers], [each.mark for each in workers])
     common = plan._replace(source=0, receivers=frozenset())  # These two are of no use afterwards.
-    for rank, (slot, worker) in enumerate(zip(group, workers, strict=True)):
-        pc, source_state = "copying" if rank in plan.receivers else "ready", workers[plan.source].state
-        world = world.with_worker(slot, worker._replace(pc=pc, round=latest, plan=common, source_state=source_state))
-    return world._replace(latest=latest, number=number, members=group, floor=max(age(each.state) for each in workers))
+    source, floor = workers[plan.source], max(age(each.state) for each in workers)
+    for rank, slot in enumerate(group):
+        member = workers[rank]._replace(round=latest, plan=common, source_state=source.state, source_mark=source.mark)
+        world = world.with_worker(slot, member._replace(pc="copying" if rank in plan.receivers else "ready"))
+    return world._replace(latest=latest, number=number, members=group, floor=floor, loss="")
 
 
-def _plan(mistake: str, claims: Sequence[Claim]) -> HandoverPlan:
+def _plan(mistake: str, claims: Sequence[Claim], marks: Sequence[Mark]) -> HandoverPlan:
     if mistake == "most steps":
         most = max(claim.version.step for claim in claims)
         claims = [claim if claim.version.step == most else claim._replace(version=FRESH) for claim in claims]
-    return plan_handover(claims)
+    if mistake == "position only":
+        marks = [Mark(mark.position) for mark in marks]
+    plan = plan_handover(claims)
+    return plan if mistake == "first holder" else prefer_furthest(plan, marks)
 
 
-def _vote(world: World) -> World:
-    allowed = {(*world.workers[slot].state, world.latest) for slot in world.members}
+def _vote(world: World, pc: str, allowed: set[Contents]) -> World:
     for slot in world.members:
-        world = world.with_worker(slot, world.workers[slot]._replace(pc="voted"))
+        world = world.with_worker(slot, world.workers[slot]._replace(pc=pc))
     return world._replace(committed=world.committed | allowed)
 
 

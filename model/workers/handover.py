@@ -1,8 +1,9 @@
 """Decides whose state the workers of a round begin with. ``tla/Handover.tla`` specifies it.
 
-A worker's state changes only in a *commit*, which begins with a collective of the whole round, or by a complete copy
-from a peer. So a ``Version`` names one state: workers with equal versions hold equal states. When a round begins,
-each worker tells all others its ``Claim``, and each of them computes the same ``HandoverPlan`` from these.
+A worker's weights change only in a *commit*, which begins with a collective of the whole round, or by a complete copy
+from a peer. A ``Version`` names the last commit, and a ``Mark`` what has followed it, such as ``after_step``. Workers
+with equal versions and marks hold equal states. When a round begins, each worker tells all others its ``Claim`` and its
+mark, and each of them computes the same ``HandoverPlan``, with ``plan_handover`` and ``trust.prefer_furthest``.
 """
 
 from __future__ import annotations
@@ -27,6 +28,20 @@ class Version(NamedTuple):
 
 FRESH = Version()
 """The state that a process has built for itself. It may differ from process to process."""
+
+
+class Mark(NamedTuple):
+    """How far a worker has come since its last commit. The first three fields are those of ``trust.Progress``."""
+
+    position: int
+    is_between_loops: int = False
+    has_ended_block: int = False
+    round: int = 0
+    token: int = 0
+    """These two name the round that has confirmed the last call of ``after_step``.
+
+    A worker may be away while another round repeats its call, and the repetition can have another result.
+    """
 
 
 class Claim(NamedTuple):

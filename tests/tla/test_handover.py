@@ -11,6 +11,7 @@ from rallypoint.cli.check.formal import check_tla
 from rallypoint.cli.shared import spaces
 from rallypoint.model.workers.handover import commit, plan_handover
 from rallypoint.model.workers.parking import may_park
+from rallypoint.model.workers.trust import prefer_furthest
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Expected, load_manifest
 from rallypoint.tla.tools.tlc import run
@@ -24,10 +25,10 @@ def test_tlc_has_the_verdicts_of_the_manifest(name):
     assert CONFIGS[name].surprises(run(replace(CONFIGS[name].job(), coverage=False))) == []
 
 
-@pytest.mark.parametrize(
-    "name",
-    slow_except(["handover-two-rounds", "handover-drains", "handover-crash"], "handover-two-rounds", "handover-drains"),
-)
+GRAPHS = ["handover-two-rounds", "handover-drains", "handover-crash", "handover-after-step", "handover-all-losses"]
+
+
+@pytest.mark.parametrize("name", slow_except(GRAPHS, "handover-two-rounds", "handover-drains"))
 def test_tlc_and_the_model_have_the_same_graph(name):
     rows = check_tla([CONFIGS[name]]).rows
     assert [(row.part, row.verdict, row.detail) for row in rows] == [("TLC", "holds", ""), ("TLC = model", "holds", "")]
@@ -42,6 +43,8 @@ MISTAKES = {
     "no number from the agent": (plan_handover, "claim.round for", "0 for", "LatestStateWins"),
     "a commit in the old round": (commit, "Version(handover.round,", "Version(version.round,", "LatestStateWins"),
     "a torn state is kept": (may_park, "is_state_torn or ", "", "StateWasCommitted"),
+    "the least progress": (prefer_furthest, "max(", "min(", "LatestStateWins"),
+    "no copy of after_step's result": (prefer_furthest, "ranks - holders", "plan.receivers", "MembersAgree"),
 }
 
 
@@ -52,5 +55,6 @@ def test_a_mistake_in_the_workers_decisions_breaks_an_invariant(mistake, monkeyp
     assert old in source
     exec(source.replace(old, new), vars(sys.modules[function.__module__]), defined)
     monkeypatch.setattr(function, "__code__", defined[function.__name__].__code__)
-    config = replace(CONFIGS["handover-crash"], invariants=(invariant,), expected=Expected("violated", invariant))
+    name = "handover-two-rounds" if function is prefer_furthest else "handover-crash"
+    config = replace(CONFIGS[name], invariants=(invariant,), expected=Expected("violated", invariant))
     assert spaces.explore(config).surprises() == []

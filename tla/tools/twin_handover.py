@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rallypoint.model.handover.system import Budget, Config, State, Worker
+from rallypoint.model.handover.system import Budget, Config, State, Worker, is_call_due
+from rallypoint.model.workers.handover import Mark
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.constants import Constants
@@ -26,6 +27,7 @@ def tla_state(config: Config, state: State) -> tla.State:
             "number": world.number,
             "members": frozenset(slot + 1 for slot in world.members),
             "floor": world.floor,
+            "loss": world.loss,
             "committed": tla.canonical(world.committed),
             "left": record_of(state.left),
         }
@@ -36,4 +38,8 @@ def _describe(worker: Worker) -> dict[str, object]:
     plan = worker.plan
     common = {"round": plan.round, "token": plan.token, "version": plan.version._asdict(), "state": worker.source_state}
     own = {"pc": worker.pc, "round": worker.round, "state": worker.state, "version": worker.version._asdict()}
-    return {**own, "plan": common}
+    return {**own, "mark": _describe_mark(worker.mark), "plan": {**common, "mark": _describe_mark(worker.source_mark)}}
+
+
+def _describe_mark(mark: Mark) -> dict[str, object]:
+    return {"due": is_call_due(mark), "round": mark.round, "token": mark.token}
