@@ -6,7 +6,10 @@ import ctypes
 import mmap
 import os
 import re
-from contextlib import suppress
+import signal
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import torch
@@ -39,6 +42,26 @@ def prefer_huge_pages(tensor: torch.Tensor) -> None:
 def prepare_for_writes(tensor: torch.Tensor) -> None:
     """Take the page faults of the first write now. Pretrained weights are often mapped from their file."""
     _advise(tensor, MADV_POPULATE_WRITE)
+
+
+@contextmanager
+def preparing_for_writes(tensors: Sequence[torch.Tensor]) -> Iterator[None]:
+    """Let a thread take the page faults of these tensors, ahead of the block that fills them in the same order."""
+    has_ended = threading.Event()
+
+    def prepare() -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They must interrupt the main thread.
+        for tensor in tensors:
+            if not has_ended.is_set():
+                prepare_for_writes(tensor)
+
+    thread = threading.Thread(target=prepare, name="rallypoint-pages", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
 def _advise(tensor: torch.Tensor, advice: int) -> None:

@@ -87,9 +87,9 @@ class Receiver:
         Unless ``is_in_place``, they wait in the host's memory, and the worker's own state is not touched.
         """
         self._is_in_place = is_in_place
-        for item in self._items:
-            self._tensors.append(tensor := self._find_place(item) if is_in_place else item.allocate("cpu"))
-            for piece in split_tensor(tensor, PIECE_BYTES):
+        self._tensors = [self._find_place(item) if is_in_place else item.allocate("cpu") for item in self._items]
+        with memory.preparing_for_writes(self._tensors):
+            for piece in (piece for tensor in self._tensors for piece in split_tensor(tensor, PIECE_BYTES)):
                 _pass_on(self._chain, buffer := piece if _is_plain_memory(piece) else _allocate_buffer(piece))
                 if buffer is not piece:
                     _copy(buffer, piece)
