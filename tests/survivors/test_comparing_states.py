@@ -12,6 +12,7 @@ import pytest
 import torch
 from composed_training import RandomLoader, Values, note
 from forked_workers import ForkedJob
+from samples import slow_except
 from surviving_jobs import SurvivingJob
 
 from rallypoint.live.jobs.cluster import C10D
@@ -169,7 +170,7 @@ def test_a_plain_value_that_is_added_later_is_handed_over():
 
 
 @pytest.mark.parametrize("old_rank", "01")
-@pytest.mark.parametrize("release", ["5b6c0fd", "36f2faa"])
+@pytest.mark.parametrize("release", slow_except(["5b6c0fd", "36f2faa", "7b3a603"], "5b6c0fd", "7b3a603"))
 def test_a_worker_of_an_earlier_release_shares_its_state_with_ours(unpack_release, release, old_rank):
     folder = unpack_release(release)
     source = subprocess.check_output(["git", "show", f"{release}:rallypoint/worker.py"], cwd=REPOSITORY)
@@ -178,6 +179,7 @@ def test_a_worker_of_an_earlier_release_shares_its_state_with_ours(unpack_releas
     def worker():
         if os.environ["RANK"] == old_rank:
             sys.path.insert(0, folder)
+            sys.meta_path[:] = [finder for finder in sys.meta_path if finder.__module__ != "rallypoint.compat.moved"]
             for name in [name for name in sys.modules if name.startswith("rallypoint")]:
                 del sys.modules[name]
         torch.seed()
