@@ -54,6 +54,8 @@ class Held:
     version: Version = FRESH
     is_torn: bool = False
     """Whether a change has begun and not ended, so that no version describes the state."""
+    confirmed_in: tuple[int, int] = (0, 0)
+    """The number and the token of the round that has confirmed the state's last call of ``after_step``."""
 
 
 @dataclass
@@ -154,6 +156,7 @@ class Loop:
         if is_last:  # One rank may upload the result, for longer than the timeout of a collective.
             self.meeting.await_all(f"{self._end_of_loop}/after_step")
         self._confirm(self.tracker.take_savepoint())
+        self.held.confirmed_in = self.plan.round, self.plan.token
 
     def _confirm(self, savepoint: Savepoint | None = None) -> None:
         """Wait until all ranks have done what follows the last commit."""

@@ -27,6 +27,8 @@ CURRENT_KEY = f"{PREFIX}/compares"
 """A worker counts itself there if it compares states. A change of its collectives or their classes needs a new key."""
 STREAM_KEY = f"{PREFIX}/streams"
 """A worker counts itself there if it can copy the state with ``stream.py``."""
+MARK_KEY = f"{PREFIX}/marks"
+"""A worker counts itself there if it can send a whole ``Mark``. One of 0.4.0 sends only the first three fields."""
 PROGRESS_KEY = f"{PREFIX}/progress"
 PROGRESS_REPORTS_PER_TIMEOUT = 10
 
@@ -37,6 +39,7 @@ class Attendance(NamedTuple):
     are_all_current: bool
     """A worker of 0.3.6 or earlier knows no other collectives than the copy of the state and the plain vote."""
     can_all_stream: bool
+    are_marks_whole: bool
 
 
 class Meeting:
@@ -64,9 +67,10 @@ class Meeting:
         if store.add(f"{CURRENT_KEY}/{self.rank}", 1) == 1:
             store.add(CURRENT_KEY, 1)
             store.add(STREAM_KEY, 0 if is_encrypted else 1)
+            store.add(MARK_KEY, 1)
         self.await_all("arrived")
-        are_all_current, can_all_stream = (store.add(key, 0) == self._world_size for key in (CURRENT_KEY, STREAM_KEY))
-        return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), are_all_current, can_all_stream)
+        abilities = (store.add(key, 0) == self._world_size for key in (CURRENT_KEY, STREAM_KEY, MARK_KEY))
+        return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), *abilities)
 
     def publish(self, name: str, text: str) -> None:
         self._store.set(f"{PREFIX}/{name}", text)

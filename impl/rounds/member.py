@@ -33,6 +33,7 @@ from rallypoint.model.workers.handover import (
     FRESH,
     Claim,
     HandoverPlan,
+    Mark,
     Version,
     keeps_requests_to_save,
     must_build_again,
@@ -208,7 +209,8 @@ class Member:
             self._meet_peers()
             self._groups.create(self._options)
             self._early_group.update_arguments()
-            tracker = self._take_over_state(plan := self._plan_handover(self._groups), self._groups)
+            plan, mark = self._plan_handover(self._groups)
+            tracker = self._take_over_state(plan, mark, self._groups)
         except Exception as error:
             if self.park(error):
                 return False
@@ -257,7 +259,7 @@ class Member:
                 reason = "it knows of no committed state, and has built its own before the round"
                 agent.start_anew(reason, **self._early_group.choose_variables())
 
-    def _take_over_state(self, plan: HandoverPlan, groups: Groups) -> Tracker:
+    def _take_over_state(self, plan: HandoverPlan, mark: Mark, groups: Groups) -> Tracker:
         rank = dist.get_rank()
         if not keeps_requests_to_save(self.held.version, plan):
             outdated.drop_delayed_signals()
@@ -267,6 +269,7 @@ class Member:
             outdated.suspend()
         handover = Handover(self._state, self.held, plan, groups, self._meeting, self._attendance, self._is_checked)
         self._legacy, self._tracker = handover.copy(self._legacy, self._tracker)
+        self.held.confirmed_in = mark.round, mark.token
         handover.compare(self._legacy)
         outdated.resume()
         is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
@@ -274,15 +277,18 @@ class Member:
             link.tell(_describe_handover(plan))
         return self._tracker
 
-    def _plan_handover(self, groups: Groups) -> HandoverPlan:
+    def _plan_handover(self, groups: Groups) -> tuple[HandoverPlan, Mark]:
+        """Return the plan on which all ranks agree, and the mark of its source."""
         rows = groups.gather([*self.held.version, _read_round(), secrets.randbits(63)])
         plan = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
         if not self._attendance.are_all_current:
-            return plan
+            return plan, Mark(Progress().position)
         progress = self._legacy.progress if self._legacy else Progress()
-        return prefer_furthest(
-            plan, groups.gather([progress.position, progress.is_between_loops, progress.has_ended_block])
-        )
+        mine = [progress.position, progress.is_between_loops, progress.has_ended_block]
+        confirmed_in = self.held.confirmed_in if self._attendance.are_marks_whole else ()
+        marks = [Mark(*row) for row in groups.gather([*mine, *confirmed_in])]
+        plan = prefer_furthest(plan, marks)
+        return plan, marks[plan.source]
 
 
 def _read_round() -> int:

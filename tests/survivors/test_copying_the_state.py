@@ -16,6 +16,7 @@ from forked_workers import ForkedJob
 
 from rallypoint.impl.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
 from rallypoint.live.processes.network import isolated
+from rallypoint.model.workers.parking import Fate
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci
@@ -91,6 +92,43 @@ def run(worker, size=2):
     has_succeeded = ForkedJob(worker, size).run()
     begins = set(map(int, Path("begins").read_text().split()[size:]))
     return begins if has_succeeded else None, Path("log").read_text()
+
+
+class JobWithAbsence(ForkedJob):
+    """The second worker stays parked during the second round."""
+
+    def _await_end_of_round(self):
+        super()._await_end_of_round()
+        if len(self.ports) == 1:
+            self._tell(Fate.KEEP)
+            self.size, self._absent = 1, (self.channels.pop(), self.pids.pop(1))
+        elif len(self.ports) == 2:
+            self.size, (channel, self.pids[1]) = 2, self._absent
+            self.channels.append(channel)
+
+
+@isolated(200)
+def test_a_worker_that_returns_gets_the_result_of_an_after_step_that_was_repeated_without_it():
+    def worker():
+        state = {"model": torch.nn.Linear(1, 1), "calls": []}
+
+        def after_step(_):
+            state["calls"].append(int(os.environ["RALLYPOINT_ROUND"]))
+            if is_at(1, 0):
+                lose_next_vote()
+
+        for round in rounds(state, backend="gloo"):
+            with round:
+                for step in round.steps(2, after_step=after_step):
+                    if step == 1 and (is_at(1, 1) or is_at(2, 0)):
+                        note("committed-1", "")
+                        raise torch.distributed.DistNetworkError("a fault of the test")
+                    with round.commit():
+                        state["model"].weight.data += 1
+        note("calls", state["calls"])
+
+    assert JobWithAbsence(worker, 2).run(), Path("log").read_text()
+    assert Path("calls").read_text().splitlines() == ["[2, 3]"] * 2, Path("log").read_text()
 
 
 def build_tensors(seed):

@@ -48,7 +48,9 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize(
+    "mistake", slow_except(MISTAKES, "the most steps", "a torn state is kept", "no copy of after_step's result")
+)
 def test_a_mistake_in_the_workers_decisions_breaks_an_invariant(mistake, monkeypatch):
     function, old, new, invariant = MISTAKES[mistake]
     source, defined = inspect.getsource(function), {}
