@@ -1,4 +1,4 @@
-"""What ``run.py`` and ``time_lost.py`` measure and ``report.py`` shows."""
+"""What ``run.py``, ``time_lost.py`` and ``against_torchft.py`` measure and ``report.py`` shows."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TRAININGS: dict[str, tuple[Launcher | None, ...]] = {
 }
 """The launchers of each training, in the order of the README's columns."""
 AT_SCALE = (C10D, FT, *OURS)
-REAL_MODEL, REAL_TRAINER = "real-model", "real-trainer"
+REAL_MODEL, REAL_TRAINER, WITHOUT_DDP = "real-model", "real-trainer", "real-model-without-ddp"
 MODEL_NAME, CHECKPOINT_STEPS = "distilbert/distilgpt2", 10
 
 
@@ -56,12 +56,17 @@ ON_REAL_MODEL = {
     for name, part, launcher in (
         ("c10d", REAL_MODEL, C10D_TUNED),
         ("ft", REAL_MODEL, FT),
-        ("torchft", REAL_MODEL, TORCHFT),
         ("preload", REAL_MODEL, OUR_PRELOAD),
         ("kept", REAL_MODEL, OUR_KEEP_WORKERS),
         ("trainer-ft", REAL_TRAINER, FT),
         ("trainer-kept", REAL_TRAINER, OUR_KEEP_WORKERS),
     )
+}
+TURNS = 3
+AGAINST_TORCHFT = {
+    "torchft": Run(REAL_MODEL, TORCHFT, TRAINING_NODES, FAULTS),
+    "`keep_workers`, DDP": ON_REAL_MODEL["kept"],
+    "`keep_workers`, torchft's loop": Run(WITHOUT_DDP, OUR_KEEP_WORKERS, TRAINING_NODES, FAULTS),
 }
 PLAN = (
     *(

@@ -3,6 +3,8 @@
 Arguments: MODEL CHECKPOINT-STEPS FORM. The form "plain" is an ordinary loop, and "rounds" is the same in ``rounds``.
 That form also notes in the file ``commits`` how long each step has waited for its commit.
 The form "torchft" makes each node a replica of torchft. A node joins once the file ``join-NODE`` exists.
+The form "rounds-without-ddp" averages its gradients as "torchft" does.
+All forms note in the file ``attempts`` when each computation of gradients has begun and ended.
 """
 
 import os
@@ -37,8 +39,19 @@ def load():
 def compute_gradients(parallel, step):
     seed = 2 * step + int(os.environ["RANK"])
     tokens = torch.randint(model.config.vocab_size, (1, 32), generator=torch.Generator().manual_seed(seed))
-    optimizer.zero_grad()
-    parallel(input_ids=tokens, labels=tokens).loss.backward()
+    began = time.monotonic()
+    try:
+        optimizer.zero_grad()
+        parallel(input_ids=tokens, labels=tokens).loss.backward()
+    finally:
+        with open("attempts", "a") as file:
+            file.write(f"{step} {began} {time.monotonic()}\n")
+
+
+def average_gradients():
+    for weight, work in [(weight, dist.all_reduce(weight.grad, async_op=True)) for weight in model.parameters()]:
+        work.wait()
+        weight.grad /= dist.get_world_size()
 
 
 def finish_step(done):
@@ -96,11 +109,14 @@ elif FORM == "plain":
         optimizer.step()
         finish_step(step + 1)
 else:
+    has_ddp = FORM == "rounds"
     for round in rounds(state, backend="gloo"):
         with round:
-            parallel = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)
+            parallel = torch.nn.parallel.DistributedDataParallel(model, init_sync=False) if has_ddp else model
             for step in round.steps(sys.maxsize):
                 compute_gradients(parallel, step)
+                if not has_ddp:
+                    average_gradients()
                 began = time.monotonic()
                 with round.commit():
                     waited_s = time.monotonic() - began

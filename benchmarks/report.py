@@ -16,7 +16,7 @@ import plan
 import restart_traffic
 from launchers import OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
-from results import RESULTS, ROOT, TIME_LOST_RESULTS, Results, Values
+from results import RESULTS, ROOT, TIME_LOST_RESULTS, TORCHFT_RESULTS, Results, Values
 
 from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
 
@@ -33,6 +33,15 @@ REAL_MODEL_COLUMNS = {
     "repeated_steps": "steps repeated",
     "step_s": "seconds for a step",
 }
+TORCHFT_ROWS = {
+    "lost_steps": "delay in steps",
+    "step_s": "seconds for a step",
+    "lost_s": "seconds of delay",
+    "interrupted_s": "… in the interrupted step",
+    "handover_s": "… until both nodes begin it again",
+    "first_step_s": "… because that step is slower",
+    "later_steps_s": "… because the next two are slower",
+}
 HEADLINES = {
     TRAINER: "Trainer: a node is killed",
     KILL: "a node is killed",
@@ -41,14 +50,16 @@ HEADLINES = {
 }
 ENGLISH = (
     "A killed node delays distilgpt2 with DDP by {kept} steps with [`keep_workers`](docs/guides/survivors.md), and by "
-    "{preload} with `preload`, against {c10d} with `c10d`, {ft} with `ft_launcher` and {torchft} with torchft "
+    "{preload} with `preload`, against {c10d} with `c10d` and {ft} with `ft_launcher` "
     "(medians on {cores} cores, with a checkpoint every {steps} steps). "
+    "Side by side with torchft, over {faults} faults each, `keep_workers` loses {ours} steps and torchft {theirs}. "
     "[The benchmarks](docs/reference/benchmarks.md) have ranges, other faults, and up to 1,024 nodes.\n"
 )
 CHINESE = (
     "一个节点被杀死后，distilgpt2 的 DDP 训练在使用 [`keep_workers`](docs/guides/survivors.md) 时延误 {kept} 步，"
-    "使用 `preload` 时延误 {preload} 步；`c10d` 为 {c10d} 步，`ft_launcher` 为 {ft} 步，torchft 为 {torchft} 步"
+    "使用 `preload` 时延误 {preload} 步；`c10d` 为 {c10d} 步，`ft_launcher` 为 {ft} 步"
     "（{cores} 核上的中位数，每 {steps} 步保存一次 checkpoint）。"
+    "与 torchft 直接对比（各 {faults} 次故障）时，`keep_workers` 延误 {ours} 步，torchft 延误 {theirs} 步。"
     "范围、其他故障以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。\n"
 )
 READMES = {ROOT / "README.md": ENGLISH, ROOT / "README.zh.md": CHINESE}
@@ -60,7 +71,8 @@ def digits(value: float) -> str:
 
 def spread(values: Sequence[float]) -> str:
     middle, lowest, highest = (digits(pick(values)) for pick in (statistics.median, min, max))
-    return middle if lowest == highest else f"{middle} ({lowest}–{highest})"
+    dash = " to " if min(values) < 0 else "–"
+    return middle if lowest == highest else f"{middle} ({lowest}{dash}{highest})"
 
 
 def planned(part: str, launcher: Launcher | None, size: int = TRAINING_NODES) -> Run | None:
@@ -139,6 +151,25 @@ def _real_model_table(results: Results) -> str:
     return table(["", *REAL_MODEL_COLUMNS.values(), "faults"], rows)
 
 
+def torchft_table(results: Results) -> str:
+    """Return the delays of ``against_torchft.py``, and where their time goes."""
+    runs = plan.AGAINST_TORCHFT.values()
+    rows = [[title, *(cell(results, run, name) for run in runs)] for name, title in TORCHFT_ROWS.items()]
+    rows.append(["faults", *(str(len(results.runs(*run.key))) for run in runs)])
+    return table(["", *plan.AGAINST_TORCHFT], rows)
+
+
+def _torchft_section() -> str:
+    results = Results.load(TORCHFT_RESULTS)
+    theirs, ours, _ = (_median(results, run, "lost_s") for run in plan.AGAINST_TORCHFT.values())
+    return (
+        f"{torchft_table(results)}\n\nThis is torchft {results.versions['torchft']} on {results.date}, "
+        f"on {results.machine['cores']} cores of {results.origin().cpu}. By the medians, a fault costs "
+        f"{digits(abs(ours - theirs))} s {'more' if ours > theirs else 'less'} with `keep_workers` and DDP "
+        "than under torchft."
+    )
+
+
 def page(results: Results) -> str:
     real_model = Results.load(TIME_LOST_RESULTS)
     if not (records := real_model.runs(*plan.ON_REAL_MODEL["kept"].key)):
@@ -170,6 +201,7 @@ def page(results: Results) -> str:
         real_model_date=real_model.date,
         real_model_cpu=real_model.origin().cpu,
         real_model=_real_model_table(real_model),
+        torchft=_torchft_section(),
         commit_ms=digits(1000 * commit_s),
         commit_percent=digits(100 * commit_s / step_s),
         killed=_training_table(results, KILL, lost_s="delay"),
@@ -192,7 +224,16 @@ def summary(template: str) -> str:
     for name, run in plan.ON_REAL_MODEL.items():
         steps = [record.values["lost_s"] / record.values["step_s"] for record in real.runs(*run.key)]
         delays[name] = digits(statistics.median(steps)) if steps else "?"
-    return template.format(steps=_checkpoint_steps(real), cores=real.machine["cores"], **delays)
+    compared = Results.load(TORCHFT_RESULTS)
+    theirs, ours, _ = plan.AGAINST_TORCHFT.values()
+    return template.format(
+        steps=_checkpoint_steps(real),
+        cores=real.machine["cores"],
+        faults=len(compared.runs(*ours.key)),
+        ours=cell(compared, ours, "lost_steps", brief=True),
+        theirs=cell(compared, theirs, "lost_steps", brief=True),
+        **delays,
+    )
 
 
 def _median(results: Results, run: Run | None, name: str) -> float:

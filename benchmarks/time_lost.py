@@ -29,14 +29,24 @@ os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
 from agents import POLL_INTERVAL_S, Job
 from launchers import OUR_KEEP_WORKERS, TORCHFT
 from machine import cpu_seconds, process_tree
-from plan import CHECKPOINT_STEPS, MODEL_NAME, ON_REAL_MODEL, REAL_MODEL, REAL_TRAINER, Run
+from plan import (
+    AGAINST_TORCHFT,
+    CHECKPOINT_STEPS,
+    MODEL_NAME,
+    ON_REAL_MODEL,
+    REAL_MODEL,
+    REAL_TRAINER,
+    WITHOUT_DDP,
+    Run,
+)
 from results import TIME_LOST_RESULTS, Record, Results, Values, current_origin, surroundings
 from training import FRAMEWORKS, QUIET_CPU_SHARE, Note
 
 from rallypoint.live.processes.network import isolated, why_unavailable
 
-SCRIPTS = {REAL_MODEL: "real_training.py", REAL_TRAINER: "real_trainer.py"}
+SCRIPTS = {REAL_MODEL: "real_training.py", WITHOUT_DDP: "real_training.py", REAL_TRAINER: "real_trainer.py"}
 FORMS = {OUR_KEEP_WORKERS.name: "rounds", TORCHFT.name: "torchft"}
+ROWS = {**ON_REAL_MODEL, "torchft": AGAINST_TORCHFT["torchft"]}
 LIGHTHOUSE = "127.0.0.1:29510"
 STEPS_BEYOND = 3  # The first steps of a new process are slow, which counts.
 RUN_TIMEOUT_S, STEP_TIMEOUT_S = 1200, 150
@@ -51,12 +61,29 @@ def compute_loss(notes: Sequence[Note], killed_at: float) -> Values:
     return {"lost_s": lost_s, "step_s": step_s, "repeated_steps": len(notes) - len({note.step for note in notes})}
 
 
+def split_loss(notes: Sequence[Note], attempts: Sequence[tuple[float, float]], step_s: float) -> Values:
+    """Return the parts of a delay without repeated steps, which add up to it.
+
+    ``notes`` begin with the last step before the fault. ``attempts`` are the beginnings and ends of all computations
+    of the next step's gradients.
+    """
+    broken_at, resumed_at = min(ended for _, ended in attempts), max(began for began, _ in attempts)
+    return {
+        "interrupted_s": broken_at - notes[0].when,
+        "handover_s": resumed_at - broken_at,
+        "first_step_s": notes[1].when - resumed_at - step_s,
+        "later_steps_s": notes[-1].when - notes[1].when - (notes[-1].step - notes[1].step) * step_s,
+    }
+
+
 class RealJob(Job):
     """All its standbys start before the first fault, so that their imports slow down no step that is measured."""
 
     def __init__(self, run: Run) -> None:
         super().__init__(run.launcher, str(run.size), max_restarts=99)
         script, form = Path(__file__).parent / SCRIPTS[run.part], FORMS.get(run.launcher.name, "plain")
+        if run.part == WITHOUT_DDP:
+            form += "-without-ddp"
         self.command = [sys.executable, str(script), MODEL_NAME, str(CHECKPOINT_STEPS), form]
         self.standbys = string.ascii_uppercase[run.size : run.size + run.faults]
         self.touch("steps")
@@ -64,6 +91,10 @@ class RealJob(Job):
     def read_notes(self, rank: int) -> list[Note]:
         lines = (line.split() for line in (self.path / "steps").read_text().split("\n")[:-1])
         return [Note(node, int(pid), float(when), int(done)) for node, pid, when, done, of in lines if int(of) == rank]
+
+    def read_attempts(self, step: int) -> list[tuple[float, float]]:
+        lines = (line.split() for line in (self.path / "attempts").read_text().split("\n")[:-1])
+        return [(float(began), float(ended)) for of, began, ended in lines if int(of) == step]
 
     def wait_for_step(self, step: int) -> list[Note]:
         """Return the notes of rank 0, on whichever node it has run."""
@@ -142,43 +173,59 @@ def measure(run: Run) -> list[Values]:
         notes = [note for note in job.wait_for_step(halfway + STEPS_BEYOND) if note.step > saved]
         values = compute_loss(notes, killed_at)
         values.update(lost_steps=values["lost_s"] / values["step_s"], checkpoint_steps=CHECKPOINT_STEPS)
+        if (job.path / "attempts").exists() and not values["repeated_steps"]:
+            since_fault = [note for note in notes if note.step >= halfway]
+            values.update(split_loss(since_fault, job.read_attempts(halfway), values["step_s"]))
         if (commits := job.path / "commits").exists():
             values["commit_s"] = statistics.mean(map(float, commits.read_text().split()))
         faults.append({name: round(value, 4) for name, value in values.items()})
     return faults
 
 
+def prepare() -> str:
+    """Download the model, and set the variables of the jobs. Return why they cannot run, or ""."""
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(FRAMEWORKS), os.getenv("PYTHONPATH")]))
+    if problem := why_unavailable():
+        return problem
+    if not (FRAMEWORKS / "ready").exists():
+        return f"{FRAMEWORKS} is missing: run `make frameworks`"
+    if subprocess.run([sys.executable, "-c", DOWNLOAD, MODEL_NAME], check=False).returncode:
+        return f"the model {MODEL_NAME} cannot be loaded"
+    os.environ["HF_HUB_OFFLINE"] = "1"  # Each job has a network of its own.
+    return ""
+
+
+def record_job(name: str, run: Run, first_number: int = 0) -> list[Record]:
+    """Run one job, and print and return a record of each fault. Return none if the harness has failed."""
+    run.launcher.import_modules()
+    started, origin = time.monotonic(), current_origin()
+    try:
+        faults = measure(run)
+    except (AssertionError, TimeoutError) as error:
+        print(f"{name}: harness failed: {error}", flush=True)
+        return []
+    took = round(time.monotonic() - started, 1)
+    print(f"{name}, in {took} s:", *faults, sep="\n  ", flush=True)
+    return [Record(*run.key, number, took, values, "", *origin) for number, values in enumerate(faults, first_number)]
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=TIME_LOST_RESULTS, help="the result file")
-    parser.add_argument("--rows", nargs="+", choices=ON_REAL_MODEL, default=ON_REAL_MODEL, help="measure only these")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ON_REAL_MODEL, help="measure only these")
     args = parser.parse_args(arguments)
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(FRAMEWORKS), os.getenv("PYTHONPATH")]))
-    if not (problem := why_unavailable()) and not (FRAMEWORKS / "ready").exists():
-        problem = f"{FRAMEWORKS} is missing: run `make frameworks`"
-    if not problem and subprocess.run([sys.executable, "-c", DOWNLOAD, MODEL_NAME], check=False).returncode:
-        problem = f"the model {MODEL_NAME} cannot be loaded"
-    if problem:
+    if problem := prepare():
         print(f"time_lost.py: {problem}", file=sys.stderr)
         return 2
-    os.environ["HF_HUB_OFFLINE"] = "1"  # Each job has a network of its own.
-    results, origin, code = Results(**surroundings()), current_origin(), 0
+    results, code = Results(**surroundings()), 0
     for name in args.rows:
-        if not (run := ON_REAL_MODEL[name]).launcher.is_installed:
+        if not (run := ROWS[name]).launcher.is_installed:
             print(f"not measured: {name} (docs/reference/benchmarks.md says how to install it)")
-            continue
-        run.launcher.import_modules()
-        started = time.monotonic()
-        try:
-            faults = measure(run)
-        except (AssertionError, TimeoutError) as error:
-            print(f"{name}: harness failed: {error}", flush=True)
+        elif records := record_job(name, run):
+            results.add(records)
+            results.save(args.out)
+        else:
             code = 1
-            continue
-        took = round(time.monotonic() - started, 1)
-        print(f"{name}, in {took} s:", *faults, sep="\n  ", flush=True)
-        results.add([Record(*run.key, index, took, values, "", *origin) for index, values in enumerate(faults)])
-        results.save(args.out)
     return code
 
 

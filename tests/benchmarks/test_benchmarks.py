@@ -123,6 +123,15 @@ def test_on_a_real_model_the_time_lost_counts_the_steps_since_the_checkpoint() -
     assert loss(*((2 * step + 25, step) for step in range(21, 33))) == (25, 2, 10)
 
 
+def test_each_second_of_a_delay_is_in_one_of_its_parts() -> None:
+    with mock.patch.dict(os.environ):  # The import sets variables for torch.
+        import time_lost
+
+    notes = [training.Note("A", 1, *step) for step in [(60, 30), (70, 31), (74, 32), (76, 33)]]
+    parts = time_lost.split_loss(notes, attempts=[(60, 61), (65, 68), (64, 69)], step_s=2)
+    assert parts == {"interrupted_s": 1, "handover_s": 4, "first_step_s": 3, "later_steps_s": 2}
+
+
 def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
     def cell(*records: Record) -> str:
         return report.cell(Results({}, {}, records=list(records)), report.planned(KILL, OUR_C10D))
