@@ -99,7 +99,10 @@ def take_window(tensor: torch.Tensor, turn: int = 0) -> torch.Tensor:
 
 def take_checksum(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return small tensors that depend on every value. They are computed on its device, without waiting for it."""
-    content = _view_bytes(tensor)
+    # Going by the strides avoids a copy of a tensor that is transposed or expanded.
+    axes = sorted((axis for axis in range(tensor.dim()) if tensor.stride(axis)), key=tensor.stride, reverse=True)
+    stored = tensor.detach().as_strided([tensor.size(axis) for axis in axes], [tensor.stride(axis) for axis in axes])
+    content = _view_bytes(stored)
     if content.storage_offset() % torch.int64.itemsize:
         content = content.clone()
     whole = len(content) - len(content) % (CHECKSUM_ROW * torch.int64.itemsize)
