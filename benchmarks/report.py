@@ -161,11 +161,11 @@ def torchft_table(results: Results) -> str:
 
 def _torchft_section() -> str:
     results = Results.load(TORCHFT_RESULTS)
-    theirs, ours, _ = (_median(results, run, "lost_s") for run in plan.AGAINST_TORCHFT.values())
+    theirs, ours, _ = (_median(results, run, "lost_steps") for run in plan.AGAINST_TORCHFT.values())
     return (
         f"{torchft_table(results)}\n\nThis is torchft {results.versions['torchft']} on {results.date}, "
         f"on {results.machine['cores']} cores of {results.origin().cpu}. By the medians, a fault costs "
-        f"{digits(abs(ours - theirs))} s {'more' if ours > theirs else 'less'} with `keep_workers` and DDP "
+        f"{digits(abs(ours - theirs))} steps {'more' if ours > theirs else 'less'} with `keep_workers` and DDP "
         "than under torchft."
     )
 
