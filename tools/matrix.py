@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timezone
 from pathlib import Path
 
@@ -34,9 +34,12 @@ from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, file_option, write
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.npu.cann import DRIVER, release_of
+from tools.libraries import Libraries, list_libraries
 
 ROOT = Path(__file__).resolve().parents[1]
 VERSIONS = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.15.0.post1", "2.16.0")
+LIBRARIES = "libraries"
+"""This column has the project's own environment, and lays other versions of libraries over it."""
 DISK_GB, MINUTES = 2.2, 3  # for one version, on two cores
 STEP_TIMEOUT_S = 1800.0
 VERSIONS_AT_ONCE = 3  # The jobs wait about as much as they compute.
@@ -86,6 +89,7 @@ TESTS = (
     "tests/simulation/test_fatal_exits.py::test_a_fatal_exit_fails_the_job_on_all_nodes",
     "tests/survivors/test_aborting_nccl.py",
     "tests/survivors/test_children.py::test_a_kept_workers_fork_server_gives_new_children_the_present_round",
+    "tests/survivors/test_early_groups.py::test_a_discarded_state_costs_only_one_restart",
 )
 NPU_TESTS = (
     "tests/conformance/test_handler_contract.py",
@@ -127,6 +131,7 @@ class Column:
     place: Path
     environment: Mapping[str, str]
     has_npu: bool = False
+    python: str = "python"
 
     def run(self, program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         """A program of the environment, or one with its whole path. Raises UnusableError after STEP_TIMEOUT_S."""
@@ -150,9 +155,10 @@ class Column:
 @click.option("--place", type=NEW_FOLDER, default=Path(".matrix"), show_default=True)
 @click.option(
     "--versions",
-    default=" ".join(VERSIONS),
+    default=" ".join([*VERSIONS, LIBRARIES]),
     show_default=True,
-    help="Of torch_npu, and so of torch. 2.7.1@3.10 uses the python3.10 on PATH.",
+    help="Of torch_npu, and so of torch. 2.7.1@3.10 uses the python3.10 on PATH. "
+    f"{LIBRARIES} stands for the lowest dependencies, and the oldest and newest transformers.",
 )
 @click.option("--tests", type=FOLDER, help="For rallypoint conform. Its subfolder VERSION is used if there is one.")
 @click.option("--examples", type=click.IntRange(min=0), default=0, help="Also run so many random jobs on each backend.")
@@ -163,7 +169,7 @@ def command(place: Path, versions: str, tests: Path | None, examples: int, repor
     The exit code is 0 if every check that could run holds.
     """
     console, chosen = wide_console(), list(dict.fromkeys(versions.split()))
-    odd = [one for one in chosen if release_of(one.partition("@")[0]) is None]
+    odd = [one for one in chosen if one != LIBRARIES and release_of(one.partition("@")[0]) is None]
     if odd or not chosen:
         raise UnusableError(f"{' '.join(odd) or 'nothing'} is no version", "--versions", f"such as {VERSIONS[-1]}")
     place = place.resolve()
@@ -207,6 +213,8 @@ def _results(column: Column, tests: Path | None, examples: int, console: Console
 def _fingerprint(tests: Path | None, examples: int) -> str:
     """Return a hash of the code and the options, without which stored results would pass for today's."""
     digest = hashlib.sha256(f"{tests and tests.resolve()} {examples}".encode())
+    for pins in ("pyproject.toml", "tests/examples/frameworks.txt"):
+        digest.update((ROOT / pins).read_bytes())
     for folder in ("rallypoint", "impl", "model", "spec", "tla", "tests", "tools", "benchmarks", "examples"):
         for path in sorted((ROOT / folder).rglob("*")):
             if path.suffix in (".py", ".c", ".h", ".tla", ".toml") and path.is_file():
@@ -226,7 +234,7 @@ def _write_records(place: Path, chosen: Sequence[str], console: Console) -> None
 
 def _tell_need(place: Path, chosen: Sequence[str], console: Console) -> None:
     """What is still to be made, and whether there is room for it. Raises UnusableError if there is not."""
-    new = [one for one in chosen if not (place / f"torch-{one}" / "ready").exists()]
+    new = [one for one in chosen if one != LIBRARIES and not (place / f"torch-{one}" / "ready").exists()]
     need = len(new) * DISK_GB
     try:
         place.mkdir(parents=True, exist_ok=True)
@@ -241,6 +249,8 @@ def _tell_need(place: Path, chosen: Sequence[str], console: Console) -> None:
 
 def _column(version: str, place: Path, console: Console) -> Column:
     """The version's environment, made as far as it is not there yet."""
+    if version == LIBRARIES:
+        return Column(version, place / version, {**os.environ, "CI": "1"}, python=sys.executable)
     here = place / f"torch-{version}"
     npu, _, python = version.partition("@")
     torch = Version(npu).base_version  # Candidates and post-releases of torch_npu are for the same torch.
@@ -291,6 +301,9 @@ def _last(output: str) -> str:
 
 
 def _checks(column: Column, tests: Path | None, examples: int) -> Iterator[Result]:
+    if column.version == LIBRARIES:
+        yield from (_try_libraries(column, each) for each in list_libraries(ROOT / "pyproject.toml"))
+        return
     yield from _conform(column, tests)
     yield _pytest(column, TESTS, with_npu=False)
     if examples:
@@ -301,6 +314,19 @@ def _checks(column: Column, tests: Path | None, examples: int) -> Iterator[Resul
         said = (ran.stdout.strip() or ran.stderr).replace(str(column.place), "ENVIRONMENT")  # a record names no places
         verdict = VERDICTS.get(ran.returncode, HARNESS_FAILED)
         yield Result(column.version, "what torch_npu patches", True, verdict, "", _last(said) if ran.returncode else "")
+
+
+def _try_libraries(column: Column, libraries: Libraries) -> Result:
+    """Install them into a folder that Python searches first, and run their tests."""
+    folder, wanted = column.place / libraries.name.replace(" ", "-"), " ".join(libraries.requirements)
+    packages, ready = folder / "site-packages", folder / "ready"
+    if not ready.exists() or ready.read_text(encoding="utf-8") != wanted:
+        shutil.rmtree(folder, ignore_errors=True)
+        pip = column.python, "-m", "pip", "install", "-q", "--no-compile", "--target", str(packages)
+        _checked(column, column.run(*pip, *libraries.requirements), f"installing {libraries.name}")
+        ready.write_text(wanted, encoding="utf-8")
+    overlay = replace(column, place=folder, environment={**column.environment, "PYTHONPATH": str(packages)})
+    return replace(_pytest(overlay, libraries.tests, with_npu=False), check=libraries.name)
 
 
 def _conform(column: Column, tests: Path | None) -> Iterator[Result]:
@@ -327,7 +353,7 @@ def _conform(column: Column, tests: Path | None) -> Iterator[Result]:
 def _pytest(column: Column, tests: Sequence[str], *, with_npu: bool) -> Result:
     """``-p torch_npu`` imports it first, or fails. A test that is skipped has not passed."""
     load = ["-p", "torch_npu"] if with_npu else []
-    ran = column.run("python", "-m", "pytest", *load, "--no-header", "--durations=20", "-rfEs", *tests)
+    ran = column.run(column.python, "-m", "pytest", *load, "--no-header", "--durations=20", "-rfEs", *tests)
     log = column.place / ("npu-tests.log" if with_npu else "tests.log")
     write_text(log, ran.stdout + ran.stderr, "the output of the tests")
     counted = re.search(r"[0-9]+ passed(, [0-9]+ skipped)?", ran.stdout)

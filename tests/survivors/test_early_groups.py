@@ -21,7 +21,8 @@ def start_job(before, nodes="2"):
 
 @pytest.mark.ci
 @isolated(400)
-def test_workers_that_start_anew_after_their_peers_have_met_do_not_wait_for_them():
+def test_a_discarded_state_costs_only_one_restart():
+    """The workers start anew after they have met, and so create their group a second time in that round."""
     job = start_job(CREATE)
     began = job.goes_on("AB", lambda: job.order("A", "step", "round.discard_state('a test')"))
     assert [(line["step"], line["round"]) for line in began] == [(0, 2)] * 2
