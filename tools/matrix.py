@@ -34,7 +34,8 @@ from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, file_option, write
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.npu.cann import DRIVER, release_of
-from tools.libraries import Libraries, list_libraries
+
+from .libraries import Libraries, list_libraries
 
 ROOT = Path(__file__).resolve().parents[1]
 VERSIONS = ("2.7.1", "2.9.0", "2.10.0", "2.11.0", "2.15.0.post1", "2.16.0")

@@ -16,6 +16,12 @@ pytestmark = [pytest.mark.ci, needs_frameworks]
 PROGRAM = Path(__file__).with_name("trainer_cases.py")
 CASES = re.findall(r"^def case_(\w+)", PROGRAM.read_text(), re.M)
 SLOW_CASES = {"any_sizes_train_on_all_of_the_data", "a_new_global_batch_works_unless_the_start_has_warned_of_it"}
+LAUNCHER = f"""
+import runpy, sys
+sys.modules.update(datasets=None, kernels=None, peft=None)
+runpy.run_path({str(PROGRAM)!r}, run_name="__main__")
+"""
+"""The cases need none of these libraries, whose pinned versions break the import of an older Trainer."""
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +30,8 @@ def interpreter(pytestconfig):
     seed, examples = str(pytestconfig.option.hypothesis_seed), str(sized(ci=6, slow=120))
     with mock.patch.dict(os.environ, SEED=seed, EXAMPLES=examples, OMP_NUM_THREADS="1"):
         use_frameworks()
-        process = subprocess.Popen([sys.executable, PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        command = [sys.executable, "-c", LAUNCHER]
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     with process:
         yield process
         process.kill()

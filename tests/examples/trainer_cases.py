@@ -14,6 +14,7 @@ import traceback
 from collections import Counter
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -169,7 +170,12 @@ def observe(prepares, options, killed_after, second_folder):
         return done
 
     repository = mock.Mock(return_value=SimpleNamespace(repo_id="mock/mock"))
-    with mock.patch.multiple(HfApi, upload_folder=upload_folder, create_repo=repository):
+    of_older_versions = {"upload_folder": partial(upload_folder, None), "create_repo": repository}
+    imported = vars(sys.modules["transformers.trainer"])
+    with (
+        mock.patch.multiple(HfApi, upload_folder=upload_folder, create_repo=repository),
+        mock.patch.dict(imported, {name: each for name, each in of_older_versions.items() if name in imported}),
+    ):
         first = train("out", prepares[0], killed_after=killed_after, samples=3, **options)
         os.rename("out", second_folder)
         second = train(second_folder, prepares[1], samples=3, **options)
