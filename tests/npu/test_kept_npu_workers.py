@@ -101,3 +101,17 @@ def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change
     assert (job.processes("A"), worker["step"] > 0) == (1 if is_kept else 2, is_kept), job.logs()
     assert all(line["total"] == [line["step"]] * 4 for line in job.said("begins"))
     assert "experimental" in job.log("A")
+
+
+@pytest.mark.slow
+@isolated(900)
+def test_a_group_from_before_rounds_does_not_cost_the_state(cann, monkeypatch):
+    script = SCRIPT.replace('say("built")', 'dist.init_process_group("hccl")').replace(', backend="hccl"', "")
+    job, start = create_job(cann, monkeypatch, "2", script)
+    start("A")
+    start("B")
+    job.trains("AB")
+    job.send_signal("B", signal.SIGTERM)
+    job.ends(B=1)
+    began = job.goes_on("AB", lambda: start("B"))
+    assert all(line["step"] >= 3 and line["total"] == [line["step"]] * 4 for line in began), job.logs()
