@@ -96,6 +96,7 @@ NPU_TESTS = (
     "tests/conformance/test_handler_contract.py",
     "tests/impl/agent/test_private_names.py::test_all_changes_are_named_together",
     "tests/npu/test_kept_npu_workers.py::test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them",
+    "tests/npu/test_kept_npu_workers.py::test_a_group_from_before_rounds_does_not_cost_the_state",
     "tests/npu/test_warm_workers.py",
     "tests/npu/test_workers.py::test_a_whole_job_with_hccl_survives_a_killed_node",
 )

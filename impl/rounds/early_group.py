@@ -78,7 +78,7 @@ def _may_have_communicated() -> bool:
 def _is_ordinary() -> bool:
     """Return whether there is only the default group, in the workers' store, and without an eager communicator."""
     group: Any = dist.group.WORLD
-    store = group.get_group_store()
+    store = distributed_c10d._get_default_store()
     while isinstance(store, PrefixStore):
         store = store.underlying_store
     is_in_store = isinstance(store, TCPStore) and str(store.port) == os.environ["MASTER_PORT"]

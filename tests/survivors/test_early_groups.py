@@ -22,7 +22,7 @@ def start_job(before, nodes="2"):
 @pytest.mark.ci
 @isolated(400)
 def test_a_discarded_state_costs_only_one_restart():
-    """The workers start anew after they have met, and so create their group a second time in that round."""
+    """The workers start anew within a round, and so create their group a second time."""
     job = start_job(CREATE)
     began = job.goes_on("AB", lambda: job.order("A", "step", "round.discard_state('a test')"))
     assert [(line["step"], line["round"]) for line in began] == [(0, 2)] * 2
