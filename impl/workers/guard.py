@@ -10,7 +10,7 @@ workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, a
 be ``inf``. The input ends when the agent dies. Three orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names those that still lack that stop's
 signal. A negative PID includes the process group, if that process leads one. ``forks NUMBER PID...`` names the forks
-whose signal is delayed. The guard sees no saves, so they get it after half of the time that is left.
+whose signal is delayed. The guard sees no saves, so they get it after a fixed share of the time that is left.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
@@ -41,6 +41,7 @@ CHECK_INTERVAL_S = 0.25  # The timeout of ``select`` stands still while the mach
 KILL_TIMEOUT_S = 5.0  # A process that hangs in a device driver does not end on SIGKILL.
 KILL_INTERVAL_S = 0.01
 STOP_INTERVAL_S = 0.05
+FORKS_SHARE = 1 / 6
 REPARENT_TIMEOUT_S = 1.0
 REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128
@@ -294,7 +295,7 @@ def _finish_stop(
     """
     connections: list[socket.socket] = []
     awaited: list[int] = []
-    forks_due_at = (now() + deadline) / 2 if delayed else math.inf
+    forks_due_at = now() + FORKS_SHARE * (deadline - now()) if delayed else math.inf
     while now() < deadline:
         if now() >= forks_due_at:
             forks_due_at = math.inf

@@ -174,10 +174,11 @@ class WorkerProcesses:
         lacks_hook = len(self._hooks.pids()) < len(self._all_pids)
         living = [_describe(process) for process in self._reap_orphans()]
         self._history = descendants.note_leftovers(self._history, living)
+        unsent = procfs.read_unsent_bytes([process.pid for process in living if not process.only_loads_data])
         return tuple(
             descendants.describe_leftover(
                 self._history, process, procfs.read_usage([process.pid]), self._handlers, lacks_hook=lacks_hook
-            )._replace(is_script=process.pid in scripts)
+            )._replace(is_script=process.pid in scripts, unsent_bytes=unsent.get(process.pid, 0))
             for process in living
         )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -53,11 +53,7 @@ def find_descendants(pids: Iterable[int]) -> dict[int, list[int]]:
 
 def list_written_files(pid: int) -> Iterator[WrittenFile]:
     """This reads only the kernel's table of descriptors, and so asks no file system anything."""
-    paths = {}
-    with suppress(OSError):
-        for name in os.listdir(f"/proc/{pid}/fd"):
-            with suppress(OSError):
-                paths[name] = os.readlink(f"/proc/{pid}/fd/{name}")
+    paths = _read_descriptors(pid)
     outputs = {paths.get(name) for name in STANDARD_OUTPUTS}
     stored_bytes = int(_read_fields(pid, "io").get(b"write_bytes", 0))
     for name, path in paths.items():
@@ -68,6 +64,25 @@ def list_written_files(pid: int) -> Iterator[WrittenFile]:
             flags, position = int(fields.get(b"flags", b"0"), 8), int(fields.get(b"pos", 0))
             if flags & (os.O_WRONLY | os.O_RDWR) and (position or not is_in_memory):  # Shared memory is only mapped.
                 yield WrittenFile(path, position, bool(flags & os.O_APPEND), stored_bytes)
+
+
+def read_unsent_bytes(pids: Collection[int]) -> dict[int, int]:
+    """Return what each process has queued on its TCP connections. No counter of a process includes what it sends."""
+    queues = {}
+    for table in ("tcp", "tcp6") if pids else ():
+        with suppress(OSError):
+            for row in map(str.split, Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]):
+                queues[f"socket:[{row[9]}]"] = int(row[4].partition(":")[0], 16)
+    return {pid: sum(queues.get(each, 0) for each in _read_descriptors(pid).values()) for pid in pids}
+
+
+def _read_descriptors(pid: int) -> dict[str, str]:
+    paths = {}
+    with suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            with suppress(OSError):
+                paths[name] = os.readlink(f"/proc/{pid}/fd/{name}")
+    return paths
 
 
 def _read_wait_channel(pid: int) -> bytes:

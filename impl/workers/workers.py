@@ -263,10 +263,11 @@ class LocalWorkers:
         delaying = self.processes.find_delaying_scripts()
         if not (leftovers or delaying):
             return Survey(workers, signals=signals)
-        statuses = self.processes.read_status()
-        self._look_at_files(statuses.values())
+        self._look_at_files(self.processes.read_status().values())
         has_files = bool(saves.find_checkpoints(self._files, saves.PAUSE_S))
-        return Survey(workers, leftovers, signals, {rank: statuses[rank] for rank in delaying}, has_files)
+        samples = self.processes.read_samples() if delaying else {}
+        scripts = {rank: samples[rank] for rank in delaying & samples.keys()}
+        return Survey(workers, leftovers, signals, scripts, has_files)
 
     def _list_living(self, stop: Stop, parking: Collection[int]) -> tuple[LivingWorker, ...]:
         workers, statuses = [], {} if stop.is_forwarded else self.processes.read_status()

@@ -8,32 +8,41 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.workers.status import Sample
 
 DELAY_S = 5.0
 DELAY_SHARE = 1 / 6  # With a short timeout, the delay is this share of it.
 DOUBT_SHARE = 0.5  # A save may itself wait for a fork, and then needs the rest of the timeout.
-JOINING_FILE = "/multiprocessing/popen_fork.py"
+COMPUTING_S = 0.2  # A script that uses so much processor time without turning to a fork does not wait for one.
+FORKS_FOLDER = "/multiprocessing/"
+JOINING_FILE = f"{FORKS_FOLDER}popen_fork.py"
 
 
 class Delay(NamedTuple):
     """What a stop remembers of a living script whose forks still lack their signal."""
 
     began_at: float
-    saving_at: float
-    """When the script last counted as saving, or else when the delay began."""
+    busy_at: float
+    """When the script last counted as saving or computing, or else when the delay began."""
+    cpu_s: float
+    """What its main thread had used when it last counted as computing, or was seen to deal with a fork."""
 
     def is_over(self, deadline: float, now: float) -> bool:
-        return now >= self.saving_at + min(DELAY_S, DELAY_SHARE * (deadline - self.began_at))
+        return now >= self.busy_at + min(DELAY_S, DELAY_SHARE * (deadline - self.began_at))
 
 
-def follow_delay(delay: Delay | None, status: WorkerStatus, deadline: float, now: float, *, has_files: bool) -> Delay:
-    """Begin the delay anew while the script saves. ``has_files`` says whether a checkpoint seems to be written.
+def follow_delay(delay: Delay | None, script: Sample, deadline: float, now: float, *, has_files: bool) -> Delay:
+    """Begin the delay anew while the script is busy. ``has_files`` says whether a checkpoint seems to be written.
 
-    Two signs of a save count for as long as they last, and a single one only for a share of the time.
+    Two signs of a save count for as long as they last. A single one, or a last step, counts for a share of the time.
     """
-    delay = delay or Delay(now, now)
+    status, cpu_s = script.status, script.main.cpu_s
+    delay = delay or Delay(now, now, cpu_s)
+    is_with_fork, has_computed = FORKS_FOLDER in status.position, cpu_s >= delay.cpu_s + COMPUTING_S
+    if is_with_fork or has_computed:
+        delay = delay._replace(cpu_s=cpu_s)
+    may_be_in_step = (has_computed and not is_with_fork) or status.is_in_collective or status.is_in_backward
     may_be_in_save = status.is_silent or (status.is_saving and JOINING_FILE not in status.position)
     has_time = now + DELAY_S < delay.began_at + DOUBT_SHARE * (deadline - delay.began_at)
-    is_saving = (may_be_in_save or has_files) if has_time else (may_be_in_save and has_files)
-    return delay._replace(saving_at=now) if is_saving else delay
+    is_busy = (may_be_in_step or may_be_in_save or has_files) if has_time else (may_be_in_save and has_files)
+    return delay._replace(busy_at=now) if is_busy else delay

@@ -122,7 +122,8 @@ def follow_writer(writer: Writer, local_rank: int, sample: Sample, watch: FileWa
     if status.is_exiting:  # After a save it may end by itself, because a signal would also hit a child that uploads.
         has_saved = writer.is_writing(watch.looked_at) and not status.errors
         return Writer(watch.looked_at) if has_saved else Writer()
-    files = find_checkpoints(watch, math.inf if sample.awaits_disk else PAUSE_S)
+    may_be_in_one_call = sample.awaits_disk or status.is_silent  # It syncs the file, or pickles what goes into it.
+    files = find_checkpoints(watch, math.inf if may_be_in_one_call else PAUSE_S)
     is_seen = (
         any(file.local_rank == local_rank for file in files)
         or (status.is_saving and find_posture(status) != WAITING)

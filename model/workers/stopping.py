@@ -18,12 +18,13 @@ from typing import NamedTuple
 from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers.forks import Delay, follow_delay
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.workers.status import Sample, WorkerStatus
 
 SIGINT, SIGKILL, SIGTERM = 2, 9, 15
 CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
 SHARE_BEFORE_HANDLER = 0.5  # A save under way leaves the rest to a handler that PyTorch would have run at once.
 STOP_POLL_INTERVAL_S = 0.05
+UPLOAD_BYTES = 1 << 13  # The requests of a tracker are smaller.
 SILENCE_IS_KNOWN_S = 2 * Limits.stall_s  # A hook's silence counts from the stop's first question, which may come late.
 
 
@@ -88,6 +89,12 @@ class Leftover(NamedTuple):
     """Whether it is a fork that catches SIGTERM and has no hook to shield it. That handler could save a stale model."""
     is_script: bool = False
     """Whether it is a worker's script, which can outlive the shell that has started it."""
+    unsent_bytes: int = 0
+    """What waits on its connections. This keeps changing during an upload, but not once the peer is lost."""
+
+    def has_worked_since(self, earlier: Leftover | None) -> bool:
+        work, unsent_bytes = (earlier.work, earlier.unsent_bytes) if earlier else (0.0, 0)
+        return self.work >= work + 1 or abs(self.unsent_bytes - unsent_bytes) >= UPLOAD_BYTES
 
 
 class Survey(NamedTuple):
@@ -97,7 +104,7 @@ class Survey(NamedTuple):
     leftovers: tuple[Leftover, ...] = ()
     """They are listed only once the workers have ended, because that takes a look at every process."""
     signals: tuple[int, ...] = ()
-    delaying_scripts: Mapping[int, WorkerStatus] = MappingProxyType({})
+    delaying_scripts: Mapping[int, Sample] = MappingProxyType({})
     """By local rank, the living scripts whose forks still lack their signal."""
     has_files: bool = False
     """Whether a process seems to write a checkpoint. This is looked up only for leftovers and delaying scripts."""
@@ -145,8 +152,8 @@ class StopState(NamedTuple):
     """Whether the user has asked for the kill."""
     delays: Mapping[int, Delay] = MappingProxyType({})
     idle_since: float | None = None
-    work: Mapping[int, float] = MappingProxyType({})
-    """What each leftover had done by that time."""
+    idle_leftovers: Mapping[int, Leftover] = MappingProxyType({})
+    """Each leftover as it was at that time."""
 
 
 class StopStep(NamedTuple):
@@ -200,8 +207,8 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     if now >= deadline:
         return StopStep(state, (*actions, KillAll()))
     delays = {
-        local_rank: follow_delay(state.delays.get(local_rank), status, deadline, now, has_files=survey.has_files)
-        for local_rank, status in survey.delaying_scripts.items()
+        local_rank: follow_delay(state.delays.get(local_rank), script, deadline, now, has_files=survey.has_files)
+        for local_rank, script in survey.delaying_scripts.items()
     }
     actions += [SignalForks(local_rank) for local_rank, delay in delays.items() if delay.is_over(deadline, now)]
     state, pids = _choose_leftovers(state._replace(delays=delays), survey, now, is_late)
@@ -258,7 +265,7 @@ def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: boo
     leftovers = survey.leftovers
     if survey.workers or (not is_late and any(it.is_script and it.was_signalled for it in leftovers)):
         return state, frozenset()
-    has_worked = any(it.work >= state.work.get(it.pid, 0) + 1 for it in leftovers)
+    has_worked = any(it.has_worked_since(state.idle_leftovers.get(it.pid)) for it in leftovers)
     idle_since = now if state.idle_since is None or has_worked else state.idle_since
     candidates = [it for it in leftovers if not it.was_signalled]
     candidates = [it for it in candidates if it.only_loads_data or not it.may_run_inherited_handler]
@@ -269,5 +276,5 @@ def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: boo
     else:
         chosen = [leftover for leftover in candidates if leftover.only_loads_data]
     if chosen or idle_since == now:
-        state = state._replace(idle_since=now, work={leftover.pid: leftover.work for leftover in leftovers})
+        state = state._replace(idle_since=now, idle_leftovers={leftover.pid: leftover for leftover in leftovers})
     return state, frozenset(leftover.pid for leftover in chosen)

@@ -201,6 +201,8 @@ class ComposedJob(Job):
         fcntl.flock(self._servers_lock, fcntl.LOCK_UN)
         self.until(lambda: not any(map(is_running, self.facts().values())))
         facts = set(self.facts())
+        if (last := self.path / "last").exists():
+            facts.add(f"the last save is {last.read_text()}")
         if "B" not in self.members:  # Otherwise the job's end races with its cancellation.
             facts.add("the job has succeeded" if self.exit_codes()["A"] == 0 else "the job has failed")
         return Outcome(frozenset(facts), self.logs())

@@ -2,6 +2,7 @@
 
 import multiprocessing
 import time
+from pathlib import Path
 
 STEP_S = 0.1
 FORK = multiprocessing.get_context("fork")
@@ -43,6 +44,16 @@ class Sleeper(Monitor):
 
     def await_end(self):
         self.process.join(600)
+
+
+class Writer(Sleeper):
+    """It saves the model that it has when it is told to end."""
+
+    def run(self):
+        try:
+            await_warning()
+        finally:
+            Path("last").write_text("stale")
 
 
 class Producer(Monitor):
@@ -98,6 +109,7 @@ class Loader(Partner):
 PARTNERS = {
     "monitor": Monitor,
     "sleeper": Sleeper,
+    "writer": Writer,
     "producer": Producer,
     "idle pool": IdlePool,
     "busy pool": BusyPool,

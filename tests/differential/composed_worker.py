@@ -155,6 +155,8 @@ class Trainer:
                 ctypes.PyDLL(None).usleep(int(left * 1e6))
         if self.partner:
             self.partner.use()
+        if self.case["partner"] == "writer":
+            Path("last").write_text("current")
         note(f"{who} has saved")
         self.part()
 

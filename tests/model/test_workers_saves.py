@@ -54,6 +54,7 @@ def test_a_save_that_a_worker_has_announced_ends_with_the_worker():
         pytest.param(Sample(TRAINING), MODEL._replace(local_rank=1), 100, False, id="another worker's"),
         pytest.param(Sample(TRAINING), MODEL, 0, False, id="idle file"),
         pytest.param(Sample(TRAINING, awaits_disk=True), MODEL, 0, True, id="fsync"),
+        pytest.param(Sample(TRAINING._replace(is_silent=True)), MODEL, 0, True, id="pickling for an open file"),
         pytest.param(Sample(TRAINING._replace(is_saving=True)), MODEL, 0, True, id="torch.save"),
         pytest.param(Sample(POSTURES[WAITING]._replace(is_saving=True)), MODEL, 0, False, id="barrier in a save"),
         pytest.param(Sample(WorkerStatus(has_left_groups=True), own=Usage(0, 0, 1)), MODEL, 0, True, id="results"),

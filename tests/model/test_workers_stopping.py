@@ -8,7 +8,7 @@ from worker_samples import HANDLES_ERROR
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers import descendants, devices, outcome, stopping
 from rallypoint.model.workers.descendants import Delivery, Handlers, Process, SignalHistory
-from rallypoint.model.workers.status import Usage, WorkerStatus
+from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 from rallypoint.model.workers.stopping import (
     SIGINT,
     SIGKILL,
@@ -123,6 +123,19 @@ def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, 
 
 
 @pytest.mark.parametrize(
+    ("queues", "due_s"),
+    [((10**6, 2 * 10**6), 27), ((10**6, 10**6), 3), ((0, 500), 3)],
+    ids=["an upload", "a lost peer", "a tracker"],
+)
+def test_a_stop_waits_for_a_leftover_whose_connections_move_much_data(queues, due_s):
+    machine, times = StopState(Stop(SIGTERM, 30), 0), []
+    for now in range(30):
+        machine, actions, _ = stopping.step_stop(machine, Survey((), (Leftover(7, unsent_bytes=queues[now % 2]),)), now)
+        times += [now for it in actions if isinstance(it, TerminateLeftovers)]
+    assert min(times) == due_s
+
+
+@pytest.mark.parametrize(
     ("timeout_s", "status", "has_files", "until_s", "due_s"),
     [
         (30, WorkerStatus(), False, 0, 5),
@@ -131,6 +144,7 @@ def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, 
         (30, WorkerStatus(is_saving=True), False, 4, 9),
         (30, WorkerStatus(is_saving=True), False, 99, 14),
         (30, WorkerStatus(is_silent=True), False, 99, 14),
+        (30, WorkerStatus(is_in_collective=True), False, 7, 12),
         (30, WorkerStatus(), True, 99, 14),
         (30, WorkerStatus(is_saving=True), True, 20, 25),
         (30, WorkerStatus(is_saving=True, position="/lib/multiprocessing/popen_fork.py:24:0"), False, 99, 5),
@@ -138,10 +152,24 @@ def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, 
 )
 def test_forks_get_their_signal_once_the_script_has_not_saved_for_a_while(timeout_s, status, has_files, until_s, due_s):
     machine, times = StopState(Stop(SIGTERM, timeout_s), 0), []
-    before = Survey((LivingWorker(0),), delaying_scripts={0: status}, has_files=has_files)
-    after = Survey((LivingWorker(0),), delaying_scripts={0: WorkerStatus()})
+    before = Survey((LivingWorker(0),), delaying_scripts={0: Sample(status)}, has_files=has_files)
+    after = Survey((LivingWorker(0),), delaying_scripts={0: Sample(WorkerStatus())})
     for now in range(30):
         machine, actions, _ = stopping.step_stop(machine, before if now <= until_s else after, now)
+        times += [now] * (stopping.SignalForks(0) in actions)
+    assert min(times) == due_s
+
+
+@pytest.mark.parametrize(
+    ("position", "cpu_share", "due_s"),
+    [("train.py:1:0", 1, 14), ("train.py:1:0", 0.01, 5), ("/lib/multiprocessing/connection.py:1:0", 1, 5)],
+    ids=["a long step", "it polls", "it drains a queue"],
+)
+def test_forks_keep_working_for_a_script_that_computes(position, cpu_share, due_s):
+    machine, times = StopState(Stop(SIGTERM, 30), 0), []
+    for now in range(30):
+        script = Sample(WorkerStatus(position=position), Usage(cpu_s=100 + cpu_share * now))
+        machine, actions, _ = stopping.step_stop(machine, Survey((LivingWorker(0),), delaying_scripts={0: script}), now)
         times += [now] * (stopping.SignalForks(0) in actions)
     assert min(times) == due_s
 

@@ -4,11 +4,14 @@ The agent sees in ``/proc`` that a fork catches the relay signals, and sends tho
 """
 
 import atexit
-import os
 import sys
-from _thread import get_ident
+import time
 
 TYPE_CHECKING = False
+if TYPE_CHECKING or __package__:  # The agent imports this file, too.
+    from .rallypoint_writes import NewerFiles, WriteBarrier
+else:
+    from rallypoint_writes import NewerFiles, WriteBarrier
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
@@ -19,42 +22,58 @@ RELAY_BASE = 40  # A fork gets this plus the number of a signal for which it has
 RELAYED_SIGNALS = (1, 2, 3, 10, 12, 15)
 END_SIGNAL = 56  # It ends such a fork, unless that has installed its own handler for SIGTERM.
 DUE_SIGNAL = 58  # The fork now runs its inherited handlers of the signals that were relayed.
-
-OS_CHANGES = ("rename", "replace", "remove", "unlink", "rmdir", "mkdir", "link", "symlink", "truncate", "fsync")
-SKIPPED_FUNCTIONS = {
-    "os": OS_CHANGES,
-    "shutil": ("rmtree",),
-    "torch": ("save",),
-    "multiprocessing.queues:Queue": ("put",),  # Another process may write the checkpoint.
-    "multiprocessing.queues:JoinableQueue": ("put",),
-    "multiprocessing.queues:SimpleQueue": ("put",),
-}
+SAME_SIGNAL_S = 1.0  # A script that passes its signal on to a fork can be faster than the agent's relay.
 
 _signal: "Any" = __import__("_signal")
+
+
+class InheritedHandler:
+    """Stands for the script's handler in a fork, until the fork installs a function itself, even the same one."""
+
+    def __init__(self, function: "Callable[..., object]") -> None:
+        self.function: Callable[..., object] = function.function if isinstance(function, InheritedHandler) else function
+        self.ran_until = float("-inf")
+
+    def __call__(self, number: int, frame: "FrameType | None") -> object:
+        self.ran_until = float("inf")
+        try:
+            return self.function(number, frame)
+        finally:
+            self.ran_until = time.monotonic()
 
 
 def shield_inherited_handlers() -> None:
     """Install the handlers of the relay signals in a new fork."""
     handlers = {number: _signal.getsignal(number) for number in RELAYED_SIGNALS}
-    inherited = {n: it for n, it in handlers.items() if callable(it) and it is not _signal.default_int_handler}
+    inherited = {
+        number: InheritedHandler(handler)
+        for number, handler in handlers.items()
+        if callable(handler) and handler is not _signal.default_int_handler
+    }
     delivered: set[int] = set()
-    delayed: set[int] = set()
+    delayed_at: dict[int, float] = {}
+    newer_files: NewerFiles | None = None
     caller = sys._getframe().f_back
     is_bare = caller is None or not caller.f_code.co_filename.endswith("/popen_fork.py")
 
     def relay(relay_number: int, frame: object) -> None:
+        nonlocal newer_files
         number = relay_number - RELAY_BASE
         if _signal.getsignal(number) is inherited[number]:
-            delayed.add(number)
+            delayed_at[number] = time.monotonic()
+            newer_files = newer_files or NewerFiles()
         else:
             delivered.add(number)
             _signal.raise_signal(number)
 
     def run_delayed(_: int, frame: "FrameType | None") -> None:
-        while delayed:
-            number = delayed.pop()
+        while delayed_at and newer_files:
+            number, relayed_at = delayed_at.popitem()
+            if inherited[number].ran_until > relayed_at - SAME_SIGNAL_S:
+                continue
             if _signal.getsignal(number) is inherited[number]:
-                _run_inherited(inherited[number], number, frame, is_bare=is_bare)
+                newer_files.are_protected = True
+                _run_inherited(inherited[number].function, number, frame, is_bare=is_bare)
             else:
                 relay(RELAY_BASE + number, frame)
 
@@ -64,7 +83,8 @@ def shield_inherited_handlers() -> None:
                 _signal.signal(_signal.SIGTERM, _signal.SIG_DFL)
             _signal.raise_signal(_signal.SIGTERM)
 
-    for number in inherited:
+    for number, handler in inherited.items():
+        _signal.signal(number, handler)
         _signal.signal(DUE_SIGNAL, run_delayed)
         _signal.signal(END_SIGNAL, end)
         _signal.signal(RELAY_BASE + number, relay)
@@ -98,108 +118,3 @@ def _is_in_pool(frame: "FrameType | None") -> bool:
             return True
         frame = frame.f_back
     return False
-
-
-class WriteBarrier:
-    """Keeps the thread that creates it from changing files, until it is lifted.
-
-    The usual ways to write seem to succeed, so that a handler goes on to set its flag. All others fail: the kernel
-    grants no new descriptor, which also stops native code, and an audit hook refuses the changes that need none.
-    """
-
-    def __init__(self) -> None:
-        import resource
-        from functools import partial
-
-        self._thread_id: int | None = get_ident()
-        self._has_warned = False
-        self._originals: list[tuple[object, str, object]] = []
-        self._files = _detach_inherited_files()
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        os.close(lowest_free := os.open(os.devnull, os.O_RDONLY))
-        limit = min(lowest_free, 3)  # Under a limit of 0, ``poll`` would fail.
-        self._forbid_descriptors = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (limit, hard))
-        self._allow_descriptors = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
-        for owner, names in SKIPPED_FUNCTIONS.items():
-            for name in names:
-                self._replace(owner, name, lambda *_, **__: self._warn())
-        self._replace("builtins", "open", self._open_file)
-        self._replace("io", "open", self._open_file)
-        self._replace("os", "open", self._open_descriptor)
-        sys.addaudithook(self._refuse_change)
-        self._forbid_descriptors()
-
-    def lift(self) -> None:
-        self._thread_id = None
-        self._allow_descriptors()
-        for owner, name, original in self._originals:
-            setattr(owner, name, original)
-        for descriptor, copy in self._files.items():
-            os.dup2(copy, descriptor, inheritable=False)
-            os.close(copy)
-
-    def _replace(self, path: str, name: str, substitute: "Callable[..., object]") -> None:
-        module, _, class_name = path.partition(":")
-        owner = getattr(sys.modules.get(module), class_name, None) if class_name else sys.modules.get(module)
-        if (original := getattr(owner, name, None)) is None:
-            return
-
-        def call(*args: object, **kwargs: object) -> object:
-            self._allow_descriptors()
-            try:
-                if get_ident() == self._thread_id:
-                    return substitute(original, *args, **kwargs)
-                return original(*args, **kwargs)
-            finally:
-                self._forbid_descriptors()
-                if self._thread_id is None:  # The barrier was lifted while another thread made this call.
-                    self._allow_descriptors()
-
-        self._originals.append((owner, name, original))
-        setattr(owner, name, call)
-
-    def _open_file(self, original: "Any", file: object, mode: str = "r", *args: object, **kwargs: object) -> object:
-        if set(mode) & set("wxa+") and not isinstance(file, int):
-            self._warn()
-            file, mode = os.devnull, mode.replace("x", "w")
-        return original(file, mode, *args, **kwargs)
-
-    def _open_descriptor(self, original: "Any", path: object, flags: int, *args: object, **kwargs: object) -> object:
-        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC):
-            self._warn()
-            return original(os.devnull, os.O_RDWR)
-        return original(path, flags, *args, **kwargs)
-
-    def _refuse_change(self, event: str, _: object) -> None:
-        if get_ident() == self._thread_id and event.removeprefix("os.") in OS_CHANGES:
-            self._warn()
-            raise PermissionError("a signal handler that a fork has inherited cannot change files")
-
-    def _warn(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            line = (
-                f"rallypoint: the fork {os.getpid()} has inherited a signal handler whose writes are discarded, because"
-                " they could replace a newer checkpoint. If the fork must write, give it a handler of its own\n"
-            )
-            try:  # noqa: SIM105 (contextlib may not be loaded)
-                os.write(2, line.encode())
-            except OSError:
-                pass
-
-
-def _detach_inherited_files() -> "dict[int, int]":
-    """Point the files and sockets that this fork shares with its parent at the null device. Return a copy of each."""
-    copies, null = {}, os.open(os.devnull, os.O_RDWR)
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        link = f"/proc/self/fd/{descriptor}"
-        try:
-            path, is_written = os.readlink(link), os.lstat(link).st_mode & 0o200
-            is_file = descriptor > 2 and path.startswith(("/", "socket:")) and not path.startswith("/dev/")
-            if is_file and is_written and path == os.readlink(f"/proc/{os.getppid()}/fd/{descriptor}"):
-                copies[descriptor] = os.dup(descriptor)
-                os.dup2(null, descriptor)
-        except OSError:
-            pass
-    os.close(null)
-    return copies

@@ -4,9 +4,11 @@ import io
 import os
 import resource
 import signal
+import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -69,6 +71,28 @@ def test_a_restart_waits_for_an_upload_that_awaits_the_end_of_its_worker_but_not
     job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
     job.ends(A=0)
     assert job.said("uploaded")
+
+
+@isolated(120)
+def test_a_stop_waits_for_an_upload_from_memory_through_a_slow_connection():
+    script = """
+        import socket
+        if ROUND == 1 and not os.fork():
+            with socket.create_connection(("127.0.0.1", 9000)) as connection:
+                connection.sendall(bytes(12 << 20))
+            os._exit(0)
+        sys.exit(ROUND == 1)
+    """
+    with socket.create_server(("127.0.0.1", 9000)) as server, ThreadPoolExecutor() as pool:
+
+        def receive():
+            with server.accept()[0] as connection:
+                return sum(len(piece) for piece in iter(lambda: time.sleep(0.1) or connection.recv(1 << 17), b""))
+
+        server.settimeout(60)
+        received = pool.submit(receive)
+        ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A").ends(A=0)
+        assert received.result() == 12 << 20
 
 
 @pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])

@@ -7,6 +7,8 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
+import time
 from os import remove
 from pathlib import Path
 
@@ -27,7 +29,14 @@ def replace_atomically(_):
     os.replace(file.name, "saves/last")
 
 
+def save_in_thread(_):
+    (thread := threading.Thread(target=torch.save, args=(0, "saves/last"))).start()
+    thread.join()
+
+
 DISCARDED = {
+    "a thread": save_in_thread,
+    "an import": lambda _: __import__("wave"),
     "open": lambda _: open("saves/last", "w").close(),
     "a new file": lambda _: Path("saves/step-0").write_text("stale"),
     "torch.save": lambda _: torch.save(0, "saves/last"),
@@ -96,6 +105,64 @@ def test_a_bare_fork_does_not_save_on_its_way_out_of_the_script(handler, program
     output = subprocess.check_output(command, cwd=Path(rallypoint_forks.__file__).parent, stderr=subprocess.STDOUT)
     assert (tmp_path / "saves").read_text() == "saved\n"
     assert b"a handler of its own" in output
+
+
+OVERWRITING = ("open", "torch.save", "a temporary file", "rmtree")
+
+
+@pytest.mark.parametrize("way", OVERWRITING)
+@pytest.mark.parametrize("writer", ["nobody", "the fork", "the script"])
+@in_own_process
+def test_its_flag_lets_the_fork_replace_any_file_but_one_that_the_script_has_written_since(way, writer):
+    def work():
+        signal.raise_signal(RELAY_BASE + signal.SIGTERM)
+        if writer == "the fork":
+            torch.save(1, "saves/last")
+        turns.wait(), turns.wait()
+        signal.raise_signal(DUE_SIGNAL)
+        DISCARDED[way](None)
+
+    last, turns = Path("saves/last"), FORK.Barrier(2, timeout=30)
+    last.parent.mkdir()
+    last.write_text("old")
+    time.sleep(0.2)
+    install(lambda *_: None)
+    (fork := FORK.Process(target=work)).start()
+    turns.wait()
+    if writer == "the script":
+        last.write_text("current")
+    before = last.read_bytes()
+    turns.wait()
+    fork.join()
+    assert (last.exists() and last.read_bytes() == before) == (writer == "the script") == bool(fork.exitcode)
+
+
+@in_own_process
+def test_it_does_not_interrupt_the_run_that_the_scripts_own_signal_has_begun():
+    def save_and_exit(*_):
+        receive_delayed_signal()
+        Path("model").write_text("saved")
+        sys.exit()
+
+    install(save_and_exit)
+    (fork := FORK.Process(target=signal.raise_signal, args=[signal.SIGTERM])).start()
+    fork.join()
+    assert Path("model").read_text() == "saved"
+
+
+@in_own_process
+def test_a_fork_that_installs_the_same_function_can_save_in_it_at_once():
+    def save(*_):
+        Path("model").write_text("saved")
+
+    def work():
+        signal.signal(signal.SIGTERM, save)
+        signal.raise_signal(RELAY_BASE + signal.SIGTERM)
+
+    install(save)
+    (fork := FORK.Process(target=work)).start()
+    fork.join()
+    assert Path("model").read_text() == "saved"
 
 
 @in_own_process
