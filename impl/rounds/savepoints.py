@@ -43,6 +43,8 @@ class Sample:
     writes: dict[str, int]
     """How often PyTorch has seen a write. The count misses some, and the values miss others."""
     with_gradients: frozenset[str]
+    renormalizations: dict[str, int]
+    """The writes to each entry's embeddings with ``max_norm``. Their forward pass changes too few rows for a sample."""
 
     @cached_property
     def digests(self) -> dict[str, int]:
@@ -81,6 +83,7 @@ class Savepoint:
         return (
             find_changes(self.sample.digests, later.sample.digests)
             | find_changes(digest_entries(self.watched), digest_entries(later.watched)).intersection(self.watched)
+            | find_changes(self.sample.renormalizations, later.sample.renormalizations)
             | started
         )
 
@@ -88,6 +91,9 @@ class Savepoint:
         """Return the entries with a changed buffer that this savepoint could not restore."""
         marks = ({name: buffers.marks for name, buffers in each.buffers.items()} for each in (self, later))
         return find_changes(*map(digest_entries, marks))
+
+    def read_unsaved(self) -> dict[str, Any]:
+        return {name: buffers.unsaved for name, buffers in self.buffers.items()}
 
     def read_entries(self) -> dict[str, Any]:
         """Return the whole state, with each small entry as it was."""
@@ -123,6 +129,12 @@ class Sampler:
         self._modules: dict[Any, dict[Path, torch.nn.Module]] = defaultdict(dict)
         for path, module in self._state.list_modules().items():
             self._modules[path[0]][path] = module
+        embeddings = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+        self._renormalizing = {
+            name: [it for it in modules.values() if isinstance(it, embeddings) and vars(it).get("max_norm")]
+            for name, modules in self._modules.items()
+            if name not in self._state.may_differ
+        }
         weights = self._state.list_weights()
         self._shapes = {weight.shape for weight in weights.values()}
         self._weights: dict[str, list[torch.Tensor]] = defaultdict(list)
@@ -138,7 +150,7 @@ class Sampler:
         return modes | {(id(module), "training"): (module, module.training) for module in modules}
 
     def take_sample(self) -> Sample:
-        sample = Sample({}, {}, frozenset())
+        sample = Sample({}, {}, frozenset(), self._count_renormalizations())
         for name, weights in self._weights.items():
             with self._state.inspecting(name):
                 sample.values[name] = [torch.cat(windows) for windows in self._find_windows(name)]
@@ -168,6 +180,13 @@ class Sampler:
                 elif self._can_follow(name, snapshot):
                     saved.copies[name], saved.watched[name] = snapshot, self._watch(name, value)
         return saved
+
+    def _count_renormalizations(self) -> dict[str, int]:
+        counts = {}
+        for name, modules in self._renormalizing.items():
+            with self._state.inspecting(name):
+                counts[name] = sum(weight._version for module in modules for weight in module.parameters())
+        return counts
 
     def _watch(self, name: str, value: object) -> list[torch.Tensor]:
         """Return small tensors that change when the tensors of this large entry do.

@@ -73,6 +73,8 @@ class State:
         """The entries that cannot be handed over, each with the reason. They are no longer read."""
         self.build = ""
         """It is the same for workers that have built their states alike."""
+        self.first_unsaved: dict[str, Any] | None = None
+        """The marks of the buffers that no new worker gets, after this worker's first step has filled any cache."""
         self.census = Census()
         self._layouts: dict[str, dict[str, tuple[int, ...] | None]] = {}
         self._wrapped_weights: dict[Path, torch.Tensor] = {}

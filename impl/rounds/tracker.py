@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
@@ -93,8 +92,6 @@ class Tracker:
         """The weights before and after the commit of this round's last step."""
         self._unread: list[tuple[Savepoint, Savepoint, Callable[[Progress, frozenset[str]], Progress]]] = []
         """Pairs of savepoints that have not been compared yet, each with the function that notes its changes."""
-        self._unsaved: deque[dict[str, Any]] = deque(maxlen=2)
-        """The marks of the buffers that no new worker gets, after each of the last two steps."""
         self._warnings: set[str] = set()
 
     @property
@@ -216,8 +213,8 @@ class Tracker:
             self._unread.append((previous, saved, trust.note_step if is_step else trust.note_extra_commit))
         self._collectives_at_exit = None
         self._last_step = (sample, saved.sample) if is_step else None
-        if is_step:
-            self._unsaved.append({name: buffers.unsaved for name, buffers in saved.buffers.items()})
+        if is_step and self._state.first_unsaved is None:
+            self._state.first_unsaved = saved.read_unsaved()
         if is_step or after != before:
             self._legacy, self._unlisted, self._loaded = None, frozenset(), {}
             self._steps_taken, self._has_step_behind = self._steps_taken + 1 if is_step else 0, is_step
@@ -278,8 +275,8 @@ class Tracker:
             if not applied & before.with_gradients:
                 accumulating = saved.sample.with_gradients
         lost_buffers = saved.find_lost_buffers(now)
-        if self._unsaved:
-            lost_buffers |= find_changes(digest_entries(self._unsaved[0]), digest_entries(self._unsaved[-1]))
+        if (first := self._state.first_unsaved) is not None:
+            lost_buffers |= find_changes(digest_entries(first), digest_entries(now.read_unsaved()))
         return Findings(
             lost_buffers=lost_buffers,
             reshaped=self._state.find_reshaped(),

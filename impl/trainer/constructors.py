@@ -52,8 +52,8 @@ def _find_untested_in_trl(trainer: Any) -> str:
     if getattr(model, "is_quantized", False):
         return "a quantized model"
     adapters = getattr(model, "peft_config", {}).values()
-    if is_instance(trainer, DPO) and any(each.peft_type != "LORA" for each in adapters):
-        return "another adapter than LoRA"
+    if is_instance(trainer, DPO) and any(each.peft_type != "LORA" or each.bias != "none" for each in adapters):
+        return "another adapter than LoRA without biases"
     return next((name for name in UNTESTED_TRL_SETTINGS if getattr(trainer.args, name, None)), "")
 
 

@@ -74,11 +74,11 @@ class Observed(nn.Linear):
 class MaxNorm(nn.Embedding):
     """Each rank's forward pass scales other rows of the weight."""
 
-    def __init__(self):
-        super().__init__(3, 6, max_norm=0.5)
+    def __init__(self, rows=3):
+        super().__init__(rows, 6, max_norm=0.5)
 
     def forward(self, rows):
-        return rows + super().forward(torch.tensor(dist.get_rank()))
+        return rows + super().forward(torch.tensor(self.num_embeddings // 2 - 1 + dist.get_rank()))
 
 
 def add_layer(build, training):
@@ -122,6 +122,12 @@ def add_queue_as_entry(training):
     training.model[2].register_forward_hook(lambda layer, _, rows: queue.train(layer.training)(rows))
 
 
+def add_annealed_buffer(training):
+    table = Table(torch.ones(2), persistent=False)
+    training.model[2].append(table)
+    training.in_commit = lambda step: step % 4 == 1 and table.values.mul_(0.5)
+
+
 def add_unpicklable_entry(training):
     training.state["hooks"] = SimpleNamespace(state_dict=lambda: {"hook": lambda: None}, load_state_dict=id)
 
@@ -142,11 +148,16 @@ KEPT = {
     "unsaved table": partial(add_layer, lambda: Table(torch.ones(2), persistent=False)),
 }
 """These cost no step at a fault."""
-DIFFERING = {"local SGD": average_locally, "max_norm": partial(add_layer, MaxNorm)}
+DIFFERING = {
+    "local SGD": average_locally,
+    "max_norm": partial(add_layer, MaxNorm),
+    "large max_norm": partial(add_layer, lambda: MaxNorm(5000)),
+}
 NOT_KEPT = {
     **DIFFERING,
     "large queue": partial(add_layer, lambda: Queue(torch.zeros(LARGE))),
     "unsaved queue": partial(add_layer, lambda: Queue(torch.zeros(2), persistent=False)),
+    "annealed buffer": add_annealed_buffer,
     "growing queue": partial(add_layer, lambda: GrowingQueue(torch.zeros(2))),
     "queue as an entry": add_queue_as_entry,
     "extra state": partial(add_layer, Counter),

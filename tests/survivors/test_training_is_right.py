@@ -91,7 +91,7 @@ def check(script, events, devices=CPUS, *, must_keep=False):
     torch.testing.assert_close(results, expected, rtol=0, atol=tolerance, msg=lambda problem: f"{problem}\n{log}")
     if must_keep:
         assert "would send the job back" not in log, log
-    if script.unusual in NOT_KEPT and "goes on from step" not in log:
+    if script.unusual in NOT_KEPT.keys() - {"annealed buffer"} and "goes on from step" not in log:
         assert "would send the job back" in log, log
     steps = [line.split()[1] for line in set(Path("steps").read_text().splitlines())]
     if len(steps) > len(set(steps)):
@@ -131,7 +131,10 @@ def test_the_training_is_right_or_the_job_says_that_it_is_not(devices, script, e
     event(f"the job {check(script, events, devices)}")
 
 
-@pytest.mark.parametrize("part", slow_except([*KEPT, *NOT_KEPT], "bystanders", "observer", "large queue", "max_norm"))
+PARTS_IN_CI = "bystanders", "observer", "large queue", "max_norm", "large max_norm", "annealed buffer"
+
+
+@pytest.mark.parametrize("part", slow_except([*KEPT, *NOT_KEPT], *PARTS_IN_CI))
 def test_an_unusual_part_changes_no_result(part):
     result = check(Script(unusual=part), [Event("kill", "before commit", 4, 0)], must_keep=part in KEPT)
     assert result == ("went on" if part in KEPT else "went back")
