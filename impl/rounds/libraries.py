@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from contextlib import suppress
 from operator import attrgetter
 
@@ -20,15 +21,19 @@ DTENSOR_CACHES = (
 
 
 class LibraryEntry(ABC):
-    """An entry of the state that keeps what a library adds to a model anew in each round."""
+    """An entry of the state for a library that the script sets up anew in each round."""
 
     @abstractmethod
     def is_added(self, model: torch.nn.Module, key: str) -> bool:
         """Return whether this key of the model's ``state_dict`` is such an addition."""
 
     @abstractmethod
-    def remove_additions(self) -> None:
-        """Make the model fit that of a new worker again."""
+    def note_start(self) -> None:
+        """Note what a new worker has when its script calls ``rounds``."""
+
+    @abstractmethod
+    def return_to_start(self, modules: Iterable[torch.nn.Module]) -> None:
+        """Undo what the library has left behind in a round, also in these modules of the process."""
 
 
 def forget_round() -> None:

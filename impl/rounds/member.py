@@ -14,13 +14,13 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from rallypoint.impl.rounds import link, memory, outdated
 from rallypoint.impl.rounds.early_group import EarlyGroup
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.handover import Handover
-from rallypoint.impl.rounds.libraries import LibraryEntry
 from rallypoint.impl.rounds.loop import Held, Loop, RoundOver
 from rallypoint.impl.rounds.meeting import Attendance, Meeting, serves_store
 from rallypoint.impl.rounds.mistakes import ScriptCheck
@@ -76,6 +76,8 @@ class Member:
         for weight in state.list_weights().values():
             if weight.requires_grad:  # A standby has time for this now, and none in the hand-over.
                 memory.prepare_for_writes(weight)
+        for library in state.libraries:
+            library.note_start()
         self._agent = link.connect()
         self._early_group = EarlyGroup()
         if self._agent is not None and (obstacle := self._early_group.find_obstacle()):
@@ -91,6 +93,11 @@ class Member:
     def place(self) -> tuple[int, int]:
         """This worker's rank, and the world size."""
         return dist.get_rank(), dist.get_world_size()
+
+    @property
+    def has_peer_of_0_4(self) -> bool:
+        """Whether this round has a worker of 0.4.0 or earlier."""
+        return not self._attendance.are_marks_whole
 
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
@@ -181,8 +188,8 @@ class Member:
         for each in self._state.objects.values():
             if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
                 each.zero_grad()
-            if isinstance(each, LibraryEntry):
-                each.remove_additions()
+        for library in self._state.libraries:
+            library.return_to_start(self._state.census.find(torch.nn.Module))
 
     def _give_up_state_if(self, doubt: str) -> None:
         if doubt and self.held.version != FRESH:

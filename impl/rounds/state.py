@@ -67,6 +67,7 @@ class State:
         self.objects = {name: each for name, each in entries.items() if is_stateful(each)}
         self.models = {name: each for name, each in entries.items() if isinstance(each, torch.nn.Module)}
         self.optimizers = {name: each for name, each in entries.items() if isinstance(each, torch.optim.Optimizer)}
+        self.libraries = [each for each in entries.values() if isinstance(each, LibraryEntry)]
         self.loaders = {name for name, each in self.objects.items() if _is_loader(each)}
         """They are not read before the script's first step, because that can start their iteration too early."""
         self.excluded: dict[str, str] = {}
@@ -145,10 +146,9 @@ class State:
     def find_reshaped(self) -> frozenset[str]:
         """Return the models whose ``state_dict`` no longer fits what a new worker builds."""
         reshaped = set()
-        libraries = [each for each in self.objects.values() if isinstance(each, LibraryEntry)]
         for name, layout in self._read_layouts().items():
             first = self._layouts.get(name, layout)
-            added = {key for each in libraries for key in layout if each.is_added(self.models[name], key)}
+            added = {key for each in self.libraries for key in layout if each.is_added(self.models[name], key)}
             if first.keys() != layout.keys() - added or any(first[key] not in (None, layout[key]) for key in first):
                 reshaped.add(name)
         return frozenset(reshaped)

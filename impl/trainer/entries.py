@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 
 from rallypoint.impl.rounds.libraries import LibraryEntry
-from rallypoint.impl.trainer import dpo
+from rallypoint.impl.trainer import dpo, ranks
 
 
 class KeptOptimizer(torch.optim.Optimizer):
@@ -31,6 +32,9 @@ class KeptProgress(LibraryEntry):
     not compare, because each has its own timings in its log.
     """
 
+    _device: torch.device
+    _first_generators: dict[str, bytes]
+
     def __init__(self, model: torch.nn.Module) -> None:
         self._model = model
         self.had_reference = dpo.has_adapter(model)
@@ -47,7 +51,16 @@ class KeptProgress(LibraryEntry):
     def is_added(self, model: torch.nn.Module, key: str) -> bool:
         return self.has("reference") and model is self._model and dpo.is_in_adapter(model, key)
 
-    def remove_additions(self) -> None:
+    def note_start(self) -> None:
+        devices = (weight.device for weight in self._model.parameters() if not weight.is_meta)
+        self._device = next(devices, torch.device("cpu"))
+        self._first_generators = ranks.read_generators(self._device)
+
+    def return_to_start(self, modules: Iterable[torch.nn.Module]) -> None:
+        """Let the next round's script begin as a new worker's does. It may split its data at random there."""
+        ranks.set_generators(self._first_generators, self._device)
+        for module in modules:  # With this flag, accelerate would skip the mixed precision of a reference model.
+            vars(module).pop("_is_accelerate_prepared", None)
         if self.has("reference"):
             dpo.remove_adapter(self._model)
 

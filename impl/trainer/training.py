@@ -103,6 +103,8 @@ class Training:
     def _account_for_constructor(self) -> None:
         """Correct what the Trainer has derived from trained weights, or let every fault restart this worker."""
         trainer, is_dpo = self._trainer, constructors.is_instance(self._trainer, constructors.DPO)
+        if options := trainer.args.accelerator_config.gradient_accumulation_kwargs:
+            options.pop("num_steps", None)  # Trainer has written this, and its next constructor would refuse it.
         untested = constructors.find_untested(trainer)
         if is_dpo and self._progress.had_reference:
             untested = f"the constructor of DPOTrainer with the script's own adapter {dpo.ADAPTER!r}"
@@ -119,6 +121,8 @@ class Training:
 
     def _restore_reference(self) -> None:
         trainer, progress = self._trainer, self._progress
+        if self._member.has_peer_of_0_4:
+            self._round.discard_state("a worker of 0.4.0 would take the trained model as DPO's reference")
         reference = progress.read("reference") if progress.has("reference") else {}
         if not (reference and dpo.can_restore(trainer, reference)):
             self._round.discard_state(OTHER_REFERENCE)

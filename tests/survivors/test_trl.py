@@ -23,6 +23,10 @@ WARNING = "a fault would send the job back"
 IN_TURN = {("step", 3): [0], ("step", 4): [0]}
 """The ranks rotate, so the second fault leaves only the worker that has got its state from the first hand-over."""
 ONCE = {("step", 3): [0]}
+ACCUMULATING = {
+    "gradient_accumulation_steps": 2,
+    "accelerator_config": {"gradient_accumulation_kwargs": {"sync_each_batch": True}},
+}
 PRECOMPUTED = {"precompute_ref_log_probs": True}
 
 
@@ -34,6 +38,8 @@ class Script:
     parses_first: bool = False
     trains_norm: bool = False
     copies_reference: bool = False
+    has_own_reference: bool = False
+    splits_data: bool = False
     anchored_in: str = ""
     """The method that notes the weights towards which the loss then pulls."""
 
@@ -52,7 +58,7 @@ class Script:
             learning_rate=0.02,
             per_device_train_batch_size=2,
             disable_tqdm=True,
-            **{"bf16": False} | self.settings,
+            **{"bf16": False} | copy.deepcopy(self.settings),
         )
 
     def build_model(self):
@@ -66,7 +72,7 @@ class Script:
             model.get_base_model().model.norm.weight.requires_grad = self.trains_norm
         return model
 
-    def build_trainer(self, model, arguments, faults):
+    def build_trainer(self, model, arguments, faults, reference):
         import datasets
         import transformers
         import trl
@@ -77,6 +83,10 @@ class Script:
 
         data = datasets.load_from_disk("../data")
         data = data.select_columns(COLUMNS.get(self.kind, ["prompt", "chosen", "rejected"]))
+        if self.splits_data:
+            data = data.select(torch.randperm(len(data))[:12].tolist())
+        if self.copies_reference:
+            reference = copy.deepcopy(model)
         kind = getattr(transformers if self.kind == "Seq2Seq" else trl, f"{self.kind}Trainer")
         if self.anchored_in:
             kind = add_anchor(kind, Faults, model, self.anchored_in)
@@ -87,7 +97,7 @@ class Script:
             eval_dataset={"few": data.select(range(4))},
             processing_class=transformers.AutoTokenizer.from_pretrained("../base"),
             callbacks=[Faults()],
-            **{"ref_model": copy.deepcopy(model)} if self.copies_reference else {},
+            **{"ref_model": reference} if reference else {},
         )
         return trainer
 
@@ -147,17 +157,19 @@ def save_results(trainer, first_step):
 
 
 def train_plainly(script):
-    trainer = script.build_trainer(script.build_model(), None, {})
+    reference = script.build_model() if script.has_own_reference else None
+    trainer = script.build_trainer(script.build_model(), None, {}, reference)
     trainer.train()
     save_results(trainer, 0)
 
 
 def train_in_rounds(script, faults):
     arguments = script.build_arguments() if script.parses_first else None
+    reference = script.build_model() if script.has_own_reference else None
     model = script.build_model()
     for round in rounds(trainer_state(model), backend="gloo"):
         with round:
-            trainer, first_step = script.build_trainer(model, arguments, faults), round.step
+            trainer, first_step = script.build_trainer(model, arguments, faults, reference), round.step
             round.train(trainer)
             save_results(trainer, first_step)
 
@@ -185,7 +197,8 @@ def test_tested_constructors_keep_the_state_and_others_go_back(tmp_path):
     """The jobs share one import of TRL, which takes longer than they do."""
     prepare(tmp_path)
     kept = {
-        "sft": Script("SFT", lora={}, parses_first=True),
+        "sft": Script("SFT", lora={}, settings=ACCUMULATING, parses_first=True, splits_data=True),
+        "own-reference": Script("DPO", settings={"bf16": True}, has_own_reference=True),
         "new-adapter": Script("DPO", lora={}, trains_norm=True),
         "trained-adapter": Script("DPO", lora={"init_lora_weights": False}),
         "precomputed": Script("DPO", settings=PRECOMPUTED),
@@ -220,4 +233,5 @@ def test_whatever_else_would_see_trained_weights_goes_back(tmp_path):
     for method in ("train", "on_init_end"):
         assert compare_with_plain_run(tmp_path / method, Script("SFT", anchored_in=method), ONCE) == (0, 1, True)
     assert compare_with_plain_run(tmp_path / "kto", Script("KTO", lora={}), ONCE) == (0, 1, True)
+    assert compare_with_plain_run(tmp_path / "bias", Script("DPO", lora={"bias": "all"}), ONCE) == (0, 1, True)
     assert compare_with_plain_run(tmp_path / "copy", Script("DPO", copies_reference=True), ONCE) == (0, 2, False)
