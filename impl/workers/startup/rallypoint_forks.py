@@ -5,7 +5,6 @@ The agent sees in ``/proc`` that a fork catches the relay signals, and sends tho
 
 import atexit
 import sys
-import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:  # The agent imports this file, too.
@@ -22,72 +21,74 @@ RELAY_BASE = 40  # A fork gets this plus the number of a signal for which it has
 RELAYED_SIGNALS = (1, 2, 3, 10, 12, 15)
 END_SIGNAL = 56  # It ends such a fork, unless that has installed its own handler for SIGTERM.
 DUE_SIGNAL = 58  # The fork now runs its inherited handlers of the signals that were relayed.
-SAME_SIGNAL_S = 1.0  # A script that passes its signal on to a fork can be faster than the agent's relay.
 
 _signal: "Any" = __import__("_signal")
-
-
-class InheritedHandler:
-    """Stands for the script's handler in a fork, until the fork installs a function itself, even the same one."""
-
-    def __init__(self, function: "Callable[..., object]") -> None:
-        self.function: Callable[..., object] = function.function if isinstance(function, InheritedHandler) else function
-        self.ran_until = float("-inf")
-
-    def __call__(self, number: int, frame: "FrameType | None") -> object:
-        self.ran_until = float("inf")
-        try:
-            return self.function(number, frame)
-        finally:
-            self.ran_until = time.monotonic()
+_install = _signal.signal
 
 
 def shield_inherited_handlers() -> None:
     """Install the handlers of the relay signals in a new fork."""
     handlers = {number: _signal.getsignal(number) for number in RELAYED_SIGNALS}
-    inherited = {
-        number: InheritedHandler(handler)
-        for number, handler in handlers.items()
-        if callable(handler) and handler is not _signal.default_int_handler
-    }
+    inherited = {n: it for n, it in handlers.items() if callable(it) and it is not _signal.default_int_handler}
+    adopted: set[int] = set()
     delivered: set[int] = set()
-    delayed_at: dict[int, float] = {}
+    delayed: set[int] = set()
     newer_files: NewerFiles | None = None
     caller = sys._getframe().f_back
     is_bare = caller is None or not caller.f_code.co_filename.endswith("/popen_fork.py")
 
+    def is_inherited(number: int) -> bool:
+        return number not in adopted and _signal.getsignal(number) is inherited.get(number)
+
+    def install(number: int, handler: object, /) -> object:
+        """A fork that installs the very handler that it has, as asyncio does, makes it its own."""
+        previous = _install(number, handler)
+        if previous == handler:
+            adopted.add(number)
+        return previous
+
     def relay(relay_number: int, frame: object) -> None:
         nonlocal newer_files
         number = relay_number - RELAY_BASE
-        if _signal.getsignal(number) is inherited[number]:
-            delayed_at[number] = time.monotonic()
+        if is_inherited(number):
+            delayed.add(number)
             newer_files = newer_files or NewerFiles()
         else:
             delivered.add(number)
             _signal.raise_signal(number)
 
     def run_delayed(_: int, frame: "FrameType | None") -> None:
-        while delayed_at and newer_files:
-            number, relayed_at = delayed_at.popitem()
-            if inherited[number].ran_until > relayed_at - SAME_SIGNAL_S:
-                continue
-            if _signal.getsignal(number) is inherited[number]:
-                newer_files.are_protected = True
-                _run_inherited(inherited[number].function, number, frame, is_bare=is_bare)
-            else:
+        while delayed and newer_files:
+            number = delayed.pop()
+            if not is_inherited(number):
                 relay(RELAY_BASE + number, frame)
+            elif not _is_under_way(inherited[number], frame):
+                newer_files.are_protected = True
+                _run_inherited(inherited[number], number, frame, is_bare=is_bare)
 
     def end(*_: object) -> None:
         if not delivered:
-            if _signal.getsignal(_signal.SIGTERM) is inherited.get(_signal.SIGTERM):
-                _signal.signal(_signal.SIGTERM, _signal.SIG_DFL)
+            if is_inherited(_signal.SIGTERM):
+                _install(_signal.SIGTERM, _signal.SIG_DFL)
             _signal.raise_signal(_signal.SIGTERM)
 
-    for number, handler in inherited.items():
-        _signal.signal(number, handler)
-        _signal.signal(DUE_SIGNAL, run_delayed)
-        _signal.signal(END_SIGNAL, end)
-        _signal.signal(RELAY_BASE + number, relay)
+    for number in inherited:
+        _signal.signal = install
+        _install(DUE_SIGNAL, run_delayed)
+        _install(END_SIGNAL, end)
+        _install(RELAY_BASE + number, relay)
+
+
+def _is_under_way(handler: "Any", frame: "FrameType | None") -> bool:
+    """Return whether the handler runs, or its exception is being handled, because the script has sent a signal, too."""
+    function = getattr(handler, "func", handler)
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    entry = sys.exc_info()[2]
+    while entry is not None and entry.tb_frame.f_code is not code:
+        entry = entry.tb_next
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+    return entry is not None or frame is not None
 
 
 def _run_inherited(handler: "Callable[..., object]", number: int, frame: "FrameType | None", *, is_bare: bool) -> None:

@@ -33,13 +33,15 @@ class NewerFiles:
     """Protects the files that other processes write from now on.
 
     With a prompt signal, a fork's last save would have preceded them. So once it gets its late signal, it cannot
-    replace or remove them. Until then, this only notes which files are the fork's own.
+    replace or remove them, unless it has read or written them itself, as one does that uploads the script's save.
     """
 
     def __init__(self) -> None:
         self.are_protected = False
         self._since = time.time() - HEAD_START_S
-        self._own = {os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")}
+        self._has_run_program = False
+        """Another program may have read or written any file."""
+        self._known = {os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")}
         sys.addaudithook(self._audit)
         for module, name, position in NATIVE_WRITERS:
             if writer := getattr(sys.modules.get(module), name, None):
@@ -54,22 +56,24 @@ class NewerFiles:
         return write
 
     def _audit(self, event: str, args: "tuple[Any, ...]") -> None:
-        if event == "open" and args[2] & (os.O_TRUNC | os.O_CREAT):
-            self._check(args[0], replaces=bool(args[2] & os.O_TRUNC))
+        if event == "open" and args[2] & os.O_TRUNC:
+            self._check(args[0])
+        elif event == "open":
+            self._known.add(_locate(args[0]))
         elif event == "os.rename":
-            self._check(args[1], folder=args[3])
-        elif event == "os.remove":
-            self._check(args[0], folder=args[1])
+            self._check(args[1], args[3])
+            old, new = _locate(args[0], args[2]), _locate(args[1], args[3])
+            self._known |= {new + path.removeprefix(old) for path in self._known if path.startswith(f"{old}/")}
+        elif event == "os.remove" and not self._has_run_program:
+            self._check(args[0], args[1])
+        elif event in ("subprocess.Popen", "os.system"):
+            self._has_run_program = True
 
-    def _check(self, path: object, *, folder: int = -1, replaces: bool = True) -> None:
-        if not isinstance(path, str | bytes | os.PathLike):
-            return
-        parent, name = os.path.split(os.path.join(f"/proc/self/fd/{folder}" if folder >= 0 else "", os.fsdecode(path)))
-        whole = os.path.join(os.path.realpath(parent), name)
-        if not (self.are_protected and self._is_newer(whole)):
-            self._own.add(whole)
-        elif replaces and whole not in self._own:
+    def _check(self, path: object, folder: int = -1) -> None:
+        whole = _locate(path, folder)
+        if self.are_protected and whole not in self._known and self._is_newer(whole):
             raise PermissionError(f"{whole}: {REPLACES_NEWER}")
+        self._known.add(whole)
 
     def _is_newer(self, path: str) -> bool:
         try:
@@ -180,6 +184,15 @@ class WriteBarrier:
                 os.write(2, line.encode())
             except OSError:
                 pass
+
+
+def _locate(path: object, folder: int = -1) -> str:
+    """Return the absolute path for the arguments of a call, or "" for a descriptor or a buffer."""
+    if not isinstance(path, str | bytes | os.PathLike):
+        return ""
+    whole = os.path.join(f"/proc/self/fd/{folder}" if folder >= 0 else "", os.fsdecode(path))
+    parent, name = os.path.split(whole.rstrip("/"))
+    return os.path.join(os.path.realpath(parent), name)
 
 
 def _detach_inherited_files() -> "dict[int, int]":

@@ -137,6 +137,31 @@ def test_its_flag_lets_the_fork_replace_any_file_but_one_that_the_script_has_wri
     assert (last.exists() and last.read_bytes() == before) == (writer == "the script") == bool(fork.exitcode)
 
 
+@pytest.mark.parametrize("upload", [shutil.copy, lambda *paths: subprocess.run(["cp", *paths], check=True)])
+@in_own_process
+def test_the_fork_can_still_upload_and_remove_the_scripts_save(upload):
+    def work():
+        receive_delayed_signal()
+        turns.wait(), turns.wait()
+        upload("shard", "uploaded")
+        os.remove("shard")
+
+    turns = FORK.Barrier(2, timeout=30)
+    install(lambda *_: None)
+    (fork := FORK.Process(target=work)).start()
+    turns.wait(), Path("shard").write_text("current"), turns.wait()
+    fork.join()
+    assert (Path("uploaded").read_text(), Path("shard").exists()) == ("current", False)
+
+
+@in_own_process
+def test_without_a_stop_a_fork_has_the_scripts_handler_itself():
+    install(handler := lambda *_: None)
+    (fork := FORK.Process(target=lambda: sys.exit(signal.getsignal(signal.SIGTERM) is not handler))).start()
+    fork.join()
+    assert fork.exitcode == 0
+
+
 @in_own_process
 def test_it_does_not_interrupt_the_run_that_the_scripts_own_signal_has_begun():
     def save_and_exit(*_):
