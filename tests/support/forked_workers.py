@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from rallypoint.impl.rounds import link
 from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
 from rallypoint.model.workers.parking import Candidate, Fate, choose_fate
 from rallypoint.model.workers.stopping import Stop
@@ -26,10 +27,10 @@ AFTER_FAILURE = Stop(signal.SIGKILL, timeout_s=180, has_anything_failed=True)
 
 
 def ask_for(command):
-    """A worker has the operator give "drain" for its own node, "join" or "restart", and waits until that is done."""
+    """A worker has the operator give "drain" for its own node, "join" or "restart", and waits until it has heard of it."""
     request = Path(f"command-{command}-{os.environ['RANK']}")
     request.touch()
-    while request.exists():
+    while request.exists() or not all(agent.is_asked_to_leave or agent._is_closed for agent in link._links):
         time.sleep(0.005)
 
 
