@@ -27,7 +27,7 @@ AFTER_FAILURE = Stop(signal.SIGKILL, timeout_s=180, has_anything_failed=True)
 
 
 def ask_for(command):
-    """A worker has the operator give "drain" for its own node, "join" or "restart", and waits until it has heard of it."""
+    """A worker has the operator give "drain" for its own node, "join" or "restart", and waits to hear of it."""
     request = Path(f"command-{command}-{os.environ['RANK']}")
     request.touch()
     while request.exists() or not all(agent.is_asked_to_leave or agent._is_closed for agent in link._links):
