@@ -30,53 +30,74 @@ def shield_inherited_handlers() -> None:
     """Install the handlers of the relay signals in a new fork."""
     handlers = {number: _signal.getsignal(number) for number in RELAYED_SIGNALS}
     inherited = {n: it for n, it in handlers.items() if callable(it) and it is not _signal.default_int_handler}
-    adopted: set[int] = set()
-    delivered: set[int] = set()
-    delayed: set[int] = set()
-    newer_files: NewerFiles | None = None
     caller = sys._getframe().f_back
-    is_bare = caller is None or not caller.f_code.co_filename.endswith("/popen_fork.py")
+    shield = Shield(inherited, is_bare=caller is None or not caller.f_code.co_filename.endswith("/popen_fork.py"))
+    for number in inherited:
+        _signal.signal = shield.install
+        _install(DUE_SIGNAL, shield.run_delayed)
+        _install(END_SIGNAL, shield.end)
+        _install(RELAY_BASE + number, shield.relay)
 
-    def is_inherited(number: int) -> bool:
-        return number not in adopted and _signal.getsignal(number) is inherited.get(number)
 
-    def install(number: int, handler: object, /) -> object:
+class Shield:
+    """A fork's handlers for the relay signals. A fork is *bare* unless ``multiprocessing`` has started it."""
+
+    def __init__(self, inherited: "dict[int, Callable[..., object]]", *, is_bare: bool) -> None:
+        self._inherited, self._is_bare = inherited, is_bare
+        self._adopted: set[int] = set()
+        self._delayed: set[int] = set()
+        self._has_delivered = self._has_run_late = self._watches_files = False
+
+    def install(self, number: int, handler: object, /) -> object:
         """A fork that installs the very handler that it has, as asyncio does, makes it its own."""
         previous = _install(number, handler)
         if previous == handler:
-            adopted.add(number)
+            self._adopted.add(number)
         return previous
 
-    def relay(relay_number: int, frame: object) -> None:
-        nonlocal newer_files
+    def relay(self, relay_number: int, frame: "FrameType | None") -> None:
         number = relay_number - RELAY_BASE
-        if is_inherited(number):
-            delayed.add(number)
-            newer_files = newer_files or NewerFiles()
-        else:
-            delivered.add(number)
+        if not self._is_inherited(number):
+            self._has_delivered = True
             _signal.raise_signal(number)
+            return
+        self._delayed.add(number)
+        if not self._watches_files:
+            self._watches_files = True
+            NewerFiles(self._is_late)
+        if number == _signal.SIGTERM and _is_in_pool(frame):
+            _install(number, self._leave_pool)
 
-    def run_delayed(_: int, frame: "FrameType | None") -> None:
-        while delayed and newer_files:
-            number = delayed.pop()
-            if not is_inherited(number):
-                relay(RELAY_BASE + number, frame)
-            elif not _is_under_way(inherited[number], frame):
-                newer_files.are_protected = True
-                _run_inherited(inherited[number], number, frame, is_bare=is_bare)
+    def run_delayed(self, _: int, frame: "FrameType | None") -> None:
+        while self._delayed:
+            number = self._delayed.pop()
+            if not self._is_inherited(number):
+                self.relay(RELAY_BASE + number, frame)
+            elif not _is_under_way(self._inherited[number], frame):
+                self._has_run_late = True
+                _run_inherited(self._inherited[number], number, frame, is_bare=self._is_bare)
 
-    def end(*_: object) -> None:
-        if not delivered:
-            if is_inherited(_signal.SIGTERM):
+    def end(self, *_: object) -> None:
+        if not self._has_delivered:
+            if self._is_inherited(_signal.SIGTERM):
                 _install(_signal.SIGTERM, _signal.SIG_DFL)
             _signal.raise_signal(_signal.SIGTERM)
 
-    for number in inherited:
-        _signal.signal = install
-        _install(DUE_SIGNAL, run_delayed)
-        _install(END_SIGNAL, end)
-        _install(RELAY_BASE + number, relay)
+    def _is_inherited(self, number: int) -> bool:
+        handler = _signal.getsignal(number)
+        return number not in self._adopted and (handler is self._inherited.get(number) or handler == self._leave_pool)
+
+    def _is_late(self) -> bool:
+        """An inherited handler also runs late when the script terminates its daemons, after its own save."""
+        return self._has_run_late or any(_is_under_way(it, sys._getframe()) for it in self._inherited.values())
+
+    def _leave_pool(self, number: int, frame: "FrameType | None") -> None:
+        """The script terminates its pool in a stop, and so after its own save."""
+        barrier = WriteBarrier()
+        try:
+            self._inherited[number](number, frame)
+        finally:
+            barrier.lift()
 
 
 def _is_under_way(handler: "Any", frame: "FrameType | None") -> bool:

@@ -36,8 +36,8 @@ class NewerFiles:
     replace or remove them, unless it has read or written them itself, as one does that uploads the script's save.
     """
 
-    def __init__(self) -> None:
-        self.are_protected = False
+    def __init__(self, is_late: "Callable[[], bool]") -> None:
+        self._is_late = is_late
         self._since = time.time() - HEAD_START_S
         self._has_run_program = False
         """Another program may have read or written any file."""
@@ -71,7 +71,7 @@ class NewerFiles:
 
     def _check(self, path: object, folder: int = -1) -> None:
         whole = _locate(path, folder)
-        if self.are_protected and whole not in self._known and self._is_newer(whole):
+        if whole not in self._known and self._is_newer(whole) and self._is_late():
             raise PermissionError(f"{whole}: {REPLACES_NEWER}")
         self._known.add(whole)
 

@@ -18,6 +18,7 @@ from isolated_tests import in_own_process
 
 from rallypoint.impl.workers.startup import rallypoint_forks
 from rallypoint.impl.workers.startup.rallypoint_forks import DUE_SIGNAL, RELAY_BASE, shield_inherited_handlers
+from rallypoint.live.processes.child import wait_until
 
 FORK = multiprocessing.get_context("fork")
 
@@ -54,6 +55,12 @@ REFUSED = {
 def receive_delayed_signal():
     signal.raise_signal(RELAY_BASE + signal.SIGTERM)
     signal.raise_signal(DUE_SIGNAL)
+
+
+def await_end_of_stop():
+    signal.raise_signal(RELAY_BASE + signal.SIGTERM)
+    Path("delayed").touch()
+    time.sleep(60)
 
 
 def install(handler):
@@ -152,6 +159,24 @@ def test_the_fork_can_still_upload_and_remove_the_scripts_save(upload):
     turns.wait(), Path("shard").write_text("current"), turns.wait()
     fork.join()
     assert (Path("uploaded").read_text(), Path("shard").exists()) == ("current", False)
+
+
+@pytest.mark.parametrize("kind", ["daemon", "pool"])
+@in_own_process
+def test_a_fork_that_the_script_terminates_after_its_save_does_not_replace_it(kind):
+    def save_and_exit(*_):
+        Path("last").write_text("stale")
+        sys.exit()
+
+    install(save_and_exit)
+    if kind == "pool":
+        (fork := FORK.Pool(1)).apply_async(await_end_of_stop)
+    else:
+        (fork := FORK.Process(target=await_end_of_stop, daemon=True)).start()
+    assert wait_until(Path("delayed").exists, 30)
+    Path("last").write_text("current")
+    fork.terminate(), fork.join()
+    assert Path("last").read_text() == "current"
 
 
 @in_own_process
