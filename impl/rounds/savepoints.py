@@ -43,8 +43,6 @@ class Sample:
     writes: dict[str, int]
     """How often PyTorch has seen a write. The count misses some, and the values miss others."""
     with_gradients: frozenset[str]
-    renormalizations: dict[str, int]
-    """The writes to each entry's embeddings with ``max_norm``. Their forward pass changes too few rows for a sample."""
 
     @cached_property
     def digests(self) -> dict[str, int]:
@@ -83,7 +81,6 @@ class Savepoint:
         return (
             find_changes(self.sample.digests, later.sample.digests)
             | find_changes(digest_entries(self.watched), digest_entries(later.watched)).intersection(self.watched)
-            | find_changes(self.sample.renormalizations, later.sample.renormalizations)
             | started
         )
 
@@ -129,12 +126,6 @@ class Sampler:
         self._modules: dict[Any, dict[Path, torch.nn.Module]] = defaultdict(dict)
         for path, module in self._state.list_modules().items():
             self._modules[path[0]][path] = module
-        embeddings = (torch.nn.Embedding, torch.nn.EmbeddingBag)
-        self._renormalizing = {
-            name: [it for it in modules.values() if isinstance(it, embeddings) and vars(it).get("max_norm")]
-            for name, modules in self._modules.items()
-            if name not in self._state.may_differ
-        }
         weights = self._state.list_weights()
         self._shapes = {weight.shape for weight in weights.values()}
         self._weights: dict[str, list[torch.Tensor]] = defaultdict(list)
@@ -150,7 +141,7 @@ class Sampler:
         return modes | {(id(module), "training"): (module, module.training) for module in modules}
 
     def take_sample(self) -> Sample:
-        sample = Sample({}, {}, frozenset(), self._count_renormalizations())
+        sample = Sample({}, {}, frozenset())
         for name, weights in self._weights.items():
             with self._state.inspecting(name):
                 sample.values[name] = [torch.cat(windows) for windows in self._find_windows(name)]
@@ -180,13 +171,6 @@ class Sampler:
                 elif self._can_follow(name, snapshot):
                     saved.copies[name], saved.watched[name] = snapshot, self._watch(name, value)
         return saved
-
-    def _count_renormalizations(self) -> dict[str, int]:
-        counts = {}
-        for name, modules in self._renormalizing.items():
-            with self._state.inspecting(name):
-                counts[name] = sum(weight._version for module in modules for weight in module.parameters())
-        return counts
 
     def _watch(self, name: str, value: object) -> list[torch.Tensor]:
         """Return small tensors that change when the tensors of this large entry do.

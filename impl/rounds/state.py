@@ -143,6 +143,12 @@ class State:
             self._originals = {path: _locate(each) for path, each in tensors.items()}
             self._layouts, self.build = self._read_layouts(), self._describe_build()
 
+    def find_renormalizing(self) -> frozenset[str]:
+        """Return the entries with an embedding whose forward pass scales rows. Too few change for a sample to show."""
+        embeddings = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+        found = {path: each for path, each in self.list_modules().items() if isinstance(each, embeddings)}
+        return name_roots(path for path, each in found.items() if vars(each).get("max_norm")) - self.may_differ
+
     def find_reshaped(self) -> frozenset[str]:
         """Return the models whose ``state_dict`` no longer fits what a new worker builds."""
         reshaped = set()

@@ -72,6 +72,7 @@ class Tracker:
         self.began_with = began_with
         self._drift = ""
         """Why the state cannot be kept, once its weights or plain values have differed. Nothing is compared then."""
+        self._renormalizing = state.find_renormalizing() if is_checked else frozenset()
         self._sampler = Sampler(state, is_checked=is_checked)
         self.savepoint = self._sampler.take_savepoint(loaders, reads_loaders=False)
         self.writes, self._world_size = WriteCounter(state), dist.get_world_size()
@@ -249,7 +250,8 @@ class Tracker:
     @property
     def _obstacle(self) -> str:
         """Why the state cannot be kept, wherever a fault comes, or ""."""
-        return next(iter(self._state.excluded.values()), self._drift)
+        changed = Doubt.CHANGED.describe(self._renormalizing) if self._renormalizing else ""
+        return next(iter(self._state.excluded.values()), self._drift or changed)
 
     def _roll_back(self) -> tuple[Legacy | None, str]:
         self._read_changes()
@@ -335,6 +337,8 @@ class Tracker:
         """Say what a fault before this commit would have cost. The second step is tried, as the first fills caches."""
         for reason in self._state.excluded.values():
             self._warn(reason)
+        if self._renormalizing:
+            self._warn(Doubt.CHANGED.describe(self._renormalizing))
         if self._steps_taken == 1 and self._is_checked and not self._obstacle:
             now = self._sampler.take_savepoint(self.savepoint.copies, reads_loaders=False)
             findings = Findings(

@@ -148,13 +148,11 @@ KEPT = {
     "unsaved table": partial(add_layer, lambda: Table(torch.ones(2), persistent=False)),
 }
 """These cost no step at a fault."""
-DIFFERING = {
-    "local SGD": average_locally,
-    "max_norm": partial(add_layer, MaxNorm),
-    "large max_norm": partial(add_layer, lambda: MaxNorm(5000)),
-}
+DIFFERING = {"local SGD": average_locally}
 NOT_KEPT = {
     **DIFFERING,
+    "max_norm": partial(add_layer, MaxNorm),
+    "large max_norm": partial(add_layer, lambda: MaxNorm(5000)),
     "large queue": partial(add_layer, lambda: Queue(torch.zeros(LARGE))),
     "unsaved queue": partial(add_layer, lambda: Queue(torch.zeros(2), persistent=False)),
     "annealed buffer": add_annealed_buffer,

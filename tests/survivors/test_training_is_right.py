@@ -131,13 +131,17 @@ def test_the_training_is_right_or_the_job_says_that_it_is_not(devices, script, e
     event(f"the job {check(script, events, devices)}")
 
 
-PARTS_IN_CI = "bystanders", "observer", "large queue", "max_norm", "large max_norm", "annealed buffer"
+PARTS_IN_CI = "bystanders", "observer", "large queue", "max_norm", "annealed buffer"
 
 
 @pytest.mark.parametrize("part", slow_except([*KEPT, *NOT_KEPT], *PARTS_IN_CI))
 def test_an_unusual_part_changes_no_result(part):
     result = check(Script(unusual=part), [Event("kill", "before commit", 4, 0)], must_keep=part in KEPT)
     assert result == ("went on" if part in KEPT else "went back")
+
+
+def test_rows_that_earlier_steps_have_scaled_on_one_rank_are_not_kept():
+    assert check(Script(unusual="large max_norm"), [Event("kill", "forward", 4, 0)]) == "went back"
 
 
 @pytest.mark.parametrize("mistake", parts.MISTAKES)
