@@ -51,15 +51,17 @@ HEADLINES = {
 ENGLISH = (
     "A killed node delays distilgpt2 with DDP by {kept} steps with [`keep_workers`](docs/guides/survivors.md), and by "
     "{preload} with `preload`, against {c10d} with `c10d` and {ft} with `ft_launcher` "
-    "(medians on {cores} cores, with a checkpoint every {steps} steps). "
-    "Side by side with torchft, over {faults} faults each, `keep_workers` loses {ours} steps and torchft {theirs}. "
+    "(medians of version {version} on {cores} cores, with a checkpoint every {steps} steps). "
+    "Side by side with torchft, over {faults} faults each, "
+    "`keep_workers` of {compared_version} loses {ours} steps and torchft {theirs}. "
     "[The benchmarks](docs/reference/benchmarks.md) have ranges, other faults, and up to 1,024 nodes.\n"
 )
 CHINESE = (
     "一个节点被杀死后，distilgpt2 的 DDP 训练在使用 [`keep_workers`](docs/guides/survivors.md) 时延误 {kept} 步，"
     "使用 `preload` 时延误 {preload} 步；`c10d` 为 {c10d} 步，`ft_launcher` 为 {ft} 步"
-    "（{cores} 核上的中位数，每 {steps} 步保存一次 checkpoint）。"
-    "与 torchft 直接对比（各 {faults} 次故障）时，`keep_workers` 延误 {ours} 步，torchft 延误 {theirs} 步。"
+    "（{version} 版在 {cores} 核上的中位数，每 {steps} 步保存一次 checkpoint）。"
+    "与 torchft 直接对比（各 {faults} 次故障）时，"
+    "{compared_version} 版的 `keep_workers` 延误 {ours} 步，torchft 延误 {theirs} 步。"
     "范围、其他故障以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。\n"
 )
 READMES = {ROOT / "README.md": ENGLISH, ROOT / "README.zh.md": CHINESE}
@@ -229,6 +231,8 @@ def summary(template: str) -> str:
     return template.format(
         steps=_checkpoint_steps(real),
         cores=real.machine["cores"],
+        version=real.versions["rallypoint"],
+        compared_version=compared.versions["rallypoint"],
         faults=len(compared.runs(*ours.key)),
         ours=cell(compared, ours, "lost_steps", brief=True),
         theirs=cell(compared, theirs, "lost_steps", brief=True),
