@@ -246,6 +246,7 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
         "catches": catches,
         "read_sample": lambda status, *_: Sample(status),
         "read_usage": read_usage,
+        "read_unsent_bytes": lambda pids: {},
         "list_written_files": list_written_files,
     },
 }
