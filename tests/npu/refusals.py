@@ -8,11 +8,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 from collections.abc import Callable
 from typing import Any
 
 import torch
 
+HANG_S = 60
 Operation = Callable[[torch.Tensor, torch.Tensor], Any]
 
 OPERATIONS: dict[str, Operation] = {
@@ -118,23 +120,27 @@ def outcome(operation: Operation) -> str:
     return "same" if same else f"{given} where {expected} is due"
 
 
+def outcome_in_fork(operation: Operation, tries: int = 2) -> str:
+    """torch_npu's queue ends its thread after an error, and can then miss a caller that waits for it. That is rare."""
+    reading, writing = os.pipe()
+    if os.fork() == 0:
+        signal.alarm(HANG_S)
+        with os.fdopen(writing, "w") as pipe:
+            pipe.write(outcome(operation))
+        os._exit(0)
+    os.close(writing)
+    with os.fdopen(reading) as pipe:
+        found = pipe.read()
+    _, status = os.wait()
+    if os.waitstatus_to_exitcode(status) == -signal.SIGALRM and tries > 1:
+        return outcome_in_fork(operation, tries - 1)
+    return found or f"ended with {status}"
+
+
 def main() -> None:
     import torch_npu  # noqa: F401
 
-    found = {}
-    for name, operation in OPERATIONS.items():
-        reading, writing = os.pipe()
-        if os.fork() == 0:
-            with os.fdopen(writing, "w") as pipe:
-                pipe.write(outcome(operation))
-            os._exit(0)
-        os.close(writing)
-        with os.fdopen(reading) as pipe:
-            found[name] = pipe.read()
-        _, status = os.wait()
-        if not found[name]:
-            found[name] = f"ended with {status}"
-    print(json.dumps(found))
+    print(json.dumps({name: outcome_in_fork(operation) for name, operation in OPERATIONS.items()}))
 
 
 if __name__ == "__main__":
