@@ -57,6 +57,7 @@ def reference(request, unpack_release):
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in sys.modules if name.partition(".")[0] == "rallypoint"]:
             patch.delitem(sys.modules, name)
+        patch.setattr(sys, "meta_path", [it for it in sys.meta_path if it.__module__ != "rallypoint.compat.moved"])
         patch.syspath_prepend(folder)
         release = import_modules("rallypoint.impl")
         for name in [name for name in sys.modules if name.partition(".")[0] == "rallypoint"]:
