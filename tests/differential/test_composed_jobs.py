@@ -63,7 +63,7 @@ LOST_BY_7B3A603 = [
     Case("join", launch="shell", handler="sets a flag", partner="producer", awaits_partner=True),
     Case("peer killed", handler="sets a flag", partner="busy pool", awaits_partner=True),
 ]
-STALE_WITH_A_BARE_DELAY = [Case("SIGTERM", handler="exits", last_save="finally", save="slow", partner="writer")]
+STALE_WITH_A_BARE_DELAY = [Case("SIGTERM", handler="exits", last_save="finally", save="to a file", partner="writer")]
 KEPT_ONLY_BY_US = [
     Case("SIGTERM", handler="saves", partner="monitor"),
     Case("SIGTERM", handler="exits", last_save="finally", save="to a file", partner="manager"),
