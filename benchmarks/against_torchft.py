@@ -2,6 +2,13 @@
 
 The jobs are those of time_lost.py. They take turns, so that a change in the machine's speed hits all of them alike.
 The results are stored only if all jobs have ended. The exit code is 1 if the harness failed.
+
+torchft uses gloo, and ``PGTransport`` without the option to receive in place. Its lighthouse has a join timeout of
+0.1 s and a heartbeat timeout of 1 s. Its script calls ``Manager.allreduce`` after the backward pass, because with the
+DDP wrapper of torchft 0.2.0 the survivor ends with an ``AssertionError``.
+
+With keep_workers, the comparison of the values cannot overlap the copy, because it checks what ``load_state_dict`` has
+made of it. The survivor then collects its garbage, and the first commit looks for objects that the state lacks.
 """
 
 from __future__ import annotations

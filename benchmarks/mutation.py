@@ -2,7 +2,11 @@
 
 Each protocol replaces its own part of the stored matrix, which ``rallypoint check --html`` shows. The exit code is 1 if
 a mutant of a protocol survives without a reason or has a reason without surviving, and 2 if the right code is itself
-rejected. The survivors of the job's model are only listed.
+rejected. The survivors of the job's model are only listed, because no simulated jobs are run.
+
+``model/etcd`` is only sampled, but its TLA+ text is mutated, too. The lambdas in the nodes' tables, ``variants.py`` and
+``etcd/forecast.py`` are not mutated. Neither are ``model/job/machine``, ``model/workers`` and the drivers, into which
+``tests/simulation`` plants single bugs.
 """
 
 from __future__ import annotations

@@ -73,28 +73,21 @@ def _define_topics(topics: Mapping[str, Promises]) -> Iterator[str]:
         yield "\n".join(_define(promise, lists_exceptions=not are_shared) for promise in table.values())
 
 
-def invariants_by_exception() -> dict[Excuse[Any, Any], list[str]]:
-    found: dict[Excuse[Any, Any], list[str]] = {}
-    for table in TOPICS.values():
-        for promise in table.values():
-            for excuse in promise.unless:
-                found.setdefault(excuse, []).append(promise.name)
-    return found
+def list_exceptions() -> list[Excuse[Any, Any]]:
+    found = {excuse for table in TOPICS.values() for promise in table.values() for excuse in promise.unless}
+    return sorted(found, key=lambda excuse: excuse.name)
 
 
-def _explain(excuse: Excuse[Any, Any], invariants: list[str]) -> str:
+def _explain(excuse: Excuse[Any, Any]) -> str:
     text = " ".join((excuse.applies.__doc__ or "").split()).replace("``", "`")
-    is_of_handlers = invariants == list(HANDLER_INVARIANTS)
-    names = "all invariants of bare handlers" if is_of_handlers else ", ".join(f"`{name}`" for name in invariants)
-    return f"### `{excuse.name}`\n\n{text}\nIt applies to {names}. See [the manual](../{excuse.section})."
+    return f"### `{excuse.name}`\n\n{text} ([Details](../{excuse.section}))"
 
 
 def as_markdown() -> str:
-    exceptions = sorted(invariants_by_exception().items(), key=lambda item: item[0].name)
     return PAGE.format(
         promises="\n\n".join(_define_topics(PROMISES)),
         regression_checks="\n\n".join(_define_topics(REGRESSION_CHECKS_BY_TOPIC)),
-        exceptions="\n\n".join(_explain(*item) for item in exceptions),
+        exceptions="\n\n".join(map(_explain, list_exceptions())),
     )
 
 

@@ -1,4 +1,9 @@
-"""Draws one job and plays it: its options, its nodes, and a few of the moves in ``moves.py``."""
+"""Draws one job and plays it: its options, its nodes, and a few of the moves in ``moves.py``.
+
+One small job in four on a TCPStore has a MAX of 20, so that its nodes write in batches. Half of the jobs have only one
+step, because the strictest invariants apply only while nothing else disturbs a job. Every fourth job of a campaign
+repeats an earlier one up to a rarely reached request, and injects a fault there.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Whatever a job completes or leaves alive under PyTorch's agent, it completes or leaves alive under ours.
 
 Hypothesis draws the cases. They mostly sleep, so they are run and shrunk side by side, outside its own loop.
+
+A function is started only by ``fork``. A few cases make real collectives on gloo before their fault. They add failures
+on another node, native handlers, and errors that a forked worker inherits.
 """
 
 import importlib

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from tools.invariants_page import as_markdown, invariants_by_exception
+from tools.invariants_page import as_markdown, list_exceptions
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/verification/invariants.md"
 
 
 def test_each_exception_has_an_explanation_and_a_name_of_its_own():
-    exceptions = list(invariants_by_exception())
+    exceptions = list_exceptions()
     assert [each.name for each in exceptions if not each.applies.__doc__] == []
     assert len({each.name for each in exceptions}) == len(exceptions)
 

@@ -2,6 +2,10 @@
 
 An import runs each ``def``, ``lambda`` and constant without trying it out. So these lines count only once the function
 has been called, or the constant has been read.
+
+Any other line counts if a part of it has run, and a deletion within a definition if the line beside it has. Deleted
+definitions, imports under ``TYPE_CHECKING`` and the empty methods of interfaces have no lines to execute. A function
+that has only moved within its folder is no change, and a generated file only has to be up to date.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The model searches every configuration that a change touches, unless it is marked ``long``. TLC checks all of those that
 must hold, and the two graphs are compared. A violation that the manifest expects is left to the model, unless the
 change is about that very configuration.
+
+The crowded configurations come from the protocol's first one, with ``Min`` 1 and 2, and from each new one with
+``Max = 2``. The register has no places, and gets three clients.
 """
 
 from __future__ import annotations

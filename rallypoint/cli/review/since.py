@@ -1,4 +1,19 @@
-"""``rallypoint review --since REV``: what a change means, and whether the checks that it concerns still hold."""
+"""``rallypoint review --since REV``: what a change means, and whether the checks that it concerns still hold.
+
+The checks run in this order:
+
+1. Each function, test and property that a clause names must exist.
+2. The models of the changed protocols search their configurations of up to 500 states.
+3. TLA+ and Python must declare the same names, and the generated files must be up to date.
+4. The quick tests run. For a model, they include the files in ``tests/model`` that import from its folder.
+5. The models search their other configurations.
+6. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
+   are compared with the model's, and with the old ones.
+7. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
+   trace comes from simulated jobs. Stored traces of earlier releases must stay valid.
+8. If nothing has failed, TLC checks all other configurations that must hold, and their graphs are compared.
+9. The protocol's proof is reported. It has run in the background since the start, or is reused.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,15 @@
 
 Each limit is checked from both sides: nothing may give up before it, and nothing may go on for much longer. The limits
 come from the options and from the manual. A node adds its slack to them, which grows with its slowest recent reply.
+
+* ``join_timeout``: a member outlasts it, and so does a standby of ``rallypoint-etcd-v2``. Any other join ends after it.
+  ``num_nodes_waiting`` and ``is_closed`` raise once an outage has lasted as long, and each outage counts anew.
+* ``last_call_timeout``: a round that is not full waits for all of it.
+* The heartbeat timeout: a round outlasts a pause of two thirds of it (half on ``rallypoint-etcd-v2``) and a slightly
+  shorter outage. With the default, it also outlasts a hanging endpoint. After it, the other members are told.
+* ``close_timeout``, or 10 s on a backend without it, limits ``set_closed``. ``read_timeout`` limits ``get_state``.
+* ``setup_ttl``, ``joinable_ttl`` and ``frozen_ttl``: a forming round outlasts a shorter pause of all nodes.
+* ``closed_ttl`` and ``ttl``: the run id is free after it. A living round outlasts ``ttl``.
 """
 
 from __future__ import annotations
