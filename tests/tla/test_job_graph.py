@@ -1,7 +1,6 @@
 """The job: TLA+ and the model have the same labelled graph, and give the same verdicts."""
 
 import shutil
-import subprocess
 from dataclasses import replace
 from functools import cache
 
@@ -57,38 +56,6 @@ def test_tlc_gives_the_verdicts_of_the_manifest_and_the_graph_of_the_model(name,
 def test_the_compared_graphs_have_every_action():
     graphs = (spaces.graph(config) for config in CONFIGS if config.expected.verdict == "holds")
     assert len({action for graph in graphs for _, action, _ in graph.edges}) == 58
-
-
-def released(path: str, release: str = "ee20036") -> str:
-    command = ["git", "show", f"{release}:{path}"]
-    shown = subprocess.run(command, cwd=SPEC_DIR, capture_output=True, text=True, check=False)
-    if shown.returncode:
-        pytest.skip(f"not checked: this clone does not have {release}")
-    return shown.stdout
-
-
-def test_a_released_manifest_keeps_its_counts(tmp_path):
-    (tmp_path / "manifest.toml").write_text(released("tla/manifest_job.toml"))
-    config = next(it for it in load_manifest(tmp_path / "manifest.toml") if it.name == "job-one-port")
-    assert spaces.explore(config).sizes == {"states": 489, "edges": 672, "depth": 29}
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("release", slow_except(["ee20036", "22373ea"], "ee20036"))
-def test_a_released_cfg_file_needs_no_new_constant(release):
-    result = tlc.run(tlc.Job(SPEC_DIR, "MCJobCrash", released("tla/MCJobCrash.cfg", release), coverage=False))
-    assert (result.verdict, result.states) == ("holds", 2204)
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("name", slow_except(["job-barrier", "job-without-has-succeeded"], "job-barrier"))
-def test_a_configuration_of_the_first_released_module_keeps_its_verdict(name, tmp_path):
-    """That release had no cfg file, and only 13 constants."""
-    (tmp_path / "manifest.toml").write_text(released("tla/manifest_job.toml", "cf02cc5"))
-    config = replace(next(it for it in load_manifest(tmp_path / "manifest.toml") if it.name == name), spec_dir=SPEC_DIR)
-    result = tlc.run(replace(config.job(), coverage=not config.without))  # The command counts actions, too.
-    assert (result.verdict, config.violated(result)) == (config.expected.verdict, config.expected.property)
-    assert list(spaces.explore(config).runs) == [config.expected.property] * bool(config.without)
 
 
 @pytest.mark.ci

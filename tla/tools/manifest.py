@@ -61,6 +61,8 @@ _LATER_CONSTANTS: Mapping[str, Mapping[str, Constant]] = {
     "Job": LATER_JOB_CONSTANTS,
     "Rendezvous": {"Addresses": False, "Delays": 0},
     "Rendezvous3": {"Addresses": False, "LateGrants": 0},
+    "Handover": {"HasAfterStep": False, "Drains": 0, "GiveUps": 0},
+    "Lifetime": {"MayDie": False, "EarlyWord": False, "LateStop": False},
 }
 
 
