@@ -67,7 +67,10 @@ def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
     assert len(chosen) >= 90
     assert all(compiled(mutant).co_name == mutant.function.rpartition(".")[2] for mutant in chosen)
     assert {f"{mutant.module}.{mutant.function}" for mutant in chosen} >= (subject.thorough or set())
-    assert all(mutant.texts() for mutant in subject.tla_mutants)
+
+
+def test_each_mutant_of_the_specification_changes_exactly_one_place() -> None:
+    assert all(mutant.texts() for mutant in TLA_MUTANTS)
 
 
 @pytest.mark.slow

@@ -59,7 +59,11 @@ TLA_MUTANTS = (
     TlaMutant("Bump: fatal", 'Overtaken(x) == At(x, "read")', 'Overtaken(x) == At(x, "fatal")'),
     TlaMutant("OwnsLastCall: the first", "x.rank = MinOf(x) - 1", "x.rank = 0"),
     TlaMutant("Refused: rereads", "IF d = NoDoc THEN StartOver(x) ELSE Phase", "Phase"),
-    TlaMutant("LoseReply: even if nothing changed", "    /\\ store' # store\n", ""),
+    TlaMutant(
+        "LoseReply: even if nothing changed",
+        "Apply(Want(w[i])).store\n    /\\ store' # store\n",
+        "Apply(Want(w[i])).store\n",
+    ),
     TlaMutant("Held: no grace for a new key", 'IF x.pc = "confirm" /\\ x.lease = None', "IF FALSE"),
     TlaMutant(
         "DocumentExpires: keeps the mark", "[store EXCEPT !.doc = NoDoc, !.ttl = FALSE]", "[store EXCEPT !.doc = NoDoc]"
