@@ -50,7 +50,7 @@ HEADLINES = {
 }
 ENGLISH = (
     "A killed node delays distilgpt2 with DDP by {kept} steps with [`keep_workers`](docs/guides/survivors.md), and by "
-    "{preload} with `preload`, against {c10d} with `c10d` and {ft} with `ft_launcher` "
+    "{preload} with `preload`, against {c10d} with a tuned `c10d` (one fault) and {ft} with `ft_launcher` "
     "(medians of version {version} on {cores} cores, with a checkpoint every {steps} steps). "
     "Side by side with torchft, over {faults} faults each, "
     "`keep_workers` of {compared_version} loses {ours} steps and torchft {theirs}. "
@@ -58,7 +58,7 @@ ENGLISH = (
 )
 CHINESE = (
     "一个节点被杀死后，distilgpt2 的 DDP 训练在使用 [`keep_workers`](docs/guides/survivors.md) 时延误 {kept} 步，"
-    "使用 `preload` 时延误 {preload} 步；`c10d` 为 {c10d} 步，`ft_launcher` 为 {ft} 步"
+    "使用 `preload` 时延误 {preload} 步；调优后的 `c10d` 为 {c10d} 步（仅一次故障），`ft_launcher` 为 {ft} 步"
     "（{version} 版在 {cores} 核上的中位数，每 {steps} 步保存一次 checkpoint）。"
     "与 torchft 直接对比（各 {faults} 次故障）时，"
     "{compared_version} 版的 `keep_workers` 延误 {ours} 步，torchft 延误 {theirs} 步。"

@@ -70,7 +70,7 @@ class Rules:
     members_decide: bool = True
     """Only a member may close the run. A node that gives up does not (R112)."""
     keep_alive_created: bool = True
-    """A node creates its keep-alive and never overwrites it, so a late write cannot erase that it is ready."""
+    """A node writes its keep-alive only on a condition, so a late write cannot erase that it is ready."""
     unique_placeholders: bool = True
     """A node never repeats a reservation that a late write may create or replace, so no old number opens a round."""
 
