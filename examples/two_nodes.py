@@ -20,7 +20,7 @@ def describe_round(store: etcd.Store) -> str:
 def main() -> None:
     store = etcd.Store()
     nodes = {name: worker.fresh(RULES, name) for name in "AB"}
-    print("Each line is one request to etcd. The last column is the status of the round after it.")
+    print("Each line is one request to etcd. It fails if the key is absent, exists already, or has changed.")
     print(f"node  {'TLA+ action':13}{'request':25}{'reply':10}round")
     while joining := [node for node in nodes.values() if node.pc not in worker.ENDED]:
         for node in joining:
