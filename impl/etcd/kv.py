@@ -15,7 +15,6 @@ its author can tell it from the update of another. Readers of base64 skip them, 
 from __future__ import annotations
 
 import binascii
-import math
 import os
 import time
 from base64 import b64decode, b64encode, urlsafe_b64encode
@@ -41,9 +40,6 @@ _NO_MARKS = str.maketrans("", "", MARKS)
 QUEUE = "~q~"
 CHANGED = frozenset({NOT_FOUND, COMPARE_FAILED, NOT_A_FILE, NOT_A_DIRECTORY, ALREADY_EXISTS})
 TOO_LARGE = 210
-# A listing of this many keys, or of this many bytes, takes about as long as one more request.
-LISTED_KEYS_PER_REQUEST = 32
-LISTED_BYTES_PER_REQUEST = 32 * 1024
 
 
 class UnreadableError(Exception):
@@ -55,8 +51,6 @@ class KeyValue(KeySpace[EtcdHttp]):
 
     _quiet_slot: Slot | None = None
     """The key of the last wait, if its watch has reported nothing."""
-    _listing_cost = 0.0
-    """The number of single reads that take as long as the last listing did. It is infinite after a failed listing."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
         """Return the possible names of a key; the first one is always possible."""
@@ -84,28 +78,6 @@ class KeyValue(KeySpace[EtcdHttp]):
         if blocked or (isinstance(second, Refusal) and second.code == NOT_A_DIRECTORY):
             return _slot(names, names[0], first, first.index)
         return _slot(names, names[1], second, first.index)
-
-    def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
-        """List the store, unless the last listing has shown that single reads are faster.
-
-        The v2 API cannot tell a store's size in advance. So a listing gets one attempt and half of the time, and the
-        single reads that follow a failure report any error.
-        """
-        if len(keys) < MIN_KEYS_AT_ONCE or len(keys) < self._listing_cost:
-            return None
-        try:
-            reply = self.http.call("GET", self.root, {"recursive": "true"}, (time.monotonic() + deadline) / 2)
-        except (EtcdUnavailable, UnusableError):
-            self._listing_cost = math.inf
-            return None
-        files = _listed_files(reply)
-        size = sum(len(node.key) + len(node.value or "") for node in files)
-        self._listing_cost = 1 + len(files) / LISTED_KEYS_PER_REQUEST + size / LISTED_BYTES_PER_REQUEST
-        return self._values_among(files, keys)
-
-    def _values_among(self, files: list[Node], keys: Sequence[bytes]) -> list[bytes | None]:
-        nodes = {node.key: node for node in files}
-        return [next((_value_of(nodes[name]) for name in self.names(key) if name in nodes), None) for key in keys]
 
     def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
         """Write whatever is there. After a lost reply it does not overwrite what others wrote on top of it."""
@@ -187,20 +159,21 @@ class KeyValue(KeySpace[EtcdHttp]):
                 delete_once(self.http, node.key, node.modified, deadline)
 
     def _all(self, deadline: float) -> Iterator[tuple[bytes, Node]]:
-        for node in self._list(deadline):
+        reply = retry_until_answered(self.http, "GET", self.root, {"recursive": "true"}, deadline).reply
+        for node in _files(reply.node) if isinstance(reply, Answer) else ():
             key = _key_of(node.key[len(self.root) + 1 :])
             if key is not None:
                 yield key, node
 
-    def _list(self, deadline: float) -> list[Node]:
-        return _listed_files(retry_until_answered(self.http, "GET", self.root, {"recursive": "true"}, deadline).reply)
-
 
 class AgentKeyValue(KeyValue):
-    """A key space that holds only the small values of our agents, so that reading all of it is always cheap."""
+    """A key space that holds only the small values of our agents, so that reading all of it is cheap."""
 
     def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
-        return None if len(keys) < MIN_KEYS_AT_ONCE else self._values_among(self._list(deadline), keys)
+        if len(keys) < MIN_KEYS_AT_ONCE:
+            return None
+        nodes = dict(self._all(deadline))
+        return [_value_of(nodes[key]) if key in nodes else None for key in keys]
 
 
 def _names(key: bytes) -> tuple[str, ...]:
@@ -258,10 +231,6 @@ def _check_refusal(reply: Refusal, name: str, size: int) -> None:
 
 def _refused(reply: Refusal, name: str) -> UnusableError:
     return UnusableError(f"etcd refuses: {reply.cause}", name, "use another prefix for the store")
-
-
-def _listed_files(reply: Answer | Refusal) -> list[Node]:
-    return list(_files(reply.node)) if isinstance(reply, Answer) else []
 
 
 def _files(node: Node) -> Iterator[Node]:

@@ -128,36 +128,14 @@ def test_a_get_or_wait_reads_its_key_and_nothing_else(proxy: FaultProxy, prefix:
     assert [one.key for one in requests] == [f"{prefix}/{b64encode(b'key7').decode()}"] * 3
 
 
-EIGHT_KEYS = [f"key{number}" for number in range(8)]
-
-
-def test_many_keys_of_a_small_store_take_one_request(proxy, prefix, etcd_store):
-    etcd_store.multi_set(EIGHT_KEYS, EIGHT_KEYS)
+def test_a_call_for_many_keys_reads_no_other_key(proxy, prefix, etcd_store):
+    keys = [f"key{number}" for number in range(8)]
+    etcd_store.multi_set([*keys, "large"], [*keys, "x" * 100_000])
     store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
-    store.wait(EIGHT_KEYS)
-    assert store.check(EIGHT_KEYS)
-    assert store.multi_get(EIGHT_KEYS) == [key.encode() for key in EIGHT_KEYS]
-    assert len(proxy.seen()) == 3
-
-
-@pytest.mark.parametrize(("count", "size"), [(300, 1), (1, 500_000)])
-def test_a_store_with_much_other_data_is_listed_only_once(proxy, prefix, etcd_store, count, size):
-    etcd_store.multi_set(EIGHT_KEYS, EIGHT_KEYS)
-    etcd_store.multi_set([f"other{number}" for number in range(count)], ["x" * size] * count)
-    store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
-    for _ in range(3):
-        store.clone().wait(EIGHT_KEYS)
-    assert [one.key for one in proxy.seen()].count(prefix) == 1
-
-
-@pytest.mark.parametrize("fault", [Fault.DROP_REPLY, Fault.DELAY_REPLY])
-def test_many_keys_are_read_from_a_store_that_cannot_be_listed(proxy, prefix, etcd_store, fault):
-    etcd_store.multi_set(EIGHT_KEYS, EIGHT_KEYS)
-    store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=2))
-    proxy.order(fault, lambda one: one.key == prefix, times=100)
-    assert store.check(EIGHT_KEYS)
-    store.wait(EIGHT_KEYS)
-    assert [one.key for one in proxy.seen()].count(prefix) == 1
+    store.wait(keys)
+    assert store.check(keys)
+    assert store.multi_get(keys) == [key.encode() for key in keys]
+    assert {one.key for one in proxy.seen()} == {f"{prefix}/{b64encode(key.encode()).decode()}" for key in keys}
 
 
 @pytest.mark.covers("R26")
