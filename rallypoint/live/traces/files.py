@@ -111,17 +111,26 @@ class Run:
 
 def read_runs(paths: Iterable[Path]) -> list[Run]:
     """Return the runs in these files and folders. Raises UnusableError with the file and line of a fault."""
-    runs: dict[str, Run] = {}
-    for path in _files(paths):
-        source = read(path)
-        run = runs.setdefault(source.root, Run(source.rules, []))
-        if type(run.rules) is not type(source.rules) or (run.rules != source.rules and not of(run.rules).others):
-            where = f"{path} and {run.sources[0].path}: {source.root}"
-            raise UnusableError(
-                "one run with two sets of rules", where, "validate the traces of nodes with other rules separately"
-            )
-        run.sources.append(source)
-    return list(runs.values())
+    by_root: dict[str, list[Source]] = {}
+    for source in map(read, _files(paths)):
+        by_root.setdefault(source.root, []).append(source)
+    return [_form_run(sources) for sources in by_root.values()]
+
+
+def _form_run(sources: list[Source]) -> Run:
+    """Group the files of one run. If its protocol has one set of rules for all nodes, the earliest release's apply."""
+    first, protocol = sources[0], of(sources[0].rules)
+    if not protocol.others and all(of(source.rules) is protocol for source in sources):
+        switches = _later_switches(protocol, protocol.rules)
+        shared = {name: all(getattr(source.rules, name) for source in sources) for name in switches}
+        sources = [replace(source, rules=replace(source.rules, **shared)) for source in sources]
+    rules = sources[0].rules
+    for source in sources:
+        if of(source.rules) is not protocol or (source.rules != rules and not protocol.others):
+            where = f"{source.path} and {first.path}: {source.root}"
+            todo = "give all nodes of a run the same options, and each run a folder or an id of its own"
+            raise UnusableError("one run with two sets of rules", where, todo)
+    return Run(rules, sources)
 
 
 def _files(paths: Iterable[Path]) -> list[Path]:
@@ -297,8 +306,13 @@ def _built(protocol: Protocol, kind: Any, data: dict[str, Any]) -> Any:
     A release that did not write the switch of a rule did not have that rule, so its runs are validated without it.
     """
     later = {it.name for it in fields(kind)} - set(protocol.first_fields.split())
-    lacking = [it.name for it in fields(kind) if it.default is True and it.name in later - ASSUMED_RULES]
-    return built(kind, dict.fromkeys(lacking, False) | data, later)
+    return built(kind, dict.fromkeys(_later_switches(protocol, kind), False) | data, later)
+
+
+def _later_switches(protocol: Protocol, kind: Any) -> list[str]:
+    """Return the switches of the rules that an earlier release may lack."""
+    earlier = {*protocol.first_fields.split(), *ASSUMED_RULES}
+    return [it.name for it in fields(kind) if it.default is True and it.name not in earlier]
 
 
 def _opened(event: dict[str, Any]) -> tuple[str, Any]:
