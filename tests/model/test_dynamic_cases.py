@@ -135,6 +135,10 @@ def test_a_node_that_withdraws_or_closes_is_leaving() -> None:
     assert [pc for pc in machine.TABLE if machine.is_leaving(Worker("a", pc))] == ["withdraw", "close"]
 
 
+def test_a_node_withdraws_without_waiting_to_learn_who_is_lost() -> None:
+    assert not machine.want(RULES, Worker("a", "withdraw")).must_know_lost
+
+
 def test_a_pytorch_member_never_learns_that_its_round_is_stale() -> None:
     assert pytorch.membership_status(pytorch.Rules(2, 6), member(), View(Document(waiting=("x",)))) == (1, False, "")
 
