@@ -236,3 +236,8 @@ def test_the_history_notices_a_version_that_must_not_have_become_final(
         for document in (docs.freeze(OPENED, "ab"), PAIR)
     )
     assert system.remember(RULES, system.History(published), before, after) == history
+
+
+def test_a_node_needs_an_address_only_to_make_its_round_final() -> None:
+    assert [pc for pc in machine.TABLE if machine.lacks_address(machine.Worker("a", pc))] == ["finalise"]
+    assert not machine.lacks_address(machine.addressed(machine.Worker("a", "finalise"), "host:1"))
