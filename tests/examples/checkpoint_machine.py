@@ -1,7 +1,7 @@
 """A state machine saves into a real folder, through kills, stale workers, power cuts, full volumes and rollbacks.
 
-Its user also saves a step repeatedly, copies the folder badly, damages and protects checkpoints, and may
-have mounted a bucket.
+Its user also saves a step repeatedly, copies the folder badly, damages and protects checkpoints, and may have mounted a
+bucket.
 
 It uses only the public functions, so it also runs on the module of 0.3.6, where it must find the known faults.
 Each file of a checkpoint names the save that wrote it, and the machine remembers every save.

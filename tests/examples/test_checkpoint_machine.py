@@ -31,8 +31,7 @@ def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
         state.teardown()
 
 
-def test_a_step_that_is_saved_many_times_always_has_a_whole_checkpoint():
-    state = CheckpointMachine()
+def save_one_step_many_times(state):
     try:
         state.begin(size=2, uses_trainer=False, keep=1)
         for steps, order in [(1, 1), (1, 1), (0, 1), (0, 1), (0, -1)]:
@@ -42,6 +41,12 @@ def test_a_step_that_is_saved_many_times_always_has_a_whole_checkpoint():
         state.the_choice_is_safe()
     finally:
         state.teardown()
+
+
+def test_a_step_that_is_saved_many_times_always_has_a_whole_checkpoint():
+    save_one_step_many_times(CheckpointMachine())
+    with pytest.raises(AssertionError, match="deleted too early"):
+        save_one_step_many_times(CheckpointMachine(RELEASED))
 
 
 def test_a_protected_checkpoint_keeps_its_best_one_when_its_step_is_saved_again():
@@ -71,7 +76,6 @@ def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
         ("kill", "the space is not bounded"),
         ("damage", "is not complete"),
         ("copy", "is not complete|deleted too early|is lost"),
-        ("repetition", "is not complete|deleted too early"),
     ],
 )
 def test_the_machine_finds_the_faults_of_the_earlier_release(fault, finding):
