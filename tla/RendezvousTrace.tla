@@ -14,7 +14,11 @@
 (***************************************************************************)
 EXTENDS RendezvousVariants, Recorded
 
-CONSTANT Strict     \* the invariants must hold, too
+\* A run of several releases has the rules of the earliest. The last two constants name the nodes that have more.
+CONSTANTS
+    Strict,     \* the invariants must hold, too
+    Creating,   \* the slots of the nodes with keep_alive_created
+    Numbering   \* the slots of the nodes with unique_placeholders
 
 VARIABLES
     owed        \* by slot: TRUE if the reply to the request that it waits for was lost
@@ -25,7 +29,8 @@ VARIABLES
 Whatever == -9       \* a number that nobody else has seen
 
 \* Of the releases that lack the switch keep_alive_created, the later ones create their keep-alives all the same.
-Sent(x, ask) == IF x.pc = "register" /\ ask.op = "create" THEN [Want(x) EXCEPT !.op = "create"] ELSE Want(x)
+Sent(x, ask) ==
+    IF x.pc = "register" /\ (ask.op = "create" \/ x.id[1] \in Creating) THEN Ours!Registration(x) ELSE Want(x)
 
 Asks(x, ask) == \E r \in {Sent(x, ask)} : ask = IF ask.n = Whatever THEN [r EXCEPT !.n = Whatever] ELSE r
 
@@ -117,7 +122,7 @@ Again(i, hasLeft) ==
 \* Delay, without a limit: a long outage has thousands of them.
 Delayed(i) ==
     /\ store' = [store EXCEPT !.late = @ \cup {Want(w[i])}]
-    /\ w' = [w EXCEPT ![i] = Unanswered(w[i])]
+    /\ w' = [w EXCEPT ![i] = IF i \in Numbering THEN Ours!Unanswered(w[i]) ELSE Unanswered(w[i])]
     /\ left' = [left EXCEPT !.delays = 0]
     /\ UNCHANGED hist
 

@@ -22,6 +22,8 @@ from rallypoint.tla.tools.values import Value, canonical, show
 
 UNKNOWN = "99.0"  # The id of any participant whose trace is missing.
 ANY = -9
+NODES_WITH = {"keep_alive_created": "Creating", "unique_placeholders": "Numbering"}
+"""For each rule that only some nodes of a run may have, the constant that holds their slots."""
 _KEY = re.compile(r"/v_(\d{1,18})/(alive|waiter|rank)_([^/]+)")
 _DIRECTORY = re.compile(r"/v_(\d{1,18})")
 
@@ -173,10 +175,18 @@ class _Translation:
         )
 
 
+def _constants(trace: Trace) -> dict[str, Value]:
+    slots = {
+        constant: frozenset(slot for slot, rules in trace.others.items() if getattr(rules, rule))
+        for rule, constant in NODES_WITH.items()
+    }
+    return {"Bootstrap": False, "Strict": not trace.rules.reread, **slots}
+
+
 ETCD = Specification(
     "Rendezvous",
     "store, w, left, hist, trace, pos, owed",
-    lambda trace: {"Bootstrap": False, "Strict": not trace.rules.reread},
+    _constants,
     lambda trace, tables: map(_Translation(trace, tables).event, trace.items),
     replaced,
 )

@@ -91,7 +91,7 @@ class Run:
         """Return the run under the rules in its files ("recorded"), ours ("hardened"), or PyTorch's ("upstream")."""
         judged_by = of(self.rules).judged_by
         sources = [replace(source, rules=judged_by(source.rules, whose)) for source in self.sources]
-        return Run(sources[0].rules, sources)
+        return Run(judged_by(self.rules, whose), sources)
 
     @property
     def others(self) -> list[Any]:
@@ -118,19 +118,24 @@ def read_runs(paths: Iterable[Path]) -> list[Run]:
 
 
 def _form_run(sources: list[Source]) -> Run:
-    """Group the files of one run. If its protocol has one set of rules for all nodes, the earliest release's apply."""
+    """Group the files of one run. Each node keeps its rules, and the run has those that all nodes share."""
     first, protocol = sources[0], of(sources[0].rules)
-    if not protocol.others and all(of(source.rules) is protocol for source in sources):
-        switches = _later_switches(protocol, protocol.rules)
-        shared = {name: all(getattr(source.rules, name) for source in sources) for name in switches}
-        sources = [replace(source, rules=replace(source.rules, **shared)) for source in sources]
-    rules = sources[0].rules
     for source in sources:
-        if of(source.rules) is not protocol or (source.rules != rules and not protocol.others):
-            where = f"{source.path} and {first.path}: {source.root}"
+        if differences := _list_conflicts(first.rules, source.rules):
+            where = f"{source.path} and {first.path} differ in {', '.join(differences)}: {source.root}"
             todo = "give all nodes of a run the same options, and each run a folder or an id of its own"
             raise UnusableError("one run with two sets of rules", where, todo)
-    return Run(rules, sources)
+    shared = {name: all(getattr(source.rules, name) for source in sources) for name in protocol.own_switches}
+    return Run(replace(first.rules, **shared), sources)
+
+
+def _list_conflicts(one: Any, other: Any) -> list[str]:
+    """Name what differs between the rules of two nodes, but must be equal within a run."""
+    protocol = of(one)
+    if of(other) is not protocol:
+        return ["the backend"]
+    common = () if protocol.others else (it.name for it in fields(one) if it.name not in protocol.own_switches)
+    return [name for name in common if getattr(one, name) != getattr(other, name)]
 
 
 def _files(paths: Iterable[Path]) -> list[Path]:
@@ -306,13 +311,8 @@ def _built(protocol: Protocol, kind: Any, data: dict[str, Any]) -> Any:
     A release that did not write the switch of a rule did not have that rule, so its runs are validated without it.
     """
     later = {it.name for it in fields(kind)} - set(protocol.first_fields.split())
-    return built(kind, dict.fromkeys(_later_switches(protocol, kind), False) | data, later)
-
-
-def _later_switches(protocol: Protocol, kind: Any) -> list[str]:
-    """Return the switches of the rules that an earlier release may lack."""
-    earlier = {*protocol.first_fields.split(), *ASSUMED_RULES}
-    return [it.name for it in fields(kind) if it.default is True and it.name not in earlier]
+    lacking = [it.name for it in fields(kind) if it.default is True and it.name in later - ASSUMED_RULES]
+    return built(kind, dict.fromkeys(lacking, False) | data, later)
 
 
 def _opened(event: dict[str, Any]) -> tuple[str, Any]:

@@ -170,6 +170,8 @@ class Protocol(ABC):
     """Whether a read may return a state that is older than the node's previous reply."""
     others = False
     """Whether the nodes of one run may have different rules."""
+    own_switches: tuple[str, ...] = ()
+    """The switches in which they may differ even without ``others``, because an earlier release lacks them."""
     unordered = False
     """Whether some replies have no index, so that TLC must find their position (see ``timeline.py``)."""
 

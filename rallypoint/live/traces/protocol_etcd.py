@@ -24,7 +24,7 @@ from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.spec.etcd import INVARIANTS
-from rallypoint.tla.tools.trace_etcd import ETCD
+from rallypoint.tla.tools.trace_etcd import ETCD, NODES_WITH
 
 _VERSION = re.compile(r"/v_\d+")
 _LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
@@ -167,6 +167,7 @@ class Etcd(Protocol):
     reply = Reply
     past = _InferredEtcd
     specification = ETCD
+    own_switches = tuple(NODES_WITH)
 
     def judged_by(self, rules: Rules, whose: str) -> Rules:
         if whose == "recorded":

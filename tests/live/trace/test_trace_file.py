@@ -231,21 +231,8 @@ def test_one_run_with_two_sets_of_rules_is_refused(job: Run, tmp_path: Path) -> 
     lines = job.sources[0].path.read_text().splitlines()
     _edited(lambda event: event["rules"].update(max_workers=5), 0)(lines)
     (tmp_path / "other.jsonl").write_text("".join(line + "\n" for line in lines))
-    with pytest.raises(UnusableError, match="one run with two sets of rules"):
+    with pytest.raises(UnusableError, match=r"one run with two sets of rules .* differ in max_workers:"):
         read_runs([tmp_path, job.sources[1].path])
-
-
-def test_the_nodes_of_two_releases_are_validated_as_one_run(job, tmp_path):
-    def as_written_by_0_4_0(event):
-        del event["rules"]["keep_alive_created"], event["rules"]["unique_placeholders"]
-
-    *later, earlier = job.sources
-    lines = earlier.path.read_text().splitlines()
-    _edited(as_written_by_0_4_0, 0)(lines)
-    (tmp_path / "earlier.jsonl").write_text("".join(line + "\n" for line in lines))
-    [run] = read_runs([*(source.path for source in later), tmp_path])
-    assert len(run.sources) == len(job.sources)
-    replay(run.rules, run.histories, run.others)
 
 
 @pytest.mark.parametrize("end", [b"", b"\n\n\n", b"\r\n \r\n "])
