@@ -46,7 +46,7 @@ def test_a_planted_wrong_rank_is_violated_every_time(tmp_path: Path, capsys: pyt
     file = _file(tmp_path, JOB.replace('"fault": null', '"fault": "rank_always_zero"'))
     for _ in range(2):
         assert main(["replay", file]) == 1
-        assert "RankUnique: node" in capsys.readouterr().out
+        assert "RankUnique: expected unique ranks" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

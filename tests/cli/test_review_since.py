@@ -212,7 +212,7 @@ def test_a_bug_in_the_model_alone_is_found(clone):
     assert code == 1
     assert ["the model has changed, but" in warning for warning in report["warnings"]] == [True]
     assert "B-OWN" in report["changes"][0]["clauses"]
-    assert verdicts(report, "TLC") == {"holds"}
+    assert verdicts(report, "TLC") - {"not checked"} == {"holds"}  # The longer checks wait for the correction.
     assert "violated" in verdicts(report, "TLC = model")
     assert "The shortest violation is that of `OwnWriteIsSuccess`" in markdown
 
