@@ -226,10 +226,23 @@ def test_a_specification_that_admits_too_many_nodes_fails_the_search_and_the_pro
     assert verdicts(report, "trace")
 
 
+def one_more_crash(end_of_about, time=""):
+    entry = f'{end_of_about}"\n{time}constants = {{ Crashes = '
+    return "tla/manifest.toml", entry + "1 }", entry + "2 }"
+
+
+@pytest.mark.slow
+def test_the_advice_for_a_long_configuration_renews_its_numbers_too(clone):
+    code, _, markdown = review(clone, one_more_crash("entries are removed.", 'time = "long"\n'))
+    assert code == 1
+    assert "If the new sizes are intended, `python -m tools.generate --long` writes" in markdown
+
+
 @pytest.mark.slow
 def test_generated_files_fail_while_they_are_stale_and_pass_once_they_are_rewritten(clone):
-    code, _, markdown = review(clone, ("tla/manifest.toml", "{ Crashes = 1 }", "{ Crashes = 2 }"))
+    code, _, markdown = review(clone, one_more_crash("starts a new version."))
     assert code == 1
+    assert "If the new sizes are intended, `python -m tools.generate` writes" in markdown
     assert "`tla/MCCrash.cfg`: it is out of date; run `python -m tools.generate`" in markdown
     environment = {**os.environ, "PYTHONPATH": str(clone)}
     subprocess.run([sys.executable, "-m", "tools.generate", "--since=HEAD"], cwd=clone, env=environment, check=True)

@@ -50,14 +50,15 @@ def health_commands(monkeypatch):
 
 @every_backend
 @pytest.mark.parametrize("seed", range(3))
-def test_a_silent_member_is_replaced_within_a_second_of_its_ttl(backend, seed):
+def test_a_silent_member_is_replaced_after_its_ttl_and_one_question_to_its_guard(backend, seed):
     job = JobSpec(backend, 2, 2, conf=heartbeat_timeout(backend, TTL_S), collectives_hang=True, seed=seed)
     with punctual_cluster(job) as cluster:
         start(cluster, "AB", standbys="S")
         cluster.advance(seed * TTL_S / 9)
         cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
         seconds = seconds_until(cluster, lambda: has_workers(cluster, "S"))
-        assert TTL_S * 2 / 3 <= seconds <= TTL_S + 1  # The TTL runs from the last of three heartbeats.
+        # The TTL runs from the last of three heartbeats.
+        assert TTL_S * 2 / 3 <= seconds <= TTL_S + Limits.guard_answer_s + REACTION_S
 
 
 @every_backend

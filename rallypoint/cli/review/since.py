@@ -373,8 +373,10 @@ def _check_blocks(results: Results, *, has_tla_changed: bool) -> Iterator[Block]
         steps = found.model.rows(run)
         yield f"The shortest violation is that of `{name}` in `{found.config.name}`:"
         yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
-    elif any(row.part == "model" and " where " in row.detail for row in results.rows):
-        yield f"If the new sizes are intended, `{generated.GENERATE}` writes them into the manifests."
+    elif resized := {row.what for row in results.rows if row.part == "model" and " where " in row.detail}:
+        is_long = any(found.config.time == "long" for name in resized if (found := results.searches.get(name)))
+        command = generated.GENERATE + " --long" * is_long
+        yield f"If the new sizes are intended, `{command}` writes them into the manifests."
     mismatch = next(filter(_is_mismatch, results.rows), None)
     is_shown_below = not has_tla_changed and any(graph.difference for graph in results.graphs)
     if mismatch and not is_shown_below:
