@@ -210,7 +210,7 @@ def test_the_hypotheses_admit_the_steps_of_TLC(tmp_path: Path, name: str) -> Non
     """In the states of a real step, none of the proof's assumptions about that action is refuted."""
     steps = [case for case in cases(load(name), Walk()) if case.action not in (INIT, PROMISES)]
     variables = [one for one in steps[0].states[0].values if one.islower()]
-    sizes = {"N": 3, "Min": 2, "Max": 2, "OtherMax": 2, "Bootstrap": True, "Rounds": 3}
+    sizes = {"N": 3, "Min": 2, "Max": 2, "OtherMax": 2, "Addresses": True, "Bootstrap": True, "Rounds": 3}
     sizes |= {"Others": frozenset({2}), "Host": frozenset({0}), "Theirs": frozenset()}
     constants = {one: sizes.get(one, 1) for one in steps[0].states[0].values if one not in variables}
     taken = steps_of_tlc(tmp_path, name, constants, variables, {case.action for case in steps})
