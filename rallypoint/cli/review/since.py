@@ -374,7 +374,7 @@ def _check_blocks(results: Results, *, has_tla_changed: bool) -> Iterator[Block]
         yield f"The shortest violation is that of `{name}` in `{found.config.name}`:"
         yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
     elif resized := {row.what for row in results.rows if row.part == "model" and " where " in row.detail}:
-        is_long = any(found.config.time == "long" for name in resized if (found := results.searches.get(name)))
+        is_long = any(it and it.config.time == "long" for it in map(results.searches.get, resized))
         command = generated.GENERATE + " --long" * is_long
         yield f"If the new sizes are intended, `{command}` writes them into the manifests."
     mismatch = next(filter(_is_mismatch, results.rows), None)
