@@ -120,8 +120,8 @@ Again(i, hasLeft) ==
     IN  \E lease \in leases : Become(i, Reenter([next EXCEPT !.lease = lease])) /\ UNCHANGED left
 
 \* Delay, without a limit: a long outage has thousands of them.
-Delayed(i) ==
-    /\ store' = [store EXCEPT !.late = @ \cup {Want(w[i])}]
+Delayed(i, ask) ==
+    /\ store' = [store EXCEPT !.late = @ \cup {Sent(w[i], ask)}]
     /\ w' = [w EXCEPT ![i] = IF i \in Numbering THEN Ours!Unanswered(w[i]) ELSE Unanswered(w[i])]
     /\ left' = [left EXCEPT !.delays = 0]
     /\ UNCHANGED hist
@@ -135,7 +135,7 @@ Move(e) ==
                  THEN Woke(i)
                  ELSE IF e.guests # <<>> THEN Look(i, [AdmitOrConfirm(w[i]) EXCEPT !.guests = e.guests])
                  ELSE Progress(i)
-          [] e.kind = "lost" /\ IsWrite(e.ask) -> Delayed(i)
+          [] e.kind = "lost" /\ IsWrite(e.ask) -> Delayed(i, e.ask)
           [] e.kind = "key" /\ e.ask.op = "delete" /\ e.ok -> Drop(e.ask.key) /\ UNCHANGED left
           [] e.kind = "attempt" -> Again(i, e.has_left)
           [] e.kind = "close" ->

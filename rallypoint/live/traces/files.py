@@ -6,6 +6,7 @@ Blank lines are ignored. Any other unknown input is an error, and is never skipp
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
@@ -140,13 +141,14 @@ def _list_conflicts(one: Any, other: Any) -> list[str]:
 
 def _files(paths: Iterable[Path]) -> list[Path]:
     """Replace each folder by its trace files, and drop duplicates."""
-    found: list[Path] = []
+    found: dict[str, Path] = {}
     for path in paths:
         inside = sorted(path.glob("*.jsonl")) if path.is_dir() else [path]
         if not inside:
             raise UnusableError("no traces", str(path), "name a folder with .jsonl files, or the files")
-        found.extend(inside)
-    return list(dict.fromkeys(found))
+        for file in inside:
+            found.setdefault(os.path.realpath(file), file)
+    return list(found.values())
 
 
 def read(path: Path) -> Source:

@@ -235,6 +235,14 @@ def test_one_run_with_two_sets_of_rules_is_refused(job: Run, tmp_path: Path) -> 
         read_runs([tmp_path, job.sources[1].path])
 
 
+def test_a_file_that_is_named_in_two_ways_is_one_node(tmp_path):
+    (tmp_path / "link.jsonl").symlink_to(min(STORED.iterdir()))
+    named_twice = read_runs([STORED, tmp_path, STORED / ".." / STORED.name])
+    assert [source.path for run in named_twice for source in run.sources] == [
+        source.path for run in read_runs([STORED]) for source in run.sources
+    ]
+
+
 @pytest.mark.parametrize("end", [b"", b"\n\n\n", b"\r\n \r\n "])
 def test_an_editor_may_change_the_end_of_a_trace(end, tmp_path):
     original = min(STORED.iterdir())

@@ -1,5 +1,11 @@
-"""In a run of several releases, both validators judge each node by the rules of its own release."""
+"""In a run of several releases, both validators judge each node by the rules of its own release.
 
+In the stored run, one node of 0.4.0 and two of 0.5.0 form two rounds. The node "reserving" gets no reply to its first
+reservation, and gives the next one a number. The node "registering" gets no reply when it registers, nor when it first
+says that it is ready.
+"""
+
+import re
 from pathlib import Path
 
 import pytest
@@ -11,25 +17,32 @@ from rallypoint.model.verdicts import HOLDS, VIOLATED
 pytestmark = pytest.mark.ci
 
 STORED = Path(__file__).parent / "two_releases"
-"""Two nodes form two rounds. That of 0.5.0 gets no reply to its first reservation, and gives the next one a number."""
 
 UNNUMBERED = {r", \"serial\": 1": ""}
 UNCONDITIONAL = {'"Register","request":{"is":"Create"': '"Register","request":{"is":"Put"'}
 WITHOUT_SWITCHES = {',"keep_alive_created":true,"unique_placeholders":true': ""}
+READY_TWICE = {
+    '"Failed","code":101,"index":126,"value":"ready"},"index":126': '"Done","value":"ready","index":0},"index":128'
+}
 CASES = {
-    "as recorded": ("0.5.0", {}, HOLDS),
-    "a later node repeats its reservation": ("0.5.0", UNNUMBERED, VIOLATED),
-    "an earlier node repeats its reservation": ("0.5.0", UNNUMBERED | WITHOUT_SWITCHES, HOLDS),
-    "a later node registers without a condition": ("0.5.0", UNCONDITIONAL, VIOLATED),
-    "an earlier node registers without a condition": ("0.4.0", UNCONDITIONAL, HOLDS),
+    "no node is at fault": ("reserving", {}, HOLDS),
+    "a later node repeats its reservation": ("reserving", UNNUMBERED, VIOLATED),
+    "an earlier node repeats its reservation": ("reserving", UNNUMBERED | WITHOUT_SWITCHES, HOLDS),
+    "a later node registers without a condition": ("reserving", UNCONDITIONAL, VIOLATED),
+    "an earlier node registers without a condition": ("earlier", UNCONDITIONAL, HOLDS),
+    "a later node's late registration erases its mark": ("registering", READY_TWICE, VIOLATED),
 }
 
 
-def edited_run(folder, release, edits):
+def leave_room_for_two_writes(text, after):
+    return re.sub(r'(?<="index":)\d+', lambda index: str(int(index[0]) + 2 * (int(index[0]) > after)), text)
+
+
+def edited_run(folder, node, edits):
     folder.mkdir()
     for stored in STORED.iterdir():
-        text = stored.read_text()
-        for old, new in edits.items() if stored.stem == release else ():
+        text = leave_room_for_two_writes(stored.read_text(), after=126)
+        for old, new in edits.items() if stored.stem == node else ():
             assert old in text
             text = text.replace(old, new)
         (folder / stored.name).write_text(text)
@@ -38,6 +51,6 @@ def edited_run(folder, release, edits):
 
 
 def test_an_earlier_node_neither_excuses_a_later_one_nor_gets_it_blamed(tmp_path):
-    judged = judge_runs([edited_run(tmp_path / name, release, edits) for name, (release, edits, _) in CASES.items()])
+    judged = judge_runs([edited_run(tmp_path / name, node, edits) for name, (node, edits, _) in CASES.items()])
     verdicts = {name: (one.model.verdict, one.tlc.verdict) for name, one in zip(CASES, judged, strict=True)}
     assert verdicts == {name: (verdict, verdict) for name, (_, _, verdict) in CASES.items()}
