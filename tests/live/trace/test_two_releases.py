@@ -1,4 +1,4 @@
-"""In a run of several releases, both validators judge each node by the rules of its own release.
+"""In a run of several releases, both validators apply to each node the rules of its own release.
 
 In the stored run, one node of 0.4.0 and two of 0.5.0 form two rounds. The node "reserving" gets no reply to its first
 reservation, and gives the next one a number. The node "registering" gets no reply when it registers, nor when it first
