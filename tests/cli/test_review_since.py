@@ -212,7 +212,8 @@ def test_a_bug_in_the_model_alone_is_found(clone):
     assert code == 1
     assert ["the model has changed, but" in warning for warning in report["warnings"]] == [True]
     assert "B-OWN" in report["changes"][0]["clauses"]
-    assert verdicts(report, "TLC") - {"not checked"} == {"holds"}  # The longer checks wait for the correction.
+    started = [row for row in report["checks"] if row["detail"] != "it runs once the failures are corrected"]
+    assert verdicts({"checks": started}, "TLC") == {"holds"}
     assert "violated" in verdicts(report, "TLC = model")
     assert "The shortest violation is that of `OwnWriteIsSuccess`" in markdown
 

@@ -48,17 +48,28 @@ def health_commands(monkeypatch):
     return durations
 
 
-@every_backend
-@pytest.mark.parametrize("seed", range(3))
-def test_a_silent_member_is_replaced_after_its_ttl_and_one_question_to_its_guard(backend, seed):
+def seconds_to_replace_a_silent_member(backend, seed):
     job = JobSpec(backend, 2, 2, conf=heartbeat_timeout(backend, TTL_S), collectives_hang=True, seed=seed)
     with punctual_cluster(job) as cluster:
         start(cluster, "AB", standbys="S")
         cluster.advance(seed * TTL_S / 9)
         cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
-        seconds = seconds_until(cluster, lambda: has_workers(cluster, "S"))
-        # The TTL runs from the last of three heartbeats.
-        assert TTL_S * 2 / 3 <= seconds <= TTL_S + Limits.guard_answer_s + REACTION_S
+        return seconds_until(cluster, lambda: has_workers(cluster, "S"))
+
+
+@every_backend
+@pytest.mark.parametrize("seed", range(3))
+def test_a_silent_member_is_replaced_within_a_second_of_its_ttl_but_for_its_guard(backend, seed, monkeypatch):
+    exchanging = installed_program().module("rallypoint.model.job.machine.exchanging")
+    monkeypatch.setattr(exchanging, "find_unaccounted", lambda last, offers: ())  # So no guard is asked.
+    seconds = seconds_to_replace_a_silent_member(backend, seed)
+    assert TTL_S * 2 / 3 <= seconds <= TTL_S + 1  # The TTL runs from the last of three heartbeats.
+
+
+@every_backend
+@pytest.mark.parametrize("seed", range(3))
+def test_the_question_to_the_guard_of_a_silent_member_adds_half_a_second(backend, seed):
+    assert TTL_S * 2 / 3 + 0.5 <= seconds_to_replace_a_silent_member(backend, seed) <= TTL_S + 1.5
 
 
 @every_backend
