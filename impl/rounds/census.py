@@ -14,12 +14,13 @@ from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
 from rallypoint.impl.rounds.digests import digest_leaves, is_dense, list_leaves, take_window
 
-KINDS = (torch.nn.Module, torch.nn.Parameter, torch.optim.Optimizer, LRScheduler)
+KINDS = (torch.nn.Module, torch.nn.Parameter, torch.optim.Optimizer, LRScheduler, GradScaler)
 Kind = TypeVar("Kind")
 Result = TypeVar("Result")
 

@@ -24,6 +24,7 @@ from torch.distributed.rendezvous import rendezvous
 from rallypoint.impl.rounds import libraries, link
 from rallypoint.impl.rounds.nccl import NcclGuard
 from rallypoint.impl.rounds.sockets import RoundSockets
+from rallypoint.model.workers.handover import number_vote
 
 SAVING_FILES = ("/torch/distributed/checkpoint/",)
 COMMUNICATING_FILES = (*SAVING_FILES, "/torch/distributed/distributed_c10d.py")
@@ -42,6 +43,9 @@ class Groups:
         self.device = torch.device("cpu")
         """Where the tensors of this module's collectives are."""
         self.nccl = NcclGuard()
+        self.vote_token: int | None = None
+        """The round's token, if all its workers number their votes. One of 0.5.0 or earlier always adds 1."""
+        self._earlier_votes = 0
         self._agent = agent
         self._sockets = RoundSockets(int(os.environ.get("MASTER_PORT", "0")))
         self._excepthook = sys.excepthook
@@ -105,11 +109,14 @@ class Groups:
         A device only enqueues a collective, and goes on with garbage if that is aborted. So this one is enqueued behind
         the others, and the host waits for its result.
         """
-        votes = torch.tensor([1, wants_to_leave, *flags], dtype=torch.int32).to(self.device)
+        size = dist.get_world_size()
+        number = 1 if self.vote_token is None else number_vote(self.vote_token, self._earlier_votes, size)
+        self._earlier_votes += 1
+        votes = torch.tensor([number, wants_to_leave, *flags], dtype=torch.int32).to(self.device)
         self._held_votes[id(votes)] = votes
         dist.all_reduce(votes)
-        present, *counts = votes.cpu().tolist()
-        self._check(is_complete=present == dist.get_world_size())
+        total, *counts = votes.cpu().tolist()
+        self._check(is_complete=total == number * size)
         if counts[0] and self._agent is not None:  # All ranks are about to leave by themselves.
             self._agent.say_if_uninterruptible(False)
         return counts

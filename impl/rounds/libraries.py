@@ -9,6 +9,7 @@ from contextlib import suppress
 from operator import attrgetter
 
 import torch
+from torch.amp.grad_scaler import GradScaler
 
 DTENSOR_CACHES = (
     "_C._clear_DTensor_sharding_propagator_cache",
@@ -40,6 +41,14 @@ def forget_round() -> None:
     _forget_device_meshes()
     _end_saving_process()
     _reset_accelerate()
+
+
+def forget_unscaling(objects: Iterable[object]) -> None:
+    """Let each scaler among these objects call ``unscale_`` again. One that has stepped still needs its ``update``."""
+    for scaler in (each for each in objects if isinstance(each, GradScaler)):
+        states = vars(scaler).get("_per_optimizer_states", {})
+        for key in [key for key, state in states.items() if state["stage"].name == "UNSCALED"]:
+            del states[key]
 
 
 def _forget_device_meshes() -> None:

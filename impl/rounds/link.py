@@ -100,7 +100,9 @@ class AgentLink:
         self._interrupt: Callable[[], None] = lambda: None
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
-        self._is_closed = self._has_trained = False
+        self._is_closed = False
+        self.has_trained = False
+        """Whether this process has been kept after a round in which its script has run."""
         self._answers: queue.SimpleQueue[_NextRound | Fate | None] = queue.SimpleQueue()
         """None says that the agent has died."""
         self._socket = connection
@@ -138,7 +140,7 @@ class AgentLink:
         assert self._round is not None
         command, environment = self._round.command, self._round.environment
         tell(f"rank {environment['RANK']} starts anew: {reason}")
-        if not self._has_trained:  # The children of a kept worker may be uploading a checkpoint.
+        if not self.has_trained:  # The children of a kept worker may be uploading a checkpoint.
             children.kill_all()
         os.chdir(f"/proc/{os.getppid()}/cwd")  # The script may have left the agent's folder.
         os.execvpe(command[0], command, environment | more_variables)
@@ -158,7 +160,7 @@ class AgentLink:
 
     def park(self, word: Word) -> bool:
         """Wait for the next round, and take its variables. Return False if the agent dismisses this worker."""
-        self._has_trained |= self.has_begun
+        self.has_trained |= self.has_begun
         self._say(word)
         with outdated.exiting_on_error():
             return self._await_round()
@@ -186,7 +188,7 @@ class AgentLink:
         return True
 
     def _say(self, word: Word) -> None:
-        word = word._replace(has_begun=self._has_begun, has_trained=self._has_trained)
+        word = word._replace(has_begun=self._has_begun, has_trained=self.has_trained)
         fields = word[:FIRST_WORD_FIELDS] if self._is_agent_older else word
         with suppress(OSError):
             self._socket.send(json.dumps(fields).encode(), socket.MSG_NOSIGNAL)

@@ -56,6 +56,8 @@ class Held:
     """Whether a change has begun and not ended, so that no version describes the state."""
     confirmed_in: tuple[int, int] = (0, 0)
     """The number and the token of the round that has confirmed the state's last call of ``after_step``."""
+    has_steps: bool = False
+    """Whether the script has ever called ``steps`` or ``commit``. Otherwise nothing shows where a step ends."""
 
 
 @dataclass
@@ -73,6 +75,8 @@ class Loop:
     """Whether what the script has built for an earlier round has yet to be collected."""
     has_stepped: bool = False
     """Whether the last commit was a step of the training."""
+    has_ended_step: bool = False
+    """Whether this round's first step is over. In the loop of ``steps``, that includes what follows its commit."""
     wants_to_stop: bool = False
     _is_round_over: bool = False
     _has_left: bool = False
@@ -89,6 +93,7 @@ class Loop:
 
     def run_steps(self, total: int, after_step: Callable[[], object] | None) -> Iterator[int]:
         """Yield the number of each step. First repeat the call of ``after_step`` that a fault has interrupted."""
+        self.held.has_steps = True
         if self.held.version.step > total:
             return
         tracker, first = self.tracker, self.held.version
@@ -108,6 +113,7 @@ class Loop:
                 tracker.leave_loop()
                 raise
             tracker.end_step()
+            self.has_ended_step = True
         tracker.end_loop()
         # In a zip with a loader of its own length, a rank can leave the loop without coming here.
         if self.are_all_current and not self.lacks_state and self.meeting.do_all_pass(self._end_of_loop):
@@ -117,8 +123,10 @@ class Loop:
     def commit(self, step: int | None, *, is_in_loop: bool) -> Iterator[None]:
         if self.held.is_torn:
             raise RuntimeError("an earlier commit has not ended, so the state may be half changed")
+        self.held.has_steps = True
         self.check_script()
         self._leave_if_agreed()
+        self.has_ended_step |= self.has_stepped
         before = self.held.version
         after = commit(before, self.plan, before.step + 1 if step is None else step)
         is_next = after.step == before.step + 1 and before != FRESH
@@ -132,6 +140,7 @@ class Loop:
         self.held.version, self.held.is_torn = after, False
         self.has_stepped = is_training_step(before, after, has_set_step=step is not None)
         if self.has_stepped:  # Until then, the script may still have to load its checkpoint.
+            self.has_ended_step |= not is_in_loop
             outdated.raise_delayed_signals()
 
     def finish(self) -> None:

@@ -29,6 +29,8 @@ STREAM_KEY = f"{PREFIX}/streams"
 """A worker counts itself there if it can copy the state with ``stream.py``."""
 MARK_KEY = f"{PREFIX}/marks"
 """A worker counts itself there if it can send a whole ``Mark``. One of 0.4.0 sends only the first three fields."""
+VOTE_KEY = f"{PREFIX}/votes"
+"""A worker counts itself there if it can number its votes."""
 PROGRESS_KEY = f"{PREFIX}/progress"
 PROGRESS_REPORTS_PER_TIMEOUT = 10
 
@@ -40,6 +42,7 @@ class Attendance(NamedTuple):
     """A worker of 0.3.6 or earlier knows no other collectives than the copy of the state and the plain vote."""
     can_all_stream: bool
     are_marks_whole: bool
+    are_votes_numbered: bool
 
 
 class Meeting:
@@ -68,8 +71,9 @@ class Meeting:
             store.add(CURRENT_KEY, 1)
             store.add(STREAM_KEY, 0 if is_encrypted else 1)
             store.add(MARK_KEY, 1)
+            store.add(VOTE_KEY, 1)
         self.await_all("arrived")
-        abilities = (store.add(key, 0) == self._world_size for key in (CURRENT_KEY, STREAM_KEY, MARK_KEY))
+        abilities = (store.add(key, 0) == self._world_size for key in (CURRENT_KEY, STREAM_KEY, MARK_KEY, VOTE_KEY))
         return Attendance(store.check([HOLDER_KEY]), store.check([DISCARD_KEY]), *abilities)
 
     def publish(self, name: str, text: str) -> None:

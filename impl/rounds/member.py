@@ -10,14 +10,16 @@ import gc
 import os
 import re
 import secrets
+import traceback
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.amp.grad_scaler import GradScaler
 
-from rallypoint.impl.rounds import link, memory, outdated
+from rallypoint.impl.rounds import libraries, link, memory, outdated
 from rallypoint.impl.rounds.early_group import EarlyGroup
 from rallypoint.impl.rounds.groups import Groups
 from rallypoint.impl.rounds.handover import Handover
@@ -28,7 +30,7 @@ from rallypoint.impl.rounds.state import State, StateError
 from rallypoint.impl.rounds.tracker import Legacy, StateDiscardedError, Tracker
 from rallypoint.impl.workers.failures import read_symptom
 from rallypoint.model.job.evidence import MAX_MESSAGE_LENGTH
-from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.failures import VICTIM_SYMPTOMS, Symptom
 from rallypoint.model.workers.handover import (
     FRESH,
     Claim,
@@ -39,7 +41,7 @@ from rallypoint.model.workers.handover import (
     must_build_again,
     plan_handover,
 )
-from rallypoint.model.workers.parking import Word, may_park
+from rallypoint.model.workers.parking import Word, may_be_due_to_keeping, may_park
 from rallypoint.model.workers.trust import Progress, find_doubt_at_arrival, prefer_furthest
 
 MAX_CAUSES = 5
@@ -47,6 +49,10 @@ PEER_PORT = re.compile(r"\]:\d+")  # gloo names the broken connection, and each 
 UNFINISHED = (
     "the script has left `for round in rounds(...)` after a broken round, so its training is not finished. "
     "Do not leave that loop with break or return"
+)
+REPLACES_ALL = (
+    "all workers start anew from the checkpoint, because rank {} was kept and has failed in its first step after that. "
+    "The interrupted step may have left something behind in an object of the script"
 )
 CANNOT_DISCARD = "the state cannot be discarded, because a worker of rallypoint 0.3.6 or earlier may hold it"
 
@@ -99,6 +105,12 @@ class Member:
         """Whether this round has a worker of 0.4.0 or earlier."""
         return not self._attendance.are_marks_whole
 
+    @property
+    def _is_in_first_step(self) -> bool:
+        """Whether the script runs, and has not ended a step in this round. 0.3.6 and earlier cannot discard a state."""
+        has_steps = self._is_script_running and self.held.has_steps
+        return has_steps and not self.loop.has_ended_step and self._attendance.are_all_current
+
     def enter_round(self) -> None:
         """Return once this worker is in a round and has its state. Rounds that break before that are passed over."""
         with outdated.exiting_on_error():
@@ -131,7 +143,6 @@ class Member:
         if isinstance(error, StateError):
             agent.fail_job(str(error))
             outdated.exit_without_saving(error)
-        self._discards_state |= isinstance(error, StateDiscardedError)
         texts = [] if is_agreed else _describe_causes(error)
         symptom = groups.nccl.symptom or read_symptom(texts)
         line = texts[0].partition("\n")[0][:MAX_MESSAGE_LENGTH] if texts else ""
@@ -143,14 +154,23 @@ class Member:
             is_error_old=is_old,
             were_groups_aborted=groups.nccl.has_aborted,
         )
-        if not (is_fit or isinstance(error, StateDiscardedError)):
+        if isinstance(error, StateDiscardedError):
+            self._discards_state = True
+            link.tell(str(error))
+        elif may_be_due_to_keeping(
+            symptom,
+            is_first_step_after_recovery=agent.has_trained and self._is_in_first_step,
+            is_error_old=is_old,
+            has_anything_else_failed=was_told or groups.nccl.has_aborted or _follows_failed_collective(error),
+        ):
+            self._discards_state = True
+            link.tell(f"{REPLACES_ALL.format(os.environ['RANK'])}:\n{''.join(traceback.format_exception(error))}")
+        elif not is_fit:
             return False
         self._last_error = line
         agent.say_if_uninterruptible(False)
         if not is_agreed:
             groups.interrupt()
-        if self._discards_state:
-            link.tell(str(error))
         self._settle_state()
         groups.destroy()
         self._groups, self._has_garbage = None, True
@@ -188,6 +208,7 @@ class Member:
         for each in self._state.objects.values():
             if hasattr(each, "zero_grad"):  # The gradients of the broken step must not be added to those of the next.
                 each.zero_grad()
+        libraries.forget_unscaling([*self._state.objects.values(), *self._state.census.find(GradScaler)])
         for library in self._state.libraries:
             library.return_to_start(self._state.census.find(torch.nn.Module))
 
@@ -217,6 +238,7 @@ class Member:
             self._groups.create(self._options)
             self._early_group.update_arguments()
             plan, mark = self._plan_handover(self._groups)
+            self._groups.vote_token = plan.token if self._attendance.are_votes_numbered else None
             tracker = self._take_over_state(plan, mark, self._groups)
         except Exception as error:
             if self.park(error):
@@ -256,13 +278,13 @@ class Member:
             self.held.version = FRESH
             self._meeting.await_all("discarded")  # A worker that starts anew forgets that it has asked for this.
         self._discards_state = False
-        self._build_again_if_needed(is_state_held=attendance.is_state_held and not attendance.is_state_discarded)
+        self._build_again_if_needed(is_state_held=attendance.is_state_held, is_discarded=attendance.is_state_discarded)
         self._meeting.await_all("ready")
 
-    def _build_again_if_needed(self, *, is_state_held: bool) -> None:
-        if (agent := self._agent) is not None and not self._lacks_state:
-            is_early = agent.was_started_before_round
-            if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_state_held):
+    def _build_again_if_needed(self, *, is_state_held: bool, is_discarded: bool = False) -> None:
+        if (agent := self._agent) is not None and (is_discarded or not self._lacks_state):
+            is_early, is_held = agent.was_started_before_round, is_state_held and not is_discarded
+            if must_build_again(was_started_before_round=is_early, does_anybody_hold_state=is_held):
                 reason = "it knows of no committed state, and has built its own before the round"
                 agent.start_anew(reason, **self._early_group.choose_variables())
 
@@ -314,6 +336,10 @@ def _describe_causes(error: BaseException) -> list[str]:
         texts.append(f"{type(cause).__name__}: {cause}")
         cause = cause.__cause__
     return texts
+
+
+def _follows_failed_collective(error: BaseException) -> bool:
+    return error.__context__ is not None and read_symptom(_describe_causes(error.__context__)) in VICTIM_SYMPTOMS
 
 
 def _describe_handover(plan: HandoverPlan) -> str:

@@ -41,6 +41,9 @@ class Symptom(Enum):
     OTHER = "anything else"
 
 
+VICTIM_SYMPTOMS = (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
+
+
 def killing_signal(exit_code: int | None) -> int:
     """Return the signal that has ended a worker, or 0."""
     if exit_code is not None and exit_code < 0:

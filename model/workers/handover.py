@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 LOADING_COMMITS = 2  # A round may first load pretrained weights, and then a checkpoint.
+MAX_VOTE_SUM = 2**31 - 1
 COPY_SHARE = 1 / 2  # Of the free memory of its host, a receiver may take this much.
 
 
@@ -119,6 +120,15 @@ def commit(version: Version, handover: HandoverPlan, step: int) -> Version:
     """
     commits = version.commits if version.round == handover.round else 0
     return Version(handover.round, commits + 1, handover.token, step)
+
+
+def number_vote(token: int, earlier_votes: int, world_size: int) -> int:
+    """Return the number that each rank adds to a vote. The vote is valid if the sum has this number from every rank.
+
+    An aborted kernel of NCCL passes on what its buffer held before, and its neighbour gets no error. So each vote has
+    another number than those before it, and the round's ``token`` keeps the votes of different rounds apart.
+    """
+    return 1 + (token + earlier_votes) % (MAX_VOTE_SUM // world_size)
 
 
 def is_training_step(before: Version, after: Version, *, has_set_step: bool) -> bool:

@@ -15,7 +15,7 @@ from rallypoint.model.job.evidence import HUNG, PEER, WAITED, Failure
 from rallypoint.model.job.holders import Holding
 from rallypoint.model.job.machine.phases import Phase, Stopping
 from rallypoint.model.job.record import RESTART
-from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.failures import VICTIM_SYMPTOMS, Symptom
 from rallypoint.model.workers.stopping import Stop
 
 STEP_SHARE = 1 / 3  # Of --shutdown-timeout, a worker gets this much to finish its step.
@@ -89,9 +89,22 @@ def may_park(
 
     A device goes on with garbage after an abort, so any error may follow from that, whatever its text says.
     """
-    is_victim = symptom in (Symptom.PEER_LOST, Symptom.COLLECTIVE_TIMEOUT)
+    is_victim = symptom in VICTIM_SYMPTOMS
     has_obeyed = were_groups_aborted or (was_told_to_leave and symptom is not Symptom.OTHER)
     return (is_victim or has_obeyed) and not (is_state_torn or is_error_old)
+
+
+def may_be_due_to_keeping(
+    symptom: Symptom, *, is_first_step_after_recovery: bool, is_error_old: bool, has_anything_else_failed: bool
+) -> bool:
+    """Return whether all workers must be replaced, because this error may come from having kept the worker.
+
+    An interrupted step can leave a flag in any object. If only this worker ended, it would interrupt its peers at the
+    same place, and they would be kept into the same error. Neither a newly lost peer nor what follows from one is
+    such an error.
+    """
+    is_own = symptom is Symptom.OTHER or is_error_old
+    return is_own and is_first_step_after_recovery and not has_anything_else_failed
 
 
 def must_leave_at_once(order: Fate, *, has_begun: bool) -> bool:

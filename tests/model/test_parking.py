@@ -3,9 +3,12 @@
 from itertools import product
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rallypoint.model.job.evidence import HUNG, OWN, Failure
 from rallypoint.model.workers.failures import Symptom
+from rallypoint.model.workers.handover import number_vote
 from rallypoint.model.workers.parking import Candidate, Fate, Word, choose_fate, may_park
 from rallypoint.model.workers.stopping import CLEAN_UP_SHARE, SIGTERM, Stop
 
@@ -89,3 +92,10 @@ def test_a_worker_that_nothing_can_interrupt_is_waited_for_only_in_a_planned_cha
     worker = Candidate(1, training._replace(is_uninterruptible=True))
     assert set(fates(worker, PLANNED._replace(has_anything_failed=True))[1:]) == {Fate.STOP}
     assert fates(worker, PLANNED) == fates(Candidate(1, training), PLANNED)
+
+
+@given(st.integers(0, 2**63 - 1), st.integers(0, 10**9), st.integers(1, 10**6))
+def test_a_vote_differs_from_those_before_it_and_its_sum_fits_32_bits(token, earlier_votes, world_size):
+    numbers = {number_vote(token, earlier_votes + index, world_size) for index in range(100)}
+    assert len(numbers) == 100
+    assert 0 < min(numbers) < max(numbers) * world_size < 2**31

@@ -46,6 +46,7 @@ PARTS = [
     "early stopping",
     "frozen dropout",
     "later parameter group",
+    "unscaled gradients",
     "unseeded weights",
     "wrapped model",
 ]
@@ -284,6 +285,8 @@ class Training:
         self.reach("backward")
         self.scaler.scale(loss).backward()
         is_update = not (self.has("commit for each micro-batch") and step % 2)
+        if is_update and self.has("unscaled gradients"):
+            self.scaler.unscale_(self.optimizer)
         if self.has("step before the commit"):
             self.update(step)
         self.reach("before commit")

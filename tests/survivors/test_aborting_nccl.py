@@ -119,3 +119,31 @@ def test_a_timeout_ends_a_worker_that_does_not_leave_its_round():
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     nccl.LEAVE_TIMEOUT_S = 0.1
     assert run_job(lambda *_: threading.Event().wait(), "TIMEOUT")[1] == 0
+
+
+@isolated(120)
+def test_a_vote_that_an_aborted_neighbour_has_filled_with_an_earlier_one_commits_nothing():
+    """The survivor gets no error, and both its gradient and its vote are those of the last step."""
+
+    def train():
+        total, last, all_reduce = torch.zeros(1), {}, dist.all_reduce
+
+        def reduce_or_repeat(tensor):
+            if (os.environ["RALLYPOINT_ROUND"], round.step) == ("1", FAULT_STEP):
+                lose_rank_1(round.rank)
+                tensor.copy_(last[tensor.dtype])
+            else:
+                all_reduce(tensor)
+                last[tensor.dtype] = tensor.clone()
+
+        dist.all_reduce = reduce_or_repeat
+        for round in rounds({"total": total}, backend="gloo"):
+            with round:
+                for step in round.steps(STEPS):
+                    dist.all_reduce(gradient := torch.tensor([10.0**step]))
+                    with round.commit():
+                        total += gradient
+        Path(f"total-{round.rank}").write_text(f"{total.item():.0f}")
+
+    assert ForkedJob(train, 2).run(), Path("log").read_text()
+    assert [path.read_text() for path in Path().glob("total-*")] == ["2" * STEPS] * 2

@@ -170,7 +170,7 @@ def test_a_plain_value_that_is_added_later_is_handed_over():
 
 
 @pytest.mark.parametrize("old_rank", "01")
-@pytest.mark.parametrize("release", slow_except(["5b6c0fd", "36f2faa", "7b3a603"], "5b6c0fd", "7b3a603"))
+@pytest.mark.parametrize("release", slow_except(["5b6c0fd", "36f2faa", "7b3a603", "9281c90"], "5b6c0fd", "9281c90"))
 def test_a_worker_of_an_earlier_release_shares_its_state_with_ours(unpack_release, release, old_rank):
     folder = unpack_release(release)
     source = subprocess.check_output(["git", "show", f"{release}:rallypoint/worker.py"], cwd=REPOSITORY)
