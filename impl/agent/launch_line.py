@@ -38,10 +38,10 @@ def read_launch_line() -> LaunchLine:
     host, port = args.master_addr, int(args.master_port)
     if not 0 <= port <= MAX_PORT:
         raise ValueError(f"--master-port={port}: it must be a port from 0 to {MAX_PORT}")
-    has_port = port != DEFAULT_MASTER[1] or _is_given("master-port", args)
+    has_port = port != DEFAULT_MASTER[1] or is_given("master-port", args)
     has_master = host != DEFAULT_MASTER[0] or has_port
     # Beside an endpoint PyTorch ignores the rank, so working scripts give 0 to all nodes. A vacant 0 is filled anyway.
-    has_rank = args.node_rank != 0 or (not args.rdzv_endpoint and _is_given("node-rank", args))
+    has_rank = args.node_rank != 0 or (not args.rdzv_endpoint and is_given("node-rank", args))
     if ":" in host and not host.startswith("["):
         host = f"[{host}]"
     return LaunchLine(f"{host}:{port}" * has_master, port if has_port else None, args.node_rank if has_rank else None)
@@ -80,6 +80,6 @@ def cut_before_script(words: Sequence[str]) -> Sequence[str]:
     return words
 
 
-def _is_given(option: str, args: argparse.Namespace) -> bool:
+def is_given(option: str, args: argparse.Namespace) -> bool:
     """Tell an option that was given with its default value from one that was left out."""
     return bool(read_option(option, sys.argv[: len(sys.argv) - len(args.training_script_args)]))

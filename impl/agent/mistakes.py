@@ -19,7 +19,7 @@ from contextlib import suppress
 from importlib.machinery import PathFinder
 from types import TracebackType
 
-from rallypoint.impl.agent.launch_line import find_arguments, read_option
+from rallypoint.impl.agent.launch_line import find_arguments, is_given, read_option
 from rallypoint.impl.core.options import BACKENDS, Options, redacted
 from rallypoint.model.text import count_nodes, is_number
 
@@ -81,7 +81,9 @@ def find_mistakes(args: Namespace, options: Options, bounds: tuple[int, int]) ->
     with suppress(*_FOREIGN_ARGUMENTS):
         yield from _find_dropped_options(args)
         yield from _find_missing_program(args)
+        yield from _find_empty_id(args, bounds)
         yield from _find_wrong_addresses(args, bounds)
+        yield from _compare_with_rank_table(args, options, bounds)
         yield from _compare_with_slurm(args, bounds, os.environ)
     if bounds[0] < bounds[1] and options.timeout <= options.last_call_timeout:
         yield (
@@ -132,6 +134,30 @@ def _is_importable(package: str) -> bool:
     if package in sys.modules:
         return True
     return bool(package and (PathFinder.find_spec(package, [os.curdir]) or importlib.util.find_spec(package)))
+
+
+def _find_empty_id(args: Namespace, bounds: tuple[int, int]) -> Iterator[str]:
+    if bounds[1] > 1 and args.rdzv_id == "":
+        yield (
+            "--rdzv-id is empty, so each node draws a random id, and no two nodes can meet. "
+            "Give all nodes the same id, and check that any variable in it is set"
+        )
+
+
+def _compare_with_rank_table(args: Namespace, options: Options, bounds: tuple[int, int]) -> Iterator[str]:
+    """Ascend's table ties each rank to a server."""
+    if not os.environ.get("RANK_TABLE_FILE") or bounds[1] == 1:
+        return
+    if bounds[0] < bounds[1]:
+        reason = f"with --nnodes={args.nnodes}, the ranks close the gaps that missing nodes leave"
+    elif options.node_rank is None and not (args.node_rank or is_given("node-rank", args)):
+        reason = "this node has no --node-rank"
+    else:
+        return
+    yield (
+        f"RANK_TABLE_FILE is set, but the ranks need not follow that table: {reason}. "
+        "Unset the variable, or give --nnodes one number and each node its --node-rank from the table"
+    )
 
 
 def _find_wrong_addresses(args: Namespace, bounds: tuple[int, int]) -> Iterator[str]:

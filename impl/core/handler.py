@@ -22,7 +22,7 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, outcome_proved_by
-from rallypoint.impl.core.options import DEFAULTS, Options
+from rallypoint.impl.core.options import DEFAULTS, Options, list_agent_options
 from rallypoint.impl.core.outage import OutageTolerance
 from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.rendezvous import AnyRendezvous
@@ -100,6 +100,13 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             RendezvousTimeoutError: No round has admitted this node in time.
             RendezvousClosedError: The run is closed. If its job has succeeded, this is a ``JobSucceededError``.
         """
+        if self.has_joined is None and not self._has_agent and (ignored := list_agent_options(self.options)):
+            logger.warning(
+                "run %r: this handler ignores %s, which only rallypoint's agent obeys. "
+                "Use torchrun or RallypointAgent, or leave that out",
+                self.run_id,
+                ", ".join(ignored),
+            )
         self.rendezvous.prepare_worker_store(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
         return self._join(timeout)
 

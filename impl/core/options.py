@@ -280,6 +280,18 @@ OPTION_TABLE = {
     ),
     **_rows(("etcd-v2",), ("ttl", parse_ttl, "s", "how long the state is kept after its last write")),
 }
+AGENT_OPTIONS = (
+    "node_rank",
+    "health_command",
+    "outage_timeout",
+    "hang_timeout",
+    "preload",
+    "keep_workers",
+    "node_unit",
+    "fatal_exit_codes",
+    "no_retry_exit_code",
+)
+"""Only our agent obeys these options."""
 UNUSED_OPTIONS = ("heartbeat", "heartbeat_timeout", "cas_backoff_max_seconds", "use_libuv")
 """Options of PyTorch's backends that none of ours needs."""
 
@@ -370,6 +382,11 @@ def _find_dropped_values(given: Mapping[str, Any], options: Options, backend: st
     timeout = str(given.get("timeout", TORCHRUN_TIMEOUT_S))
     if "join_timeout" in given and timeout not in (str(TORCHRUN_TIMEOUT_S), str(given["join_timeout"])):
         yield "the rendezvous option timeout has no effect beside join_timeout, which is another name for it"
+
+
+def list_agent_options(options: Options) -> list[str]:
+    """Return the options that ask for something which only our agent does. No workers stop at the longest timeout."""
+    return [name for name in AGENT_OPTIONS if getattr(options, name) not in (getattr(DEFAULTS, name), MAX_DURATION_S)]
 
 
 def _name_replacement(name: str, given: Mapping[str, Any], backend: str) -> str:

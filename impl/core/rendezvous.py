@@ -170,6 +170,16 @@ class Rendezvous(ABC, Generic[W]):
         return self._driver.cut_off or self._waited_for + f": {hosts}" * bool(hosts)
 
     @property
+    def is_cut_off(self) -> bool:
+        """Whether the store has not answered this joining node's last request."""
+        return bool(self._driver.cut_off)
+
+    @property
+    def advice(self) -> str:
+        """What the user can do if this node keeps waiting, or ""."""
+        return ""
+
+    @property
     def waits_behind_round(self) -> bool:
         """Whether this node waits behind a complete round, in a store that answers."""
         return self._waits_as_standby and not self._driver.cut_off

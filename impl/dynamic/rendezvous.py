@@ -255,15 +255,23 @@ class DynamicRendezvous(Rendezvous[Worker]):
 
     def _timeout_error(self, message: str) -> RendezvousError:
         if away := self._driver.cut_off:
-            return RendezvousConnectionError(f"{message}: {away}; {self._place.todo}")
+            return RendezvousConnectionError(f"{message}: {away}; {self.advice}")
         if self._driver.has_been_member:
             return super()._timeout_error(message)
+        return RendezvousTimeoutError(f"{message} while {self._waited_for}; {self.advice}")
+
+    @property
+    def advice(self) -> str:
+        if self._driver.cut_off:
+            return self._place.todo
+        if self._driver.has_been_member:
+            return ""
         todo = "all nodes need the same --rdzv-id, --rdzv-endpoint and --nnodes"
         if self._timeout <= self._last_call_timeout and self.rules.min_workers < self.rules.max_workers:
             todo += ", and a join_timeout above last_call_timeout"
         if self._place.is_kept_here():
             todo += f". This node hosts {self.where} itself: on all nodes, that name must resolve to this machine"
-        return RendezvousTimeoutError(f"{message} while {self._waited_for}; {todo}")
+        return todo
 
     @property
     def hosts_store(self) -> bool:

@@ -26,6 +26,7 @@ from rallypoint.impl.job.progress import progress_logged
 from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.requests import read_round
 from rallypoint.impl.job.standby import StandbyWatch
+from rallypoint.model.job import messages
 from rallypoint.model.job.assignments import Address
 from rallypoint.model.job.fencing import choose_liveness_ports, choose_port
 from rallypoint.model.job.machine.actions import (
@@ -86,6 +87,7 @@ class Connections:
         self._handler = handler
         self._rendezvous = handler.rendezvous
         self._name = name
+        self._has_had_round = False
         self._worker_store: WorkerStore | None = None
         self.liveness = LivenessSocket(choose_liveness_ports(handler.options.ports))
         self.neighbour = LivenessWatcher("", 0, "")
@@ -102,7 +104,7 @@ class Connections:
             return self._joined(self._handler.rejoin(action.seconds))
         self.standby.start()
         try:
-            with progress_logged(self.standby.describe_wait):
+            with progress_logged(self.standby.describe_wait, lambda: self._advise(action)):
                 if isinstance(action, JoinBriefly):
                     return self._join_briefly(action)
                 return self._joined(self._handler.next_rendezvous())
@@ -111,6 +113,16 @@ class Connections:
             raise
         finally:
             self.standby.stop()
+
+    def _advise(self, action: JoinAction) -> str:
+        """Return the advice that this node would give at its timeout. A standby does not time out."""
+        rendezvous, is_brief = self._rendezvous, isinstance(action, JoinBriefly)
+        if rendezvous.waits_behind_round:
+            return ""
+        if not self._has_had_round:
+            return rendezvous.advice
+        advice = messages.advise_waiting_member(is_cut_off=rendezvous.is_cut_off, needs_all_survivors=is_brief)
+        return "; ".join(filter(None, [advice, rendezvous.advice]))
 
     def _join_briefly(self, action: JoinBriefly) -> Event:
         found = None
@@ -133,7 +145,7 @@ class Connections:
 
     def _joined(self, info: RendezvousInfo) -> Joined:
         assert info.bootstrap_store_info is not None
-        self.info = info
+        self.info, self._has_had_round = info, True
         address = Address(info.bootstrap_store_info.master_addr, info.bootstrap_store_info.master_port)
         rendezvous = self._rendezvous
         return Joined(Meeting(rendezvous.round_number, info.rank, info.world_size, address, rendezvous.round_nodes()))

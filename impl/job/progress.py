@@ -14,8 +14,11 @@ FIRST_REMINDER_S = 30.0
 
 
 @contextmanager
-def progress_logged(describe_wait: Callable[[], str]) -> Iterator[None]:
-    """Log what the node waits for whenever that changes, and remind of it at growing intervals."""
+def progress_logged(describe_wait: Callable[[], str], advise: Callable[[], str] = str) -> Iterator[None]:
+    """Log what the node waits for whenever that changes, and remind of it at growing intervals.
+
+    From the first reminder on, the line also has the advice that the node would give at its timeout.
+    """
     done, started = threading.Event(), time.monotonic()
 
     def report() -> None:
@@ -23,7 +26,8 @@ def progress_logged(describe_wait: Callable[[], str]) -> Iterator[None]:
         while not done.wait(PROGRESS_INTERVAL_S):
             line, waited = describe_wait(), time.monotonic() - started
             if line != told or waited >= reminder:
-                tell(f"{line} ({waited:.0f} s)")
+                advice = advise() if waited >= FIRST_REMINDER_S else ""
+                tell(f"{line}{f'; {advice}' * bool(advice)} ({waited:.0f} s)")
                 told, reminder = line, max(FIRST_REMINDER_S, 2 * waited)
 
     thread = threading.Thread(target=report, name="rallypoint-progress", daemon=True)

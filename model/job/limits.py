@@ -102,7 +102,7 @@ class Limits:
     missing_hook_s: float = 10.0
     """How long a worker may have no hook before the log says that hangs are not watched."""
     missing_group_s: float = 60.0
-    """How long workers may have no counted collective before the log says that hangs are not watched."""
+    """How long workers may stand still in their start-up before the log says that hangs are not watched."""
     abandoned_file_s: float = 30.0
     """How long an open file still counts as a checkpoint after its last change."""
     slow_stop_s: float = 2.0

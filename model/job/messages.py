@@ -40,13 +40,10 @@ OTHER_COMMAND = (
     "or this node its own --role if it belongs to that job"
 )
 SECOND_JOB = "a job of one node is running under this id with another command: give this job its own --rdzv-id"
-NO_NEW_ROUND = (
-    "this node gives up, because no new round has formed: replace lost nodes sooner, or lower the minimum of --nnodes"
-)
-STORE_IS_LOST = (
-    "this node gives up, because it has lost the job's store: "
-    "check the machine that --rdzv-endpoint names, and the network to it"
-)
+REPLACE_NODES = "replace lost nodes in time, or lower the minimum of --nnodes"
+CHECK_STORE = "check the machine that --rdzv-endpoint names, and the network to it"
+NO_NEW_ROUND = f"this node gives up, because no new round has formed: {REPLACE_NODES}"
+STORE_IS_LOST = f"this node gives up, because it has lost the job's store: {CHECK_STORE}"
 
 
 def list_nodes(members: Sequence[Member]) -> str:
@@ -126,6 +123,13 @@ def describe_rejected_host(host: str) -> str:
 
 def describe_missing_survivors(members: Sequence[Member], seconds: float) -> str:
     return f"rendezvous timed out after {seconds:g} s: not all of {list_nodes(members)} have come back; {TOO_FEW_NODES}"
+
+
+def advise_waiting_member(*, is_cut_off: bool, needs_all_survivors: bool) -> str:
+    """Return the advice that a node which has had a round gives at its timeout."""
+    if is_cut_off:
+        return CHECK_STORE
+    return f"unless the other members come back, {TOO_FEW_NODES}" if needs_all_survivors else REPLACE_NODES
 
 
 def describe_crowding(members: Sequence[Member], host: str, max_nodes: int) -> str:

@@ -212,10 +212,14 @@ def _waits_for_save(rules: Rules, seen: Observation) -> bool:
     return seen.saving and rules.spares_saves() and not (seen.save_overdue and rules.limits_save_wait())
 
 
-def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool) -> bool:
-    """Does a node that cannot reach the store exit, instead of waiting for the store to come back?"""
+def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool, *, is_only_node: bool = False) -> bool:
+    """Does a node that cannot reach the store exit, instead of waiting for the store to come back?
+
+    A success is recorded for the other nodes, which would repeat the work. A run's only node has nobody to tell.
+    """
     cannot_restart = node.workers == FAILED and (restarts_left <= 0 or node.fatal_exit is not None)
-    return node.leaving or (barrier_over and not node.serves) or cannot_restart
+    is_done = (barrier_over and not node.serves) or (is_only_node and node.workers == SUCCEEDED)
+    return node.leaving or is_done or cannot_restart
 
 
 def succeeds_without_store(node: Node, last_seen: Record) -> bool:

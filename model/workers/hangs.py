@@ -211,6 +211,17 @@ def describe_coverage(
         if is_importing:
             return Log("hang_timeout does not apply yet, because a warm interpreter is still importing")
         return Log("hangs are not watched while a worker's hook is off (hook=off), not loaded or failing", "WARNING")
-    if tracks and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values()):
-        return Log("hangs are not watched while no process group counts the workers' collectives", "WARNING")
+    is_still = bool(tracks) and all(now > track.advanced_at + Limits.missing_group_s for track in tracks.values())
+    if is_still and not is_training(tracks):
+        return Log(f"hangs are not watched {_describe_start_up(tracks)}", "WARNING")
     return None
+
+
+def _describe_start_up(tracks: Mapping[int, Track]) -> str:
+    """Say why ``is_training`` does not hold."""
+    totals = [sum(track.sample.status.collectives.values()) for track in tracks.values()]
+    if not any(track.sample.status.collectives for track in tracks.values()):
+        return "while no process group counts the workers' collectives"
+    if min(totals) == 0:
+        return "while a worker of this node has no counted collective"
+    return f"yet: the first {STARTUP_COLLECTIVES} collectives count as the start-up, and the workers have made no more"

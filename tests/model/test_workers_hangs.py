@@ -222,3 +222,14 @@ def test_the_log_promises_only_the_limit_that_applies(last, limit_s):
             lines.add(log.line)
     [line] = lines
     assert [seconds for seconds in (8, 80) if mentions(line, seconds)] == [limit_s]
+
+
+@pytest.mark.parametrize(
+    ("counts", "reason"),
+    [([{}, {}], "no process group"), ([{"0": 2}, {"0": 3}], "start-up"), ([{}, {"0": 50}], "a worker of this node")],
+)
+def test_the_log_gives_the_true_reason_why_hangs_are_not_watched(counts, reason):
+    samples, tracks = [Sample(TRAINING._replace(collectives=each)) for each in counts], {}
+    for now in range(100):
+        tracks = {rank: status.follow(tracks.get(rank), sample, now) for rank, sample in enumerate(samples)}
+    assert reason in hangs.describe_coverage(hangs.HangWatch(8), tracks, now, now).line

@@ -2,7 +2,7 @@
 
 import pytest
 from samples import slow_except
-from watched_job import C10D, ETCD3, LIFETIME_S, SHORT, Job, both
+from watched_job import C10D, ETCD3, LIFETIME_S, SHORT, Job, both, on_etcd
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
@@ -46,6 +46,20 @@ def test_a_finished_node_that_is_cut_off_as_the_job_ends_exits_with_0(gap_s, war
         job.hit(FaultKind.ISOLATE, "B", gap_s)
         job.ends(min(gap_s, 320) + 10, A=0, B=0)
         job.says("B", "the job's outcome is unknown" if warns else "the job has succeeded")
+
+
+@on_etcd
+@pytest.mark.parametrize(("high", "standbys"), [(1, ""), (2, ""), (1, "S")])
+def test_a_node_that_has_succeeded_alone_waits_for_its_store_only_if_a_standby_would_repeat_the_work(
+    backend, high, standbys
+):
+    with Job(backend, 1, high).started("A", standbys) as job:
+        job.advance(10)
+        job.hit(FaultKind.ISOLATE, "A", 60)
+        job.finish_training()
+        job.ends(80 if standbys else 30, A=0, **dict.fromkeys(standbys, 0))
+        job.says("A", "the job has succeeded")
+        assert job.rounds() == 1
 
 
 def test_a_standby_that_is_cut_off_as_it_reads_the_outcome_waits_while_the_store_may_be_there():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rallypoint.model.job import SUCCEEDED, admission
+from rallypoint.model.job import SUCCEEDED, admission, messages
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.fencing import renews_lifetime
 from rallypoint.model.job.identity import has_gone_on
@@ -55,7 +55,8 @@ def ride_out(failed: Failed, meanwhile: Ready, now: float, limit_s: float) -> Re
         return meanwhile if now - node.outage_since <= limit_s else None
     if not limit_s:
         return None
-    line = f"going on without {node.setup.store_name}, for {limit_s:g} s at most: {failed.problem.text}"
+    why = f"{failed.problem.text}; {messages.CHECK_STORE}"
+    line = f"going on without {node.setup.store_name}, for {limit_s:g} s at most: {why}"
     return meanwhile._replace(node=node._replace(outage_since=failed.asked_at)).after(LogOutage(line))
 
 
@@ -105,8 +106,9 @@ def begin_round(node: NodeState, assignment: Assignment) -> tuple[NodeState, Rou
     # No round is planned before the last one is over, so a round that this node has seen as a standby is settled.
     node = node.with_place(round_id=record.round_id, rank=rank)._replace(dismissed_witness=node.link.witness)
     node = node._replace(member_ticket=node.tickets[-1], known_launches=assignment.launches, job_id=record.job_id)
-    node = node._replace(store_host=assignment.store_host)
-    return node, Round(me, assignment.ranks.group_world_size, assignment.neighbour, record)
+    size = assignment.ranks.group_world_size
+    node = node._replace(store_host=assignment.store_host, has_seen_other_nodes=node.has_seen_other_nodes or size > 1)
+    return node, Round(me, size, assignment.neighbour, record)
 
 
 def remember_round(node: NodeState, round: Round) -> NodeState:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from rallypoint.model.core.node_ids import processes_of
 from rallypoint.model.job import FAILED, SUCCEEDED, messages
 from rallypoint.model.job.events import Decided
 from rallypoint.model.job.evidence import Evidence, Failure, needs_more_evidence
@@ -25,6 +26,7 @@ from rallypoint.model.job.machine.actions import (
     Log,
     RaiseError,
     ReadEvidence,
+    ReadLiving,
     ReadMembership,
     ReadRecord,
     ReadRound,
@@ -41,6 +43,7 @@ from rallypoint.model.job.machine.announcing import forward_signal
 from rallypoint.model.job.machine.common import (
     depart_finished,
     end_outage,
+    end_work,
     remember_round,
     renew_lifetime,
     restart,
@@ -52,6 +55,7 @@ from rallypoint.model.job.machine.events import (
     Entered,
     Event,
     Failed,
+    LivingRead,
     MembershipRead,
     News,
     ProbeEnded,
@@ -119,6 +123,8 @@ def step_running(phase: Running, event: Event, node: NodeState, now: float) -> R
             if phase.look is Look.RENEWING:
                 return end_outage(_wait(phase, node, now), now).after(*renewal)
             return _obey(phase, node, now, record).after(*renewal, *forward_signal(phase.round, node, record))
+        case LivingRead(living):
+            return perform(phase, node._replace(has_seen_other_nodes=len(processes_of(living)) > 1), ReadMembership())
         case MembershipRead():
             return _observe(phase, node, now, event)
         case SaveDetected(is_saving, holding) if phase.look is Look.ANSWERING:
@@ -212,6 +218,10 @@ def _is_suspect(round: Round) -> bool:
     return round.record.phase == SUSPECTED and round.record.suspect == round.me.name
 
 
+def _is_only_node(round: Round, node: NodeState) -> bool:
+    return round.size == 1 and not node.has_seen_other_nodes
+
+
 def _is_barrier_over(phase: Running, node: NodeState, now: float) -> bool:
     return _elapsed(phase.timers.finished, now) > node.limits.barrier_s
 
@@ -286,7 +296,8 @@ def _take_record(phase: Running, node: NodeState, now: float, record: Record) ->
     elif record != round.record:
         phase = replace(phase, round=replace(round, record=record), changed_at=now, false_alarms=0)
     if record.round_id == round.me.round_id and record.phase in ACTIVE:
-        return perform(phase, node, ReadMembership())
+        looks_for_standbys = _is_only_node(round, node) and node.link.is_member and round.me.workers == RUNNING
+        return perform(phase, node, ReadLiving() if looks_for_standbys else ReadMembership())
     return _observe(phase, node, now, MembershipRead(is_stale=False, has_waiting_nodes=False))
 
 
@@ -488,11 +499,15 @@ def _follow_cut_off_peers(phase: Running, node: NodeState, now: float) -> Ready:
 def _go_on_without_store(phase: Running, failed: Failed, node: NodeState, now: float) -> Ready | None:
     round, me = phase.round, phase.round.me
     limit_s = node.limits.max_outage_s if me.workers == RUNNING else node.limits.join_s
-    if gives_up_without_store(me, node.setup.max_restarts - round.record.restarts, _is_barrier_over(phase, node, now)):
+    restarts_left, is_only_node = node.setup.max_restarts - round.record.restarts, _is_only_node(round, node)
+    if gives_up_without_store(me, restarts_left, _is_barrier_over(phase, node, now), is_only_node=is_only_node):
         is_needed = me.serves and me.workers == SUCCEEDED
         limit_s = 0.0 if me.leaving and not is_needed else node.limits.store_grace_s
     ready = ride_out(failed, _wait(phase, node, now), now, limit_s)
     if ready is None and succeeds_without_store(me, round.record):
+        if is_only_node:
+            line = f"the job has succeeded, but {node.setup.store_name} cannot record that: {failed.problem.text}"
+            return end_work(round, node, "it is the run's only node").after(Log(line, "WARNING"))
         line = f"the workers of this node have succeeded, but the job's outcome is unknown: {failed.problem.text}"
         return depart_finished(round, node).after(Log(line, "WARNING"))
     return ready

@@ -130,6 +130,8 @@ class NodeState(NamedTuple):
     known_launches: tuple[Launch, ...] = ()
     store_host: str = ""
     """The rendezvous id of the node that hosted the store in that round, if it is known."""
+    has_seen_other_nodes: bool = False
+    """Whether it has ever shared a round with another node, or has found one waiting."""
     last_rank: int | None = None
     restarts: int = 0
     has_had_workers: bool = False

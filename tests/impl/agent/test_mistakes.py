@@ -19,6 +19,7 @@ from rallypoint.impl.core.options import read_options
 
 SRUN = "SLURM_JOB_NUM_NODES=2 SLURM_STEP_ID=0 SLURM_STEP_NUM_NODES=2"
 TWO = "--nnodes=2 --rdzv-endpoint=node-1"
+TABLE = "RANK_TABLE_FILE=table.json"
 
 
 @pytest.fixture
@@ -28,6 +29,7 @@ def type_line(tmp_path, monkeypatch):
     Path("train.py").touch()
     for name in [name for name in os.environ if name.startswith(("SLURM_", "PET_", "TORCHELASTIC_", "LOGLEVEL"))]:
         monkeypatch.delenv(name)
+    monkeypatch.delenv("RANK_TABLE_FILE", raising=False)
     monkeypatch.setattr(sys, "excepthook", lambda *_: print("traceback", file=sys.stderr))
 
     def parse(line):
@@ -58,6 +60,10 @@ def warnings_for(args):
         ("--rdzv-conf=hang-timeout=5,hang_timeout=6 train.py", "hang_timeout"),
         ("train.py --rdzv-conf=preload=on", "--rdzv-conf .*train.py"),
         ("--nnodes=2 --rdzv-endpoint=node-1:0 train.py", " 0 .*--rdzv-endpoint"),
+        (f"{TWO} --rdzv-id= train.py", "--rdzv-id"),
+        ("PET_RDZV_ID= --nnodes=1:2 train.py", "--rdzv-id"),
+        (f"{TABLE} {TWO} train.py", "RANK_TABLE_FILE .*--node-rank"),
+        (f"{TABLE} --nnodes=2:3 --node-rank=1 train.py", "RANK_TABLE_FILE .*--nnodes=2:3"),
         ("--signals-to-handle=SIGINT,TERM train.py", "--signals-to-handle .* TERM"),
         ("--local-addr=node-1:29400 train.py", "--local-addr=node-1:29400"),
         ("--nnodes=2 --node-rank=2 --master-addr=node-1 train.py", "--node-rank=2"),
@@ -79,6 +85,11 @@ def test_a_mistake_gets_one_warning(line, named, type_line):
     [
         "train.py --nnodes=3",
         "-m train",
+        "--rdzv-id= train.py",
+        f"{TABLE} train.py",
+        f"{TABLE} {TWO} --node-rank=0 train.py",
+        f"{TABLE} {TWO} --rdzv-conf=node_rank=1 train.py",
+        f"RANK_TABLE_FILE= {TWO} train.py",
         "-m json.tool",
         "--no-python true",
         "train_${local_rank}.py",
