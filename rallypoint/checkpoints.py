@@ -1,9 +1,9 @@
 """Keeps checkpoints safe from saves that were cut short and from stale workers. It works under any launcher.
 
 A checkpoint is saved into ``start-NUMBER/checkpoint-STEP``, in a folder that all nodes share. It is complete when every
-rank has stored its part and marked it. The marks list the files, so a damaged checkpoint is passed over. Each start
-of the workers takes a new number, because a worker of an earlier round may still write. Trainer's checkpoints are
-moved to ``checkpoint-STEP`` once they are complete.
+rank has stored its part and marked it. The marks list the files, so a whole checkpoint is preferred to a damaged one.
+Each start of the workers takes a new number, because a worker of an earlier round may still write. Trainer's
+checkpoints are moved to ``checkpoint-STEP`` once they are complete.
 
 Importing this module imports no framework, not even torch.
 """
@@ -75,7 +75,7 @@ def new_checkpoint(folder: str | os.PathLike[str], step: int, *, keep: int | Non
         start.propose_rollback(step, is_inferred=True)
     start.tidy(step, keep)  # What failed saves have left may take up the space that this one needs.
     checkpoint = start.name_checkpoint(step)
-    with start.writing(checkpoint):
+    with start.writing(checkpoint, may_add_files=True):
         yield checkpoint
     start.tidy(step, keep)
 

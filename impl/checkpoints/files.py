@@ -14,6 +14,7 @@ from pathlib import Path
 CHECKPOINT = re.compile("checkpoint-([0-9]+)")
 MARK = re.compile("(saved|failed)-by-[0-9]+-of-([0-9]+)")
 FULL_VOLUME = (errno.ENOSPC, errno.EDQUOT)
+_FUSE_SUPER_MAGIC = 0x65735546
 _URL = re.compile(r"([A-Za-z][\w+.-]*::)*[A-Za-z][\w+.-]+:/")  # Path turns the two slashes into one.
 
 
@@ -88,15 +89,21 @@ def sync_local_writes(checkpoint: Path) -> None:
     """Store what this machine has written into the checkpoint, in one call.
 
     A rank cannot tell its own files from those of the others. So it asks for all of its machine's writes to that file
-    system. If that fails, perhaps for another program's file, it syncs the checkpoint file by file.
+    system. If that fails, perhaps for another program's file, it syncs the checkpoint file by file. It also does so on
+    FUSE, where Linux reports success without asking the file system.
     """
     descriptor = os.open(checkpoint, os.O_RDONLY)
     try:
-        is_stored = syncfs(descriptor)
+        is_stored = not is_fuse(descriptor) and syncfs(descriptor)
     finally:
         os.close(descriptor)
     if not is_stored:
         sync_data(checkpoint)
+
+
+def is_fuse(descriptor: int) -> bool:
+    status = (ctypes.c_uint * 1024)()  # This has room for any struct statfs, which on Linux begins with the type.
+    return bool(ctypes.CDLL(None).fstatfs(descriptor, status) == 0 and _FUSE_SUPER_MAGIC in status[:2])
 
 
 def syncfs(descriptor: int) -> bool:
@@ -120,7 +127,7 @@ def copy_missing_data(source: Path, target: Path) -> None:
     target.mkdir(exist_ok=True)
     for name in sorted(set(list_data(source)) - set(list_names(target))):
         if (source / name).is_dir():
-            shutil.copytree(source / name, target / name)
+            copy_missing_data(source / name, target / name)  # copytree would create a stale owner's folder again.
         else:
             shutil.copyfile(source / name, target / name)
     sync_data(target)

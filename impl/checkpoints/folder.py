@@ -19,7 +19,6 @@ import logging
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from enum import Enum
 from itertools import chain
 from pathlib import Path
@@ -96,24 +95,21 @@ def read_checkpoints(folder: Path) -> list[Checkpoint]:
     return choice.apply_rollbacks(scan(folder), read_rollbacks(folder))
 
 
-def check_files(folder: Path, checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """Give the status ``DAMAGED`` to the complete checkpoints that lack some of their data."""
-    return [
-        replace(each, status=Status.DAMAGED)
-        if each.status is Status.COMPLETE and marks.find_damage(folder / each.path)
-        else each
-        for each in checkpoints
-    ]
-
-
 def find_newest(folder: Path, checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
-    """Return the newest checkpoint whose files are whole, and warn of the damaged ones that it passes over."""
-    newest = None
-    for checkpoint in choice.list_complete(checkpoints):
-        if not (damage := marks.find_damage(folder / checkpoint.path)):
-            newest = checkpoint
+    """Return the checkpoint to resume from. Warn if it, or one that it passes over, is not whole."""
+    newest = choice.choose_resumed(checkpoints, lambda each: not marks.find_damage(folder / each.path))
+    for each in choice.list_complete(checkpoints):
+        damage = marks.find_damage(path := folder / each.path)
+        if damage and each == newest:
+            logger.warning(
+                "using %s, although %s, because no checkpoint has all of its files as they were saved. "
+                "Unless you or your program have changed it on purpose, stop the job and restore it from a backup",
+                *(path, damage),
+            )
+        elif damage:
+            _warn_of(path, damage)
+        if each == newest:
             break
-        _warn_of(folder / checkpoint.path, damage)
     for each in checkpoints:
         if each.status is Status.UNKNOWN and (newest is None or each.step > newest.step):
             files.list_names(folder / each.path)  # This raises an error if it is unreadable, as it may be the newest.

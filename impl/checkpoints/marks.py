@@ -13,10 +13,11 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 import shlex
 import shutil
 import stat
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -59,16 +60,22 @@ def is_whole(checkpoint: Path) -> bool:
 
 
 def find_damage(checkpoint: Path) -> str | None:
-    """Name a listed file that is missing or too short. Files that were added or have grown are no damage."""
+    """Name a listed file that is missing or too short. A JSON file that still parses was edited, and not cut."""
     for name, size in _read_file_list(checkpoint).items():
         try:
-            if (found := (checkpoint / name).stat().st_size) < size:
+            if (found := (checkpoint / name).stat().st_size) < size and not _is_whole_json(checkpoint / name):
                 return f"{name} has only {found} of {size} bytes"
         except (FileNotFoundError, NotADirectoryError):
             return f"{name} is missing"
         except PermissionError:  # It may be a part that only another user loads.
             continue
     return None
+
+
+def _is_whole_json(file: Path) -> bool:
+    with suppress(ValueError, OSError):
+        return file.suffix == ".json" and isinstance(json.loads(file.read_bytes()), dict | list)
+    return False
 
 
 def describe_acceptance(checkpoint: Path) -> str:
@@ -91,17 +98,30 @@ def _parse_file_list(mark: Path) -> dict[str, int]:
     return sizes
 
 
-def list_stored_files(checkpoint: Path) -> str:
-    """Store all files of a checkpoint whose ranks have finished, and return its file list."""
+def list_stored_files(checkpoint: Path, usual_names: Collection[str] = ()) -> str:
+    """Store all files of a checkpoint whose ranks have finished, and return its file list.
+
+    A rank that has finished early may have added a file that it will rename or remove. Only the name tells that from
+    the part of a slow rank. So if there are ``usual_names``, the list leaves out all others.
+    """
     lines = []
     for path in files.walk(checkpoint):
         files.sync(path)  # Opening a file also lets NFS renew the size that it has cached.
         with suppress(FileNotFoundError):
             status = path.lstat()
-            if stat.S_ISREG(status.st_mode) and status.st_size and not path.name.startswith(_OPEN_BUT_DELETED):
+            has_data = stat.S_ISREG(status.st_mode) and status.st_size and not path.name.startswith(_OPEN_BUT_DELETED)
+            if has_data and (not usual_names or _name_without_numbers(path, checkpoint) in usual_names):
                 lines.append(json.dumps({"file": str(path.relative_to(checkpoint)), "bytes": status.st_size}) + "\n")
     files.sync(checkpoint)
     return "".join(lines)
+
+
+def list_usual_names(checkpoint: Path) -> set[str]:
+    return {_name_without_numbers(path, checkpoint) for path in files.walk(checkpoint)}
+
+
+def _name_without_numbers(path: Path, checkpoint: Path) -> str:
+    return re.sub("[0-9]+", "", str(path.relative_to(checkpoint)))
 
 
 def create_mark(mark: Path, file_list: str = "") -> None:

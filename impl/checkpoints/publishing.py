@@ -69,7 +69,8 @@ def _leave_alias(owner: Owner, path: Path) -> None:
     with suppress(OSError):
         files.create(begun := Record.BEGUN.locate(folder, path))
         try:
-            shutil.copytree(published, alias, True, shutil.ignore_patterns("saved-by-*-of-*"), os.link)
+            # Only the source is fenced, because copytree would create a stale owner's folder again.
+            shutil.copytree(published, owner.folder / path, True, shutil.ignore_patterns("saved-by-*-of-*"), os.link)
             files.sync(*filter(Path.is_dir, files.walk(alias)), alias)
             for name in marks.list_marks(published):
                 os.link(published / name, alias / name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rallypoint.impl.checkpoints import files, marks
-from rallypoint.impl.checkpoints.folder import START, Record, check_files, read_checkpoints, start_name
+from rallypoint.impl.checkpoints.folder import START, Record, logger, read_checkpoints, start_name
 from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.impl.checkpoints.trainer_files import find_defect, read_best_step
 from rallypoint.model.checkpoints import choice
@@ -21,6 +21,8 @@ def roll_back(folder: Path, checkpoint: Path, step: int) -> None:
     if folder.resolve() in checkpoint.resolve().parents and _has_same_files(checkpoint, folder / checkpoint.name):
         checkpoint = folder / checkpoint.name
     _require_complete(folder, checkpoint)
+    if damage := marks.find_damage(checkpoint):
+        logger.warning("going back to %s, although %s", checkpoint, damage)
     owner = Owner.take_over(folder)
     _require_complete(folder, checkpoint)  # A stale worker could delete it until now.
     for path in files.list_checkpoints(folder):  # Those of a plain Trainer are part of the history, too.
@@ -53,7 +55,10 @@ def _has_same_files(alias: Path, published: Path) -> bool:
 
 
 def _list_history(folder: Path) -> list[Path]:
-    return [folder / each.path for each in choice.list_history(check_files(folder, read_checkpoints(folder)))]
+    """List the checkpoints that a start would resume from if they were the newest."""
+    complete = choice.list_complete(read_checkpoints(folder))
+    whole = [each for each in complete if not marks.find_damage(folder / each.path)]
+    return [folder / each.path for each in choice.list_history(whole or complete)]
 
 
 def _has_training(folder: Path) -> bool:
@@ -64,10 +69,15 @@ def _has_training(folder: Path) -> bool:
 def _is_complete(folder: Path, checkpoint: Path) -> bool:
     """A checkpoint of plain Trainer needs no marks. One that lies in a start does, as some rank may be missing."""
     is_in_start = START.fullmatch(checkpoint.parent.name) and folder.resolve() in checkpoint.resolve().parents
-    return marks.is_whole(checkpoint) or not (is_in_start or find_defect(checkpoint, needs_optimizer=False))
+    if marks.is_marked(checkpoint):
+        return marks.is_whole(checkpoint) or not any(map(marks.is_whole, _list_history(folder)))
+    return not (is_in_start or find_defect(checkpoint, needs_optimizer=False))
 
 
 def _require_complete(folder: Path, checkpoint: Path) -> None:
     if not _is_complete(folder, checkpoint):
         complete = ", ".join(map(str, _list_history(folder)))
-        raise ValueError(f"{checkpoint} is not a complete checkpoint. Name a copy of one, or one of: {complete or '-'}")
+        problem = f"{checkpoint} is not a complete checkpoint. Name a copy of one, or one of: {complete or '-'}"
+        if marks.is_marked(checkpoint) and (damage := marks.find_damage(checkpoint)):
+            problem += f". Its {damage}. If that is on purpose, first run: {marks.describe_acceptance(checkpoint)}"
+        raise ValueError(problem)

@@ -7,14 +7,13 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.checkpoints import files, marks
 from rallypoint.impl.checkpoints.folder import (
     Record,
-    check_files,
     explain_choice,
     find_newest,
     logger,
@@ -88,8 +87,11 @@ class Start:
         return f"{outcome}-by-{self.group.rank}-of-{self.group.size}"
 
     @contextmanager
-    def writing(self, checkpoint: Path) -> Iterator[None]:
-        """Create the checkpoint's folder. After the block, store this rank's part, and then add its mark."""
+    def writing(self, checkpoint: Path, *, may_add_files: bool) -> Iterator[None]:
+        """Create the checkpoint's folder. After the block, store this rank's part, and then add its mark.
+
+        ``may_add_files`` says that a rank returns to the user's program while others still write.
+        """
         with suppress(FileNotFoundError, PermissionError):
             if self.group.rank == 0 or self.owner.removes_records():
                 files.create(Record.BEGUN.locate(self.folder, checkpoint))
@@ -113,7 +115,7 @@ class Start:
         marks.create_mark(checkpoint / self.name_mark(), file_list)
         self._require_undeleted(checkpoint)
         if self.group.size == 1 or self._is_to_list_files(checkpoint):
-            self._finish(checkpoint)
+            self._finish(checkpoint, may_add_files=may_add_files)
 
     def _require_undeleted(self, checkpoint: Path) -> None:
         if Record.DISCARDED.locate(self.folder, checkpoint).exists():
@@ -142,11 +144,12 @@ class Start:
                 return True
         return False
 
-    def _finish(self, checkpoint: Path) -> None:
+    def _finish(self, checkpoint: Path, *, may_add_files: bool) -> None:
         """Add the file list to a checkpoint that has just become complete, and forget that its save has begun."""
         if self.group.size > 1:
+            usual_names = self._find_usual_names(files.parse_step(checkpoint) or 0) if may_add_files else set()
             try:
-                file_list = marks.list_stored_files(checkpoint)
+                file_list = marks.list_stored_files(checkpoint, usual_names)
             except OSError:  # Some data is not stored, so the checkpoint must not count.
                 (checkpoint / self.name_mark()).unlink(missing_ok=True)
                 raise
@@ -158,6 +161,14 @@ class Start:
         with suppress(OSError):
             (record := Record.BEGUN.locate(self.folder, checkpoint)).unlink()
             files.sync(record.parent)
+
+    def _find_usual_names(self, step: int) -> set[str]:
+        """Return the names in the checkpoint before this step, if there is one."""
+        with suppress(OSError):
+            for each in choice.list_complete(read_checkpoints(self.folder), self.number):
+                if each.step < step:
+                    return marks.list_usual_names(self.folder / each.path)
+        return set()
 
     def tidy(self, step: int, keep: int | None, find_best: Callable[[Path], set[int]] = lambda _: set()) -> None:
         """On rank 0, delete what is not needed. ``find_best`` names the steps that must stay with a checkpoint."""
@@ -188,32 +199,29 @@ class Start:
             try:
                 self.owner.delete(checkpoint)
             except OSError as error:
-                if self.owner.is_latest():
-                    self._warn_once(checkpoint, f"it cannot be deleted: {error.strerror or error}")
-
-    def _warn_once(self, checkpoint: Checkpoint, reason: str) -> None:
-        if checkpoint not in self.warned:
-            logger.warning("%s stays in addition to the limit, because %s", self.folder / checkpoint.path, reason)
-            self.warned.add(checkpoint)
+                if self.owner.is_latest() and checkpoint not in self.warned:
+                    self.warned.add(checkpoint)
+                    logger.warning(
+                        "%s stays in addition to the limit, because it cannot be deleted: %s",
+                        *(self.folder / checkpoint.path, error.strerror or error),
+                    )
 
     def _delete_surplus(
         self, checkpoints: Sequence[Checkpoint], step: int, keep: int, find_best: Callable[[Path], set[int]]
     ) -> None:
-        marked, checkpoints = checkpoints, check_files(self.folder, checkpoints)
-        for each in set(checkpoints).difference(marked):
-            damage, command = marks.find_damage(path := self.folder / each.path), marks.describe_acceptance(path)
-            self._warn_once(each, f"{damage}. If your program has changed it on purpose, let it run: {command}")
         if not (history := choice.list_history(checkpoints, self.number)):
             return
+        is_whole = cache(lambda each: not marks.find_damage(self.folder / each.path))
         # The next start prefers a published save of the newest step, which may be protected and name another best one.
-        newest = {history[0], choice.list_history(checkpoints)[0]}
+        newest = {choice.choose_resumed(checkpoints, is_whole, start) for start in (self.number, None)}
         surplus = choice.choose_surplus(
             checkpoints,
             own_start=self.number,
             step=step,
             keep=keep,
-            best_steps={best for each in newest for best in find_best(self.folder / each.path)},
+            best_steps={best for each in newest if each for best in find_best(self.folder / each.path)},
             loading=() if self._has_completed(history) else self._find_resumed(checkpoints),
+            is_whole=is_whole,
         )
         if surplus:  # Another rank may not have stored its mark yet, and earlier releases have stored nothing.
             for checkpoint in {history[0], next(each for each in history if each.step <= step)}:

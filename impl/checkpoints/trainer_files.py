@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.checkpoints import files, marks
-from rallypoint.impl.checkpoints.folder import SUPERSEDED, check_files, read_checkpoints
+from rallypoint.impl.checkpoints.folder import SUPERSEDED, read_checkpoints
 from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import PUBLISHED, Status
@@ -74,14 +74,14 @@ def _is_whole(file: Path) -> bool:
 def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> dict[int, str]:
     """Mark the whole checkpoints of a plain Trainer, and return the defect of each broken step in ``output_dir``.
 
-    Raise an error if there are only broken ones.
+    Raise an error if there are broken ones, and none that was completed.
     """
     _set_aside_ignored(owner, needs_optimizer=needs_optimizer)
     defects: dict[int, str] = {}
     for path in _list_readable(owner.folder):
         if defect := _adopt(path, needs_optimizer=needs_optimizer):
             defects[files.parse_step(path) or 0] = defect
-    if defects and not choice.list_complete(check_files(owner.folder, read_checkpoints(owner.folder))):
+    if defects and not choice.list_complete(read_checkpoints(owner.folder)):
         path = owner.folder / f"checkpoint-{max(defects)}"
         raise RuntimeError(
             f"cannot resume from {path}, because {defects[max(defects)]}. Restore it from a backup, or remove it to "

@@ -5,11 +5,14 @@ that a rollback has abandoned. Within the history the highest step wins, even if
 
 A deletion needs evidence: that the save has not ended, or that enough newer checkpoints are complete. A missing file
 is no evidence, because a copy of the folder may have lost it.
+
+A complete checkpoint is *whole* if it still has the files that its marks list. Damage cannot be told from an edit, so
+one that is not whole remains complete. The training only prefers the newest whole one, and does not delete that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
@@ -21,7 +24,7 @@ class Status(Enum):
     COMPLETE = "complete"
     UNFINISHED = "unfinished"  # Its save has begun, and some rank may still write.
     FAILED = "failed"  # Its save has raised an error, or its deletion has begun.
-    DAMAGED = "damaged"  # It is this training's, but a mark or some data is missing. It may have been complete.
+    DAMAGED = "damaged"  # It is this training's, but a mark is missing. It may have been complete.
     UNKNOWN = "unknown"  # Only its name says that it is a checkpoint, so it is never deleted.
     ABANDONED = "abandoned"  # The user has gone back to before it.
     REMOVED = "removed"  # It is an alias, and the user has removed the published checkpoint.
@@ -95,6 +98,14 @@ def list_history(checkpoints: Sequence[Checkpoint], own_start: int | None = None
     return list(by_step.values())
 
 
+def choose_resumed(
+    checkpoints: Sequence[Checkpoint], is_whole: Callable[[Checkpoint], bool], own_start: int | None = None
+) -> Checkpoint | None:
+    """Return the newest whole checkpoint, or else the newest complete one."""
+    complete = list_complete(checkpoints, own_start)
+    return next(filter(is_whole, complete), complete[0] if complete else None)
+
+
 def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], older: set[int]) -> set[int]:
     """Return the steps at which a plain Trainer's checkpoints must give way to ``history``.
 
@@ -135,30 +146,35 @@ def choose_surplus(
     keep: int,
     best_steps: Collection[int],
     loading: Collection[Checkpoint],
+    is_whole: Callable[[Checkpoint], bool],
 ) -> list[Checkpoint]:
     """Return what exceeds the limit ``keep`` when the training has reached ``step``.
 
-    The limit counts steps. The newest and the best ones always stay, and abandoned ones count as the oldest.
-    An earlier save of a kept step stays until ``keep`` saves have followed it. What is ahead of ``step``, and what
-    a slow rank may still be ``loading``, stays in addition.
+    The newest and the best steps always stay. The other steps fill the limit, then the abandoned checkpoints, and last
+    the earlier saves of a step. What is ahead of ``step``, what a slow rank may still be ``loading``, the newest whole
+    checkpoint, and a whole save of each best step stay in addition.
     """
     own = [each for each in checkpoints if not each.is_users_copy]
-    history = [each for each in list_history(own, own_start) if each.step <= step]
-    if not history:
+    saves = [each for each in list_complete(own, own_start) if each.step <= step]
+    if not (history := list_history(saves, own_start)):
         return []
     abandoned = sorted((each for each in own if each.status is Status.ABANDONED), key=lambda each: -each.step)
+    repeated = [each for each in saves if each not in history and not each.is_alias]
     needed = [each for each in history if each is history[0] or each.step in best_steps]
-    others = [each for each in history + abandoned if each not in needed]
+    others = [each for each in history + abandoned + repeated if each not in needed]
     kept = (needed + others)[: max(keep, len(needed))]
+
+    whole = list_history(list(filter(is_whole, saves)), own_start)
+    fallbacks = [each for each in whole if each is whole[0] or each.step in best_steps]
+    kept += fallbacks + [each for each in history if whole and each.step == whole[0].step]  # An alias needs that one.
     kept_steps = {each.step for each in kept if each.status is Status.COMPLETE}
-    latest_saves = [each for each in list_complete(own, own_start) if each.step <= step and not each.is_alias][:keep]
 
     def is_surplus(each: Checkpoint) -> bool:
         if each.status is Status.COMPLETE:
-            is_spare = each.step in kept_steps and (each.is_alias or each in latest_saves)
-            return each.step <= step and not is_spare and each not in loading
+            return each.step <= step and not (each.is_alias and each.step in kept_steps) and each not in loading
         if each.status in (Status.DAMAGED, Status.UNFINISHED):
-            return len(history) >= keep and each.step < history[keep - 1].step and each.step not in best_steps
+            is_old = len(history) >= keep and each.step < history[keep - 1].step
+            return is_old and any(each.step < other.step for other in whole) and each.step not in best_steps
         return each.status is Status.ABANDONED
 
     return [each for each in own if each not in kept and is_surplus(each)]

@@ -1,7 +1,7 @@
 """A state machine saves into a real folder, through kills, stale workers, power cuts, full volumes and rollbacks.
 
-Its user also saves a step repeatedly, copies the folder badly, damages and protects checkpoints, and may have mounted a
-bucket.
+Its user also saves a step repeatedly, copies the folder badly, damages, edits and protects checkpoints, adds files to
+them, and may have mounted a bucket.
 
 It uses only the public functions, so it also runs on the module of 0.3.6, where it must find the known faults.
 Each file of a checkpoint names the save that wrote it, and the machine remembers every save.
@@ -37,6 +37,7 @@ from rallypoint.impl.checkpoints import files
 RELEASED = Path(__file__).with_name("released_checkpoints.py")
 OPERATIONS = st.sampled_from(range(96))  # Most saves make fewer file operations.
 FAULTS = ("kill", "stale", "power", "full", "move", "rollback", "copy", "damage", "protection", "bucket", "repetition")
+EDITS = ("compression", "state", "addition")
 LOST_ENTRIES = {"none": lambda _: False, "all": lambda _: True, "data": lambda name: name.startswith("part-")}
 LOST_FILES = {
     "empty ones": lambda _, file: not file.stat().st_size,
@@ -83,7 +84,7 @@ class Save:
 
 
 class CheckpointMachine(RuleBasedStateMachine):
-    def __init__(self, source=checkpoints.__file__, faults=FAULTS):
+    def __init__(self, source=checkpoints.__file__, faults=FAULTS + EDITS):
         super().__init__()
         self.source, self.faults, self.user = source, faults, load_module(source)
         self.cleanup = ExitStack()
@@ -130,11 +131,16 @@ class CheckpointMachine(RuleBasedStateMachine):
         if self.uses_trainer:
             job.trainer = SmallTrainer(self.folder, self.keep)
             chosen = self.prepare_trainer(job)
-            job.trainer._inner_training_loop(resume_from_checkpoint=checkpoint or chosen)
         else:
             sent = []
             (chosen,) = {self.find_checkpoint(rank, sent) for rank in range(size)}
         self.check_choice(chosen)
+        if chosen and not self.find_whole_save(chosen):  # The script cannot load it, so the user takes it away.
+            self.remove(chosen)
+            self.launch(checkpoint)
+            return
+        if self.uses_trainer:
+            job.trainer._inner_training_loop(resume_from_checkpoint=checkpoint or chosen)
         if checkpoint or chosen:
             resumed = self.load(checkpoint or chosen)
             job.step, job.best_step = resumed.step, resumed.best_step
@@ -146,11 +152,14 @@ class CheckpointMachine(RuleBasedStateMachine):
         except RuntimeError as error:
             broken = Path(re.match("cannot resume from (.*?), because", str(error))[1])
             assert not self.is_intact, error  # noqa: PT017
-            with self.acting_as_the_user():
-                shutil.rmtree(broken)
-                for save in self.saves:  # Its alias goes with it.
-                    save.is_given_up |= save.step == self.user.step_of(broken)
+            self.remove(broken)
             return self.prepare_trainer(job)
+
+    def remove(self, broken):
+        with self.acting_as_the_user():
+            shutil.rmtree(broken)
+            for save in self.saves:  # Its alias goes with it.
+                save.is_given_up |= self.uses_trainer and save.step == self.user.step_of(broken)
 
     def find_checkpoint(self, rank, sent):
         def broadcast(values):
@@ -312,9 +321,67 @@ class CheckpointMachine(RuleBasedStateMachine):
         yield
         self.is_intact, self.known_parts = False, self.list_parts()
         self.extra_room += len({part.parent for part in self.volume.list_parts()})
-        usable = [save.step for save in self.list_usable() if save.is_promised]
-        self.safe_step = min(self.safe_step, max(usable, default=0))
+        self.lower_safe_step()
         self.volume.sync_all()
+
+    def lower_safe_step(self):
+        """A checkpoint that is as it was saved may be preferred to a newer one that was edited."""
+        usable, unedited = self.list_usable(), self.list_usable(may_be_edited=False)
+        promised = [save.step for save in unedited if save.is_promised]
+        newest = max(promised or [save.step for save in usable if save.is_promised], default=0)
+        self.safe_step = min(self.safe_step, newest, *(save.step for save in unedited if not promised))
+
+    @precondition(lambda self: "compression" in self.faults)
+    @rule(spares_newest=st.booleans(), times=st.sampled_from([1, 7]), order=st.sampled_from([1, -1]))
+    def compress_after_each_save(self, spares_newest, times, order):
+        self.stale.clear()
+        self.unprotect()
+        for _ in range(times):
+            self.save(order=order)
+            self.nothing_is_deleted_too_early()
+            for part in list(self.folder.rglob("part-optimizer-?")):
+                save = self.find_writer(part)
+                if save and save.is_complete and not (spares_newest and save is self.job.save):
+                    part.rename(part.with_suffix(".gz"))
+            self.lower_safe_step()
+            self.volume.sync_all()
+        self.the_space_is_bounded()
+        self.launch()
+
+    @precondition(lambda self: "state" in self.faults and self.uses_trainer and not self.protected)
+    @rule(is_in_place=st.booleans())
+    def shorten_the_state_of_trainer(self, is_in_place):
+        self.save()
+        state = self.folder / f"checkpoint-{self.job.step}" / STATE
+        edited = state.read_text().replace(": ", ":")
+        if not is_in_place:
+            state.unlink()
+        state.write_text(edited)
+        self.volume.sync_all()
+        newest = self.user.newest_checkpoint(self.folder)
+        assert newest, "the edit is lost"
+        assert self.user.step_of(newest) > self.job.step or (newest / STATE).read_text() == edited, "the edit is lost"
+        self.launch()
+
+    @precondition(lambda self: "addition" in self.faults and len(self.job.modules) > 1)
+    @rule(rank=st.integers(0, 1), is_renamed=st.booleans())
+    def add_a_file_while_other_ranks_save(self, rank, is_renamed):
+        self.save()
+        self.begin_save(self.job)
+        self.job.processes[rank].advance()
+        (part,) = (it for it in self.folder.rglob(f"part-model-{rank}") if self.find_writer(it) is self.job.save)
+        (export := part.with_name("export")).write_text("weights")
+        assert not self.end_save(self.job)
+        export.rename(export.with_suffix(".onnx")) if is_renamed else export.unlink()
+
+    @precondition(lambda self: "repetition" in self.faults)
+    @rule()
+    def save_each_step_twice(self):
+        for steps in (1, 0) * self.keep:
+            self.save(steps, order=-1)
+            self.nothing_is_deleted_too_early()
+        room = max(self.keep, 1 + bool(self.job.best_step)) + self.extra_room
+        assert len(self.list_stored()) <= room, "the space is not bounded"
 
     @precondition(lambda self: "copy" in self.faults)
     @rule(lost=st.sampled_from(list(LOST_FILES)), first=st.integers(0, 12), is_repeated=st.booleans())
@@ -422,6 +489,14 @@ class CheckpointMachine(RuleBasedStateMachine):
         return save.best_step is None or any(map(self.load, self.find_saved(save.best_step)))
 
     def check_choice(self, chosen):
+        if chosen and not self.find_whole_save(chosen):
+            may_be_used = not self.is_intact and self.has_all_marks(Path(chosen))
+            assert may_be_used, f"{chosen} is not complete"
+            whole = [save for save in self.list_usable(may_be_edited=False) if save.is_promised]
+            assert not whole, f"{chosen} is not complete, though another one is"
+            usable_step = max((save.step for save in self.list_usable()), default=0)
+            assert usable_step >= self.safe_step, "the last complete checkpoint is lost"
+            return
         save = chosen and self.load(chosen)
         assert (save.step if save else 0) >= self.safe_step, "the last complete checkpoint is lost"
         if save and self.is_intact:
@@ -437,38 +512,49 @@ class CheckpointMachine(RuleBasedStateMachine):
         return self.is_bucket and any(self.folder.glob("_starts/moving-*"))
 
     def list_parts(self):
-        return {(save, part.name) for part in self.folder.rglob("part-*") if (save := self.find_writer(part))}
+        return {(save, part.stem) for part in self.folder.rglob("part-*") if (save := self.find_writer(part))}
 
-    def list_usable(self):
-        """Return the saves that lie whole in the folder, with all of their marks. A rollback's copy has only one."""
-        found = ((list(it.glob("saved-by-*")), self.find_whole_save(it)) for it in self.folder.rglob("checkpoint-*"))
-        return {save for present, save in found if save and present and present[0].name.endswith(f"-of-{len(present)}")}
+    def has_all_marks(self, checkpoint):
+        marks = list(checkpoint.glob("saved-by-*"))
+        return bool(marks) and marks[0].name.endswith(f"-of-{len(marks)}")  # A rollback's copy has only one.
+
+    def list_completed(self):
+        return list(filter(self.has_all_marks, self.folder.rglob("checkpoint-*")))
+
+    def list_usable(self, may_be_edited=True):
+        """Return the saves that lie whole in the folder, with all of their marks."""
+        found = (it for it in self.list_completed() if may_be_edited or not self.is_edited(it))
+        return set(filter(None, map(self.find_whole_save, found)))
+
+    def is_edited(self, checkpoint):
+        """A compressed file is no difference if the list lacks its first name, as in a rollback's copy."""
+        marks = "".join(mark.read_text() for mark in checkpoint.glob("saved-by-*"))
+        return any(f'"{part.stem}"' in marks for part in checkpoint.glob("part-*.gz"))
+
+    def list_stored(self):
+        return {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
 
     @invariant()
     def nothing_is_deleted_too_early(self):
-        """A complete save loses no file, unless ``keep`` newer usable ones exist or the user has rolled back.
+        """A complete save loses no file, unless a newer one is usable, and ``keep`` newer steps were completed.
 
-        A Trainer counts its best checkpoint towards that limit, and replaces a save of the same step.
+        A Trainer counts its best checkpoint towards that limit. Another save of the same step may replace it.
         """
         if self.is_moving():
             return
         parts, usable = self.list_parts(), self.list_usable()
+        completed = set(map(self.user.step_of, self.list_completed()))
         for save in {save for save, _ in self.known_parts - parts if save.is_promised}:
             newer = [each for each in usable if each.step >= save.step and each is not save]
-            needed = self.keep
-            if self.uses_trainer:
-                needed -= len({each.best_step for each in newer if each.best_step and each.best_step < save.step})
-                needed *= all(each.step != save.step for each in self.saves if each is not save)
-            assert len(newer) >= max(needed, 1), f"a file of step {save.step} was deleted too early"
+            needed = self.keep - len({it.best_step for it in newer if it.best_step and it.best_step < save.step})
+            is_replaced = any(each.step == save.step for each in self.saves if each is not save)
+            is_surplus = is_replaced or sum(step > save.step for step in completed) >= needed
+            assert newer, f"a file of step {save.step} was deleted too early"
+            assert is_surplus, f"a file of step {save.step} was deleted too early"
         self.known_parts = parts
 
     @invariant()
     def the_space_is_bounded(self):
-        """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one.
-
-        A step that was saved several times may also keep its earlier saves.
-        """
-        stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
-        earlier_saves = min(len(stored) - len({checkpoint.name for checkpoint in stored}), self.keep - 1)
+        """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one."""
         if "kill" in self.faults:  # Otherwise the search is for another fault of the earlier release.
-            assert len(stored) - earlier_saves <= self.keep + 3 + self.extra_room, "the space is not bounded"
+            assert len(self.list_stored()) <= self.keep + 3 + self.extra_room, "the space is not bounded"

@@ -14,8 +14,9 @@ import pytest
 from test_complete_checkpoints import PACKAGED, RELEASED, latest_parts, parts, save, start, stored
 
 from benchmarks.checkpoint_operations import count_operations
-from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, roll_back
-from rallypoint.impl.checkpoints import files
+from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, roll_back, step_of
+from rallypoint.impl.checkpoints import files, publishing
+from rallypoint.impl.checkpoints.owner import Owner
 
 NOBODY = 65534
 
@@ -93,14 +94,52 @@ def test_damage_to_the_part_of_any_rank_shows(order, damage, tmp_path, caplog):
     assert newest_checkpoint(tmp_path).name == "checkpoint-20"
 
 
-def test_a_damaged_checkpoint_does_not_count_towards_the_limit(tmp_path, caplog):
+def list_steps(folder):
+    return sorted(map(step_of, stored(folder)))
+
+
+@pytest.mark.parametrize("keep", [1, 2])
+def test_damaged_checkpoints_count_towards_the_limit_but_never_replace_the_last_whole_one(keep, tmp_path):
+    save(workers := start(tmp_path, "first"), 10)
+    for step in (20, 30, 40, 50):
+        for worker in workers:
+            worker.save(step, keep=keep)
+        (tmp_path / f"start-000001/checkpoint-{step}/part-1").unlink()
+    assert list_steps(tmp_path) == [10, *[30, 40, 50][-keep - 1 :]]
+    assert parts(newest_checkpoint(tmp_path)) == ["first 10"] * 2
+    for worker in reversed(workers):
+        worker.save(60, keep=keep)
+    assert list_steps(tmp_path) == [50, 60][-keep:]
+
+
+def test_without_a_whole_checkpoint_the_newest_completed_one_is_used_with_a_warning(tmp_path, caplog):
     save(workers := start(tmp_path, "first"), 10, 20)
-    (tmp_path / "start-000001/checkpoint-20/part-1").unlink()
-    save(workers, 30)
-    assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["10", "20", "30"]
+    workers[0].save(30)
+    for part in list(tmp_path.rglob("part-1")):
+        part.rename(part.with_suffix(".gz"))
+    assert latest_parts(tmp_path) == ["first 20"] * 2
     assert "part-1 is missing" in caplog.text
-    save(workers, 40)
-    assert [name.rpartition("-")[2] for name in stored(tmp_path)] == ["30", "40"]
+    roll_back(tmp_path, tmp_path / "start-000001/checkpoint-10")
+    assert latest_parts(tmp_path) == ["first 10"] * 2
+
+
+@pytest.mark.parametrize(("text", "step"), [('{"rate": 1}', 20), ('{"rate": 1', 10), ("", 10), ("1", 10)])
+def test_a_shorter_json_file_is_damage_only_if_it_was_cut(text, step, tmp_path):
+    save([worker := start(tmp_path, "first", size=1)[0]], 10)
+    with worker.saving(20) as checkpoint:
+        (checkpoint / "config.json").write_text('{"rate": 1000}')
+    (checkpoint / "config.json").write_text(text)
+    assert step_of(newest_checkpoint(tmp_path)) == step
+
+
+def test_the_loss_of_a_slow_ranks_part_shows_although_its_name_has_the_step(tmp_path):
+    workers = start(tmp_path, "first")
+    for step in (10, 20):
+        for worker in workers:
+            with worker.saving(step) as checkpoint:
+                (checkpoint / f"part-{worker.rank}-at-{step}").write_text("state")
+    (checkpoint / "part-1-at-20").unlink()
+    assert step_of(newest_checkpoint(tmp_path)) == 10
 
 
 def test_a_file_that_was_added_or_has_grown_is_no_damage(tmp_path):
@@ -177,13 +216,29 @@ def test_one_step_can_be_saved_any_number_of_times(is_child, tmp_path):
     assert sorted(part.read_text() for part in tmp_path.rglob("part-0")) == ["48", "49"]
 
 
-def test_a_rank_that_cannot_sync_its_file_system_syncs_the_files(tmp_path):
+@pytest.mark.parametrize(("function", "result"), [("syncfs", False), ("is_fuse", True)])
+def test_a_rank_that_cannot_sync_its_file_system_syncs_the_files(function, result, tmp_path):
     synced = []
     fsync = mock.Mock(side_effect=lambda descriptor: synced.append(os.readlink(f"/proc/self/fd/{descriptor}")))
-    with mock.patch.object(files, "syncfs", return_value=False), mock.patch("os.fsync", fsync):
+    with mock.patch.object(files, function, return_value=result), mock.patch("os.fsync", fsync):
         start(tmp_path, "first")[1].save(10)
     names = [Path(path).name for path in synced]
     assert names.index("part-1") < names.index("saved-by-1-of-2")
+
+
+def test_a_stale_start_that_is_paused_while_it_publishes_stays_fenced(tmp_path):
+    (worker,) = start(tmp_path, "stale", size=1)
+    worker.save(10)
+    stale, makedirs = Owner(tmp_path, 1), os.makedirs
+
+    def take_over_first(*args, **options):
+        find_checkpoint(tmp_path)
+        makedirs(*args, **options)
+
+    with mock.patch("os.makedirs", take_over_first):
+        publishing.publish(stale, {1}, set())
+    assert not stale.fenced(".").exists()
+    assert latest_parts(tmp_path) == ["stale 10"]
 
 
 def test_the_first_start_in_a_new_folder_warns_of_nothing(tmp_path, caplog):

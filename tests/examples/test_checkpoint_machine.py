@@ -61,6 +61,29 @@ def test_a_protected_checkpoint_keeps_its_best_one_when_its_step_is_saved_again(
         state.teardown()
 
 
+@pytest.mark.parametrize(
+    ("size", "uses_trainer", "rule", "arguments"),
+    [
+        (1, False, "compress_after_each_save", {"spares_newest": False, "times": 1, "order": 1}),
+        (2, False, "compress_after_each_save", {"spares_newest": True, "times": 7, "order": 1}),
+        (1, True, "compress_after_each_save", {"spares_newest": False, "times": 1, "order": 1}),
+        (1, True, "shorten_the_state_of_trainer", {"is_in_place": True}),
+        (1, True, "shorten_the_state_of_trainer", {"is_in_place": False}),
+        (2, False, "add_a_file_while_other_ranks_save", {"rank": 0, "is_renamed": True}),
+        (2, False, "add_a_file_while_other_ranks_save", {"rank": 1, "is_renamed": False}),
+        (1, False, "save_each_step_twice", {}),
+    ],
+)
+def test_an_ordinary_program_loses_neither_progress_nor_space(size, uses_trainer, rule, arguments):
+    state = CheckpointMachine()
+    try:
+        state.begin(size=size, uses_trainer=uses_trainer, keep=2)
+        getattr(state, rule)(**arguments)
+        state.the_choice_is_safe()
+    finally:
+        state.teardown()
+
+
 def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
     size = settings(max_examples=sized(ci=8, slow=300), stateful_step_count=25)
     run_state_machine_as_test(CheckpointMachine, settings=size)

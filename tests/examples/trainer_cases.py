@@ -314,11 +314,15 @@ def case_a_rollback_passes_a_checkpoint_that_cannot_leave_its_folder():
 def case_a_callback_may_remove_files_from_a_checkpoint():
     class Strip(TrainerCallback):
         def on_save(self, args, state, control, **_):
-            os.unlink(f"out/checkpoint-{state.global_step}/training_args.bin")
+            if state.is_world_process_zero:
+                os.unlink(f"out/checkpoint-{state.global_step}/training_args.bin")
 
-    trainer = build(save_total_limit=2)
-    trainer.add_callback(Strip())
-    trainer.train(resume_from_checkpoint=prepare_trainer(trainer))
+    def train_and_strip(_):
+        trainer = build(save_total_limit=2)
+        trainer.add_callback(Strip())
+        trainer.train(resume_from_checkpoint=prepare_trainer(trainer))
+
+    launch(2, train_and_strip)
     assert (list_steps("out"), newest_checkpoint("out")) == ([6, 8], Path("out/checkpoint-8"))
     assert not list(Path("out").glob("*/checkpoint-*/training_args.bin"))
 
