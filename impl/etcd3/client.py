@@ -158,7 +158,10 @@ class EtcdV3:
                     mirror = self._ensure_watch(request.prefix, deadline)
 
     def view(self, prefix: str, deadline: float, *, anew: bool = False) -> model.View:
-        """Return the keys below the prefix. This costs no request while a watch is running, unless it is ``anew``."""
+        """Return the keys below the prefix. They are current only if they are read ``anew``.
+
+        Otherwise a watch keeps them up to date. It may lag, so a read confirms them every ``WATCH_CHECK_INTERVAL_S``.
+        """
         self._reset_after_fork()
         if not self._lock.acquire(blocking=False):  # another thread waits for a change
             return view_of(self._read(prefix, deadline).found)
@@ -169,7 +172,8 @@ class EtcdV3:
             if not mirror.apply_events(0):
                 self._mirror = None
                 mirror = self._ensure_watch(prefix, deadline)
-            if not mirror.loaded:
+            is_due = time.monotonic() >= mirror.confirmed_at + WATCH_CHECK_INTERVAL_S
+            if not mirror.loaded or (is_due and not mirror.confirm(self._read_changes(mirror, deadline))):
                 self._load(mirror, deadline)
             return mirror.view(prefix)
         finally:
@@ -202,6 +206,10 @@ class EtcdV3:
         answer = self._read(mirror.prefix, deadline)
         mirror.load(answer.found, answer.revision)
 
+    def _read_changes(self, mirror: WatchCache, deadline: float) -> Answer:
+        """Read the names of the keys that are newer than the cache, and the number of all keys."""
+        return self._read(mirror.prefix, deadline, min_mod_revision=mirror.revision + 1, keys_only=True)
+
     def _read(self, prefix: str, deadline: float, **options: Any) -> Answer:
         """Read the keys below the prefix."""
         answer = self.http.call("/kv/range", {**prefix_range(prefix), **options}, deadline)
@@ -232,10 +240,10 @@ class EtcdV3:
             return False
         if time.monotonic() < mirror.sure_until:
             return True
-        since = self._read(mirror.prefix, deadline, min_mod_revision=mirror.revision + 1, keys_only=True)
+        since = self._read_changes(mirror, deadline)
         if not mirror.loaded or since.revision < mirror.revision:
             return False
-        if not since.found and mirror.confirm(since.count):
+        if mirror.confirm(since):
             return True
         if mirror.is_watched:
             was_trusted = not self.http.watches.must_poll()
@@ -269,6 +277,8 @@ class WatchCache:
         self._health = health or WatchHealth()
         self._nodes: dict[str, model.Node] = {}
         self._views: dict[str, model.View] = {}
+        self.confirmed_at = -math.inf
+        """When a read has last shown that this cache is current."""
         self._heard()
 
     @property
@@ -321,13 +331,14 @@ class WatchCache:
         self._views.clear()
         self._read_at = self.revision = revision
         self.loaded = True
-        self._heard()
+        self.confirmed_at = self._heard_at = time.monotonic()
 
-    def confirm(self, count: int) -> bool:
-        """Return whether etcd has as many keys as this cache, and if so trust the watch again."""
-        if count == len(self._nodes):
-            self._heard()
-        return count == len(self._nodes)
+    def confirm(self, changes: Answer) -> bool:
+        """Return whether etcd has no newer key and as many keys as this cache, and if so trust the watch again."""
+        is_current = not changes.found and changes.count == len(self._nodes) and changes.revision >= self.revision
+        if is_current:
+            self.confirmed_at = self._heard_at = time.monotonic()
+        return is_current
 
     def view(self, prefix: str) -> model.View:
         if prefix not in self._views:

@@ -304,8 +304,15 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
             self._http.call("/kv/put", put_fields(record), deadline)
 
     def is_closed(self) -> bool:
+        """Ask etcd, because a watch may lag. The cache then catches up, so that no later answer is older."""
+        key, prefix = machine.closed_key(self.rules), machine.run_prefix(self.rules)
+        deadline = self._deadline_after(POLL_TIMEOUT_S)
         with self._translated_errors():
-            view = self._client.view(machine.run_prefix(self.rules), self._deadline_after(POLL_TIMEOUT_S))
+            if key not in self._client.list_keys(key, deadline):
+                return False
+            view = self._client.view(prefix, deadline)
+            if not machine.is_closed(self.rules, view):
+                view = self._client.view(prefix, deadline, anew=True)
             if closed := machine.is_closed(self.rules, view):
                 self._driver.worker = machine.notice(self.rules, self._worker, view)
             return closed

@@ -86,9 +86,35 @@ def test_a_round_takes_four_requests_for_each_member_and_polling_takes_none(
     assert asked <= 4 * members + 10
     for _ in range(10):
         assert {handler.num_nodes_waiting() for handler in handlers} == {0}
-        assert not any(handler.is_closed() for handler in handlers)
     assert len(proxy.seen()) - before == asked
+    assert not any(handler.is_closed() for handler in handlers)
+    assert len(proxy.seen()) - before == asked + members
     leave(*handlers)
+
+
+def test_is_closed_is_current_although_the_watch_lags(make: Make, proxy: FaultProxy) -> None:
+    asker, closer = make(2, 2, endpoint=proxy.endpoint), make(2, 2)
+    meet(asker, closer)
+    assert (asker.is_closed(), asker.num_nodes_waiting()) == (False, 0)
+    proxy.silence()
+    closer.end_job("failed")
+    assert (asker.is_closed(), asker.num_nodes_waiting()) == (True, 1)
+    leave(asker, closer)
+
+
+def test_a_watch_that_only_delivers_old_events_does_not_keep_a_view_old(
+    proxy: FaultProxy, v3: EtcdV3, prefix: str, clock: Clock
+) -> None:
+    reader, interval = EtcdV3(Etcd3Http(Access(((proxy.host, proxy.port),)))), etcd3_client.WATCH_CHECK_INTERVAL_S
+    reader.view(f"{prefix}/", soon())
+    clock.skip(interval / 2)
+    v3.perform(model.Txn((), (model.Put(f"{prefix}/old", "", None),)), soon())
+    assert wait_until(lambda: len(reader.view(f"{prefix}/", soon())) == 1, 10)
+    proxy.silence()
+    v3.perform(model.Txn((), (model.Put(f"{prefix}/new", "", None),)), soon())
+    clock.skip(interval / 2)
+    assert len(reader.view(f"{prefix}/", soon())) == 2
+    reader.close()
 
 
 # What can happen to it
