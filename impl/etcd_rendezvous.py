@@ -33,6 +33,7 @@ from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rendezvous_parameters
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_access import access_to, check_password, is_v2_unprotected
+from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 
 __all__ = [
@@ -205,8 +206,10 @@ def _connect(params: RendezvousParameters, options: Options, api: Callable[..., 
 
 
 def _rendezvous(
-    kind: Callable[..., _Run], http: object, params: RendezvousParameters, options: Options, ttls: Iterable[str]
+    kind: Callable[..., _Run], http: Endpoints, params: RendezvousParameters, options: Options, ttls: Iterable[str]
 ) -> _Run:
     run = options.etcd_prefix, params.run_id, params.min_nodes, params.max_nodes
     times = options.timeout, options.last_call_timeout
-    return kind(http, *run, *times, ttls={name: getattr(options, name) for name in ttls})
+    rendezvous = kind(http, *run, *times, ttls={name: getattr(options, name) for name in ttls})
+    http.learn_members()
+    return rendezvous

@@ -11,13 +11,14 @@ agent, defect D-L. Give the key to nobody else: etcd users, a network of its own
 from __future__ import annotations
 
 import math
+import operator
 import re
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from torch.distributed.elastic.rendezvous.api import (
     RendezvousConnectionError,
@@ -59,7 +60,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
     Every call ends within the client's read timeout, and survives a shorter outage.
 
     Args:
-        client: An ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``.
+        client: An ``etcd.Client``, whose settings are taken, or an ``EtcdHttp``.
         run_id: Any text. The characters ``/?#%`` are escaped, so that each id has its own key (defects B-E, B-G).
         key_prefix: The folder of that key.
         ttl: The seconds for which the state is kept after its last write. None means the default of the option ``ttl``.
@@ -92,8 +93,9 @@ class EtcdRendezvousBackend(RendezvousBackend):
         return "etcd-v2"
 
     def check_access(self, deadline: float = math.inf) -> None:
-        """Raise EtcdUnavailable or UnusableError unless etcd lets this client read the state."""
+        """Raise EtcdUnavailable or UnusableError unless etcd lets this client read the state. Learn its members."""
         self._http.check(self._key, min(deadline, self._deadline()))
+        self._http.learn_members()
 
     def limit_timeout(self, seconds: float) -> None:
         """Let no later call take longer than this, unless etcd has lately been slow."""
@@ -246,9 +248,9 @@ def _parse_token(token: object) -> int | None:
     """Return a token as the model takes it: None, a modifiedIndex, or 0 for anything that cannot be one."""
     if token is None:
         return None
-    if isinstance(token, int | str | bytes) and not isinstance(token, bool):
-        with suppress(ValueError):
-            if 0 < (index := int(token)) < 1 << 63:
+    if isinstance(token, SupportsIndex | str | bytes) and not isinstance(token, bool):
+        with suppress(ValueError, TypeError):
+            if 0 < (index := int(token) if isinstance(token, str | bytes) else operator.index(token)) < 1 << 63:
                 return index
     return 0
 

@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any
 
 from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.impl.transport.etcd_http import OTHER_CLUSTER
 from rallypoint.model.errors import Unavailable, UnusableError
 
 ARGUMENT_ERRORS = (TypeError, ValueError, AttributeError)
@@ -79,6 +80,8 @@ def _raised_by_pytorch(error: Exception) -> tuple[type[Exception], ...]:
         return () if cause is None else python_etcd_errors("EtcdConnectionFailed")
     if cause.what.startswith("the value is too large"):
         return python_etcd_errors("EtcdValueError")
+    if cause.what.startswith(OTHER_CLUSTER):
+        return python_etcd_errors("EtcdClusterIdChanged")
     if cause.what.startswith("etcd refuses:"):  # Another kind of node is in the place of the key or of its directory.
         return python_etcd_errors("EtcdNotDir", "EtcdNotFile")
     # The API is missing, or etcd refuses the certificate or the user.

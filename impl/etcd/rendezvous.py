@@ -120,7 +120,7 @@ class EtcdRendezvous(PyTorchMethods):
     """The rendezvous of one run id, on the keys of PyTorch's ``etcd``.
 
     Args:
-        client: An ``etcd.Client``, whose address, certificates and user are taken, or an ``EtcdHttp``.
+        client: An ``etcd.Client``, whose settings are taken, or an ``EtcdHttp``.
         prefix: The folder of all runs, with or without a leading slash (defect L-H).
         run_id: The id that all nodes of the job share.
         num_min_workers: The fewest nodes in a round.

@@ -7,6 +7,7 @@ without waiting for it.
 
 from __future__ import annotations
 
+import math
 import os
 import select
 import socket
@@ -38,6 +39,24 @@ class Reply(NamedTuple):
     status: int
     headers: Headers
     content: bytes
+
+
+class Greeting(NamedTuple):
+    """The first request on a new connection. Nothing else is sent there if ``check`` raises for its reply."""
+
+    method: str
+    path: str
+    headers: Headers
+    body: bytes
+    check: Callable[[Reply], None]
+    timeout: float = math.inf
+
+
+class Alarm(NamedTuple):
+    """A function to call once if a reply is still awaited at the monotonic time ``at``. The wait then goes on."""
+
+    at: float
+    call: Callable[[], None]
 
 
 class NotConnectedError(OSError):
@@ -75,6 +94,15 @@ class ConnectionPool:
         self.is_unfit = False
         """Whether all its addresses of one IP version cannot serve. Few servers listen on both, as for localhost."""
 
+    @property
+    def peer(self) -> str:
+        """The address in use, or an empty text."""
+        return self._peer
+
+    def twin(self) -> ConnectionPool:
+        """Return a pool for the address in use, which shares no connection with this one."""
+        return ConnectionPool(self._host, self._address[1], self._tls, self._peer)
+
     def mark_unfit(self) -> None:
         """Note that the address in use answers but cannot serve."""
         self._unfit.add(peer := self._peer)
@@ -103,11 +131,13 @@ class ConnectionPool:
         body: bytes,
         deadline: float,
         on_head: Callable[[Headers], None] | None = None,
+        greeting: Greeting | None = None,
+        alarm: Alarm | None = None,
     ) -> Reply:
         """Send one request, and return its reply. ``on_head`` gets the headers before the content, and may raise."""
-        failures, line = self._failures, self._acquire(deadline)
+        failures, line = self._failures, self._acquire(deadline, greeting)
         try:
-            incoming = _ask(line, self._request(method, path, headers, body, "1.1"), deadline)
+            incoming = _ask(line, self._request(method, path, headers, body, "1.1"), deadline, alarm)
             if on_head is not None:
                 on_head(incoming.headers)
             reply = incoming.whole()
@@ -120,9 +150,11 @@ class ConnectionPool:
             line.close()
         return reply
 
-    def stream(self, path: str, headers: Headers, body: bytes, deadline: float) -> Stream | Reply:
+    def stream(
+        self, path: str, headers: Headers, body: bytes, deadline: float, greeting: Greeting | None = None
+    ) -> Stream | Reply:
         """Send a POST over a new connection. Return a stream of its lines if the status is OK, or else the reply."""
-        line = self._connect(deadline)
+        line = self._connect_and_greet(deadline, greeting)
         try:
             # In HTTP/1.0 the content is what comes until the connection ends: there is no other framing to wait for.
             incoming = _ask(line, self._request("POST", path, headers, body, "1.0"), deadline)
@@ -140,7 +172,7 @@ class ConnectionPool:
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
         return f"{method} {path} HTTP/{version}\r\n{lines}\r\n".encode("latin-1") + body
 
-    def _acquire(self, deadline: float) -> socket.socket:
+    def _acquire(self, deadline: float, greeting: Greeting | None) -> socket.socket:
         """Return an idle connection that the server has not closed, or a new one."""
         with suppress(IndexError):  # there is none, or another thread has taken the last
             while True:
@@ -148,6 +180,22 @@ class ConnectionPool:
                 if pid == os.getpid() and not _readable(line, 0):
                     return line
                 line.close()
+        return self._connect_and_greet(deadline, greeting)
+
+    def _connect_and_greet(self, deadline: float, greeting: Greeting | None) -> socket.socket:
+        if greeting is None:
+            return self._connect(deadline)
+        end = min(deadline, time.monotonic() + greeting.timeout)
+        line = self._connect(end)
+        try:
+            incoming = _ask(line, self._request(*greeting[:4], "1.1"), end)
+            greeting.check(incoming.whole())
+        except BaseException:
+            line.close()
+            raise
+        if incoming.stays_open:
+            return line
+        line.close()  # A proxy may allow only one request on a connection.
         return self._connect(deadline)
 
     def _order_addresses(self, addresses: list[str]) -> list[str]:
@@ -217,17 +265,26 @@ class Stream:
 class _ReplyReader:
     """One reply while it arrives, each part by the deadline. The parser calls the methods ``on_...``."""
 
-    def __init__(self, line: socket.socket, deadline: float) -> None:
+    def __init__(self, line: socket.socket, deadline: float, alarm: Alarm | None = None) -> None:
         self.headers: dict[str, str] = {}
         self.stays_open = False
         self._line = line
-        self._deadline = deadline
         self._parser = HttpResponseParser(self)
         self._content = bytearray()
         self._received = 0
         self._has_head = self._is_whole = False
+        if alarm is not None and not self._receive_head_by(alarm.at):
+            alarm.call()
+        self._deadline = deadline
         while not self._has_head:
             self._receive()
+
+    def _receive_head_by(self, moment: float) -> bool:
+        self._deadline = moment
+        with suppress(TimeoutError):
+            while not self._has_head:
+                self._receive()
+        return self._has_head
 
     @property
     def status(self) -> int:
@@ -286,13 +343,13 @@ def _readable(line: socket.socket, seconds: float) -> bool:
     return bool(poll.poll(1000 * seconds))
 
 
-def _ask(line: socket.socket, request: bytes, deadline: float) -> _ReplyReader:
+def _ask(line: socket.socket, request: bytes, deadline: float, alarm: Alarm | None = None) -> _ReplyReader:
     """Send a request, and return its reply as soon as the headers have arrived."""
     line.settimeout(_seconds_left(deadline))
     # Who refuses a request need not read all of it: the reply says why.
     with suppress(BrokenPipeError, ConnectionResetError):
         line.sendall(request)
-    return _ReplyReader(line, deadline)
+    return _ReplyReader(line, deadline, alarm)
 
 
 def _seconds_left(deadline: float) -> float:

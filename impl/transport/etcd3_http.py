@@ -14,13 +14,20 @@ from base64 import b64encode
 from binascii import a2b_base64
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from rallypoint.impl.transport.connections import OK, Stream
 from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, Endpoints, EtcdUnavailable, MissingApiError
+from rallypoint.impl.transport.etcd_endpoints import (
+    ATTEMPT_TIMEOUT,
+    Endpoints,
+    EtcdUnavailable,
+    MissingApiError,
+    Request,
+    no_quorum_error,
+)
 from rallypoint.impl.transport.watches import WATCH_REPLY_S
 from rallypoint.model.errors import UnusableError
 
@@ -95,6 +102,7 @@ class Answer:
     events: tuple[tuple[bool, Found], ...] = ()
     canceled: bool = False
     token: str = ""
+    cluster_id: str = field(default="", compare=False)
 
 
 _Kind = TypeVar("_Kind")
@@ -156,11 +164,12 @@ class Etcd3Http(Endpoints):
         """
 
         def send(token: str) -> Stream | Answer | Refusal | None:
-            (connections, where), now = self._endpoint_at(self.turn), time.monotonic()
+            endpoint, now = self._current, time.monotonic()
             end = now + min(WATCH_REPLY_S + self.slack, self.attempt_timeout, (deadline - now) / 2)
             with suppress(OSError, EtcdUnavailable, UnusableError):
-                reply = connections.stream(f"/v3{path}", _headers(token), json.dumps(fields).encode(), end)
-                return reply if isinstance(reply, Stream) else parse_reply(reply.status, reply.content, where)
+                body, greeting = json.dumps(fields).encode(), self._greeting(endpoint, "POST")
+                reply = endpoint.connections.stream(f"/v3{path}", _headers(token), body, end, greeting)
+                return reply if isinstance(reply, Stream) else parse_reply(reply.status, reply.content, endpoint.name)
             return None
 
         return self._with_token(send, deadline)
@@ -199,14 +208,20 @@ class Etcd3Http(Endpoints):
         self._token, self._has_logged_in = token, True
         return token
 
+    def _member_list_request(self, *, is_trusted: bool) -> Request:
+        headers = {"Accept": HEADERS["Accept"]} | ({"Authorization": self._token} if is_trusted and self._token else {})
+        return Request("POST", "/v3/cluster/member/list", headers, b"{}")
+
     def _exchange(self, path: str, fields: Fields, deadline: float, token: str) -> Answer | Refusal:
         body = json.dumps(fields).encode()
         end = self._attempt_deadline(deadline, len(body))
-        with self._exchanging(end) as (connections, where):
-            reply = connections.ask("POST", f"/v3{path}", _headers(token), body, end)
-            answer = parse_reply(reply.status, reply.content, where)
+        with self._exchanging(end) as endpoint:
+            reply = self._ask(endpoint, Request("POST", f"/v3{path}", _headers(token), body), end)
+            answer = parse_reply(reply.status, reply.content, endpoint.name)
             if isinstance(answer, Answer) and len(answer.parts) != len(fields.get(_BRANCHES[answer.held], ())):
-                raise EtcdUnavailable(f"the reply of {where} is not to this request", maybe_applied=True)
+                raise EtcdUnavailable(f"the reply of {endpoint.name} is not to this request", maybe_applied=True)
+        if isinstance(answer, Answer):
+            self._cluster = answer.cluster_id or self._cluster
         if isinstance(answer, Refusal) and answer.code == TOO_LARGE:
             return Refusal(TOO_LARGE, f"{answer.reason}; this one has about {len(body) * 3 // 4} bytes")
         return answer
@@ -264,6 +279,7 @@ def read_answer(said: Fields) -> Answer:
         match name:
             case "header":
                 answer.revision = _number(_field(said, name, dict), "revision")
+                answer.cluster_id = str(_field(said, name, dict).get("cluster_id", ""))
             case "kvs":
                 answer.found = tuple(map(_found, _field(said, name, list)))
             case "count":
@@ -326,4 +342,6 @@ def _refusal(code: int, reason: str, where: str) -> Refusal:
         raise MissingApiError("this server has no v3 API", where, NO_V3)
     if code in REFUSED and not any(text in reason for text in UNFIT_MEMBER):
         return Refusal(code, reason)
+    if "no leader" in reason:
+        raise no_quorum_error(where)
     raise EtcdUnavailable(f"etcd at {where} says: {reason[:200]}", maybe_applied=True)

@@ -22,6 +22,12 @@ class Access:
     username: str | None = None
     password: str | None = field(default=None, repr=False)
     password_file: str | None = None
+    version_prefix: str = "/v2"
+    """The path at which the v2 API begins."""
+    expected_cluster_id: str = ""
+    """The id that the cluster must have on the v2 API, if any."""
+    uses_other_members: bool = True
+    """Whether the client may learn the addresses that etcd advertises."""
 
 
 def check_access(access: Access) -> None:

@@ -3,21 +3,37 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from functools import partial
+from typing import NamedTuple, TypeVar
 
-from rallypoint.impl.transport.connections import ClosedWithoutReplyError, ConnectionPool, Http2Error, NotConnectedError
+from rallypoint.impl.transport.connections import (
+    Alarm,
+    ClosedWithoutReplyError,
+    ConnectionPool,
+    Greeting,
+    Headers,
+    Http2Error,
+    NotConnectedError,
+    Reply,
+)
 from rallypoint.impl.transport.credentials import Password
 from rallypoint.impl.transport.etcd_address import Access, bracketed, check_access
+from rallypoint.impl.transport.etcd_members import MemberList, read_member_list
 from rallypoint.impl.transport.etcd_tls import watch_certificates
-from rallypoint.impl.transport.latency import Latency
+from rallypoint.impl.transport.latency import LATENCY_AFTER_TIMEOUT_S, Latency
 from rallypoint.impl.transport.watches import WatchHealth
 from rallypoint.model.errors import Unavailable, UnusableError
 
 ATTEMPT_TIMEOUT = 5.0  # seconds for one request
 MIN_BYTES_PER_SECOND = 500_000  # bytes of a large request that etcd may take in a second
+MEMBER_LIST_TIMEOUT_S = 1.0  # It is short, because an advertised address may swallow every packet.
+HEALTH_CHECK_S = 0.25  # So long before a request times out, the member is asked whether it has a leader.
+REDIRECTS = frozenset({301, 302, 303, 307, 308})
+QUORUM_ADVICE = "a majority of its members must run and reach each other"
 HTTP_PORT = "name the port of etcd's --listen-client-http-urls"
 _Kind = TypeVar("_Kind")
 
@@ -29,6 +45,29 @@ class EtcdUnavailable(Unavailable):
         super().__init__(reason)
         self.reason = reason
         self.maybe_applied = maybe_applied
+
+
+class NoQuorumError(EtcdUnavailable):
+    """The member answers, but has no leader."""
+
+
+def no_quorum_error(where: str) -> NoQuorumError:
+    return NoQuorumError(f"etcd at {where} runs, but has no leader and no quorum: {QUORUM_ADVICE}", maybe_applied=True)
+
+
+class Request(NamedTuple):
+    method: str
+    path: str
+    headers: Headers
+    body: bytes
+
+
+class Endpoint(NamedTuple):
+    """``name`` is for messages. An endpoint that ``is_advertised`` must show the cluster id on each new connection."""
+
+    connections: ConnectionPool
+    name: str
+    is_advertised: bool = False
 
 
 class UnfitAddressError(UnusableError):
@@ -45,6 +84,9 @@ class Endpoints:
     The addresses of one name take turns in the same way. An address that answers but cannot serve counts as
     unavailable, unless none has ever served and all are like that.
 
+    After ``learn_members``, another member of the cluster gets an attempt whenever all configured endpoints have failed
+    in a row. It stays the current endpoint until it fails.
+
     ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
     Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a
     certificate cannot be read.
@@ -59,11 +101,19 @@ class Endpoints:
             raise ValueError("time-outs must be positive")
         self.access = access
         self.attempt_timeout = attempt_timeout
-        tls = watch_certificates(access) if access.protocol == "https" else None
-        self._connections = [ConnectionPool(host, port, tls) for host, port in access.endpoints]
-        self._names = [f"{access.protocol}://{bracketed(host)}:{port}" for host, port in access.endpoints]
-        self.turn = 0
-        self.last_heard = self._names[0]
+        self._tls = watch_certificates(access) if access.protocol == "https" else None
+        self._configured = [self._create_endpoint(address, is_advertised=False) for address in access.endpoints]
+        self._connections = [endpoint.connections for endpoint in self._configured]
+        self._members: dict[tuple[str, int], Endpoint] = {}
+        self._current = self._configured[0]
+        self.turn = self._configured_turn = self._member_turn = self._failures_in_a_row = 0
+        self._cluster = ""
+        """The cluster id in the last reply that had one."""
+        self._configured_outage = ""
+        """Why a configured endpoint has last failed."""
+        self._without_leader = ""
+        """The name of an endpoint that has said so during this outage."""
+        self.last_heard = self._current.name
         """The endpoint that has last served or refused a request, for messages."""
         self._latency = Latency()
         self._password = Password(access.password, access.password_file)
@@ -72,13 +122,13 @@ class Endpoints:
 
     def close(self) -> None:
         """Close all idle connections. The object stays usable."""
-        for connections in self._connections:
-            connections.close()
+        for endpoint in (*self._configured, *self._members.values(), self._current):
+            endpoint.connections.close()
 
     @property
     def endpoint(self) -> str:
         """The current endpoint, for messages."""
-        return self._names[self.turn % len(self._names)]
+        return self._current.name
 
     @property
     def slack(self) -> float:
@@ -93,6 +143,11 @@ class Endpoints:
     def check(self, key: str, deadline: float) -> None:
         """Read a key at each address until one answers. Raises as ``first``."""
         raise NotImplementedError
+
+    def learn_members(self) -> None:
+        """Ask the endpoint that has just answered for the other members. If it does not tell, there are none."""
+        if self._cluster:
+            self._fetch_members()
 
     def first(self, ask: Callable[[], _Kind], *, is_refusal_final: bool = False) -> _Kind:
         """Return the first answer, with one attempt on each address.
@@ -127,36 +182,145 @@ class Endpoints:
         reason = f"etcd at {where} no longer accepts the password: put the new one into {self._password.path}"
         return EtcdUnavailable(reason, maybe_applied=False)
 
-    def _endpoint_at(self, turn: int) -> tuple[ConnectionPool, str]:
-        return self._connections[turn % len(self._names)], self._names[turn % len(self._names)]
+    def _create_endpoint(self, address: tuple[str, int], *, is_advertised: bool) -> Endpoint:
+        host, port = address
+        name = f"{self.access.protocol}://{bracketed(host)}:{port}"
+        return Endpoint(ConnectionPool(host, port, self._tls), name, is_advertised)
+
+    def _member_list_request(self, *, is_trusted: bool) -> Request:
+        """Return the request for the list of members. It has credentials only for an endpoint that ``is_trusted``."""
+        raise NotImplementedError
+
+    def _fetch_members(self) -> MemberList | None:
+        """Read the list of members from the current endpoint, if that is a configured one, and remember them."""
+        endpoint, deadline = self._current, time.monotonic() + MEMBER_LIST_TIMEOUT_S + self.slack
+        if not self.access.uses_other_members or endpoint.is_advertised:
+            return None
+        try:
+            members = read_member_list(endpoint.connections.ask(*self._member_list_request(is_trusted=True), deadline))
+        except OSError:
+            return None
+        if members is None or self._cluster not in ("", members.cluster_id):
+            return None
+        self._cluster = members.cluster_id
+        self._remember_members(members, endpoint)
+        return members
+
+    def _remember_members(self, members: MemberList, source: Endpoint) -> None:
+        self._members = {
+            address: self._members.get(address) or self._create_endpoint(address, is_advertised=True)
+            for address in members.candidates(self.access.protocol, source.connections.peer)
+            if address not in self.access.endpoints
+        }
+
+    def _greeting(self, endpoint: Endpoint, method: str) -> Greeting | None:
+        """Return what a new connection must answer before it gets a request with this method, if anything."""
+        if not endpoint.is_advertised:
+            return None
+        request = self._member_list_request(is_trusted=False)
+        return Greeting(*request, partial(self._confirm_member, endpoint), MEMBER_LIST_TIMEOUT_S + self.slack)
+
+    def _confirm_member(self, endpoint: Endpoint, reply: Reply) -> None:
+        members = read_member_list(reply)
+        if members is None or members.cluster_id != self._cluster:
+            what = "does not tell its cluster id" if members is None else "belongs to another cluster"
+            raise EtcdUnavailable(f"the server at {endpoint.name} {what}, and is not used", maybe_applied=False)
+        self._remember_members(members, endpoint)
+
+    def _ask(
+        self,
+        endpoint: Endpoint,
+        request: Request,
+        deadline: float,
+        on_head: Callable[[Headers], None] | None = None,
+        *,
+        is_watch: bool = False,
+    ) -> Reply:
+        """Send one request. Raises OSError, or EtcdUnavailable for a redirect or an unconfirmed member."""
+        alarm = None
+        if not is_watch and deadline - time.monotonic() > 2 * HEALTH_CHECK_S:
+            alarm = Alarm(deadline - HEALTH_CHECK_S, partial(self._check_leader, endpoint, deadline))
+        reply = endpoint.connections.ask(*request, deadline, on_head, self._greeting(endpoint, request.method), alarm)
+        if reply.status in REDIRECTS:
+            raise _redirect_error(reply, endpoint.name)
+        return reply
+
+    def _check_leader(self, endpoint: Endpoint, deadline: float) -> None:
+        """Find out why a request gets no reply. Without a quorum, etcd keeps it as silently as a server that hangs."""
+        path, health = f"{self.access.version_prefix.removesuffix('/v2')}/health", b""
+        with contextlib.suppress(OSError), contextlib.closing(endpoint.connections.twin()) as connections:
+            health = connections.ask("GET", path, {}, b"", deadline - HEALTH_CHECK_S / 5).content
+        if b"NO LEADER" in health or health.strip() == b'{"health":"false"}':  # etcd 3.4 gives no reason.
+            self._without_leader = endpoint.name
+        elif self._without_leader == endpoint.name:
+            self._without_leader = ""
 
     @contextlib.contextmanager
-    def _exchanging(self, deadline: float, *, is_timed: bool = True) -> Iterator[tuple[ConnectionPool, str]]:
-        """Yield the current endpoint and its name. If the exchange fails, the next endpoint becomes the current one."""
-        turn = self.turn
-        connections, where = self._endpoint_at(turn)
-        began = time.monotonic()
+    def _exchanging(self, deadline: float, *, is_timed: bool = True) -> Iterator[Endpoint]:
+        """Yield the current endpoint. If the exchange fails, the next endpoint becomes the current one."""
+        turn, endpoint, began = self.turn, self._current, time.monotonic()
         try:
-            yield connections, where
-            self._has_connected, self.last_heard = True, where
+            yield endpoint
+            self._has_connected, self.last_heard = True, endpoint.name
             if is_timed:
                 self._latency.note_reply(time.monotonic() - began)
+                self._failures_in_a_row, self._without_leader = 0, ""
         except (OSError, EtcdUnavailable, UnusableError) as error:
+            seconds = time.monotonic() - began
             if isinstance(error, TimeoutError):
-                self._latency.note_timeout(time.monotonic() - began)
-            failure = translate_network_error(error, where) if isinstance(error, OSError) else error
-            if isinstance(failure, UnfitAddressError):
-                connections.mark_unfit()
-                if not self._is_final(failure, connections, deadline):
-                    failure = EtcdUnavailable(str(failure), maybe_applied=True)
+                self._latency.note_timeout(seconds)
+            failure = self._translate(error, endpoint, deadline)
             if isinstance(failure, UnusableError):
-                self.last_heard = where
+                self.last_heard, self._failures_in_a_row = endpoint.name, 0
+            else:
+                failure = self._explain_outage(failure, endpoint)
             if self.turn == turn:  # Otherwise another thread has already found this out.
+                self._current = self._next_endpoint(endpoint, seconds, is_outage=isinstance(failure, EtcdUnavailable))
                 self.turn = turn + 1
-                connections.pass_over()
+                endpoint.connections.pass_over()
             if failure is error:
                 raise
             raise failure from error
+
+    def _translate(
+        self, error: OSError | EtcdUnavailable | UnusableError, endpoint: Endpoint, deadline: float
+    ) -> EtcdUnavailable | UnusableError:
+        if isinstance(error, TimeoutError) and self._without_leader == endpoint.name:
+            return no_quorum_error(endpoint.name)
+        failure = translate_network_error(error, endpoint.name) if isinstance(error, OSError) else error
+        if isinstance(failure, UnfitAddressError):
+            endpoint.connections.mark_unfit()
+            if endpoint.is_advertised or not self._is_final(failure, endpoint.connections, deadline):
+                return EtcdUnavailable(str(failure), maybe_applied=True)
+        return failure
+
+    def _explain_outage(self, error: EtcdUnavailable, endpoint: Endpoint) -> EtcdUnavailable:
+        """Add what other endpoints have said, because a caller that gives up reports only its last error."""
+        if isinstance(error, NoQuorumError):
+            self._without_leader = endpoint.name
+        elif self._without_leader == endpoint.name:
+            self._without_leader = ""
+        if endpoint in self._configured:
+            self._configured_outage = error.reason
+        quorum = self._without_leader and no_quorum_error(self._without_leader).reason
+        reason = "; ".join(dict.fromkeys(filter(None, (quorum, self._configured_outage, error.reason))))
+        return error if reason == error.reason else EtcdUnavailable(reason, maybe_applied=error.maybe_applied)
+
+    def _next_endpoint(self, failed: Endpoint, seconds: float, *, is_outage: bool) -> Endpoint:
+        """Return the endpoint for the next attempt, after one that has failed within so many seconds.
+
+        A first failure that comes at once may be one lost connection, so it is no reason to turn to other members.
+        """
+        if failed not in self._configured:
+            self._failures_in_a_row = 1
+            return self._configured[self._configured_turn % len(self._configured)]
+        self._configured_turn += 1
+        if is_outage:
+            self._failures_in_a_row = max(self._failures_in_a_row, int(seconds >= LATENCY_AFTER_TIMEOUT_S)) + 1
+        if self._failures_in_a_row > len(self._configured) and (members := list(self._members.values())):
+            self._member_turn += 1
+            return members[self._member_turn % len(members)]
+        return self._configured[self._configured_turn % len(self._configured)]
 
     def _is_final(self, error: UnfitAddressError, connections: ConnectionPool, deadline: float) -> bool:
         """Return whether it is pointless to wait for any address. The members of one etcd all have the same APIs."""
@@ -165,6 +329,16 @@ class Endpoints:
         if all(each.is_unfit for each in self._connections):
             return True
         return isinstance(error, MissingApiError) and _is_etcd(connections, deadline)
+
+
+def _redirect_error(reply: Reply, where: str) -> EtcdUnavailable:
+    """The message leaves out the target's user and query, which may hold secrets."""
+    target = re.sub(r"(?<=//)[^/]*@|[?#].*", "", reply.headers.get("location", ""))
+    return EtcdUnavailable(
+        f"the server at {where} answers with a redirect (HTTP {reply.status}) to {target[:200]!r}, which rallypoint "
+        "does not follow: give etcd's own address and protocol",
+        maybe_applied=True,
+    )
 
 
 def _is_etcd(connections: ConnectionPool, deadline: float) -> bool:

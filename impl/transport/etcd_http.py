@@ -18,20 +18,26 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import quote, urlencode
 
 from rallypoint.impl.core.retry import sleep_within
-from rallypoint.impl.transport.connections import Headers, Reply
+from rallypoint.impl.transport.connections import Greeting, Headers, Reply
 from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import (
     ATTEMPT_TIMEOUT,
+    QUORUM_ADVICE,
+    Endpoint,
     Endpoints,
     EtcdUnavailable,
     MissingApiError,
+    Request,
     UnfitAddressError,
+    no_quorum_error,
 )
 from rallypoint.impl.transport.etcd_keys import checked_key
+from rallypoint.impl.transport.etcd_members import CLUSTER_ID_HEADER
+from rallypoint.impl.transport.python_etcd import access_of_client, warn_of_ignored_settings
 from rallypoint.impl.transport.watches import POLL_INTERVAL_S, WATCH_REPLY_S
 from rallypoint.model.errors import UnusableError
 
@@ -39,6 +45,7 @@ READ_TIMEOUT = 60.0  # seconds for one operation, as python-etcd and upstream ha
 INDEX_CLEARED = 401  # error code: the index is older than the 1000 events that etcd keeps
 REFUSED = frozenset({100, 101, 102, 104, 105, 107, 108, *range(200, 211), INDEX_CLEARED})
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+OTHER_CLUSTER = "this etcd is not the expected cluster"
 NO_V2 = "start etcd with --enable-v2 (3.5 or older), or use the backend rallypoint-etcd3"
 
 
@@ -91,33 +98,27 @@ class EtcdHttp(Endpoints):
             raise ValueError("time-outs must be positive")
         self.read_timeout = read_timeout
         self.index = 0  # the highest index that etcd has told
-        self._cluster = ""
+        self._expected_cluster = access.expected_cluster_id
         self._readable_key: str | None = None
 
     @classmethod
     def of_client(cls, client: Any, *, attempt_timeout: float = ATTEMPT_TIMEOUT) -> EtcdHttp:
-        """Create a client with the addresses, certificates, user and read timeout of an ``etcd.Client``.
+        """Create a client with the settings of an ``etcd.Client``, and warn of those that it cannot obey.
 
         That client is left alone. The address that it uses comes first, and then those that it would go on with
-        (``allow_reconnect``).
+        (``allow_reconnect``). If there are such, etcd is asked which of them it has advertised.
         """
         try:
-            first, *others = map(urlsplit, (client.base_uri, *client._machines_cache))
-            addresses = [first, *(other for other in others if other.scheme == first.scheme)]
-            pool = client.http.connection_pool_kw
-            access = Access(
-                endpoints=tuple(dict.fromkeys((one.hostname or "", one.port or 2379) for one in addresses)),
-                protocol=first.scheme,
-                ca_cert=pool.get("ca_certs"),
-                cert=pool.get("cert_file"),
-                key=pool.get("key_file"),
-                username=client.username,
-                password=client.password,
-            )
-            read_timeout = float(client.read_timeout or READ_TIMEOUT)
+            access, read_timeout = access_of_client(client), float(client.read_timeout or READ_TIMEOUT)
         except AttributeError as error:
             raise TypeError(f"not an etcd.Client: {client!r}") from error
-        return cls(access, attempt_timeout=min(attempt_timeout, read_timeout), read_timeout=read_timeout)
+        warn_of_ignored_settings(client)
+        http = cls(access, attempt_timeout=min(attempt_timeout, read_timeout), read_timeout=read_timeout)
+        if len(access.endpoints) > 1 and (members := http._fetch_members()) is not None:
+            advertised = members.addresses(access.protocol)
+            for place, address in enumerate(access.endpoints[1:], 1):
+                http._configured[place] = http._configured[place]._replace(is_advertised=address in advertised)
+        return http
 
     def check(self, key: str, deadline: float) -> None:
         """Read the key on each endpoint until one answers.
@@ -202,23 +203,23 @@ class EtcdHttp(Endpoints):
     ) -> Answer | Refusal | None:
         """Send one request, and return its reply. Return None if a watch had no event in time, or was cut off."""
         end = self._attempt_deadline(deadline, len(fields.get("value", "")))
-        path, body, form = f"/v2/keys{quote(checked_key(key))}", b"", urlencode(fields)
-        headers = {}
-        if self.access.username:
-            user = f"{self.access.username}:{password}".encode()
-            headers["Authorization"] = f"Basic {b64encode(user).decode()}"
+        path, body, form = f"{self.access.version_prefix}/keys{quote(checked_key(key))}", b"", urlencode(fields)
+        headers = self._authorization(password)
         if method == "PUT":
             headers, body = headers | FORM, form.encode()
         elif form:
             path = f"{path}?{form}"
-        with self._exchanging(end, is_timed="wait" not in fields) as (connections, where):
+        with self._exchanging(end, is_timed="wait" not in fields) as endpoint:
+            request, where = Request(method, path, headers, body), endpoint.name
             try:
-                reply = connections.ask(method, path, headers, body, end, self._check_cluster)
+                reply = self._ask(
+                    endpoint, request, end, partial(self._check_cluster, where), is_watch="wait" in fields
+                )
             except TimeoutError:
                 if "wait" in fields:
                     return None
                 raise
-            answer = _read_answer(reply) if reply.status in {200, 201} else _read_refusal(reply, where)
+            answer = _read_answer(reply) if reply.status in {200, 201} else _read_refusal(reply, where, self.access)
             if answer is None and "wait" not in fields:
                 raise EtcdUnavailable(f"the reply of {where} is cut off, or not one of etcd", maybe_applied=True)
         if answer is not None:
@@ -227,12 +228,43 @@ class EtcdHttp(Endpoints):
                 self._readable_key = key
         return answer
 
-    def _check_cluster(self, headers: Headers) -> None:
+    def _authorization(self, password: str) -> dict[str, str]:
+        if not self.access.username:
+            return {}
+        user = f"{self.access.username}:{password}".encode()
+        return {"Authorization": f"Basic {b64encode(user).decode()}"}
+
+    def _member_list_request(self, *, is_trusted: bool) -> Request:
+        headers = self._password.use(self._authorization) if is_trusted else {}
+        return Request("GET", f"{self.access.version_prefix}/members", headers, b"")
+
+    def _greeting(self, endpoint: Endpoint, method: str) -> Greeting | None:
+        """If a cluster is expected, no write is the first request of a connection, because its reply comes too late."""
+        if endpoint.is_advertised or method == "GET" or not self._expected_cluster:
+            return super()._greeting(endpoint, method)
+        path, headers = f"{self.access.version_prefix}/keys/_cluster_id", self._password.use(self._authorization)
+        return Greeting("GET", path, headers, b"", lambda reply: self._check_expected(endpoint.name, reply.headers))
+
+    def _check_expected(self, where: str, headers: Headers) -> None:
+        """Raise UnusableError if this reply does not come from the expected cluster.
+
+        python-etcd also sets ``expected_cluster_id`` by itself. So, as there, the replacement of a cluster that has
+        served is reported only once.
+        """
+        expected, found = self._expected_cluster, headers.get(CLUSTER_ID_HEADER)
+        if expected and found and found != expected:
+            if self._has_connected:
+                self._expected_cluster, self._cluster, self.index = found, found, 0
+            what = f"{OTHER_CLUSTER}: its id is {found}, and not {expected}"
+            raise UnusableError(what, where, "correct the client's address or its expected_cluster_id")
+
+    def _check_cluster(self, where: str, headers: Headers) -> None:
         """Raise EtcdUnavailable if this reply comes from another cluster than the last one.
 
         The indices of one cluster mean nothing to another, so a watch could wait forever.
         """
-        known, self._cluster = self._cluster, headers.get("x-etcd-cluster-id") or self._cluster
+        self._check_expected(where, headers)
+        known, self._cluster = self._cluster, headers.get(CLUSTER_ID_HEADER) or self._cluster
         if known not in {"", self._cluster}:
             self.index = 0
             raise EtcdUnavailable("etcd was replaced by another cluster", maybe_applied=True)
@@ -268,7 +300,7 @@ def _typed(kind: type[_Kind], value: object) -> _Kind:
     return value
 
 
-def _read_refusal(reply: Reply, where: str) -> Refusal:
+def _read_refusal(reply: Reply, where: str, access: Access) -> Refusal:
     """Parse an error reply. Raise EtcdUnavailable or UnusableError if it is not about the key."""
     status = 0
     try:
@@ -288,9 +320,16 @@ def _read_refusal(reply: Reply, where: str) -> Refusal:
     if code in REFUSED:
         return Refusal(code, cause, index)
     if status in {401, 403} or code == 110:
-        wants_password = code == 110 or {"x-etcd-cluster-id", "www-authenticate"} & reply.headers.keys()
+        wants_password = code == 110 or {CLUSTER_ID_HEADER, "www-authenticate"} & reply.headers.keys()
         kind = PasswordRefusedError if wants_password else UnfitAddressError
         raise kind("etcd refused the user", where, "give a user name and password with the rights for this key")
     if "page not found" in cause:
+        if access.version_prefix != "/v2":
+            todo = f"correct the client's version_prefix, or {NO_V2}"
+            raise MissingApiError(f"this server has no v2 API at {access.version_prefix}/keys", where, todo)
         raise MissingApiError("this server has no v2 API", where, NO_V2)
+    if code == 300 and "no leader" in cause:
+        raise no_quorum_error(where)
+    if code == 300 and "timed out" in cause:
+        cause = f"{cause}; it is overloaded, or has no quorum: {QUORUM_ADVICE}"
     raise EtcdUnavailable(f"etcd at {where} says: {message} ({' '.join(cause.split())[:200]})", maybe_applied=True)

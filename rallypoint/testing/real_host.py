@@ -335,6 +335,13 @@ def _is_guard(pid: int) -> bool:
         return False
 
 
+class _OnlyRoute(proxy.FaultProxy):
+    """A proxy that hides the members of etcd, because a node that is cut off must not reach them either."""
+
+    def _decide(self, exchange: proxy.Exchange, client: object) -> bytes | None:
+        return b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n" if exchange.path in proxy.MEMBER_LISTS else None
+
+
 class _Proxies:
     """One proxy in front of etcd for each node. Their faults touch only that node's connections."""
 
@@ -343,7 +350,7 @@ class _Proxies:
         self._proxies: dict[str, proxy.FaultProxy] = {}
 
     def add(self, node: str) -> str:
-        self._proxies[node] = proxy.FaultProxy(self._etcd_address)
+        self._proxies[node] = _OnlyRoute(self._etcd_address)
         return self._proxies[node].endpoint
 
     def refuse(self, node: str) -> None:

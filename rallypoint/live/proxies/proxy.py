@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 V3_WATCH = "/v3/watch"  # Its reply is a stream that lasts until one side closes.
-V3_READS = {V3_WATCH, "/v3/kv/range", "/v3/lease/keepalive", "/v3/auth/authenticate"}
+V3_READS = {V3_WATCH, "/v3/kv/range", "/v3/lease/keepalive", "/v3/auth/authenticate", "/v3/cluster/member/list"}
+MEMBER_LISTS = {"/v2/members", "/v3/cluster/member/list"}  # Their true answers let a client go around a proxy.
 CLOSE_TIMEOUT_S = 10.0
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import quote, urlencode
 
 from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
-from rallypoint.live.proxies.proxy import Exchange, Fault, Predicate, is_write
+from rallypoint.live.proxies.proxy import MEMBER_LISTS, Exchange, Fault, Predicate, is_write
 from rallypoint.live.traces.record import Met
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
@@ -80,6 +80,8 @@ class Keeper:
     def decide(self, held: HeldRequest, endpoint: str) -> None:
         if held.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
             held.answer("200 OK", f"http://{endpoint}")
+        elif held.exchange.path in MEMBER_LISTS or held.exchange.path == "/health":
+            held.answer("404 Not Found", "")
         elif is_watch(held.exchange):
             self._report(self._node, held.exchange)
         elif self._requests_until_hold:

@@ -1,0 +1,72 @@
+"""Takes over the settings of python-etcd's ``etcd.Client``, and warns of those that cannot be obeyed."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from functools import cache
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+from rallypoint.impl.transport.etcd_address import Access
+
+logger = logging.getLogger(__name__)
+
+REQUEST_METHODS = (
+    *("read", "get", "watch", "write", "set", "update", "refresh", "test_and_set", "delete"),
+    *("api_execute", "key_endpoint", "_get_headers", "_sanitize_key"),
+)
+KNOWN_POOL_OPTIONS = {"ca_certs", "cert_file", "key_file", "cert_reqs", "maxsize", "block", "timeout", "retries"}
+
+
+def access_of_client(client: Any) -> Access:
+    """Return the client's settings. The address in use comes first. Raises AttributeError for any other object."""
+    first, *others = map(urlsplit, (client.base_uri, *client._machines_cache))
+    addresses = [first, *(other for other in others if other.scheme == first.scheme)]
+    pool = client.http.connection_pool_kw
+    return Access(
+        endpoints=tuple(dict.fromkeys((one.hostname or "", one.port or 2379) for one in addresses)),
+        protocol=first.scheme,
+        ca_cert=pool.get("ca_certs"),
+        cert=pool.get("cert_file"),
+        key=pool.get("key_file"),
+        username=client.username,
+        password=client.password,
+        version_prefix=quote(f"/{_text_setting(client, 'version_prefix', '/v2').strip('/')}", safe="/%").rstrip("/"),
+        expected_cluster_id=_text_setting(client, "expected_cluster_id", ""),
+        uses_other_members=getattr(client, "_allow_reconnect", False) and not getattr(client, "_use_proxies", False),
+    )
+
+
+def warn_of_ignored_settings(client: Any) -> None:
+    """Warn of everything by which the client would change a request, because no request goes through it."""
+    ignored = [f"its own {name}()" for name in REQUEST_METHODS if _is_overridden(client, name)]
+    if (manager := type(client.http).__name__) != "PoolManager":
+        ignored.append(f"its {manager}")
+    else:
+        ignored += [f"its pool's {name}" for name in sorted(client.http.connection_pool_kw.keys() - KNOWN_POOL_OPTIONS)]
+    if ignored:
+        _warn_once(type(client).__name__, ", ".join(ignored))
+
+
+def _text_setting(client: Any, name: str, default: str) -> str:
+    value = getattr(client, name, None)
+    return value if isinstance(value, str) else default
+
+
+def _is_overridden(client: Any, name: str) -> bool:
+    """Has a subclass or a patch replaced this method? A wrapper copies ``__module__``, but has other globals."""
+    if (method := inspect.getattr_static(client, name, None)) is None:
+        return False
+    function = method.fget if isinstance(method, property) else getattr(method, "__func__", method)
+    return not (inspect.isfunction(function) and function.__globals__.get("__name__") == "etcd.client")
+
+
+@cache
+def _warn_once(kind: str, ignored: str) -> None:
+    logger.warning(
+        "rallypoint sends the requests to etcd itself, so it ignores this of the given %s: %s. "
+        "Use the client's arguments and the prefix of the keys instead, or PyTorch's class",
+        kind,
+        ignored,
+    )
