@@ -8,9 +8,9 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:  # The agent imports this file, too.
-    from .rallypoint_writes import NewerFiles, WriteBarrier
+    from .rallypoint_writes import WriteFilter
 else:
-    from rallypoint_writes import NewerFiles, WriteBarrier
+    from rallypoint_writes import WriteFilter
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
@@ -46,7 +46,8 @@ class Shield:
         self._inherited, self._is_bare = inherited, is_bare
         self._adopted: set[int] = set()
         self._delayed: set[int] = set()
-        self._has_delivered = self._has_run_late = self._watches_files = False
+        self._has_delivered = self._has_run_late = False
+        self._writes = WriteFilter(self._is_late)
 
     def install(self, number: int, handler: object, /) -> object:
         """A fork that installs the very handler that it has, as asyncio does, makes it its own."""
@@ -62,11 +63,13 @@ class Shield:
             _signal.raise_signal(number)
             return
         self._delayed.add(number)
-        if not self._watches_files:
-            self._watches_files = True
-            NewerFiles(self._is_late)
-        if number == _signal.SIGTERM and _is_in_pool(frame):
-            _install(number, self._leave_pool)
+        blocked = _signal.pthread_sigmask(_signal.SIG_BLOCK, (*RELAYED_SIGNALS, DUE_SIGNAL))
+        try:
+            self._writes.start()
+            if number == _signal.SIGTERM and _is_in_pool(frame):
+                _install(number, self._leave_pool)
+        finally:
+            _signal.pthread_sigmask(_signal.SIG_SETMASK, blocked)
 
     def run_delayed(self, _: int, frame: "FrameType | None") -> None:
         while self._delayed:
@@ -75,7 +78,7 @@ class Shield:
                 self.relay(RELAY_BASE + number, frame)
             elif not _is_under_way(self._inherited[number], frame):
                 self._has_run_late = True
-                _run_inherited(self._inherited[number], number, frame, is_bare=self._is_bare)
+                self._run_inherited(number, frame)
 
     def end(self, *_: object) -> None:
         if not self._has_delivered:
@@ -93,11 +96,32 @@ class Shield:
 
     def _leave_pool(self, number: int, frame: "FrameType | None") -> None:
         """The script terminates its pool in a stop, and so after its own save."""
-        barrier = WriteBarrier()
+        self._writes.enter_handler()
         try:
             self._inherited[number](number, frame)
         finally:
-            barrier.lift()
+            self._writes.leave_handler()
+
+    def _run_inherited(self, number: int, frame: "FrameType | None") -> None:
+        """Run the script's handler in this fork, where it cannot replace a checkpoint by the stale model.
+
+        Unlike a process of ``multiprocessing``, a bare fork exits through the script's ``finally`` blocks and exit
+        handlers. They may save, too, so they count as part of the handler.
+        """
+        self._writes.enter_handler()
+        try:
+            self._inherited[number](number, frame)
+        except BaseException as error:
+            if self._is_bare:
+                atexit.register(self._writes.backdate_new_files)
+                raise
+            self._writes.leave_handler()
+            if isinstance(error, Exception) or not _is_in_pool(frame):
+                raise
+        else:
+            self._writes.leave_handler()
+            if self._is_bare:
+                atexit.register(self._writes.enter_handler)
 
 
 def _is_under_way(handler: "Any", frame: "FrameType | None") -> bool:
@@ -110,27 +134,6 @@ def _is_under_way(handler: "Any", frame: "FrameType | None") -> bool:
     while frame is not None and frame.f_code is not code:
         frame = frame.f_back
     return entry is not None or frame is not None
-
-
-def _run_inherited(handler: "Callable[..., object]", number: int, frame: "FrameType | None", *, is_bare: bool) -> None:
-    """Run the script's handler in this fork, where it can set a flag or exit, but cannot save the stale model.
-
-    Unlike a process of ``multiprocessing``, a bare fork exits through the script's ``finally`` blocks and exit
-    handlers, which may save, too.
-    """
-    barrier = WriteBarrier()
-    try:
-        handler(number, frame)
-    except BaseException as error:
-        if is_bare:
-            raise
-        barrier.lift()
-        if isinstance(error, Exception) or not _is_in_pool(frame):
-            raise
-    else:
-        barrier.lift()
-        if is_bare:
-            atexit.register(WriteBarrier)
 
 
 def _is_in_pool(frame: "FrameType | None") -> bool:

@@ -1,4 +1,14 @@
-"""Keeps a fork whose signal has come late from saving its stale model over the script's checkpoint."""
+"""Keeps a fork whose signal has come late from replacing or removing a checkpoint with its stale model.
+
+The rule is that such a fork leaves the *protected* files as they are: those that have content, and that may be the work
+of another process. Inside the inherited handler, that is any file that the handler has not created. Outside it, the
+fork may be doing its proper work, so that is only a file from the time of the stop that the fork has not used.
+
+A change of a protected file seems to succeed, so that the fork goes on. For that, the functions that change files are
+wrapped. An audit hook notes which files the fork uses, and refuses a change that has passed by the wrappers.
+"""
+
+# ruff: noqa: SIM105 (contextlib may not be loaded)
 
 import os
 import stat
@@ -8,205 +18,388 @@ from _thread import get_ident
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from typing import Any
 
-OS_CHANGES = ("rename", "replace", "remove", "unlink", "rmdir", "mkdir", "link", "symlink", "truncate", "fsync")
-SKIPPED_FUNCTIONS = {
-    "os": OS_CHANGES,
-    "shutil": ("rmtree",),
-    "torch": ("save",),
-    "multiprocessing.queues:Queue": ("put",),  # Another process may write the checkpoint.
-    "multiprocessing.queues:JoinableQueue": ("put",),
-    "multiprocessing.queues:SimpleQueue": ("put",),
-}
-NATIVE_WRITERS = (("torch.serialization", "_open_zipfile_writer", 0), ("safetensors.torch", "serialize_file", 1))
-"""These functions raise no audit event. Each row ends with the position of the path among the arguments."""
-HEAD_START_S = 0.1  # The script gets its signal a moment before its forks do.
-REPLACES_NEWER = (
-    "another process has written this file during the stop, so a fork whose signal was delayed must not replace it. "
-    "If the fork must do that, give it a signal handler of its own"
-)
+HEAD_START_S = 0.1  # The script may handle its signal a moment before its forks do.
+NO_CHECKPOINTS = (".lock", ".pid", ".pyc")
+LOGS = (".log", ".out", ".err", ".txt", ".csv", ".tsv", ".jsonl")
+MODE_FLAGS = {"w": os.O_TRUNC, "x": os.O_EXCL, "a": os.O_APPEND, "+": os.O_RDWR}
+SAFETENSORS = "safetensors._safetensors_rust"
+QUEUES = ("Queue", "JoinableQueue", "SimpleQueue")
+FUNCTION_TYPES = (type(len), type(lambda: None))
+REMEDY = "If the fork must do that, give it a signal handler of its own, or set hook=off"
 
 
-class NewerFiles:
-    """Protects the files that other processes write from now on.
-
-    With a prompt signal, a fork's last save would have preceded them. So once it gets its late signal, it cannot
-    replace or remove them, unless it has read or written them itself, as one does that uploads the script's save.
-    """
-
-    def __init__(self, is_late: "Callable[[], bool]") -> None:
-        self._is_late = is_late
-        self._since = time.time() - HEAD_START_S
-        self._has_run_program = False
-        """Another program may have read or written any file."""
-        self._known = {os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")}
-        sys.addaudithook(self._audit)
-        for module, name, position in NATIVE_WRITERS:
-            if writer := getattr(sys.modules.get(module), name, None):
-                setattr(sys.modules[module], name, self._watch(writer, position))
-
-    def _watch(self, writer: "Callable[..., object]", position: int) -> "Callable[..., object]":
-        def write(*args: object, **kwargs: object) -> object:
-            for path in args[position : position + 1]:
-                self._check(path)
-            return writer(*args, **kwargs)
-
-        return write
-
-    def _audit(self, event: str, args: "tuple[Any, ...]") -> None:
-        if event == "open" and args[2] & os.O_TRUNC:
-            self._check(args[0])
-        elif event == "open":
-            self._known.add(_locate(args[0]))
-        elif event == "os.rename":
-            self._check(args[1], args[3])
-            old, new = _locate(args[0], args[2]), _locate(args[1], args[3])
-            self._known |= {new + path.removeprefix(old) for path in self._known if path.startswith(f"{old}/")}
-        elif event == "os.remove" and not self._has_run_program:
-            self._check(args[0], args[1])
-        elif event in ("subprocess.Popen", "os.system"):
-            self._has_run_program = True
-
-    def _check(self, path: object, folder: int = -1) -> None:
-        whole = _locate(path, folder)
-        if whole not in self._known and self._is_newer(whole) and self._is_late():
-            raise PermissionError(f"{whole}: {REPLACES_NEWER}")
-        self._known.add(whole)
-
-    def _is_newer(self, path: str) -> bool:
-        try:
-            status = os.lstat(path)
-        except OSError:
-            return False
-        return status.st_ctime >= self._since and (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode))
-
-
-class WriteBarrier:
-    """Keeps the thread that creates it, and any later one, from changing files until it is lifted.
-
-    The usual ways to write seem to succeed, so that a handler goes on to set its flag. All others fail: the kernel
-    grants no new descriptor, which also stops native code, and an audit hook refuses the changes that need none.
-    """
+class HandlerRun:
+    """One run of an inherited handler. The threads that it starts belong to it, and the older ones do not."""
 
     def __init__(self) -> None:
-        import resource
-        from functools import partial
+        self.other_threads = set(sys._current_frames()) - {get_ident()}
+        self.created: set[str] = set()
+        self.held: set[str] = set()
+        """The files that the fork itself has open for writing. The handler may rename them."""
+        self._copies: dict[int, int] = {}
+        null = os.open(os.devnull, os.O_RDWR)
+        for descriptor, path, flags in _list_descriptors():
+            if descriptor > 2 and flags & os.O_ACCMODE and not path.startswith("/dev/"):
+                if path != _read_link(f"/proc/{os.getppid()}/fd/{descriptor}"):
+                    self.held.add(path)
+                elif not (flags & os.O_APPEND or path.endswith(LOGS + NO_CHECKPOINTS)):
+                    self._copies[descriptor] = os.dup(descriptor)
+                    os.dup2(null, descriptor)
+        os.close(null)
 
-        self._is_lifted = False
-        self._free_threads = set(sys._current_frames()) - {get_ident()}
-        self._open_calls: list[object] = []
-        self._has_warned = False
-        self._originals: list[tuple[object, str, object]] = []
-        self._files = _detach_inherited_files()
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        os.close(lowest_free := os.open(os.devnull, os.O_RDONLY))
-        limit = min(lowest_free, 3)  # Under a limit of 0, ``poll`` would fail.
-        self._forbid_descriptors = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (limit, hard))
-        self._allow_descriptors = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
-        for owner, names in SKIPPED_FUNCTIONS.items():
-            for name in names:
-                self._replace(owner, name, lambda *_, **__: self._warn())
-        self._replace("builtins", "open", self._open_file)
-        self._replace("io", "open", self._open_file)
-        self._replace("os", "open", self._open_descriptor)
-        self._replace("_frozen_importlib", "_find_and_load", self._import)
-        sys.addaudithook(self._refuse_change)
-        self._forbid_descriptors()
-
-    def lift(self) -> None:
-        self._is_lifted = True
-        self._allow_descriptors()
-        for owner, name, original in self._originals:
-            setattr(owner, name, original)
-        for descriptor, copy in self._files.items():
+    def restore_descriptors(self) -> None:
+        """The files and sockets that the fork shares with its parent have pointed at the null device."""
+        for descriptor, copy in self._copies.items():
             os.dup2(copy, descriptor, inheritable=False)
             os.close(copy)
 
-    def _applies(self) -> bool:
-        return not self._is_lifted and get_ident() not in self._free_threads
 
-    def _replace(self, path: str, name: str, substitute: "Callable[..., object]") -> None:
-        module, _, class_name = path.partition(":")
-        owner = getattr(sys.modules.get(module), class_name, None) if class_name else sys.modules.get(module)
-        if (original := getattr(owner, name, None)) is None:
+class ProtectedFiles:
+    """Decides which changes of files a fork may make. All paths are absolute."""
+
+    def __init__(self, is_late: "Callable[[], bool]") -> None:
+        self.runs: list[HandlerRun] = []
+        self.has_run_program = False
+        """That program may have uploaded any file, which the fork then removes."""
+        self.created: set[str] = set()
+        self.used = {path for _, path, _ in _list_descriptors()}
+        self.kept: set[str] = set()
+        """The paths of the discarded changes. The fork is wrong about what they hold, so they stay protected."""
+        self._is_late = is_late
+        self._protected_since = time.time() - HEAD_START_S
+
+    @property
+    def run(self) -> "HandlerRun | None":
+        """The run of a handler to which this thread belongs, if any."""
+        return next((run for run in self.runs[::-1] if get_ident() not in run.other_threads), None)
+
+    def forbids_opening(self, path: str, flags: int) -> bool:
+        if flags & os.O_EXCL:
+            return self.is_kept(path)
+        is_in_place = flags & os.O_ACCMODE and not flags & os.O_APPEND
+        if not (flags & os.O_TRUNC or (is_in_place and self.run)) or not path or os.path.isdir(path):
+            return False
+        return path in self.kept or self.is_protected(os.path.realpath(path))
+
+    def forbids_removing(self, path: str) -> bool:
+        return self.is_kept(path) if self.has_run_program and not self.run else self.is_protected(path)
+
+    def forbids_renaming(self, old: str, new: str) -> bool:
+        """Outside the handler, a fork may move the script's save to its final place."""
+        may_move = (run := self.run) is None or old in run.held
+        return self.is_protected(new) or (self.is_kept(old) if may_move else self.is_protected(old))
+
+    def is_kept(self, path: str) -> bool:
+        return path in self.kept or (any(path.startswith(f"{it}/") for it in [*self.kept]) and os.path.lexists(path))
+
+    def is_protected(self, path: str) -> bool:
+        """A folder is protected as a whole, with its empty markers, if it holds a protected file."""
+        if self.is_kept(path):
+            return True
+        try:
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode):
+                return any(self.is_protected(f"{path}/{name}") for name in os.listdir(path))
+        except OSError:
+            return False
+        if not status.st_size or path.endswith(NO_CHECKPOINTS):
+            return False
+        if run := self.run:
+            return path not in run.created
+        return status.st_ctime >= self._protected_since and path not in self.used and self._is_late()
+
+    def keep(self, path: str) -> None:
+        """A fork that has tried to change a newer file is stale, so older files are protected from it, too."""
+        self.kept.add(path)
+        if not self.run:
+            self._protected_since = 0.0
+
+    def note_use(self, path: str, *, is_written: bool) -> None:
+        paths = {path, os.path.realpath(path)} if path else set()
+        self.used |= paths
+        if is_written and (not os.path.exists(path) or (os.path.isfile(path) and not os.path.getsize(path))):
+            self.created |= paths
+            if run := self.run:
+                run.created |= paths
+
+    def note_renaming(self, old: str, new: str) -> None:
+        for paths in self.used, self.created, *(run.created for run in self.runs):
+            paths.update(new + path.removeprefix(old) for path in [*paths] if f"{path}/".startswith(f"{old}/"))
+        self.used.add(new)
+
+
+class WriteFilter:
+    """Applies the rule in a fork, from the beginning of a stop."""
+
+    def __init__(self, is_late: "Callable[[], bool]") -> None:
+        self._is_late = is_late
+        self._forked_at = time.time()
+        self._has_started = self._has_warned = False
+
+    def start(self) -> None:
+        if self._has_started:
             return
+        self._has_started = True
+        self._files = ProtectedFiles(self._is_late)
+        self._unwrapped: dict[tuple[str, str], Callable[..., object]] = {
+            ("builtins", "open"): self._open_file,
+            ("io", "open"): self._open_file,
+            ("os", "open"): self._open_descriptor,
+            ("shutil", "rmtree"): self._remove,
+            **{("os", name): self._remove for name in ("remove", "unlink", "rmdir", "truncate")},
+            **{("os", name): self._rename for name in ("rename", "replace")},
+            **{("os", name): self._link for name in ("link", "symlink")},
+            ("os", "mkdir"): self._make_folder,
+            # These are native, and raise no audit event.
+            ("torch._C", "PyTorchFileWriter.__init__"): self._open_archive,
+            ("torch._C", "ScriptModule.save"): self._save,
+            (SAFETENSORS, "serialize_file"): self._save,
+            (SAFETENSORS, "safe_open.__init__"): self._note_reading,
+            # With these, a handler could have another process write the stale model.
+            **{("multiprocessing.queues", f"{name}.put"): self._put for name in QUEUES},
+            ("multiprocessing.util", "spawnv_passfds"): self._spawn,
+            ("subprocess", "Popen._execute_child"): self._execute,
+            ("os", "system"): self._run_shell,
+            **{("os", name): self._end for name in ("_exit", "kill")},
+            ("_frozen_importlib", "_find_and_load"): self._import,
+        }
+        sys.addaudithook(self._audit)
+        self._wrap_loaded_functions()
 
-        def call(*args: object, **kwargs: object) -> object:
-            self._open_calls.append(name)
-            self._allow_descriptors()
+    def enter_handler(self) -> None:
+        self._files.runs.append(HandlerRun())
+
+    def leave_handler(self) -> None:
+        self.backdate_new_files()
+        self._files.runs.pop().restore_descriptors()
+
+    def backdate_new_files(self) -> None:
+        """A handler's files hold the state from the time of the fork, and must not pass for the latest checkpoint."""
+        for path in [*run.created] if (run := self._files.run) else ():
             try:
-                return substitute(original, *args, **kwargs) if self._applies() else original(*args, **kwargs)
-            finally:
-                self._open_calls.remove(name)
-                if not self._open_calls:
-                    self._forbid_descriptors()
-                if self._is_lifted:  # That may have happened while another thread made this call.
-                    self._allow_descriptors()
+                os.utime(path, (self._forked_at, self._forked_at), follow_symlinks=False)
+            except OSError:
+                pass
 
-        self._originals.append((owner, name, original))
-        setattr(owner, name, call)
+    def _wrap_loaded_functions(self) -> None:
+        wrappers: dict[object, object] = {}
+        for module, path in [*self._unwrapped]:
+            class_name, _, name = path.rpartition(".")
+            owner: Any = sys.modules.get(module)
+            owner = getattr(owner, class_name, None) if class_name else owner
+            original = getattr(owner, name, None) if owner else None
+            if original and (substitute := self._unwrapped.pop((module, path), None)):
+                wrapper = _wrap(original, substitute)
+                if not class_name:  # Like a built-in function, it must not become a method when a class holds it.
+                    wrapper = wrappers[original] = staticmethod(wrapper)
+                try:
+                    setattr(owner, name, wrapper)
+                except TypeError:  # The class is immutable.
+                    pass
+        if wrappers:
+            _replace_imported_names(wrappers)
+
+    def _audit(self, event: str, args: "tuple[Any, ...]") -> None:
+        files = self._files
+        if event == "open":
+            self._refuse_if(files.forbids_opening(path := _locate(args[0]), args[2]), f"change {path}")
+            files.note_use(path, is_written=bool(args[2] & os.O_ACCMODE))
+        elif event == "os.rename":
+            old, new = _locate(args[0], args[2]), _locate(args[1], args[3])
+            self._refuse_if(files.forbids_renaming(old, new), f"move {old} to {new}")
+            files.note_renaming(old, new)
+        elif event in ("os.remove", "os.truncate"):
+            path = _locate(args[0], args[1] if event == "os.remove" else None)
+            self._refuse_if(files.forbids_removing(path), f"change {path}")
+        elif event in ("subprocess.Popen", "os.system") and not files.run:
+            files.has_run_program = True
+        elif event in ("os.exec", "socket.connect"):
+            self._refuse_if(bool(files.run), f"call {event}")
+        elif event in ("os.mkdir", "os.symlink"):
+            path = _locate(args[0 if event == "os.mkdir" else 1], args[2])
+            if not os.path.lexists(path):
+                files.note_use(path, is_written=True)
+
+    def _open_file(self, original: "Any", file: object, mode: str = "r", *args: object, **kwargs: object) -> object:
+        flags = sum(flag for letter, flag in MODE_FLAGS.items() if letter in mode)
+        return self._open(lambda path: original(path, mode, *args, **kwargs), file, _locate(file), flags)
+
+    def _open_descriptor(self, original: "Any", path: object, flags: int, *args: object, **kwargs: "Any") -> object:
+        whole = _locate(path, kwargs.get("dir_fd"))
+        return self._open(lambda path: original(path, flags, *args, **kwargs), path, whole, flags)
+
+    def _open(self, open_path: "Callable[[object], object]", path: object, whole: str, flags: int) -> object:
+        """A nameless file takes the place of a protected one. Unlike the null device, it can be synced and mapped."""
+        if not self._discards(self._files.forbids_opening(whole, flags), whole):
+            return open_path(path)
+        folders = [it for it in (os.getenv("TMPDIR"), "/tmp") if it and os.access(it, os.W_OK)]
+        scratch = os.path.join([*folders, os.path.dirname(whole)][0], f"rallypoint-{os.urandom(8).hex()}")
+        try:
+            if not flags & os.O_EXCL:
+                _create_scratch_file(scratch, None if flags & os.O_TRUNC else whole)
+            return open_path(scratch)
+        finally:
+            _remove_tree(scratch)
+
+    def _remove(self, original: "Any", path: object, *args: object, **kwargs: "Any") -> object:
+        whole = _locate(path, kwargs.get("dir_fd"))
+        return None if self._discards(self._files.forbids_removing(whole), whole) else original(path, *args, **kwargs)
+
+    def _rename(self, original: "Any", src: object, dst: object, **kwargs: "Any") -> None:
+        old, new = _locate(src, kwargs.get("src_dir_fd")), _locate(dst, kwargs.get("dst_dir_fd"))
+        if not self._discards(self._files.forbids_renaming(old, new), new):
+            original(src, dst, **kwargs)
+        elif old in self._files.created and not self._files.is_protected(old):
+            _remove_tree(old)
+        else:
+            self._files.keep(old)
+
+    def _link(self, original: "Any", src: object, dst: object, *args: object, **kwargs: "Any") -> None:
+        if not self._files.is_kept(_locate(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd")))):
+            original(src, dst, *args, **kwargs)
+
+    def _make_folder(self, original: "Any", path: object, *args: object, **kwargs: "Any") -> None:
+        if not self._files.is_kept(_locate(path, kwargs.get("dir_fd"))):
+            original(path, *args, **kwargs)
+
+    def _may_save(self, path: object) -> bool:
+        if self._discards(self._files.forbids_opening(whole := _locate(path), os.O_TRUNC), whole):
+            return False
+        self._files.note_use(whole, is_written=True)
+        return True
+
+    def _open_archive(self, original: "Any", writer: object, file: object, *args: object, **kwargs: object) -> None:
+        original(writer, file if self._may_save(file) else os.devnull, *args, **kwargs)
+
+    def _save(self, original: "Any", *args: object, **kwargs: object) -> object:
+        return original(*args, **kwargs) if self._may_save([*args[1:], kwargs.get("filename")][0]) else None
+
+    def _note_reading(self, original: "Any", *args: object, **kwargs: object) -> None:
+        self._files.note_use(_locate([*args[1:], kwargs.get("filename")][0]), is_written=False)
+        if original is not object.__init__:
+            original(*args, **kwargs)
+
+    def _put(self, original: "Any", *args: object, **kwargs: object) -> object:
+        return None if self._skips("put something into a queue") else original(*args, **kwargs)
+
+    def _spawn(self, original: "Any", *args: object) -> object:
+        self._refuse_if(bool(self._files.run), "run a program")
+        return original(*args)
+
+    def _execute(self, original: "Any", process: object, words: object, executable: object, *args: object) -> object:
+        if self._skips("run a program"):
+            words, executable = ["true"], None
+        return original(process, words, executable, *args)
+
+    def _run_shell(self, original: "Any", command: object) -> object:
+        return 0 if self._skips("run a program") else original(command)
+
+    def _end(self, original: "Any", *args: object, **kwargs: object) -> object:
+        self.backdate_new_files()
+        return original(*args, **kwargs)
 
     def _import(self, original: "Any", *args: object) -> object:
-        """An import may write bytecode, and is no save."""
-        self._free_threads.add(get_ident())
+        """An import is no save, so it does not count as part of a handler."""
+        runs = [run for run in self._files.runs if get_ident() not in run.other_threads]
+        for run in runs:
+            run.other_threads.add(get_ident())
         try:
             return original(*args)
         finally:
-            self._free_threads.remove(get_ident())
+            for run in runs:
+                run.other_threads.remove(get_ident())
+            self._wrap_loaded_functions()
 
-    def _open_file(self, original: "Any", file: object, mode: str = "r", *args: object, **kwargs: object) -> object:
-        if set(mode) & set("wxa+") and not isinstance(file, int):
-            self._warn()
-            file, mode = os.devnull, mode.replace("x", "w")
-        return original(file, mode, *args, **kwargs)
+    def _discards(self, is_forbidden: bool, path: str) -> bool:
+        if is_forbidden:
+            self._files.keep(path)
+            self._warn(f"change {path}")
+        return is_forbidden
 
-    def _open_descriptor(self, original: "Any", path: object, flags: int, *args: object, **kwargs: object) -> object:
-        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC):
-            self._warn()
-            return original(os.devnull, os.O_RDWR)
-        return original(path, flags, *args, **kwargs)
+    def _skips(self, action: str) -> bool:
+        if is_in_handler := self._files.run is not None:
+            self._warn(action)
+        return is_in_handler
 
-    def _refuse_change(self, event: str, _: object) -> None:
-        if self._applies() and event.removeprefix("os.") in OS_CHANGES:
-            self._warn()
-            raise PermissionError("a signal handler that a fork has inherited cannot change files")
+    def _refuse_if(self, is_forbidden: bool, action: str) -> None:
+        if is_forbidden:
+            self._warn(action)
+            raise PermissionError(f"a fork that has inherited its signal handler cannot {action} in a stop. {REMEDY}")
 
-    def _warn(self) -> None:
+    def _warn(self, action: str) -> None:
         if not self._has_warned:
             self._has_warned = True
             line = (
-                f"rallypoint: the fork {os.getpid()} has inherited a signal handler whose writes are discarded, because"
-                " they could replace a newer checkpoint. If the fork must write, give it a handler of its own\n"
+                f"rallypoint: the fork {os.getpid()} has inherited its signal handler and may hold a stale model, "
+                f"so it may not {action}. Such writes are discarded. {REMEDY}\n"
             )
-            try:  # noqa: SIM105 (contextlib may not be loaded)
-                os.write(2, line.encode())
+            try:
+                os.write(2, line.encode(errors="replace"))
             except OSError:
                 pass
 
 
-def _locate(path: object, folder: int = -1) -> str:
+def _wrap(original: object, substitute: "Callable[..., object]") -> "Any":
+    return lambda *args, **kwargs: substitute(original, *args, **kwargs)
+
+
+def _replace_imported_names(wrappers: "dict[object, object]") -> None:
+    """Reach the copies that ``from os import remove`` makes, and those that pathlib keeps in Python 3.10."""
+    for owner in [*sys.modules.values(), getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)]:
+        try:
+            names = object.__getattribute__(owner, "__dict__").copy()  # A lazy module must not be loaded.
+        except AttributeError:
+            continue
+        for name, value in names.items():
+            if type(value) in FUNCTION_TYPES and value in wrappers:
+                setattr(owner, name, wrappers[value])
+
+
+def _locate(path: object, folder: "int | None" = None) -> str:
     """Return the absolute path for the arguments of a call, or "" for a descriptor or a buffer."""
     if not isinstance(path, str | bytes | os.PathLike):
         return ""
-    whole = os.path.join(f"/proc/self/fd/{folder}" if folder >= 0 else "", os.fsdecode(path))
+    whole = os.path.join("" if folder is None or folder < 0 else f"/proc/self/fd/{folder}", os.fsdecode(path))
     parent, name = os.path.split(whole.rstrip("/"))
-    return os.path.join(os.path.realpath(parent), name)
+    return os.path.normpath(os.path.join(os.path.realpath(parent), name))
 
 
-def _detach_inherited_files() -> "dict[int, int]":
-    """Point the files and sockets that this fork shares with its parent at the null device. Return a copy of each."""
-    copies, null = {}, os.open(os.devnull, os.O_RDWR)
+def _create_scratch_file(path: str, source: "str | None") -> None:
+    with open(path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as scratch:
+        if source and os.path.exists(source):
+            with open(source, "rb") as file:
+                scratch.writelines(iter(lambda: file.read(1 << 20), b""))
+
+
+def _remove_tree(path: str) -> None:
+    try:
+        if stat.S_ISDIR(os.lstat(path).st_mode):
+            for name in os.listdir(path):
+                _remove_tree(f"{path}/{name}")
+            os.rmdir(path)
+        else:
+            os.unlink(path)
+    except OSError:
+        pass
+
+
+def _read_link(path: str) -> str:
+    try:
+        return os.readlink(path)
+    except OSError:
+        return ""
+
+
+def _list_descriptors() -> "Iterator[tuple[int, str, int]]":
+    """Yield the number, the path and the flags of each open file and socket."""
+    import fcntl
+
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        link = f"/proc/self/fd/{descriptor}"
-        try:
-            path, is_written = os.readlink(link), os.lstat(link).st_mode & 0o200
-            is_file = descriptor > 2 and path.startswith(("/", "socket:")) and not path.startswith("/dev/")
-            if is_file and is_written and path == os.readlink(f"/proc/{os.getppid()}/fd/{descriptor}"):
-                copies[descriptor] = os.dup(descriptor)
-                os.dup2(null, descriptor)
-        except OSError:
-            pass
-    os.close(null)
-    return copies
+        if (path := _read_link(f"/proc/self/fd/{descriptor}")).startswith(("/", "socket:")):
+            try:
+                yield descriptor, path, fcntl.fcntl(descriptor, fcntl.F_GETFL)
+            except OSError:
+                pass
