@@ -35,6 +35,15 @@ def _describe(process: guard.Process) -> descendants.Process:
     return descendants.Process(process.pid, process.parent, process.group, process.is_fork, only_loads_data)
 
 
+def _describe_member(process: guard.Process) -> descendants.Process:
+    """Add what only a process's command tells. That of a worker is not read, because a hung one may never give it."""
+    member = _describe(process)
+    return member._replace(
+        is_cleaner=guard.is_cleaner(member.pid),
+        descends_from_fork_server=member.only_loads_data and procfs.runs_fork_server(member.pid),
+    )
+
+
 def _deliver(delivery: Delivery) -> None:
     send = guard.send_signal if delivery.includes_group else os.kill
     with suppress(OSError):
@@ -149,8 +158,7 @@ class WorkerProcesses:
             for pid in {worker, self._hooks.pid_of(local_rank) or worker}:
                 _deliver(Delivery(pid, number))
             return
-        everyone = [_describe(process) for process in guard.list_processes()]
-        everyone = [it._replace(is_cleaner=it.group == worker and guard.is_cleaner(it.pid)) for it in everyone]
+        everyone = [_describe_member(it) if it.group == worker else _describe(it) for it in guard.list_processes()]
         self._send(*descendants.signal_group(self._history, worker, number, everyone, self._handlers))
         self._tell_of_owed_signal(local_rank)
 

@@ -13,6 +13,7 @@ from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
 
 STANDARD_OUTPUTS = ("1", "2")
 KERNEL_FOLDERS = ("/dev/", "/proc/", "/sys/")
+FORK_SERVER_COMMAND = b".forkserver import main;"
 
 
 def catches(pid: int, number: int) -> bool:
@@ -20,10 +21,15 @@ def catches(pid: int, number: int) -> bool:
     return bool(int(_read_fields(pid, "status").get(b"SigCgt", b"0"), 16) >> (number - 1) & 1)
 
 
+def runs_fork_server(pid: int) -> bool:
+    """Return whether the process is a fork server of ``multiprocessing``, or a fork of one."""
+    return FORK_SERVER_COMMAND in _read_file(pid, "cmdline")
+
+
 def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
     fields = _read_fields(pid, "status")
     awaits_disk = b"disk sleep" in fields.get(b"State", b"")
-    is_asleep = b"nanosleep" in _read_wait_channel(pid) or awaits_disk
+    is_asleep = b"nanosleep" in _read_file(pid, "wchan") or awaits_disk
     main = _read_usage_of(pid, f"task/{pid}/")
     wakeups = int(fields.get(b"voluntary_ctxt_switches", 0))
     return Sample(status, main, read_usage([pid]), read_usage(family), wakeups, is_asleep, awaits_disk)
@@ -85,15 +91,12 @@ def _read_descriptors(pid: int) -> dict[str, str]:
     return paths
 
 
-def _read_wait_channel(pid: int) -> bytes:
+def _read_file(pid: int, name: str) -> bytes:
     with suppress(OSError):
-        return Path(f"/proc/{pid}/wchan").read_bytes()
+        return Path(f"/proc/{pid}/{name}").read_bytes()
     return b""
 
 
 def _read_fields(pid: int, name: str) -> dict[bytes, bytes]:
-    try:
-        lines = Path(f"/proc/{pid}/{name}").read_bytes().splitlines()
-    except OSError:
-        return {}
+    lines = _read_file(pid, name).splitlines()
     return {key: value for key, _, value in (line.partition(b":") for line in lines)}

@@ -24,6 +24,8 @@ class Process(NamedTuple):
     only_loads_data: bool = False
     is_cleaner: bool = False
     """Whether it only waits to remove the shared memory of the others, as Python's resource tracker does."""
+    descends_from_fork_server: bool = False
+    """Whether it runs the program of the fork server of ``multiprocessing``. This is looked up only for loaders."""
 
 
 class Handlers(NamedTuple):
@@ -66,11 +68,16 @@ class SignalHistory(NamedTuple):
 def signal_group(
     history: SignalHistory, worker: int, number: int, everyone: Sequence[Process], handlers: Handlers
 ) -> tuple[SignalHistory, tuple[Delivery, ...]]:
-    """Signal a worker and its process group, but for the cleaners and the data loaders, which a last step may need."""
+    """Signal a worker and its process group, but for the cleaners and the data loaders, which a last step may need.
+
+    A data loader ends with its parent, so the fork server that has started one is spared, too.
+    """
     group = {process for process in everyone if process.group == worker and process.pid != worker}
     shielded = {process for process in group if handlers.has_relay(process, handlers.relays.get(number))}
     loaders = {process for process in group if process.only_loads_data and number != SIGKILL}
-    plain = {process.pid for process in group - shielded - loaders if not process.is_cleaner}
+    parents = {loader.parent for loader in loaders if loader.descends_from_fork_server}
+    servers = {process for process in group if process.pid in parents and not process.is_fork}
+    plain = {process.pid for process in group - shielded - loaders - servers if not process.is_cleaner}
     newly_signalled = plain - history.signalled
     known = {process.pid for process in everyone if process.parent in newly_signalled or process in shielded}
     history = SignalHistory(history.signalled | plain, history.delayed | (shielded - loaders), history.known | known)
@@ -78,7 +85,7 @@ def signal_group(
         return history, (Delivery(worker, number, includes_group=True),)
     signals = [Delivery(pid, number) for pid in (worker, *sorted(plain))]
     relays = [Delivery(process.pid, handlers.relays[number]) for process in sorted(shielded)]
-    return history, (*signals, *relays)
+    return history, (*relays, *signals)  # A quick script would terminate its forks before they know of the stop.
 
 
 def end_delay(

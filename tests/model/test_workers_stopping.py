@@ -223,6 +223,16 @@ def test_a_data_loader_is_spared_whenever_it_was_started(caught):
     assert descendants.end_delay(history, 1, everyone, _catching(*caught))[1] == ()
 
 
+@pytest.mark.parametrize("number", [SIGTERM, SIGKILL])
+@pytest.mark.parametrize("parent", ["a fork server", "a fork server's child", "a script"])
+def test_of_the_parents_of_data_loaders_only_a_fork_server_is_spared(parent, number):
+    loader = Process(3, 2, 1, is_fork=True, only_loads_data=True, descends_from_fork_server=parent != "a script")
+    everyone = [Process(2, 1, 1, is_fork=parent == "a fork server's child"), loader]
+    _, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, _catching())
+    is_signalled = any(it.pid == 2 or it.includes_group for it in deliveries)
+    assert is_signalled == (parent != "a fork server" or number == SIGKILL)
+
+
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_only_a_child_that_is_started_after_the_signal_counts_as_signalled(is_new, is_repeated):

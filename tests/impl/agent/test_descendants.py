@@ -183,6 +183,39 @@ def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signall
     assert [was_signalled[pid] for pid in daemons + helpers] == [False, False, True, True]
 
 
+LOADS_UNDER_FORK_SERVER = """
+import multiprocessing, os, signal, time
+def load(connection):
+    with open("/proc/self/comm", "w") as file:
+        file.write("pt_data_worker")
+    while True:
+        connection.send(os.getppid()), connection.recv()
+if __name__ == "__main__":
+    stopped, (near, far) = [], multiprocessing.Pipe()
+    signal.signal(signal.SIGTERM, lambda *_: stopped.append(1))
+    multiprocessing.get_context("forkserver").Process(target=load, args=[far], daemon=True).start()
+    print(near.recv(), flush=True)
+    while not stopped:
+        time.sleep(0.01)
+    time.sleep(0.3), near.send(None), print(near.recv(), flush=True)
+"""
+
+
+def test_a_stop_leaves_a_data_loader_its_fork_server(tmp_path):
+    """PyTorch's loader ends when its parent changes."""
+    (tmp_path / "train.py").write_text(LOADS_UNDER_FORK_SERVER)
+    command = [*WRAPPER, sys.executable, tmp_path / "train.py"]
+    with ExitStack() as stack:
+        processes = WorkerProcesses(stack.enter_context(closing(Guard())))
+        options = {"env": os.environ | processes.environment(0), "stdout": subprocess.PIPE, "start_new_session": True}
+        worker = stack.enter_context(subprocess.Popen(command, **options))
+        stack.callback(processes.close)
+        processes.watch({0: worker.pid}, {})
+        parent = int(worker.stdout.readline())
+        processes.send_signal(0, signal.SIGTERM)
+        assert int(worker.stdout.readline()) == parent
+
+
 def test_the_guard_finds_an_orphan_although_its_input_ends_before_its_agent_does():
     """A dying agent closes its files first, and from then on adopts no orphans. Here that moment lasts longer."""
     agent_script = """if True:
