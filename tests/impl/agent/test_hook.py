@@ -68,6 +68,28 @@ def test_the_status_is_true_even_if_threads_are_patched(name, tmp_path):
         assert wait_until(is_as_expected, 30), hooks.read_status()
 
 
+def test_a_script_can_import_the_sitecustomize_beside_it(tmp_path):
+    """Debian's library has such a module, too, which would come first. So Python's start is repeated without it."""
+    script = f"""if True:
+        import os, site, sys
+        sys.path.remove(os.path.dirname(os.__file__))
+        site.execsitecustomize()
+        sys.path.insert(0, {str(tmp_path)!r})
+        import sitecustomize
+        print(sitecustomize.MARK, "rallypoint_hook" in sys.modules)
+    """
+    (tmp_path / "sitecustomize.py").write_text("MARK = 1")
+    environment = os.environ | {"PYTHONPATH": startup_path()}
+    output = subprocess.check_output([sys.executable, "-S", "-c", script], env=environment, stderr=subprocess.STDOUT)
+    assert output == b"1 True\n"
+
+
+def test_without_preload_a_worker_imports_none_of_its_code(tmp_path):
+    names = {"rallypoint_spare", "rallypoint_imports", "rallypoint_environment"}
+    with hooked_worker(f"assert not {names} & sys.modules.keys(); {READY}", tmp_path) as hooks:
+        assert wait_until(hooks.read_status, 30)
+
+
 def test_a_collection_of_thread_locals_does_not_deadlock_with_a_question(tmp_path):
     script = """
 import gc, threading, time
