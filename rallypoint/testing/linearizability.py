@@ -1,14 +1,19 @@
-"""Decides whether a history of calls to a ``RendezvousBackend`` is linearizable, by the search of Wing and Gong.
+"""Decides whether a history of calls is linearizable, by the search of Wing and Gong.
 
-A history is linearizable if its calls can be put in an order that respects real time and in which a register with
-compare-and-set would have given the same results. A call that failed may have taken effect at any later time, or
-never. Tokens are opaque: they are only compared for equality.
+A history is linearizable if its calls can be put in an order that respects real time and in which a sequential
+specification would have given the same results. A call that failed may have taken effect at any later time, or never.
+
+``find_unexplained`` takes any specification. ``is_linearizable`` has that of a ``RendezvousBackend``: a register with
+compare-and-set, whose tokens are only compared for equality.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import combinations
 from typing import Any, Literal, TypeAlias
 
@@ -16,6 +21,75 @@ MAX_CALLS = 200
 
 Result: TypeAlias = "tuple[bytes, Any] | tuple[bytes, Any, bool] | None"
 """What ``get_state`` and ``set_state`` return."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Operation:
+    """Something that takes effect at one instant between ``start`` and ``end``."""
+
+    start: float
+    end: float | None
+    """None if it may take effect at any later time, or never."""
+    apply: Callable[[Any], Iterable[Hashable]]
+    """Returns the states that can follow a state. There are none if that state contradicts the operation's result."""
+    after: Operation | None = None
+    """An earlier part of the same call, which takes effect first."""
+    is_read: bool = False
+    """Whether it changes no state at all. Saying so only makes the search faster."""
+    text: str = ""
+    key: Hashable = None
+    """The only part of the state that it concerns, or None if it is a read of several parts."""
+
+
+class SearchTooLongError(Exception):
+    """The operations on each key are linearizable, but there are too many ways to put all of them together."""
+
+
+def find_unexplained(history: Sequence[Operation], initial: Hashable, max_states: float = math.inf) -> Operation | None:
+    """Return None if the history is linearizable, or else the first operation that no order explains.
+
+    Each key is searched on its own first, which is much faster. ``max_states`` limits the search of the whole history.
+    """
+    for key in dict.fromkeys(operation.key for operation in history if operation.key is not None):
+        if unexplained := _search([operation for operation in history if operation.key == key], initial, math.inf):
+            return unexplained
+    return _search(history, initial, max_states)
+
+
+def _search(history: Sequence[Operation], initial: Hashable, max_states: float) -> Operation | None:
+    operations = sorted(history, key=lambda operation: operation.start)
+    starts = [operation.start for operation in operations]
+    ends = [math.inf if operation.end is None else operation.end for operation in operations]
+    by_end = sorted((index for index, end in enumerate(ends) if end < math.inf), key=ends.__getitem__)
+    bits = {operation: 1 << index for index, operation in enumerate(operations)}
+    needs = {operation: bits.get(operation.after, 0) if operation.after else 0 for operation in operations}
+    stack: list[tuple[int, Hashable, int]] = [(0, initial, 0)]
+    visited: set[tuple[int, Hashable]] = set()
+    furthest = 0
+    while stack:
+        done, state, explained = stack.pop()
+        while explained < len(by_end) and done >> by_end[explained] & 1:
+            explained += 1
+        if explained == len(by_end):
+            return None
+        if len(visited) > max_states:
+            raise SearchTooLongError
+        furthest = max(furthest, explained)
+        ready = [it for it in operations[: bisect_right(starts, ends[by_end[explained]])] if not done & bits[it]]
+        for operation, new_state in _find_next_steps([it for it in ready if done & needs[it] == needs[it]], state):
+            if (successor := (done | bits[operation], new_state)) not in visited:
+                visited.add(successor)
+                stack.append((*successor, explained))
+    return operations[by_end[furthest]]
+
+
+def _find_next_steps(ready: Sequence[Operation], state: Hashable) -> list[tuple[Operation, Hashable]]:
+    """Return the operations that can come next, each with the state after it. The most urgent one is the last."""
+    for operation in ready:
+        if operation.is_read and any(True for _ in operation.apply(state)):
+            return [(operation, state)]  # No order gains by putting off a read that fits.
+    writes = sorted((it for it in ready if not it.is_read), key=lambda it: -math.inf if it.end is None else -it.end)
+    return [(operation, new_state) for operation in writes for new_state in operation.apply(state)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,24 +146,10 @@ def _find_origins(call: Call, history: Sequence[Call]) -> tuple[bool, bool]:
 
 
 def _has_order(history: Sequence[Call], tokens: dict[bytes, Any]) -> bool:
-    ends = {index: call.end for index, call in enumerate(history) if call.end is not None}
     # A failed write whose state nobody has seen can be taken to have had no effect.
-    relevant = frozenset(index for index, call in enumerate(history) if index in ends or call.state in tokens)
-    stack: list[tuple[frozenset[int], bytes | None]] = [(relevant, None)]
-    visited = set(stack)
-    while stack:
-        pending, stored = stack.pop()
-        first_end = min((ends[index] for index in pending & ends.keys()), default=None)
-        if first_end is None:
-            return True
-        for index in pending:
-            if history[index].start > first_end:
-                continue
-            for new_state in _apply(history[index], stored, tokens):
-                if (successor := (pending - {index}, new_state)) not in visited:
-                    visited.add(successor)
-                    stack.append(successor)
-    return False
+    relevant = [call for call in history if call.end is not None or call.state in tokens]
+    operations = [Operation(call.start, call.end, partial(_apply, call, tokens=tokens)) for call in relevant]
+    return find_unexplained(operations, None) is None
 
 
 def _apply(call: Call, stored: bytes | None, tokens: dict[bytes, Any]) -> list[bytes | None]:

@@ -1,9 +1,11 @@
-"""One etcd member behind HTTP, with both of its APIs."""
+"""etcd behind HTTP, with both of its APIs: one server, and further members that can hang or lag behind it."""
 
 from __future__ import annotations
 
+import json
 import re
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, partial
 
 from rallypoint.testing.cluster import EtcdRoute
 from rallypoint.testing.simulation.etcd2 import V2Api
@@ -44,6 +46,13 @@ class EtcdServer(EtcdProcess):
         super().__init__(process, port)
         self.v2 = V2Api(self)
         self.v3 = V3Api(self)
+        self.members: dict[NetworkProcess, EtcdMember] = {}
+
+    def reply(self, connection: Socket, data: bytes) -> None:
+        if (member := self.members.get(connection.process)) is None:
+            super().reply(connection, data)
+        else:
+            member.reply_when_current(connection, data)
 
     def stop(self) -> None:
         self._stops += 1
@@ -78,6 +87,56 @@ class EtcdServer(EtcdProcess):
             self.v3.serve(connection, target.removeprefix("/v3/"), body)
         else:
             self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
+
+
+class EtcdMember(EtcdServer):
+    """A member of a cluster, whose ``majority`` has the keys and never fails.
+
+    A member that lags passes requests on, but applies the log only when it recovers. Until then it answers nothing
+    that goes through the log, tells of no event, and answers the reads that need no quorum from its old keys.
+
+    A member that hangs accepts connections and does nothing. When it recovers, it carries out all requests, also those
+    whose clients have gone.
+    """
+
+    def __init__(self, process: NetworkProcess, port: int, majority: EtcdServer) -> None:
+        super().__init__(process, port)
+        self.v2, self.v3 = majority.v2, majority.v3
+        majority.members[process] = self
+        self._hangs = False
+        self._old_keys: tuple[V2Api, V3Api] | None = None
+        self._backlog: list[Callable[[], None]] = []
+
+    @property
+    def is_current(self) -> bool:
+        return not self._hangs and self._old_keys is None
+
+    def hang(self) -> None:
+        self._hangs = True
+
+    def lag(self) -> None:
+        self._old_keys = self.v2.snapshot(self), self.v3.snapshot(self)
+
+    def recover(self) -> None:
+        backlog, self._backlog, self._hangs, self._old_keys = self._backlog, [], False, None
+        for work in backlog:
+            work()
+
+    def reply_when_current(self, connection: Socket, data: bytes) -> None:
+        if self.is_current:
+            self.reply(connection, data)
+        else:
+            self._backlog.append(partial(self.reply, connection, data))
+
+    def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
+        if self._hangs:
+            self._backlog.append(partial(EtcdMember.perform, self, connection, method, target, body))
+        elif self._old_keys and method == "GET" and not re.search("(quorum|wait)=true", target):
+            self._old_keys[0].serve(connection, method, target.removeprefix("/v2/keys"), body)
+        elif self._old_keys and target == "/v3/kv/range" and json.loads(body).get("serializable"):
+            self._old_keys[1].serve(connection, "kv/range", body)
+        else:
+            super().perform(connection, method, target, body)
 
 
 class UnfitServer(EtcdServer):

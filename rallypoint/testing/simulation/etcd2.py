@@ -6,6 +6,8 @@ import json
 import math
 from collections import deque
 from collections.abc import Mapping
+from copy import copy
+from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
@@ -59,6 +61,19 @@ class V2Api:
         else:
             self._server.reply(connection, self._write(method, key, fields))
 
+    def add_foreign_events(self, count: int) -> None:
+        """Let other users of this etcd write so many times, which pushes older events out of the history."""
+        first = self.store.index + 1
+        self.store = replace(self.store, index=self.store.index + count)
+        self._history.extend(_Event(number, "", None) for number in range(first, first + count))
+        self._reads.clear()
+
+    def snapshot(self, server: EtcdProcess) -> V2Api:
+        """Return a copy of the present keys, from which ``server`` can answer reads."""
+        twin = copy(self)
+        twin._server, twin._reads, twin._created, twin._ends_at = server, {}, {**self._created}, {**self._ends_at}
+        return twin
+
     def _read(self, key: str, *, is_recursive: bool) -> bytes:
         now = self._server.world.now
         if (ttls := [math.ceil(ends_at - now) for ends_at in self._ends_at.values()]) != self._ttls_in_reads:
@@ -76,13 +91,14 @@ class V2Api:
     def _write(self, method: str, key: str, fields: Mapping[str, str]) -> bytes:
         old = self.store.get(key)
         action, request = _translate(method, key, fields, old)
+        previous = {} if old is None else {"prevNode": self._describe(key, 0)}
         self.store, reply = model.apply(self.store, request)
         if isinstance(reply, model.Failed):
             return self._refusal(reply.code, key)
         if action in ("set", "create"):
             self._created[key] = self.store.index
         self._set_ttl(key, fields.get("ttl"))
-        content = self._publish(action, key, is_refresh="refresh" in fields)
+        content = self._publish(action, key, previous, is_refresh="refresh" in fields)
         return self._response(201 if old is None else 200, content)
 
     def _set_ttl(self, key: str, ttl: str | None) -> None:
@@ -94,12 +110,15 @@ class V2Api:
     def _expire(self, key: str, ends_at: float) -> None:
         if self._ends_at.get(key) == ends_at:
             del self._ends_at[key]
+            previous = {"prevNode": self._describe(key, 0)}
             self.store = model.expire(self.store, key)
-            self._publish("expire", key)
+            self._publish("expire", key, previous)
 
-    def _publish(self, action: str, key: str, *, is_refresh: bool = False) -> Mapping[str, Any]:
+    def _publish(
+        self, action: str, key: str, previous: Mapping[str, Any], *, is_refresh: bool = False
+    ) -> Mapping[str, Any]:
         self._reads.clear()
-        content = {"action": action, "node": self._describe(key, 0)}
+        content = {"action": action, "node": self._describe(key, 0), **previous}
         event = _Event(self.store.index, key, None if is_refresh else content)
         self._history.append(event)
         for connection in [connection for connection, watch in self.watches.items() if watch.matches(event)]:

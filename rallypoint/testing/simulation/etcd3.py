@@ -6,7 +6,8 @@ import json
 from base64 import b64decode, b64encode
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
 
@@ -22,6 +23,7 @@ _NO_LEASE = 404, 5, "etcdserver: requested lease not found"
 _LEASE_EXISTS = 400, 9, "etcdserver: lease already exists"
 _TOO_MANY_OPERATIONS = 400, 3, "etcdserver: too many operations in txn request"
 _FUTURE_REVISION = 400, 11, "etcdserver: mvcc: required revision is a future revision"
+_COMPACTED = 400, 11, "etcdserver: mvcc: required revision has been compacted"
 _NO_SPACE = 429, 8, "etcdserver: mvcc: database space exceeded"
 
 
@@ -45,6 +47,7 @@ class V3Api:
         self._server = server
         self._leases: dict[str, _Lease] = {}
         self._history: list[tuple[int, str, Fields]] = []
+        self._compacted = 0
         self._reads: dict[str, bytes] = {}
         """The responses to the reads of this revision. Agents that poll repeat them."""
 
@@ -61,6 +64,18 @@ class V3Api:
         if body not in self._reads:
             self._reads[body] = self._respond(path, body)
         return self._reads[body]
+
+    def add_foreign_events(self, count: int) -> None:
+        """Let other users of this etcd write so many times, and compact the history."""
+        self.store = replace(self.store, revision=self.store.revision + count)
+        self._compacted = self.store.revision
+        self._reads.clear()
+
+    def snapshot(self, server: EtcdProcess) -> V3Api:
+        """Return a copy of the present keys, from which ``server`` can answer reads."""
+        twin = copy(self)
+        twin._server, twin._reads = server, {}
+        return twin
 
     def disarm_alarm(self) -> None:
         self.alarms -= 1
@@ -128,6 +143,8 @@ class V3Api:
         (low, high), revision = _key_range(fields), int(fields["revision"])
         if revision > self.store.revision:
             raise _RefusedError(*_FUTURE_REVISION)
+        if revision < self._compacted:
+            raise _RefusedError(*_COMPACTED)
         last = {key: event for written, key, event in self._history if written <= revision and low <= key < high}
         present = ((key, event["kv"]) for key, event in sorted(last.items()) if "type" not in event)
         return [
@@ -192,7 +209,10 @@ class V3Api:
     def _watch(self, connection: Socket, fields: Fields) -> None:
         self.watches[connection] = _key_range(fields)
         self._server.reply(connection, b"HTTP/1.0 200 OK\r\n\r\n" + self._line({"created": True}))
-        if start := int(fields.get("start_revision", 0)):
+        if 0 < (start := int(fields.get("start_revision", 0))) < self._compacted:
+            del self.watches[connection]
+            self._server.reply(connection, self._line({"canceled": True, "compact_revision": self._compacted}))
+        elif start:
             self._notify(connection, [event for event in self._history if event[0] >= start])
 
     def _notify(self, connection: Socket, events: Sequence[tuple[int, str, Fields]]) -> None:

@@ -1,0 +1,277 @@
+"""Turns the calls of a store and of a backend into the atomic operations that their specifications allow.
+
+Each exception that the manual names is in one place here, with the word "exception" in its docstring.
+"""
+
+import math
+from datetime import timedelta
+from functools import partial
+
+from store_specification import BLOCKS, DictStore, Register, Write
+from torch.distributed import DistStoreError
+from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
+
+from rallypoint.testing.calls.machine import HISTORY_EVENTS, CallMachine
+from rallypoint.testing.calls.wire import Request
+from rallypoint.testing.linearizability import Operation
+
+PYTORCH = "PyTorch"
+"""The client that uses PyTorch's own classes. It meets no faults, because it is known not to survive them."""
+PREFIX, RUN_ID = "/store", "run"
+WRITES = ("set", "add", "append", "compare_set", "delete_key", "discard", "queue_push", "queue_pop")
+ANY_RESULT = object()
+
+
+def may_create_late(call):
+    return any("prevExist=false" in request.body for request in call.late)
+
+
+def has_missed_history(call):
+    """Return whether the reply to a write has failed to come, and the v2 API has forgotten the start of the call."""
+    return call.foreign_events >= HISTORY_EVENTS and any(request.kind == "write" for request in call.unanswered)
+
+
+def overlap(one, other):
+    return one is not other and one.start <= other.end and other.start <= one.end
+
+
+def connect_python_etcd(module, endpoints):
+    host, port = endpoints[0].split(":")
+    return module("etcd").Client(host, int(port))
+
+
+def split(call):
+    """Return the atomic parts of a store's call, each as a method of ``DictStore``, its arguments, and its result.
+
+    A call for several keys is one call for each key.
+    """
+    method, arguments, result = call.method, call.arguments, ANY_RESULT if call.error else call.result
+    match method:
+        case "multi_set":
+            return [("set", pair, None) for pair in zip(*arguments, strict=True)]
+        case "delete_many":
+            return [("discard", (key,), None) for key in arguments[0]]
+        case "multi_get" | "read_many" if not call.error:
+            part = "get" if method == "multi_get" else "read"
+            return [(part, (key,), value) for key, value in zip(arguments[0], result, strict=True)]
+        case "wait" | "check" if not call.error and (method == "wait" or result is True):
+            return [("check", ([key],), True) for key in arguments[0]]
+    return [(method, arguments, result)] if method in WRITES or not call.error else []
+
+
+def split_writes(call):
+    return split(call) if call.method in (*WRITES, "multi_set", "delete_many") else []
+
+
+def find_key(method, arguments, _):
+    """Return the only key or queue that a part of a call concerns, or None."""
+    keys = arguments[0] if method == "check" else arguments[:1]
+    return (method.startswith("queue"), *keys) if len(keys) == 1 else None
+
+
+def apply(method, arguments, result, state):
+    store = DictStore(state)
+    expected = getattr(store, method)(*arguments)
+    return [store.state] if result is ANY_RESULT or (result == expected and type(result) is type(expected)) else []
+
+
+def awaited_keys(call):
+    return {"get": call.arguments[:1], "wait": call.arguments[0], "multi_get": call.arguments[0]}.get(call.method)
+
+
+class StoreOracle(CallMachine):
+    api = ""
+    initial_state = frozenset()
+
+    def __init__(self):
+        super().__init__()
+        self.seen = {}
+        """What the observer has last read from each key that a call may have written."""
+        self.queues = {}
+        self.observed_at = 0
+
+    def connect(self, client, endpoints):
+        module, timeout = self.testbed.module, timedelta(seconds=self.timeout)
+        if client.startswith(PYTORCH):
+            store = module("torch.distributed.elastic.rendezvous.etcd_store").EtcdStore
+            return store(connect_python_etcd(module, endpoints), PREFIX, timeout)
+        access = module("rallypoint.impl.transport.etcd_access").access_to(",".join(endpoints), "http", {})
+        if self.api == "v2":
+            http = module("rallypoint.impl.transport.etcd_http").EtcdHttp(access)
+        else:
+            http = module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
+        return module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timeout)
+
+    def perform(self, call, store):
+        """Make a call. The two errors that only tell what the store holds count as results."""
+        if call.method == "wait":
+            keys, seconds = call.arguments
+            return store.wait(keys, seconds and timedelta(seconds=seconds))
+        try:
+            result = super().perform(call, store)
+        except ValueError:
+            if call.method != "add" or call.client.startswith(PYTORCH):
+                raise
+            return "no number"
+        except DistStoreError as error:
+            if call.method != "queue_pop" or "queue is empty" not in str(error):
+                raise
+            return "empty"
+        return sorted(result) if call.method == "list_keys" else result
+
+    def leave_leftovers(self):
+        self.ask("multi_set", ["a", "ab?", "left over"], [b"1", b"2", b""])
+
+    def observe(self):
+        """Read what the calls may have written since the last time."""
+        since, self.observed_at = self.observed_at, self.testbed.now
+        writes = [part for call in self.calls if call.end >= since or call.late for part in split_writes(call)]
+        if keys := sorted({arguments[0] for method, arguments, _ in writes if not method.startswith("queue")}):
+            self.seen.update(zip(keys, self.ask("read_many", keys) or (), strict=False))
+        for key in sorted({arguments[0] for method, arguments, _ in writes if method.startswith("queue")}):
+            self.queues[key] = self.ask("queue_len", key)
+
+    def end_waits(self):
+        self.ask("list_keys")
+        self.ask("read_many", list(self.seen))
+        for key, length in list(self.queues.items()):
+            for _ in range(length or 0):
+                self.ask("queue_pop", key, False)
+        for call in self.running_calls():
+            if call.method == "queue_pop":
+                self.ask("queue_push", call.arguments[0], b"last")
+            for key in (call.arguments and awaited_keys(call)) or ():
+                self.ask("compare_set", key, b"", b"last")
+
+    def clean_up(self):
+        if any(call.late for call in self.calls):
+            self.ask("delete_many", [key for key, value in self.seen.items() if value is not None])
+
+    def explain(self, call):
+        earlier, effect = None, partial(self.apply_in_pytorch, call) if call.client.startswith(PYTORCH) else apply
+        for part in split(call):
+            if part[0] in WRITES:
+                yield (earlier := call.as_operation(partial(effect, *part), after=earlier, key=find_key(*part)))
+            else:
+                yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
+
+    def apply_in_pytorch(self, call, method, arguments, result, state):
+        """The exception: in an absent key, PyTorch's store can see a creation that arrives after it was cancelled."""
+        states = apply(method, arguments, result, state)
+        key = arguments[0][0] if method == "check" else arguments[0]
+        creators = (it for it in self.calls if it.start < call.end and may_create_late(it) and key not in dict(state))
+        for creation in (part[:2] for other in creators for part in split_writes(other) if part[1][0] == key):
+            (created,) = apply(*creation, ANY_RESULT, state)
+            states += [after if method in WRITES else state for after in apply(method, arguments, result, created)]
+        return states
+
+    def explain_delay(self, call, start):
+        if call.method == "queue_pop" and call.arguments[1]:
+            reason = "queue_pop", call.arguments, BLOCKS
+        elif call.arguments and (keys := awaited_keys(call)):
+            reason = "check", (keys,), False
+        else:
+            return None
+        text = f"that {call} still waits at {start:.3f} s"
+        return Operation(start, call.end, partial(apply, *reason), is_read=True, text=text, key=find_key(*reason))
+
+    def is_timed(self, call):
+        return not call.client.startswith(PYTORCH)
+
+    def timeouts_of(self, call):
+        if call.method == "wait":
+            return (call.arguments[1] or self.timeout,) * 2
+        keys = len(call.arguments[0]) if call.method in ("multi_set", "delete_many", "read_many") else 1
+        return self.timeout, self.timeout * max(1, keys)
+
+    def may_raise(self, call):
+        """The exception: the v2 API may have forgotten whose write has changed a key."""
+        if not (self.api == "v2" and has_missed_history(call) and "may or may not" in str(call.error)):
+            return False
+        own = split_writes(call)
+        keys, deletions = {arguments[0] for _, arguments, _ in own}, ("delete_key", "discard")
+        rivals = (other for other in self.calls if overlap(call, other) or (other is not call and other.late))
+        changes = [part for other in rivals for part in split_writes(other)]
+        is_contended = any(method in deletions or arguments[0] in keys for method, arguments, _ in changes)
+        return is_contended or any(method in deletions for method, _, _ in own)
+
+
+class BackendOracle(CallMachine):
+    initial_state = Register()
+    max_searched_states = math.inf
+
+    def __init__(self):
+        super().__init__()
+        self.seen = [None]
+        """The tokens that the observer has read."""
+
+    def connect(self, client, endpoints):
+        module, ttl = self.testbed.module, 10**6
+        backends = module("rallypoint.impl.etcd_rendezvous_backend")
+        if client.startswith(PYTORCH):
+            backend = module("torch.distributed.elastic.rendezvous.etcd_rendezvous_backend").EtcdRendezvousBackend
+            return backend(connect_python_etcd(module, endpoints), RUN_ID, backends.STATE_PREFIX, ttl), None
+        parameters = RendezvousParameters(
+            "etcd-v2", ",".join(endpoints), RUN_ID, 1, 2, read_timeout=self.timeout, ttl=ttl
+        )
+        return backends.open_backend(parameters)
+
+    def perform(self, call, backend_and_store):
+        backend, store = backend_and_store
+        if call.method == "delete_state":
+            return self.testbed.send(Request("DELETE", f"/v2/keys/torch/elastic/rendezvous/{RUN_ID}"))
+        if call.method == "fill_store":
+            return store.multi_set([f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "ab"], [b"", b""])
+        return super().perform(call, backend)
+
+    def leave_leftovers(self):
+        self.ask("fill_store")
+
+    def observe(self):
+        current = self.ask("get_state")
+        if (token := current and current[1]) != self.seen[-1]:
+            self.seen.append(token)
+
+    def explain(self, call):
+        if call.method == "delete_state":
+            yield call.as_operation(lambda register: [register._replace(current=None)])
+        elif call.method == "get_state" and not call.error:
+            yield call.as_operation(lambda register: [register] * (register.current == call.result), is_read=True)
+        elif call.method == "set_state":
+            yield call.as_operation(partial(self.write_unseen if call.error else self.write, call))
+            yield from self.create_again(call)
+
+    def write(self, call, register):
+        """The exception: after a lost message, another client's write of the same bytes counts as the caller's own."""
+        state, token = call.arguments
+        if call.result is None or call.result[2] is False:
+            return [register] * (not register.accepts(token) and register.current == (call.result and call.result[:2]))
+        write = Write(token, state, call.result[1])
+        is_twin = write in register.writes and any(request.kind == "write" for request in call.unanswered)
+        return register.write(write) + [register] * is_twin if call.result[0] == state else []
+
+    def write_unseen(self, call, register):
+        """Return the registers after a write whose token only other calls may have learned."""
+        state, token = call.arguments
+        results = (other.result for other in self.calls if other.result)
+        tokens = {("unseen", call.start, len(register.writes)), *(it[1] for it in results if it[0] == state)}
+        return [after for new in tokens for after in register.write(Write(token, state, new))]
+
+    def create_again(self, call):
+        """The exception: a late creation succeeds if the state has come and vanished since the call began."""
+
+        def create(register):
+            return self.write_unseen(call, register) if register.writes else []
+
+        vanishes = any(other.method == "delete_state" and other.end > call.start for other in self.calls)
+        if vanishes:
+            yield from (Operation(call.start, None, create) for it in call.late if "prevExist=false" in it.body)
+
+    def is_timed(self, call):
+        return not call.client.startswith(PYTORCH)
+
+    def may_raise(self, call):
+        """The exception: the v2 API may have forgotten whose write has changed the state."""
+        rivals = (other for other in self.calls if overlap(call, other) or (other is not call and other.late))
+        is_contended = any(other.method in ("set_state", "delete_state") for other in rivals)
+        return isinstance(call.error, RendezvousConnectionError) and has_missed_history(call) and is_contended

@@ -1,0 +1,91 @@
+"""What the calls of a store and of a backend mean. This shares no code with the product or its models."""
+
+from typing import NamedTuple
+
+BLOCKS = "blocks"
+"""The result of a call that cannot return in this state."""
+
+
+class DictStore:
+    """A store in one process, on which each call is atomic. ``state`` is a set of keys and their values."""
+
+    def __init__(self, state=()):
+        self.values = dict(state)
+
+    @property
+    def state(self):
+        return frozenset(self.values.items())
+
+    def set(self, key, value):
+        self.values[key] = value
+
+    def add(self, key, amount):
+        try:
+            total = (int(self.values.get(key) or 0) + amount + 2**63) % 2**64 - 2**63
+        except ValueError:
+            return "no number"
+        self.values[key] = b"%d" % total
+        return total
+
+    def append(self, key, value):
+        self.values[key] = self.values.get(key, b"") + value
+
+    def compare_set(self, key, expected, desired):
+        if self.values.get(key, b"") == expected:
+            self.values[key] = desired
+        return self.values.get(key, expected)
+
+    def delete_key(self, key):
+        return self.values.pop(key, None) is not None
+
+    def discard(self, key):
+        self.values.pop(key, None)
+
+    def get(self, key):
+        return self.values.get(key, BLOCKS)
+
+    def read(self, key):
+        return self.values.get(key)
+
+    def check(self, keys):
+        return all(key in self.values for key in keys)
+
+    def list_keys(self):
+        return sorted(key for key in self.values if isinstance(key, str))
+
+    def num_keys(self):
+        return len(self.list_keys())
+
+    def queue_push(self, key, value):
+        self.values["queue", key] = (*self.values.get(("queue", key), ()), value)
+
+    def queue_pop(self, key, block):
+        if not (items := self.values.get(("queue", key))):
+            return BLOCKS if block else "empty"
+        self.values["queue", key] = items[1:]
+        return items[0]
+
+    def queue_len(self, key):
+        return len(self.values.get(("queue", key), ()))
+
+
+class Write(NamedTuple):
+    replaced_token: object
+    state: bytes
+    token: object
+
+
+class Register(NamedTuple):
+    """The state of a backend. Each write gets a token that no other write has had."""
+
+    current: tuple[bytes, object] | None = None
+    writes: frozenset[Write] = frozenset()
+
+    def accepts(self, token):
+        return token is None if self.current is None else token == self.current[1]
+
+    def write(self, write):
+        """Return the register after this write, in a list that is empty if the write cannot happen."""
+        if not self.accepts(write.replaced_token) or any(write.token == other.token for other in self.writes):
+            return []
+        return [Register((write.state, write.token), self.writes | {write})]
