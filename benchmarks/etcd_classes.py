@@ -145,12 +145,14 @@ def backend_calls(side: str, server: EtcdServer) -> Calls:
 
 
 def store_calls(side: str, server: EtcdServer, size: int) -> Calls:
-    store = import_module(f"{PACKAGES[side]}.etcd_store").EtcdStore(server.get_client(), f"/{uuid.uuid4().hex}")
+    kind = import_module(f"{PACKAGES[side]}.etcd_store").EtcdStore
+    store, fresh = (kind(server.get_client(), f"/{uuid.uuid4().hex}") for _ in range(2))
     keys = [f"key{number}" for number in range(size)]
     for key in keys:
         store.set(key, VALUE)
     return {
         "`store.set`": lambda: store.set(keys[0], VALUE),
+        "`store.set`, a new key": lambda: fresh.set(uuid.uuid4().hex, VALUE),
         "`store.add`": lambda: store.add("count", 1),
         f"`store.get`, 1 of {size:,} keys": lambda: store.get(keys[0]),
         f"`store.wait`, 8 of {size:,} keys": lambda: store.wait(keys[:8]),

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rallypoint.impl.core.options import OPTION_TABLE, Options, options_table, parse_options, parse_text, redacted
-from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors
 from rallypoint.impl.transport.etcd_address import parse_endpoints
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
+from rallypoint.impl.transport.pytorch_errors import also, python_etcd_errors
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousParameters

@@ -27,7 +27,6 @@ from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.options import DEFAULTS, Options, normalize_config, parse_ttl
 from rallypoint.impl.core.rendezvous import REQUEST_TIMEOUT_S, Rendezvous, rendezvous_errors
 from rallypoint.impl.core.retry import wait_for_store
-from rallypoint.impl.etcd.pytorch_errors import pytorch_errors
 from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, parse_etcd_options, rendezvous_parameters
@@ -35,6 +34,7 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_access import access_to, check_password, is_v2_unprotected
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.pytorch_errors import pytorch_errors
 
 __all__ = [
     "OPTIONS",

@@ -28,14 +28,15 @@ from torch.distributed.elastic.rendezvous.api import (
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.etcd.exactly_once import HistoryLostError, perform_write, retry_until_answered, step_client
-from rallypoint.impl.etcd.kv import TOO_LARGE, KeyValue
-from rallypoint.impl.etcd.pytorch_errors import also, pytorch_errors
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store.exactly_once import perform_write, retry_until_answered, step_client
+from rallypoint.impl.store.keyspace import HistoryLostError
+from rallypoint.impl.store.v2 import TOO_LARGE, KeyValue
 from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import READ_TIMEOUT, Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
+from rallypoint.impl.transport.pytorch_errors import also, pytorch_errors
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND, Create, Get
 from rallypoint.model.register import operation as register

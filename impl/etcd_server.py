@@ -36,9 +36,9 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, TYPE_CHECKING, Any
 
-from rallypoint.impl.etcd.pytorch_errors import also, pytorch_errors
 from rallypoint.impl.server.process import ProcessExit, SupervisedProcess, await_ready
 from rallypoint.impl.transport.etcd_address import bracketed
+from rallypoint.impl.transport.pytorch_errors import also, pytorch_errors
 from rallypoint.model.errors import UnusableError
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """``torch.distributed.Store`` on etcd: drop-in for ``torch.distributed.elastic.rendezvous.etcd_store``.
 
-Same keys and values in etcd as upstream's (see ``etcd/kv.py``), the whole of torch's Store interface, and one read per
-``get`` instead of a listing of the directory (defect S-I).
+It has the keys and values of upstream's store in etcd (see ``store/v2.py``), the whole of torch's Store interface, and
+one read per ``get`` instead of a listing of the directory (defect S-I). ``model/store`` chooses each request of a call.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from torch.distributed.distributed_c10d import Store
 
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.etcd.exactly_once import HistoryLostError
-from rallypoint.impl.etcd.kv import KeyValue, UnreadableError
-from rallypoint.impl.etcd.pytorch_errors import UnencodableTextError, also, pytorch_errors
-from rallypoint.impl.etcd3.kv import KeyValue3
+from rallypoint.impl.store.keyspace import HistoryLostError, Slot
+from rallypoint.impl.store.v2 import KeyValue, UnreadableError
+from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.impl.transport.etcd_keyspace import Slot
+from rallypoint.impl.transport.pytorch_errors import UnencodableTextError, also, pytorch_errors
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.store.calls import INT64, Call
 
 if TYPE_CHECKING:
     import etcd
@@ -37,7 +37,6 @@ Text: TypeAlias = str | bytes | bytearray
 
 ABORT_CHECK_INTERVAL_S = 1.0  # seconds between two questions whether a wait is in vain
 MIN_REQUEST_TIMEOUT_S = 0.5  # seconds that a request may take even if the store's timeout is shorter
-INT64 = 1 << 63
 
 # torch's PrefixStore keeps the C++ half of a store, but not the Python half that does the work: without this, the
 # expression PrefixStore("p", EtcdStore(...)) is a store whose every call fails an internal assertion (defect S-J).
@@ -72,9 +71,9 @@ def cas_delay() -> None:
 class EtcdStore(Store):
     """A ``torch.distributed.Store`` that keeps its keys in etcd.
 
-    Keys and values are str, bytes or bytearray. ``add``, ``append``, ``compare_set``, ``delete_key`` and the queues
-    take effect once, even if a reply is lost. ``check`` and ``wait`` do not see queues, and a ``PrefixStore`` forwards
-    neither the queues nor ``list_keys``.
+    Keys and values are str, bytes or bytearray. Each call takes effect once, between its start and its return, even if
+    a message is lost or late. A call for several keys is one call for each of them. ``check`` and ``wait`` do not see
+    queues, and a ``PrefixStore`` forwards neither the queues nor ``list_keys``.
 
     All methods can raise the errors below. Each is also an instance of the class that PyTorch's store raises.
 
@@ -118,8 +117,7 @@ class EtcdStore(Store):
     @pytorch_errors()
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
-        with self._translated_errors("set", key):
-            self._kv.put(self._names(key), _bytes(value), self._deadline())
+        self._run(key, Call("set", _bytes(value)))
 
     @pytorch_errors()
     def get(self, key: Text) -> bytes:
@@ -134,13 +132,12 @@ class EtcdStore(Store):
         amount = operator.index(num)
         if not -INT64 <= amount < INT64:
             raise TypeError(f"the amount to add must be a 64-bit integer, not {num!r}")
-        return int(self._update("add", key, lambda old: b"%d" % _wrap_int64(int(old or b"0") + amount)) or 0)
+        return int(self._run(key, Call("add", b"%d" % amount)))
 
     @pytorch_errors()
     def append(self, key: Text, value: Text) -> None:
         """Append to the value (empty if absent)."""
-        tail = _bytes(value)
-        self._update("append", key, lambda old: (old or b"") + tail)
+        self._run(key, Call("append", _bytes(value)))
 
     @pytorch_errors()
     def compare_set(self, key: Text, expected_value: Text, desired_value: Text) -> bytes:
@@ -155,8 +152,7 @@ class EtcdStore(Store):
             The key's value afterwards, or ``expected_value`` if the key is still absent.
         """
         expected, desired = _bytes(expected_value), _bytes(desired_value)
-        value = self._update("compare_set", key, lambda old: desired if (old or b"") == expected else None)
-        return expected if value is None else value
+        return bytes(self._run(key, Call("compare_set", desired, expected)))
 
     @pytorch_errors()
     def wait(self, keys: Iterable[Text], override_timeout: datetime.timedelta | None = None) -> None:
@@ -188,8 +184,7 @@ class EtcdStore(Store):
     @pytorch_errors()
     def delete_key(self, key: Text) -> bool:
         """Delete the key, and return whether it existed."""
-        with self._translated_errors("delete_key", key):
-            return self._kv.remove(self._names(key), self._deadline())
+        return bool(self._run(key, Call("delete_key")))
 
     def delete_many(self, keys: Iterable[Text]) -> None:
         """Delete those of the keys that are there."""
@@ -290,9 +285,10 @@ class EtcdStore(Store):
     def _deadline(self) -> float:
         return time.monotonic() + max(MIN_REQUEST_TIMEOUT_S, self._seconds()) + self._kv.http.slack
 
-    def _update(self, what: str, key: Text, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
-        with self._translated_errors(what, key):
-            return self._kv.update(self._names(key), change, self._deadline())
+    def _run(self, key: Text, call: Call) -> Any:
+        """Make a call that does not wait, and return its result."""
+        with self._translated_errors(call.name, key):
+            return self._kv.run(call, self._names(key), self._deadline()).result
 
     def _write_in_batches(self, what: str, values: dict[bytes, bytes | None]) -> bool:
         with self._translated_errors(what, *values):
@@ -319,15 +315,19 @@ class EtcdStore(Store):
         return values or (self._kv.read(self._names(key), deadline()).value for key in keys)
 
     def _await(self, key: Text, wait: _Wait) -> bytes:
-        names, should_abort = self._names(key), False
-        while True:
-            slot = self._kv.read(names, wait.deadline())
-            if slot.value is not None:
-                return slot.value
+        should_abort = False
+
+        def watch(slot: Slot) -> float:
+            nonlocal should_abort
             if should_abort:
                 raise dist.DistStoreError(f"the round ended while this node waited for {_format_keys(key)}")
             self._wait_on(slot, wait, key)
             should_abort = self.should_abort()
+            return wait.deadline()
+
+        value = self._kv.run(Call("get"), self._names(key), wait.deadline(), watch).result
+        assert isinstance(value, bytes)
+        return value
 
     def _wait_on(self, slot: Slot, wait: _Wait, key: Text) -> None:
         if time.monotonic() >= wait.end:
@@ -381,10 +381,6 @@ def _as_key_list(keys: Iterable[Text]) -> list[Text]:
         _bytes(keys)  # PyTorch's store takes each letter for a key. It fails to encode one, or else times out.
         raise also(TypeError("a sequence of keys is needed, not a single one"), LookupError)
     return list(keys)
-
-
-def _wrap_int64(number: int) -> int:
-    return (number + INT64) % (2 * INT64) - INT64
 
 
 def _format_keys(*keys: Text) -> str:

@@ -95,6 +95,14 @@ def _load_register() -> Parts[Any, Any]:
     return Parts[system.Config, system.State](system, register, twin_register)
 
 
+def _load_store() -> Parts[Any, Any]:
+    from rallypoint.model.store import system
+    from rallypoint.spec import store
+    from rallypoint.tla.tools import twin_store
+
+    return Parts[system.Config, system.State](system, store, twin_store)
+
+
 def _load_job() -> Parts[Any, Any]:
     from rallypoint.model.job import state, system
     from rallypoint.spec import job
@@ -148,13 +156,15 @@ PROTOCOLS = (
 )
 REGISTER = Protocol("register", "Register", "register", _load_register)
 """The compare-and-set register in which the dynamic protocol keeps its state on etcd."""
+STORE = Protocol("store", "Store", "store", _load_store)
+"""The calls of ``EtcdStore`` on one key."""
 JOB = Protocol("job", "Job", "job", _load_job)
 """The job that runs above any of the protocols."""
 LIFETIME = Protocol("lifetime", "Lifetime", "workers' lifetime", _load_lifetime)
 """The lease on a member's workers, with the clocks that the job's model leaves out."""
 HANDOVER = Protocol("handover", "Handover", "state's hand-over", _load_handover)
 """How workers that keep their process carry the training's state into the next round."""
-MODELLED = (*PROTOCOLS, REGISTER, JOB, LIFETIME, HANDOVER)
+MODELLED = (*PROTOCOLS, REGISTER, STORE, JOB, LIFETIME, HANDOVER)
 
 
 def of_module(module: str) -> Protocol:

@@ -14,6 +14,7 @@ from rallypoint.tla.tools.manifest import Config, load_manifest, select
 
 READY = (
     *("dynamic-crash", "dynamic-without-roster", "job-crash", "v3-lost-reply", "register-lost-reply"),
+    "store-late-write",
     *("lost-reply", "lost-reply-upstream", "crash", "dead-participant"),
 )
 """The configurations that have MC files in ``tla/``. ``MCMeeting`` is not in a manifest, and is not generated."""
@@ -31,6 +32,7 @@ INTRODUCTION = """\
 | `lifetime-x` | the workers' lifetime, with clocks |
 | `handover-x` | the hand-over of the state between workers that keep their process |
 | `register-x` | the compare-and-set register of the backend `etcd-v2` |
+| `store-x` | the calls of `EtcdStore` |
 | no such prefix | the protocol for etcd v2 |
 | `x-upstream` | `x` with PyTorch's own handler |
 | `without-x` | one of our rules is switched off, so a property must be violated |

@@ -22,9 +22,9 @@ from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.rendezvous import Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key
+from rallypoint.impl.transport.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.model.core.refusal import NOTICE
 from rallypoint.model.errors import Unavailable
 from rallypoint.model.etcd import document as docs

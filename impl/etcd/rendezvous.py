@@ -31,13 +31,13 @@ from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, rendezvous_errors
 from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
-from rallypoint.impl.etcd.kv import AgentKeyValue, KeyValue
-from rallypoint.impl.etcd.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.impl.etcd.pytorch_methods import PyTorchMethods
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store.v2 import AgentKeyValue, KeyValue
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.pytorch_errors import also, python_etcd_errors, pytorch_errors
 from rallypoint.model.core.refusal import NOTICE
 from rallypoint.model.core.run import MembershipStatus
 from rallypoint.model.core.waiting import PyTorchArrival, await_pytorch_node

@@ -37,6 +37,7 @@ from rallypoint.impl.transport.etcd3_http import (
     Refusal,
     as_base64,
     parse_reply,
+    prefix_range,
     refusal_error,
 )
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
@@ -382,11 +383,6 @@ def lease_id(name: str) -> int:
     It is the same for all nodes, so that a repeated grant gives the same lease.
     """
     return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") >> 1 or 1
-
-
-def prefix_range(prefix: str) -> dict[str, str]:
-    """Return the range of all keys that begin with the prefix, which must end in an ASCII character."""
-    return {"key": as_base64(prefix), "range_end": as_base64(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
 
 
 def node_of(found: Found) -> model.Node:

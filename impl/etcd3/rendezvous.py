@@ -21,10 +21,10 @@ from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, LEAVE_TIMEOUT_S, Ren
 from rallypoint.impl.core.retry import wait_for_store
 from rallypoint.impl.etcd3.bell import WatchBell
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put_fields
-from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.core.refusal import NOTICE

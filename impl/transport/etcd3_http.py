@@ -235,6 +235,11 @@ def as_base64(text: str) -> str:
     return b64encode(text.encode("utf-8", "surrogateescape")).decode()
 
 
+def prefix_range(prefix: str) -> dict[str, str]:
+    """Return the range of all keys that begin with the prefix, which must end in an ASCII character."""
+    return {"key": as_base64(prefix), "range_end": as_base64(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
+
+
 def refusal_error(refusal: Refusal, where: str) -> UnusableError:
     """Return the error for a refusal that the caller does not expect."""
     what = f"etcd refuses: {refusal.reason}"

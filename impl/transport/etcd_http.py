@@ -15,7 +15,7 @@ import time
 from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
@@ -69,6 +69,8 @@ class Answer:
     action: str
     node: Node
     index: int
+    replaced: int = field(default=0, compare=False)
+    """The modifiedIndex of what a write or an event has replaced, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,7 +277,8 @@ def _read_answer(reply: Reply) -> Answer | None:
     try:
         body = json.loads(reply.content.decode())
         index = int(reply.headers.get("x-etcd-index", 0))
-        return Answer(_typed(str, body["action"]), _read_node(body["node"]), index)
+        action, node = _typed(str, body["action"]), _read_node(body["node"])
+        return Answer(action, node, index, _typed(int, _typed(dict, body.get("prevNode", {})).get("modifiedIndex", 0)))
     except (ValueError, KeyError, TypeError, RecursionError):
         return None
 

@@ -13,13 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rallypoint.impl.etcd import kv as etcd_kv
-from rallypoint.impl.etcd.exactly_once import retry_until_answered
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Refusal
+from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.model.store import operation
 
 TIMEOUT = timedelta(seconds=20)
 TURNS = 5  # per client and kind of call
@@ -113,25 +112,25 @@ def test_each_call_of_concurrent_clients_takes_effect_once(etcd_server: EtcdServ
     every_interleaving()
 
 
-def _believes_the_refusal(
-    http: EtcdHttp, key: str, params: dict[str, str], was: tuple[int, int], deadline: float
-) -> Answer | Refusal:
+def _believes_the_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plant defect S-B: a write counts as failed if its repetition is refused."""
-    condition = {"prevIndex": str(was[0])} if was[0] else {"prevExist": "false"}
-    return retry_until_answered(http, "PUT", key, {**params, **condition}, deadline).reply
+    monkeypatch.setattr(operation, "lost", lambda rules, client: client)
 
 
-def _writes_anyway(
-    http: EtcdHttp, key: str, params: dict[str, str], was: tuple[int, int], deadline: float
-) -> Answer | Refusal:
-    return retry_until_answered(http, "PUT", key, params, deadline).reply
+def _writes_anyway(monkeypatch: pytest.MonkeyPatch) -> None:
+    call = EtcdHttp.call
+
+    def unconditionally(http: EtcdHttp, method: str, key: str, params: dict[str, str], deadline: float) -> object:
+        return call(http, method, key, {name: it for name, it in params.items() if "prev" not in name}, deadline)
+
+    monkeypatch.setattr(EtcdHttp, "call", unconditionally)
 
 
-@pytest.mark.parametrize("planted", [_believes_the_refusal, _writes_anyway])
+@pytest.mark.parametrize("plant", [_believes_the_refusal, _writes_anyway])
 def test_a_wrong_store_is_noticed(
-    planted: Callable[..., object], etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
+    plant: Callable[[pytest.MonkeyPatch], None], etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_kv, "write_once", planted)
+    plant(monkeypatch)
 
     def is_noticed(seed: int) -> bool:
         """Not every interleaving shows the fault: a lost reply may belong to a write that was refused anyway."""

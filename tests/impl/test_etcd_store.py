@@ -23,12 +23,12 @@ from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as UpstreamStore
 
 import rallypoint.impl.etcd_store
-from rallypoint.impl.etcd.exactly_once import OutOfTimeError
-from rallypoint.impl.etcd.kv import AgentKeyValue, KeyValue
-from rallypoint.impl.etcd3.kv import KeyValue3
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
-from rallypoint.impl.transport import etcd_keyspace
+from rallypoint.impl.store import keyspace as etcd_keyspace
+from rallypoint.impl.store.exactly_once import OutOfTimeError
+from rallypoint.impl.store.v2 import AgentKeyValue, KeyValue
+from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp
@@ -146,7 +146,7 @@ def test_the_requests_per_member_do_not_grow_with_the_job(proxy: FaultProxy, pre
         store.set(f"rank{number}", "address")
         store.add("arrived", 1)
     store.wait([f"rank{number}" for number in range(members)])
-    assert len(proxy.seen()) <= 5 * members
+    assert len(proxy.seen()) <= 6 * members + 1  # Each of the new keys also needs a confirmation.
 
 
 @pytest.mark.covers("R27")

@@ -12,10 +12,10 @@ import etcd
 import pytest
 from torch.distributed import DistStoreError
 
-from rallypoint.impl.etcd import exactly_once
-from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store import exactly_once
+from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp

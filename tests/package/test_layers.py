@@ -34,8 +34,9 @@ MAY_IMPORT = {
     "impl/transport": (*BASE, "model.etcd.store"),
     "impl/server": (*BASE, "impl.transport", "impl.etcd_server"),
     "impl/dynamic": (*BASE, "model.dynamic", "impl.transport.tcpstore", "impl.transport.bell"),
-    "impl/etcd": (*BASE, "model.etcd", "model.register", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
-    "impl/etcd3": (*BASE, "model.etcd3", "impl.transport", "impl.etcd_store", "impl.etcd_options"),
+    "impl/store": (*BASE, "model.etcd.store", "model.register", "model.store", "impl.transport"),
+    "impl/etcd": (*BASE, "model.etcd", "impl.transport", "impl.store", "impl.etcd_store", "impl.etcd_options"),
+    "impl/etcd3": (*BASE, "model.etcd3", "impl.transport", "impl.store", "impl.etcd_store", "impl.etcd_options"),
     "npu": ("model",),
     "live": (*VERIFICATION, "impl", "npu"),
     "defects": ("model", "impl", "live"),
@@ -49,7 +50,7 @@ LAYERS = {
         *(f"{part}.{folder}" for part in ("model", "impl") for folder in ("core", "etcd", "etcd3", "dynamic")),
         *(f"model.{file.stem}" for file in PACKAGE.glob("model/*.py")),
         *(f"impl.{file.stem}" for file in PACKAGE.glob("impl/etcd_*.py")),
-        *("model.register", "impl.transport", "impl.server", "impl.__init__"),
+        *("model.register", "model.store", "impl.store", "impl.transport", "impl.server", "impl.__init__"),
     ),
     "agent": (
         *("model.job", "model.lifetime", "model.workers"),
@@ -83,6 +84,11 @@ def test_a_layer_imports_only_what_lies_below_it(folder):
     imported = {name for file in (PACKAGE / folder).rglob("*.py") for name in imports_of(file)}
     assert imported
     assert {name for name in imported if not f"{name}.".startswith(allowed)} == set()
+
+
+def test_the_store_imports_none_of_the_handlers_that_use_it():
+    imported = imports_of(PACKAGE / "impl/etcd_store.py")
+    assert [name for name in imported if name.startswith(("impl.etcd.", "impl.etcd3."))] == []
 
 
 def layer_of(name):

@@ -62,8 +62,8 @@ def test_each_update_takes_effect_once(seed, lost_replies):
 
 @pytest.mark.ci
 def test_a_lost_reply_that_is_taken_for_a_success_is_noticed():
-    source = (PACKAGE / "impl/etcd3/kv.py").read_text()
-    program = Program(sources={"impl/etcd3/kv.py": source.replace("(unsure and written > before)", "unsure")})
+    source = (PACKAGE / "impl/store/v3.py").read_text()
+    program = Program(sources={"impl/store/v3.py": source.replace("(unsure and written > before)", "unsure")})
     assert any(len(set(count_together(seed, EVERY_THIRD_REPLY, program))) < WRITERS * UPDATES for seed in range(10))
 
 

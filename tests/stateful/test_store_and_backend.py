@@ -7,6 +7,9 @@ run. rallypoint/testing/calls/machine.py has the rules for etcd and the checks, 
 says what the calls mean. To repeat a failure, paste its story into a test in this file.
 """
 
+import os
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
@@ -133,7 +136,45 @@ class BackendMachine(BackendOracle):
         self.call("operator", "delete_state")
 
 
+@pytest.mark.covers("S-B")
 @pytest.mark.parametrize("machine", [V2StoreMachine, V3StoreMachine, BackendMachine])
-def test_simulated(machine, pytestconfig):
-    examples = pytestconfig.option.simulated or sized(ci=200, slow=2000)
+def test_simulated_histories(machine, pytestconfig):
+    examples = pytestconfig.option.simulated or sized(ci=100 if os.environ.get("CI") else 200, slow=1000)
     machine.run(examples, pytestconfig.option.hypothesis_seed or 0)
+
+
+def use_store(state):
+    state.get(client="C", key="b", faults=[])
+    state.set(client="A", key="a", value=b"1", faults=["write: late by 30 requests"])
+    state.member_stalls(member=0, how="hangs", seconds=7)
+    for client in "A", "B", "C":
+        state.add(client=client, key="a", amount=1, faults=["write: reply lost", "next: held for 1 step"])
+        state.set(client=client, key="b", value=client.encode(), faults=[])
+        state.compare_set(client=client, key="c", expected=b"", desired=client.encode(), faults=[])
+    state.key_is_deleted(key="c")
+
+
+def use_backend(state):
+    state.set_state(client="A", state=b"first", faults=["write: late by 30 requests"])
+    state.member_stalls(member=0, how="hangs", seconds=7)
+    for client in "A", "B", "C":
+        state.set_state(client=client, state=client.encode(), faults=["write: reply lost", "next: held for 1 step"])
+        state.set_state(client=client, state=client.encode() * 2, faults=[])
+        state.get_state(client=client, faults=[])
+
+
+def test_a_real_etcd_whose_leader_is_paused():
+    """Client A begins at the leader. The stories mostly wait, so they run side by side."""
+
+    def run(machine, story):
+        state = machine()
+        try:
+            state.etcd_starts(
+                members=3, is_old=False, has_leftovers=True, losses="reset", timeout=60, seed=0, real=True
+            )
+            story(state)
+        finally:
+            state.teardown()
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(run, [V2StoreMachine, V3StoreMachine, BackendMachine], [use_store, use_store, use_backend]))

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from samples import sized
 
-from rallypoint.impl.etcd import exactly_once
-from rallypoint.impl.transport import etcd_keyspace
+from rallypoint.impl.store import exactly_once
+from rallypoint.impl.store import keyspace as etcd_keyspace
 from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy, is_write
 
 

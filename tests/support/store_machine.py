@@ -22,9 +22,9 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.impl import etcd_store
 from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
-from rallypoint.impl.etcd.kv import AgentKeyValue
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store.v2 import AgentKeyValue
 
 # On etcd v2, a key's name is its base64, whose slashes make directories: "ab?" is YWI/, and "ab?c" is YWI/Yw==.
 ALL_KEYS = ["a", "ab", "ab?", "ab?c", "", "é %2F\n", "../a"]

@@ -222,6 +222,12 @@ def _is_only_node(round: Round, node: NodeState) -> bool:
     return round.size == 1 and not node.has_seen_other_nodes
 
 
+def _must_look_for_standbys(round: Round, node: NodeState, now: float) -> bool:
+    """The rendezvous tells a member of no node for which its round has no room."""
+    is_due = now >= node.standbys_read_at + node.limits.idle_poll_s
+    return is_due and _is_only_node(round, node) and node.link.is_member and round.me.workers == RUNNING
+
+
 def _is_barrier_over(phase: Running, node: NodeState, now: float) -> bool:
     return _elapsed(phase.timers.finished, now) > node.limits.barrier_s
 
@@ -296,8 +302,9 @@ def _take_record(phase: Running, node: NodeState, now: float, record: Record) ->
     elif record != round.record:
         phase = replace(phase, round=replace(round, record=record), changed_at=now, false_alarms=0)
     if record.round_id == round.me.round_id and record.phase in ACTIVE:
-        looks_for_standbys = _is_only_node(round, node) and node.link.is_member and round.me.workers == RUNNING
-        return perform(phase, node, ReadLiving() if looks_for_standbys else ReadMembership())
+        if _must_look_for_standbys(round, node, now):
+            return perform(phase, node._replace(standbys_read_at=now), ReadLiving())
+        return perform(phase, node, ReadMembership())
     return _observe(phase, node, now, MembershipRead(is_stale=False, has_waiting_nodes=False))
 
 

@@ -132,6 +132,7 @@ class NodeState(NamedTuple):
     """The rendezvous id of the node that hosted the store in that round, if it is known."""
     has_seen_other_nodes: bool = False
     """Whether it has ever shared a round with another node, or has found one waiting."""
+    standbys_read_at: float = -math.inf
     last_rank: int | None = None
     restarts: int = 0
     has_had_workers: bool = False

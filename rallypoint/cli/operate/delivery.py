@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from rallypoint.cli.shared.runs import TCPSTORE, Runs
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.etcd.exactly_once import HistoryLostError
-from rallypoint.impl.etcd.kv import UnreadableError
+from rallypoint.impl.store.keyspace import HistoryLostError
+from rallypoint.impl.store.v2 import UnreadableError
 from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.etcd.document import CLOSED

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
 from rallypoint.cli.status.report import WAITING, Member, Report, member
 from rallypoint.impl.core.identity import RoundMembers, decode_members
-from rallypoint.impl.etcd3.client import lease_id, node_of, prefix_range
-from rallypoint.impl.etcd3.kv import KeyValue3
-from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, refusal_error
+from rallypoint.impl.etcd3.client import lease_id, node_of
+from rallypoint.impl.store.v3 import KeyValue3
+from rallypoint.impl.transport.etcd3_http import NO_V3, Answer, Etcd3Http, Fields, Refusal, prefix_range, refusal_error
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.errors import BrokenDocumentError, Unavailable

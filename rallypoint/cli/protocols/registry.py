@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rallypoint.cli.protocols import ModelText, dynamic, etcd, etcd3, handover, job, lifetime, register
+from rallypoint.cli.protocols import ModelText, dynamic, etcd, etcd3, handover, job, lifetime, register, store
 from rallypoint.cli.protocols import Protocol as RunText
 from rallypoint.spec.protocols import Protocol
 
@@ -10,6 +10,7 @@ _RUN_TEXTS: dict[str, RunText] = {"etcd": etcd, "etcd3": etcd3, "dynamic": dynam
 _MODEL_TEXTS: dict[str, ModelText] = {
     **_RUN_TEXTS,
     "register": register,
+    "store": store,
     "job": job,
     "lifetime": lifetime,
     "handover": handover,

@@ -12,10 +12,10 @@ from urllib.parse import unquote
 
 from rallypoint.cli.status.report import Report
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.etcd.kv import UnreadableError
+from rallypoint.impl.store.keyspace import KeySpace
+from rallypoint.impl.store.v2 import UnreadableError
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
-from rallypoint.impl.transport.etcd_keyspace import KeySpace
 from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.job.record import Record

@@ -18,11 +18,11 @@ from rallypoint.impl.core import leases
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.rendezvous import DynamicRendezvous
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.etcd.exactly_once import retry_until_answered, step_client
 from rallypoint.impl.etcd.rendezvous import Driver
 from rallypoint.impl.etcd3 import client as etcd3_client
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
+from rallypoint.impl.store.exactly_once import retry_until_answered, step_client
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3.store import Created

@@ -8,11 +8,10 @@ from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import asdict
 
-from rallypoint.impl.etcd.kv import KeyValue
-from rallypoint.impl.etcd3.client import prefix_range
 from rallypoint.impl.etcd_options import parse_etcd_options
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, STORE_PREFIX
-from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.store.v2 import KeyValue
+from rallypoint.impl.transport.etcd3_http import Etcd3Http, prefix_range
 from rallypoint.impl.transport.etcd_access import access_to
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.model.errors import Unavailable, UnusableError

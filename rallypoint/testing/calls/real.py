@@ -65,6 +65,9 @@ class RealTestbed(Testbed):
         self.latest_calls: dict[str, Call] = {}
         self._resources = ExitStack()
         self.etcd = self._resources.enter_context(EtcdCluster(members))
+        leader = self.etcd.leader()
+        self._numbers = [(leader + turn) % members for turn in range(members)]
+        """The cluster's numbers of the members, of which the leader comes first."""
         self._proxies: dict[str, list[_WiredProxy]] = {}
         self._paused: tuple[int, threading.Timer] | None = None
         self._began = time.monotonic()
@@ -83,9 +86,9 @@ class RealTestbed(Testbed):
 
     def endpoints(self, client: str, first_member: int | None) -> list[str]:
         if first_member is None:
-            return [f"{host}:{port}" for host, port in self.etcd.endpoints]
+            return ["{}:{}".format(*self.etcd.endpoints[number]) for number in reversed(self._numbers)]
         if client not in self._proxies:
-            proxies = (_WiredProxy(member, self, client) for member in self.etcd.endpoints)
+            proxies = (_WiredProxy(self.etcd.endpoints[number], self, client) for number in self._numbers)
             self._proxies[client] = list(map(self._resources.enter_context, proxies))
         return [self._proxies[client][(first_member + turn) % self.members].endpoint for turn in range(self.members)]
 
@@ -114,7 +117,7 @@ class RealTestbed(Testbed):
 
     def stall_member(self, member: int, seconds: float, *, hangs: bool) -> None:
         self.recover_members()
-        number = (self.etcd.leader() + member) % self.members
+        number = self._numbers[member % self.members]
         timer = threading.Timer(seconds, os.kill, (self.etcd.pid(number), signal.SIGCONT))
         self._paused, self._stalled_until = (number, timer), self.now + seconds + ELECTION_S
         os.kill(self.etcd.pid(number), signal.SIGSTOP)

@@ -177,7 +177,7 @@ class Testbed(ABC):
 
     @abstractmethod
     def endpoints(self, client: str, first_member: int | None) -> list[str]:
-        """Return a client's HOST:PORT of each member, or with None that of one member which is always current."""
+        """Return a client's HOST:PORT of each member, or with None a way to etcd that bypasses the wire."""
 
     @abstractmethod
     def start_thread(self, call: Call, body: Callable[[], None]) -> None:
@@ -201,7 +201,7 @@ class Testbed(ABC):
 
     @abstractmethod
     def stall_member(self, member: int, seconds: float, *, hangs: bool) -> None:
-        """Let a member hang or lag from now on, and any other one recover. Member 0 is the leader."""
+        """Let a member hang or lag from now on, and any other one recover. Member 0 is the first leader."""
 
     @abstractmethod
     def recover_members(self) -> None: ...

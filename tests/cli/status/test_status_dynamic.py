@@ -20,9 +20,9 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols import dynamic
 from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side
-from rallypoint.impl.etcd.kv import KeyValue
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.processes.network import ENDPOINT, PORT, isolated

@@ -1,12 +1,11 @@
-"""A key-value space under one prefix of etcd's v3 API, with the methods of ``etcd.kv.KeyValue``.
+"""The store's keys and requests on etcd's v3 API.
 
 This module imports no torch. Keys and values are bytes in v3, so there is no encoding: ``PREFIX/k/KEY`` holds a value
 and ``PREFIX/q/KEY`` a queue.
 
-Updates take effect once. Each writes a mark in the same transaction, a key of this writer alone at ``PREFIX/w/...``,
-and holds only if the mark is as the writer left it. So a repeated request does nothing if the first one was carried
-out, and the mark tells; no history is needed, whatever etcd has compacted. Writers at the same time have marks of their
-own. A batch of writes is one such update.
+Each writer has a fence at ``PREFIX/w/...``. A write is a transaction that holds only if the fence is as the writer left
+it, and that puts the write's mark there. So a repeated request does nothing if the first one was carried out, and the
+fence tells; no history is needed, whatever etcd has compacted. A batch of writes is one such transaction.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ import secrets
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import Protocol, TypeAlias
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
-from rallypoint.impl.etcd3.client import prefix_range
+from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, KeySpace, Requests, Slot, retry_with_backoff, run_call
 from rallypoint.impl.transport.etcd3_http import (
     NOT_FOUND,
     Answer,
@@ -29,13 +28,15 @@ from rallypoint.impl.transport.etcd3_http import (
     Refusal,
     TooLargeError,
     as_base64,
+    prefix_range,
     refusal_error,
 )
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
-from rallypoint.impl.transport.etcd_keyspace import MIN_KEYS_AT_ONCE, KeySpace, Slot, retry_with_backoff
 from rallypoint.impl.transport.watches import POLL_INTERVAL_S
+from rallypoint.model.store import operation as store
+from rallypoint.model.store.calls import Call
 
-MAX_BATCH_KEYS = 127  # By default etcd allows 128 operations in a transaction, and the mark is one of them.
+MAX_BATCH_KEYS = 127  # By default etcd allows 128 operations in a transaction, and the fence is one of them.
 MAX_BATCH_BYTES = 1 << 20  # By default it allows 1.5 MiB in a request.
 
 _Write: TypeAlias = tuple[str, bytes | None]
@@ -56,8 +57,8 @@ class KeyValue3(KeySpace[Etcd3Http]):
     def __init__(self, http: Etcd3Http, prefix: str, lifetime: Lifetime | None = None) -> None:
         super().__init__(http, prefix)
         self.lifetime = lifetime
-        self._marks: dict[int, list[tuple[str, int]]] = {}
-        """By process: the marks that no writer has at this time, and the revision at which each was written last."""
+        self._fences: dict[int, list[tuple[str, int]]] = {}
+        """By process: the fences that no call has at this time, and the revision at which each was written last."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
         """Return the name of a key, for the other methods."""
@@ -67,11 +68,19 @@ class KeyValue3(KeySpace[Etcd3Http]):
         """Return the name of a queue, for ``read`` and ``update``."""
         return (f"{self.root}/q/{_text(key)}",)
 
-    def read(self, names: tuple[str, ...], deadline: float) -> Slot:
-        """Read a key, with one linearizable read."""
-        answer, _ = self._retry_until_answered("/kv/range", {"key": as_base64(names[0])}, deadline)
-        value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
-        return Slot(names, names[0], value, modified, answer.revision)
+    @contextmanager
+    def _requests(self, call: Call, names: tuple[str, ...]) -> Iterator[_Requests]:
+        """Lend a fence to the call. If that raises an error, the next write with the fence cancels the call's own."""
+        idle = self._fences.setdefault(os.getpid(), [])
+        try:
+            fence = idle.pop()
+        except IndexError:
+            fence = f"{self.root}/w/{secrets.token_hex(8)}", 0
+        requests = _Requests(self, names, *fence)
+        try:
+            yield requests
+        finally:
+            idle.append((fence[0], requests.fence))
 
     def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
         """Read the range of many keys in one directory. A full etcd can refuse a transaction, even one of reads."""
@@ -79,13 +88,9 @@ class KeyValue3(KeySpace[Etcd3Http]):
             return None
         first, last = (self.names(key)[0] for key in (min(keys), max(keys)))
         fields = {"key": as_base64(first), "range_end": as_base64(last + "\0")}
-        answer, _ = self._retry_until_answered("/kv/range", fields, deadline)
+        answer = self._range(fields, deadline)
         values = {found.key[len(f"{self.root}/k/".encode()) :]: found.value for found in answer.found}
         return [values.get(key) for key in keys]
-
-    def put(self, names: tuple[str, ...], value: bytes, deadline: float) -> None:
-        """Write whatever is there, once: after a lost reply not over what others wrote on top of it."""
-        self._overwrite([(names[0], value)], deadline)
 
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
         """Write the values with one transaction for each batch. If they are too few, write none and return False."""
@@ -101,19 +106,15 @@ class KeyValue3(KeySpace[Etcd3Http]):
         An etcd whose limits are lower than the default gets the batch in halves.
         """
         try:
-            self._overwrite(batch, deadline())
+            call = Call("set")
+            with self._requests(call, (batch[0][0],)) as requests:
+                requests.batch = batch
+                run_call(call, requests, deadline())
         except TooLargeError:
             if len(batch) == 1:
                 raise
             self._write_batch(batch[: len(batch) // 2], deadline)
             self._write_batch(batch[len(batch) // 2 :], deadline)
-
-    def _overwrite(self, writes: Sequence[_Write], deadline: float) -> None:
-        while not self._write(writes, [], deadline):
-            pass  # its mark has gone with the lease
-
-    def _swap(self, slot: Slot, value: bytes | None, deadline: float) -> bool:
-        return self._write([(slot.name, value)], [_unchanged(slot.name, slot.modified)], deadline)
 
     def await_change(self, slot: Slot, deadline: float) -> None:
         """Return when the key may differ from ``slot``, at the latest at the deadline. No event is missed.
@@ -138,46 +139,66 @@ class KeyValue3(KeySpace[Etcd3Http]):
     def keys(self, deadline: float) -> list[bytes]:
         """Return all keys, in no particular order; queues are not keys."""
         first = f"{self.root}/k/"
-        answer, _ = self._retry_until_answered("/kv/range", {**prefix_range(first), "keys_only": True}, deadline)
+        answer = self._range({**prefix_range(first), "keys_only": True}, deadline)
         return [found.key[len(first.encode()) :] for found in answer.found]
 
-    def _write_operation(self, name: str, value: bytes | None) -> Fields:
+    def ask(self, path: str, fields: Fields, deadline: float) -> Answer:
+        """Make one attempt at a request, and renew the store's lease if etcd misses it. Raises as ``http.call``."""
+        while isinstance(answer := self.http.call(path, fields, deadline), Refusal):
+            if answer.code != NOT_FOUND or self.lifetime is None:
+                raise refusal_error(answer, self.root)
+            self.lifetime.ensure(deadline)
+        return answer
+
+    def _range(self, fields: Fields, deadline: float) -> Answer:
+        return retry_with_backoff(lambda _: self.ask("/kv/range", fields, deadline), deadline, writes=False)
+
+
+class _Requests(Requests):
+    """The requests of one call on the v3 API."""
+
+    rules = store.Rules(v3=True)
+
+    def __init__(self, space: KeyValue3, names: tuple[str, ...], fence_name: str, fence: int) -> None:
+        super().__init__(names)
+        self._space, self._fence_name, self.fence = space, fence_name, fence
+        self.batch: Sequence[_Write] = ()
+        """If there are any, these writes are sent in place of the call's own."""
+
+    def read(self, deadline: float) -> Slot:
+        answer = self._space.ask("/kv/range", {"key": as_base64(self.slot.name)}, deadline)
+        value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
+        return Slot(self.slot.names, self.slot.name, value, modified, answer.revision)
+
+    def send(self, request: store.Request, deadline: float) -> store.Answer:
+        if isinstance(request, store.Find):
+            found = self._space.ask("/kv/range", {"key": as_base64(self._fence_name)}, deadline).found
+            return store.Answer(next((it.modified for it in found if it.value == b"%x" % request.write.mark), 0))
+        if isinstance(request, store.Cancel):
+            return self._transact([], [], request.fence, 0, deadline)
+        assert isinstance(request, store.Write)
+        conditions = [] if request.token is None else [_unchanged(self.slot.name, request.token)]
+        writes = self.batch or [(self.slot.name, request.value)]
+        return self._transact(conditions, writes, request.fence, request.mark, deadline)
+
+    def _transact(
+        self, conditions: list[Fields], writes: Sequence[_Write], fence: int, mark: int, deadline: float
+    ) -> store.Answer:
+        """Make the writes and put the mark into the fence, if the conditions hold and the fence is unchanged."""
+        fields = {
+            "compare": [_unchanged(self._fence_name, fence), *conditions],
+            "success": [self._operation(name, value) for name, value in (*writes, (self._fence_name, b"%x" % mark))],
+            "failure": [{"request_range": {"key": as_base64(self._fence_name)}}],
+        }
+        answer = self._space.ask("/kv/txn", fields, deadline)
+        self.fence = answer.revision if answer.held else next((one.modified for one in answer.parts[0].found), 0)
+        return store.Answer(answer.revision if answer.held else 0, fence=self.fence)
+
+    def _operation(self, name: str, value: bytes | None) -> Fields:
         if value is None:
             return {"request_delete_range": {"key": as_base64(name)}}
-        lease = 0 if self.lifetime is None else self.lifetime.number
+        lease = 0 if self._space.lifetime is None else self._space.lifetime.number
         return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
-
-    def _write(self, writes: Sequence[_Write], conditions: list[Fields], deadline: float) -> bool:
-        """Write exactly once, and return whether the conditions held. After an error the mark is not used again."""
-        idle = self._marks.setdefault(os.getpid(), [])
-        try:
-            mark, before = idle.pop()
-        except IndexError:
-            mark, before = f"{self.root}/w/{secrets.token_hex(8)}", 0
-        fields = {
-            "compare": [_unchanged(mark, before), *conditions],
-            "success": [self._write_operation(name, value) for name, value in (*writes, (mark, b""))],
-            "failure": [{"request_range": {"key": as_base64(mark)}}],
-        }
-        answer, unsure = self._retry_until_answered("/kv/txn", fields, deadline)
-        written = answer.revision if answer.held else next((one.modified for one in answer.parts[0].found), 0)
-        idle.append((mark, written))
-        return answer.held or (unsure and written > before)
-
-    def _retry_until_answered(self, path: str, fields: Fields, deadline: float) -> tuple[Answer, bool]:
-        """Repeat a request until etcd answers it; the answer, and whether an earlier attempt may have been carried out.
-
-        Raises OutOfTimeError at the deadline, or UnusableError.
-        """
-
-        def attempt(unsure: bool) -> tuple[Answer, bool]:
-            while isinstance(answer := self.http.call(path, fields, deadline), Refusal):
-                if answer.code != NOT_FOUND or self.lifetime is None:
-                    raise refusal_error(answer, self.root)
-                self.lifetime.ensure(deadline)
-            return answer, unsure
-
-        return retry_with_backoff(attempt, deadline, writes=path == "/kv/txn")
 
 
 def _batches(writes: Sequence[_Write]) -> Iterator[Sequence[_Write]]:

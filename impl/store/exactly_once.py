@@ -1,30 +1,26 @@
-"""Requests repeated until etcd answers, and what became of a write whose reply was lost.
+"""Requests that are repeated until etcd's v2 API answers, and searches of its history for a write without a reply.
 
-A write is repeated only in a form that can take effect once: create-only, or on the modifiedIndex that was read. When a
-repetition is refused, etcd's own history (its last 1000 events) tells whether it was the first attempt that did it.
-The state machine in ``model/register`` decides when to repeat a write and when to search, and ``perform_write`` obeys.
+``perform_write`` sends the writes and searches that ``model/register`` wants. etcd keeps its last 1000 events.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
+from rallypoint.impl.store.keyspace import HistoryLostError, retry_with_backoff
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, Refusal
-from rallypoint.impl.transport.etcd_keyspace import retry_with_backoff
 from rallypoint.model.etcd.store import NOT_FOUND, CasIndex, Done, Failed, Get
 from rallypoint.model.register import operation as register
 from rallypoint.model.register.operation import IDLE, Client, Find
 
 HISTORY_WAIT_S = 0.5  # seconds without an event after which an absent key is taken to have no further history
-_IF_ABSENT = {"prevExist": "false"}
-
-
-class HistoryLostError(Exception):
-    """Etcd no longer has the events that would tell whether a write took effect."""
+HISTORY_EVENTS = 1000
+IF_ABSENT = {"prevExist": "false"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,30 +52,14 @@ def retry_until_answered(
     return retry_with_backoff(attempt, deadline, writes=method != "GET")
 
 
-def write_once(
-    http: EtcdHttp, key: str, params: Mapping[str, str], was: tuple[int, int], deadline: float
-) -> Answer | Refusal:
-    """Write on the state that was read, once, whatever happens to replies.
-
-    ``params``: "value", and "ttl" if wanted. ``was``: (modifiedIndex of the key, 0 if it was absent; etcd's index at
-    that time). The value must be one that no other write on the same state carries, or one whose authors need not be
-    told apart. An Answer: it took effect. A Refusal: the key had changed, and the write will not take effect any more.
-    Raises HistoryLostError when that cannot be told, OutOfTimeError, or UnusableError.
-    """
-    modified, index = was
-    client = register.start_set(register.HARDENED, Client(), params["value"], modified or None)
-    if isinstance(register.want(client), Get):  # The caller has already made this read, and found no key.
-        client = step_client(client, None)
-    return perform_write(http, key, params, client, index, deadline)[1]
-
-
 def perform_write(
     http: EtcdHttp, key: str, params: Mapping[str, str], client: Client, since: int, deadline: float
 ) -> tuple[Client, Answer | Refusal]:
     """Send the writes and searches that a client of the register's model wants, until it is idle or wants a read.
 
     ``params`` are added to each write. ``since`` is an index at which the key was absent, if the client creates it.
-    Return the client, and the write that took effect or else etcd's refusal. Raises as ``write_once`` does.
+    Return the client, and the write that took effect or else etcd's refusal. Raises HistoryLostError if etcd cannot
+    tell which it is, OutOfTimeError at the deadline, or UnusableError.
     """
     replies: list[Answer | Refusal] = []
 
@@ -92,7 +72,7 @@ def perform_write(
             if isinstance(request, Find):
                 reply = _find_write(http, key, request, since, deadline)
             else:
-                check = {"prevIndex": str(request.prev_index)} if isinstance(request, CasIndex) else _IF_ABSENT
+                check = {"prevIndex": str(request.prev_index)} if isinstance(request, CasIndex) else IF_ABSENT
                 reply = http.call("PUT", key, {"value": request.value, **params, **check}, deadline)
             if reply is not None:
                 replies.append(reply)
@@ -123,7 +103,7 @@ def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline
     Where the history is gone, the value that the key holds now must do.
     """
     try:
-        first = next(key_history(http, key, modified, deadline, existed=True), None)
+        first = replacing_event(http, key, modified, deadline)
         return first if first is not None and first.node.value == value else None
     except HistoryLostError:
         now = retry_until_answered(http, "GET", key, {}, deadline).reply
@@ -135,7 +115,7 @@ def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline
 def find_value(http: EtcdHttp, key: str, value: str, since: int, deadline: float) -> Answer | None:
     """Return the read or the event that shows that the key got this value after index ``since``, or None.
 
-    Raises as ``write_once`` does.
+    Raises as ``perform_write`` does.
     """
     now = retry_until_answered(http, "GET", key, {}, deadline).reply
     if isinstance(now, Answer) and now.node.modified > since and now.node.value == value:
@@ -143,22 +123,40 @@ def find_value(http: EtcdHttp, key: str, value: str, since: int, deadline: float
     return next((event for event in key_history(http, key, since, deadline) if event.node.value == value), None)
 
 
-def delete_once(http: EtcdHttp, key: str, modified: int, deadline: float) -> bool:
-    """Delete the key as it was read. False: it had changed. Raises as ``write_once``.
+def replacing_event(http: EtcdHttp, key: str, token: int, deadline: float) -> Answer | None:
+    """Return the event that replaced or deleted the value with this modifiedIndex, or None if there is none.
 
-    If the reply is lost, a deletion of the same state by somebody else in that moment counts as this one.
+    The value may be older than etcd's history. Raises as ``perform_write`` does.
     """
-    outcome = retry_until_answered(http, "DELETE", key, {"prevIndex": str(modified)}, deadline)
-    if isinstance(outcome.reply, Answer):
-        return True
-    if not outcome.unsure:
-        return False
-    first = next(key_history(http, key, modified, deadline, existed=True), None)
-    return first is not None and first.action == "compareAndDelete"
+    with suppress(HistoryLostError):
+        return next(key_history(http, key, token, deadline, existed=True), None)
+    margin = 0  # The history moves on between the read and the watch.
+    while margin < HISTORY_EVENTS:
+        since = retry_until_answered(http, "GET", key, {}, deadline).reply.index - HISTORY_EVENTS + margin
+        try:
+            first = next(key_history(http, key, max(token, since), deadline), None)
+        except HistoryLostError:
+            margin = 2 * margin + 10
+            continue
+        if first is not None and first.replaced == token:
+            return first
+        break
+    raise HistoryLostError(f"etcd's history of {key} after index {token} is gone")
+
+
+def events_until(http: EtcdHttp, key: str, indices: range, deadline: float, *, recursive: bool) -> Iterator[Answer]:
+    """Yield the events with these indices. The key, or a key below it, must have one at their end or later."""
+    index = indices.start
+    while index in indices:
+        event = _event(http, key, index, deadline, exists=True, recursive=recursive)
+        assert event is not None
+        if event.node.modified in indices:
+            yield event
+        index = event.node.modified + 1
 
 
 def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existed: bool = False) -> Iterator[Answer]:
-    """Yield the events of one key after index ``since``, in order. Raises as ``write_once`` does.
+    """Yield the events of one key after index ``since``, in order. Raises as ``perform_write`` does.
 
     If the key ``existed`` at that index and is gone now, there is a first event, however slow etcd is to tell it.
     """
@@ -175,17 +173,21 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
         index = event.node.modified + 1
 
 
-def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool) -> Answer | None:
+def _event(
+    http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool, recursive: bool = False
+) -> Answer | None:
     """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while."""
     end = deadline if exists else min(deadline, time.monotonic() + HISTORY_WAIT_S)
     while time.monotonic() < end:
         try:
-            event = http.watch(key, index, end, recursive=False)
+            event = http.watch(key, index, end, recursive=recursive)
         except EtcdUnavailable:
             sleep_within(BACKOFF_PAUSES_S[0], end)
             continue
+        if event is None and exists:  # A read turns to another member if this one hangs, and a watch does not.
+            retry_until_answered(http, "GET", key, {}, deadline)
         if isinstance(event, Answer):
-            if f"{key}/".startswith(f"{event.node.key}/"):
+            if recursive or f"{key}/".startswith(f"{event.node.key}/"):
                 return event
             index = event.node.modified + 1  # etcd tells the deletion of a folder /run-1 to who asks for /run-10, too
         if isinstance(event, Refusal) and event.code == INDEX_CLEARED:
