@@ -38,6 +38,7 @@ DESCENDANTS = ("child", "fork", "daemon", "forked daemon")
 HELPERS = [(origin, task) for origin in DESCENDANTS for task in ("server", "upload", "cleaner")]
 BATCH_JOB = ("submitted", "server")
 """A scheduler starts it with the worker's environment, so it is no descendant."""
+INTACT = "the periodic save"
 SHUTDOWN_TIMEOUT_S = 20
 ECHO_DELAY_S = 0.2  # A wrapper passes on the Ctrl-C that the agent has also received from the terminal.
 
@@ -145,6 +146,7 @@ class ComposedJob(Job):
         self.case, self.release, self.command = case, release, COMMANDS[case.launch]
         (self.path / "case.json").write_text(json.dumps(case._asdict()))
         self.touch("facts")
+        (self.path / "periodic").write_text(INTACT)
         self._servers_lock = os.open(self.path / "servers.lock", os.O_CREAT | os.O_RDWR)
         fcntl.flock(self._servers_lock, fcntl.LOCK_EX)
 
@@ -200,7 +202,7 @@ class ComposedJob(Job):
         self.until(lambda: "A" in self.exit_codes())
         fcntl.flock(self._servers_lock, fcntl.LOCK_UN)
         self.until(lambda: not any(map(is_running, self.facts().values())))
-        facts = set(self.facts())
+        facts = {*self.facts(), (self.path / "periodic").read_text()} - {INTACT}
         if (last := self.path / "last").exists():
             facts.add(f"the last save is {last.read_text()}")
         if "B" not in self.members:  # Otherwise the job's end races with its cancellation.

@@ -132,7 +132,8 @@ class Trainer:
             signal.alarm(GIVE_UP_S)
         if os.getpid() != self.pid:
             if self.helper_name or self.case["handler"] == "saves":
-                note(f"{self.helper_name or self.case['partner']} has run the worker's handler")
+                who = self.helper_name or self.case["partner"]
+                Path("periodic").write_text(f"{who} has run the worker's handler and replaced the periodic save")
         elif self.case["handler"] == "saves":
             self.checkpoint("the signal handler")
         if self.case["handler"] != "sets a flag":
