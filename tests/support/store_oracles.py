@@ -17,6 +17,8 @@ from rallypoint.testing.linearizability import Operation
 
 PYTORCH = "PyTorch"
 """The client that uses PyTorch's own classes. It meets no faults, because it is known not to survive them."""
+AGENT = "B"
+"""The client whose store reads many keys with one request, as that of our agents does."""
 PREFIX, RUN_ID = "/store", "run"
 WRITES = ("set", "add", "append", "compare_set", "delete_key", "discard", "queue_push", "queue_pop")
 ANY_RESULT = object()
@@ -98,6 +100,8 @@ class StoreOracle(CallMachine):
         access = module("rallypoint.impl.transport.etcd_access").access_to(",".join(endpoints), "http", {})
         if self.api == "v2":
             http = module("rallypoint.impl.transport.etcd_http").EtcdHttp(access)
+            if client.startswith(AGENT):
+                http = module("rallypoint.impl.etcd.rendezvous").AgentKeyValue(http, PREFIX)
         else:
             http = module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
         return module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timeout)

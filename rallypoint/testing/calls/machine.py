@@ -24,6 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from rallypoint.testing.calls.real import RealTestbed
 from rallypoint.testing.calls.simulated import SimulatedTestbed
+from rallypoint.testing.calls.story import read_story, replay, shorten, write_story
 from rallypoint.testing.calls.wire import ATTEMPT_S, FAULTS, RECOVERY_S, Call, Fate, Fault, Symptom, Testbed
 from rallypoint.testing.linearizability import Operation, SearchTooLongError, find_unexplained
 
@@ -32,7 +33,6 @@ NEW_CLIENT = "new"
 """Stands for a process that makes only one call."""
 OBSERVER = Testbed.OBSERVER
 STEPS = 30
-SHRINKING_S = 45
 HISTORY_EVENTS = 1000
 MAX_SLACK_S = 20.5
 """While etcd is slow, a call may take this much longer than its timeout."""
@@ -94,27 +94,33 @@ class CallMachine(RuleBasedStateMachine):
         self._stalled_until = 0.0
 
     @classmethod
-    def run(cls, examples: int, seed: object = 0, *, shrinks: bool = True) -> None:
-        """Let hypothesis run so many simulated examples. Raises the error of the smallest one that fails."""
+    def run(cls, examples: int, seed: object = 0) -> None:
+        """Let hypothesis run so many simulated examples. Raises the first failure, with its shortest story."""
         chosen = settings(
             max_examples=examples,
             stateful_step_count=STEPS,
             deadline=None,
             database=None,
             derandomize=False,
-            phases=[Phase.generate, Phase.shrink] if shrinks else [Phase.generate],
+            phases=[Phase.generate],
             print_blob=False,
             report_multiple_bugs=False,
             suppress_health_check=list(HealthCheck),
         )
         with ExitStack() as patches:
-            patches.enter_context(mock.patch.object(engine, "MAX_SHRINKING_SECONDS", SHRINKING_S))
             # Otherwise six copies that differ in a single choice would follow each example.
             patches.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from"))
             patches.callback(gc.set_threshold, *gc.get_threshold())
             gc.set_threshold(100_000)
             create = hypothesis.seed(f"{cls.__name__} {seed}")(partial(cls))
-            run_state_machine_as_test(create, settings=chosen)  # type: ignore[no-untyped-call]
+            try:
+                run_state_machine_as_test(create, settings=chosen)  # type: ignore[no-untyped-call]
+            except (NotLinearizableError, NeedlessFailureError, OverdueError) as error:
+                kind, steps = type(error), read_story(vars(error)["__notes__"])
+            else:
+                return
+            steps = shorten(steps, lambda shorter: isinstance(replay(cls, shorter), kind))
+        raise kind(f"{replay(cls, steps)}\n\n{write_story(cls, steps)}")
 
     # What a subclass defines.
 
@@ -224,7 +230,7 @@ class CallMachine(RuleBasedStateMachine):
         """Start a call in a new thread of a client, and let it run until it ends, is held, or waits."""
         with self._step():
             if client == NEW_CLIENT:
-                client = f"{CLIENTS[len(self.calls) % len(CLIENTS)]}{len(self.calls)}"
+                client = f"{CLIENTS[len(self._objects) % len(CLIENTS)]}{len(self.calls)}"
             while not self.testbed.tells_threads_apart and any(it.client == client for it in self.running_calls()):
                 client += "'"
             call = Call(client, method, arguments, deque(FAULTS[text] for text in faults))

@@ -1,0 +1,80 @@
+"""Shortens the story of a failure.
+
+No step of a ``CallMachine`` needs the result of another, so any of them can be left out. Trying that directly takes a
+tenth of the runs that hypothesis's own shrinking needs.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from hypothesis.stateful import RuleBasedStateMachine
+
+PLAIN_ARGUMENTS = {"members": 1, "is_old": False, "has_leftovers": False, "losses": "reset", "seed": 0, "client": "A"}
+
+
+class Step(NamedTuple):
+    rule: str
+    arguments: dict[str, Any]
+
+
+def read_story(notes: Iterable[str]) -> list[Step]:
+    """Return the steps that hypothesis has printed, without the teardown."""
+    calls = (ast.parse(note, mode="eval").body for note in notes if note.startswith("state."))
+    return [
+        Step(call.func.attr, {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords})
+        for call in calls
+        if isinstance(call, ast.Call) and isinstance(call.func, ast.Attribute) and call.func.attr != "teardown"
+    ]
+
+
+def write_story(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> str:
+    lines = []
+    for rule, arguments in steps:
+        names = [name for name in inspect.signature(getattr(machine, rule)).parameters if name in arguments]
+        lines.append(f"state.{rule}({', '.join(f'{name}={arguments[name]!r}' for name in names)})")
+    return "\n".join([f"state = {machine.__name__}()", *lines, "state.teardown()"])
+
+
+def replay(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> AssertionError | None:
+    """Run a story, and return the assertion that fails."""
+    state = machine()
+    try:
+        try:
+            for rule, arguments in steps:
+                getattr(state, rule)(**arguments)
+        finally:
+            state.teardown()
+    except AssertionError as error:
+        return error
+    return None
+
+
+def shorten(steps: Sequence[Step], fails: Callable[[Sequence[Step]], bool]) -> list[Step]:
+    """Return a story that still fails, and from which no step and no fault can be left out."""
+    story, before = list(steps), None
+    while story != before:
+        before = list(story)
+        for size in (8, 4, 2, 1):
+            for start in reversed(range(1, len(story), size)):
+                if fails(shorter := story[:start] + story[start + size :]):
+                    story = shorter
+        for index in range(len(story)):
+            while found := next((it for it in _simplify(story, index) if fails(it)), None):
+                story = found
+    return story
+
+
+def _simplify(story: list[Step], index: int) -> Iterator[list[Step]]:
+    """Yield the stories in which one argument of this step is plainer, or one of its lists is shorter."""
+    rule, arguments = story[index]
+    for name, value in arguments.items():
+        if isinstance(value, list):
+            plainer = [value[:position] + value[position + 1 :] for position in reversed(range(len(value)))]
+        else:
+            plainer = [PLAIN_ARGUMENTS[name]] if PLAIN_ARGUMENTS.get(name, value) != value else []
+        for each in plainer:
+            yield [*story[:index], Step(rule, {**arguments, name: each}), *story[index + 1 :]]
