@@ -17,9 +17,9 @@ PARALLEL := $(if $(SLOW),-n 4 --dist worksteal,-n $(if $(CI)$(ARGS),6,4) --dist 
 PYTEST := $(BIN)/python -m pytest $(PARALLEL)
 # The tests of the etcd classes: their models, TLA+, the live code, and PyTorch's classes beside them.
 REFERENCE := tests/model/test_document.py tests/model/test_etcd*.py tests/model/test_worker.py \
-    tests/tla/test_rendezvous_graph.py tests/tla/test_register_graph.py \
+    tests/tla/test_rendezvous_graph.py tests/tla/test_register_graph.py tests/tla/test_store_graph.py \
     tests/impl/core/test_handler.py tests/impl/etcd tests/impl/test_backend*.py tests/impl/test_etcd_store*.py \
-    tests/conformance tests/interop tests/stateful/test_rendezvous.py
+    tests/conformance tests/interop tests/stateful/test_rendezvous.py tests/stateful/test_store_and_backend.py
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
 FRAMEWORKS := $(VENV)/frameworks/ready

@@ -21,7 +21,7 @@
 (*   - One step is one etcd request, and etcd is linearizable. A read without a reply is          *)
 (*     repeated, so it needs no step. A write that never arrives is a Delay without an Arrive.    *)
 (*   - A search of the history is one step, and is always right. The real one takes a read and    *)
-(*     some watches. It fails the call if it needs more than the 1000 events that etcd keeps, and *)
+(*     some watches. It fails the call if its event is not among the 1000 that etcd keeps, and    *)
 (*     takes half a second without an event to mean that a missing key was not created.           *)
 (*   - All values differ. Real clients that write equal bytes with the same token, or while one   *)
 (*     of them creates the state, can take each other's write for their own after a lost reply.   *)

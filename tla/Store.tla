@@ -296,7 +296,7 @@ FoundAt(i, x) ==
         ELSE IF (IF x.new = None THEN next.deletes ELSE next.mark = x.mark) THEN next.at ELSE 0
 
 \* A watch ends with an event, or if the history no longer has its index.
-Wakes(x) == WatchedFrom(x) < etcd.forgotten \/ \E change \in Changes(etcd) : WatchedFrom(x) < change.at
+Wakes(x) == {index \in {etcd.forgotten} \cup {change.at : change \in Changes(etcd)} : WatchedFrom(x) < index} # {}
 
 \* Would the claim of client x replace that of another, although x has made one before?
 Overtakes(x) ==

@@ -113,14 +113,15 @@ def _find_own_swap(http: EtcdHttp, key: str, value: str, modified: int, deadline
 
 
 def find_value(http: EtcdHttp, key: str, value: str, since: int, deadline: float) -> Answer | None:
-    """Return the read or the event that shows that the key got this value after index ``since``, or None.
+    """Return the read or the event that shows that the key was created with this value after index ``since``, or None.
 
     Raises as ``perform_write`` does.
     """
     now = retry_until_answered(http, "GET", key, {}, deadline).reply
-    if isinstance(now, Answer) and now.node.modified > since and now.node.value == value:
+    if isinstance(now, Answer) and now.node.created == now.node.modified > since and now.node.value == value:
         return now
-    return next((event for event in key_history(http, key, since, deadline) if event.node.value == value), None)
+    creations = (event for event in key_history(http, key, since, deadline) if not event.replaced)
+    return next((event for event in creations if event.node.value == value), None)
 
 
 def replacing_event(http: EtcdHttp, key: str, token: int, deadline: float) -> Answer | None:

@@ -43,7 +43,7 @@ CANCELLATION = "~c~"
 ANNOUNCEMENT = "~d~"
 CHANGED = frozenset({NOT_FOUND, COMPARE_FAILED, NOT_A_FILE, NOT_A_DIRECTORY, ALREADY_EXISTS})
 TOO_LARGE = 210
-SEARCH_ATTEMPTS = 3  # The search for a creation may take as long as this many requests without a reply.
+SEARCH_ATTEMPTS = 3  # A search of the history may take as long as this many requests without a reply.
 
 
 class UnreadableError(Exception):
@@ -202,37 +202,42 @@ class _Requests(Requests):
         return reply.node.modified if isinstance(reply, Answer) else 0
 
     def _find(self, find: store.Find, deadline: float) -> int:
+        """Look for the write in the key's present value, and then in etcd's history."""
         write, name = find.write, self.slot.name
+        cancelled_at = 0 if write.token else self._written_at(self._space.cancellation(write.mark), deadline)
+        now = self._http.call("GET", name, {}, deadline)
+        if isinstance(now, Answer) and self._has_text(now, write):
+            return 0 if store.is_void(now.node.modified, cancelled_at) else now.node.modified
+        end = min(deadline, time.monotonic() + SEARCH_ATTEMPTS * self._http.attempt_timeout)
         try:
-            if not write.token:
-                return self._find_creation(find, deadline)
-            event = replacing_event(self._http, name, write.token, deadline)
-        except HistoryLostError:
+            if write.token:
+                return self._find_swap(write, end)
+            return self._find_creation(write, range(find.since + 1, cancelled_at), now, end)
+        except (HistoryLostError, OutOfTimeError):  # A proxy that lets no watch through hides the history, too.
             return store.FORGOTTEN
+
+    def _has_text(self, reply: Answer, write: store.Write) -> bool:
+        return write.value is not None and reply.node.value == self._text(write)
+
+    def _find_swap(self, write: store.Write, deadline: float) -> int:
+        event = replacing_event(self._http, self.slot.name, write.token or 0, deadline)
         if event is None:
             return 0
-        is_own = event.action == "compareAndDelete" if write.value is None else event.node.value == self._text(write)
+        is_own = event.action == "compareAndDelete" if write.value is None else self._has_text(event, write)
         return event.node.modified if is_own else 0
 
-    def _find_creation(self, find: store.Find, deadline: float) -> int:
+    def _find_creation(self, write: store.Write, indices: range, now: Answer | Refusal, deadline: float) -> int:
         """Search the events between the call's read and its cancellation.
 
         A watch for an event that does not exist never ends. So the search follows the key up to its last write, or if
         it is absent, the whole store up to the cancellation.
         """
-        name, text = self.slot.name, self._text(find.write)
-        cancelled_at = self._written_at(self._space.cancellation(find.write.mark), deadline)
-        now = self._http.call("GET", name, {}, deadline)
-        if isinstance(now, Answer) and now.node.value == text and now.node.modified < cancelled_at:
-            return now.node.modified
-        watched, last = (name, now.node.modified) if isinstance(now, Answer) else (self._space.root, cancelled_at)
-        indices = range(find.since + 1, min(last + 1, cancelled_at))
-        end = min(deadline, time.monotonic() + SEARCH_ATTEMPTS * self._http.attempt_timeout)
-        events = events_until(self._http, watched, indices, end, recursive=watched != name)
-        try:
-            return next((event.node.modified for event in events if event.node.value == text), 0)
-        except OutOfTimeError:  # A proxy may let no watch through, and the model can often do without the history.
-            return store.FORGOTTEN
+        if isinstance(now, Answer):
+            indices = range(indices.start, min(indices.stop, now.node.modified))
+            events = events_until(self._http, self.slot.name, indices, deadline, recursive=False)
+        else:
+            events = events_until(self._http, self._space.root, indices, deadline, recursive=True)
+        return next((event.node.modified for event in events if self._has_text(event, write)), 0)
 
 
 def _names(key: bytes) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
 
 PROTOCOLS = {protocol.name: protocol for protocol in MODELLED}
-each_etcd_model = pytest.mark.parametrize("name", ["etcd", "etcd3", "register"])
+each_etcd_model = pytest.mark.parametrize("name", ["etcd", "etcd3", "register", "store"])
 
 
 def find(reference):
@@ -160,7 +160,8 @@ def test_each_action_of_the_specification_labels_a_step_of_the_model(name):
 def test_each_function_that_runs_in_a_step_has_a_twin_or_is_shown_with_its_actions(name):
     known = pairing(PROTOCOLS[name])
     for function, labels in observed(name).items():
-        if labels & known.actions and function.name != "remember" and "." not in function.name:
+        decides_nothing = function.name == "remember" or function.text.endswith('"""\n    return ()')
+        if labels & known.actions and not decides_nothing and "." not in function.name:
             assert known.twins(function) or known.actions_using(function), (
                 f"{function.file}:{function.name} runs in the step {min(labels & known.actions)}, but a review cannot "
                 "see that. Call it by its name, or name its operator in a comment `# TLA+: Name` above it."

@@ -27,7 +27,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
 from rallypoint.impl.store import keyspace as etcd_keyspace
 from rallypoint.impl.store.exactly_once import OutOfTimeError
-from rallypoint.impl.store.v2 import AgentKeyValue, KeyValue
+from rallypoint.impl.store.v2 import CANCELLATION, AgentKeyValue, KeyValue
 from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
@@ -159,7 +159,7 @@ def test_a_barrier_reads_two_small_keys(proxy: FaultProxy, prefix: str, etcd_sto
         etcd_store.barrier("b", 2)
         waiting.result(10)
     names = {f"{prefix}/{b64encode(key).decode()}" for key in (b"b/num_members", b"b/last_member")}
-    assert {one.key for one in proxy.seen()} <= names
+    assert {one.key for one in proxy.seen() if CANCELLATION not in one.key} <= names
 
 
 # Waiting

@@ -7,10 +7,10 @@ import pytest
 from rallypoint.tla import SPEC_DIR
 
 
-@pytest.mark.parametrize("module", ["Job", "Dynamic", "Rendezvous3", "Rendezvous", "Register", "AtomicRegister"])
+@pytest.mark.parametrize("module", ["Job", "Dynamic", "Rendezvous3", "Rendezvous", "Register", "AtomicRegister", "Store", "AtomicStore"])
 def test_each_definition_has_a_sentence(module):
     """Definitions without an empty line between them share one comment."""
     paragraphs = (SPEC_DIR / f"{module}.tla").read_text(encoding="utf-8").split("\n\n")
     definitions = {found[1]: text for text in paragraphs if (found := re.search(r"^([A-Z]\w*).* ==", text, re.M))}
-    assert len(definitions) > (10 if "Register" in module else 100)
+    assert len(definitions) > (10 if module.endswith(("Register", "Store")) else 100)
     assert [name for name, text in definitions.items() if not re.search(r"^\\\* \S+ \S+ \S+", text, re.M)] == []

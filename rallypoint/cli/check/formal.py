@@ -26,7 +26,8 @@ MAX_GROWTH = 4  # A bug can make a state space infinite, so a search ends at thi
 
 def is_refinement(config: Config) -> bool:
     """Does this configuration only check the steps against an abstract module, which has no model in Python?"""
-    return "ImplementsAtomicRegister" in config.properties or "Meeting" in sources(config.spec_dir, config.module)
+    is_atomic = not {"ImplementsAtomicRegister", "ImplementsAtomicStore"}.isdisjoint(config.properties)
+    return is_atomic or "Meeting" in sources(config.spec_dir, config.module)
 
 
 def why_not_modelled(config: Config) -> str:

@@ -1,0 +1,138 @@
+"""EtcdStore on a real etcd when a request arrives after its call has returned, or when etcd forgets its history."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from http.client import HTTPConnection
+
+import etcd
+import pytest
+from torch.distributed import DistStoreError
+
+from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.store.v2 import AgentKeyValue
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import FORM, EtcdHttp
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
+
+each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
+
+
+class Network(FaultProxy):
+    """Loses one message of a write, and runs ``meanwhile`` before the next request."""
+
+    fault, meanwhile, lost = None, None, None
+
+    def _decide(self, exchange, client):
+        if self.fault and is_write(exchange):
+            fault, self.fault, self.lost = self.fault, None, exchange
+            return fault
+        if self.meanwhile and not self.fault:
+            meanwhile, self.meanwhile = self.meanwhile, None
+            meanwhile()
+        return None
+
+    def deliver_lost_request(self):
+        connection = HTTPConnection(*self._upstream, timeout=20)
+        connection.request(self.lost.method, self.lost.path, self.lost.body, FORM if self.lost.key else {})
+        assert json.loads(connection.getresponse().read())
+        connection.close()
+
+
+@pytest.fixture
+def network(server):
+    with Network(("127.0.0.1", server.get_port())) as network:
+        yield network
+
+
+def open_stores(api, network, server, prefix):
+    """Return a store behind the network, and one that loses nothing."""
+    accesses = (Access((("127.0.0.1", port),)) for port in (network.port, server.get_port()))
+    return [EtcdStore((EtcdHttp if api == "v2" else Etcd3Http)(it), prefix, timedelta(seconds=60)) for it in accesses]
+
+
+def forget_history(server, prefix):
+    client = etcd.Client("127.0.0.1", server.get_port())
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda _: client.write(f"{prefix}-noise", ""), range(1001)))
+
+
+WRITES = {
+    "set": lambda store: store.set("k", "1"),
+    "add": lambda store: store.add("k", 1),
+    "append": lambda store: store.append("k", "1"),
+    "compare_set": lambda store: store.compare_set("k", "", "1"),
+}
+
+
+@each_api
+@pytest.mark.parametrize("first", WRITES)
+@pytest.mark.parametrize("later", [b"2", None], ids=["set", "delete_key"])
+def test_a_late_write_undoes_no_later_call(api, first, later, network, server, prefix):
+    store, other = open_stores(api, network, server, prefix)
+    network.fault = Fault.DROP_REQUEST
+    WRITES[first](store)
+    assert other.get("k") == b"1"
+    other.set("k", later) if later else other.delete_key("k")
+    network.deliver_lost_request()
+    assert other.read_many(["k"]) == [later]
+    assert other.list_keys() == (["k"] if later else [])
+    assert other.add("k", 5) == int(later or 0) + 5
+
+
+def test_a_read_of_many_keys_ignores_a_late_creation(network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    network.fault = Fault.DROP_REQUEST
+    store.set("k", "1")
+    other.delete_key("k")
+    network.deliver_lost_request()
+    assert EtcdStore(AgentKeyValue(other.client, prefix), prefix).read_many(list("klmno")) == [None] * 5
+
+
+@each_api
+def test_a_refused_compare_set_takes_no_effect_later(api, network, server, prefix):
+    store, rival = open_stores(api, network, server, prefix)
+    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: rival.set("lock", "rival")
+    assert store.compare_set("lock", "", "me") == b"rival"
+    assert rival.delete_key("lock")
+    network.deliver_lost_request()
+    assert not rival.check(["lock"])
+
+
+@each_api
+def test_the_next_write_of_a_store_wins_over_one_that_has_timed_out(api, network, server, prefix):
+    store, other = open_stores(api, network, server, prefix)
+    store.set("k", "first")
+    store.set_timeout(timedelta(0))
+    network.fault = Fault.DROP_REQUEST
+    network._decide = lambda *request: Network._decide(network, *request) or (network.lost and Fault.DROP_REQUEST)
+    with pytest.raises(DistStoreError, match="may have taken effect"):
+        store.set("k", "old")
+    del network._decide
+    store.set_timeout(timedelta(seconds=60))
+    store.set("k", "new")
+    network.deliver_lost_request()
+    assert other.get("k") == b"new"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", [Fault.DROP_REQUEST, Fault.DROP_REPLY], ids=["request", "reply"])
+def test_a_lost_message_fails_no_call_on_an_idle_key(fault, network, server, prefix):
+    store, rival = open_stores("v2", network, server, prefix)
+    rival.set("k", "1")
+    forget_history(server, prefix)
+    network.fault, network.meanwhile = fault, lambda: rival.add("k", 10)
+    assert store.add("k", 1) == (12 if fault is Fault.DROP_REQUEST else 2)
+    assert rival.get("k") == b"12"
+
+
+@pytest.mark.ci
+def test_a_lost_creation_is_repeated_on_a_busy_etcd_unless_the_key_may_have_been_deleted(network, server, prefix):
+    store, rival = open_stores("v2", network, server, prefix)
+    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: forget_history(server, prefix)
+    assert store.add("never arrived", 1) == 1
+    network.fault, network.meanwhile = Fault.DROP_REPLY, lambda: (rival.delete_key("k"), forget_history(server, prefix))
+    with pytest.raises(DistStoreError, match="may or may not"):
+        store.set("k", "1")
+    assert not rival.check(["k"])

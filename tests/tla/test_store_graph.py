@@ -1,0 +1,64 @@
+"""The store: TLA+ and the model have the same labelled graph, with the counts and verdicts of the manifest."""
+
+from dataclasses import replace
+
+import pytest
+from samples import slow_except
+
+from rallypoint.model.explorer import Explorer
+from rallypoint.model.store.operation import TABLE, Rules
+from rallypoint.model.store.system import Budget, Config
+from rallypoint.spec.declarations import switches
+from rallypoint.spec.protocols import STORE
+from rallypoint.tla.tools import twin_store
+from rallypoint.tla.tools.graph import compare
+from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.tlc import run_all, state_graph
+from rallypoint.tla.tools.twin import model_graph
+
+pytestmark = pytest.mark.ci
+
+CONFIGS = {config.name: config for config in load_manifest() if config.module.startswith(twin_store.MODULE)}
+HOLDING = [name for name, config in CONFIGS.items() if config.expected.verdict == "holds" and config.time != "long"]
+OTHERS = [name for name in CONFIGS if name not in HOLDING]
+
+
+@pytest.mark.parametrize("name", slow_except(HOLDING, "store-late-write", "store-forgotten", "store-v3-one-client"))
+def test_tlc_and_the_model_have_the_same_graph(name):
+    """TLC checks the refinement of AtomicStore in the same run. The states include what each call returns."""
+    config = CONFIGS[name]
+    result, graph = state_graph(config.job())
+    assert config.surprises(result) == []
+    difference = compare(graph, model_graph(twin_store.model_config(config), twin_store.tla_state))
+    assert not difference, difference
+
+
+@pytest.mark.parametrize("name", slow_except(OTHERS, "store-released", "store-unverified-read"))
+def test_tlc_has_the_verdict_of_the_manifest(name):
+    [(_, result)] = run_all([CONFIGS[name].job()], parallel=1)
+    assert CONFIGS[name].surprises(result) == []
+
+
+@pytest.mark.slow
+def test_a_planted_difference_is_found():
+    config = CONFIGS["store-v3-one-client"]
+    _, graph = state_graph(config.job())
+    planted = replace(twin_store.model_config(config), rules=Rules(v3=True, cancel_creations=False))
+    assert compare(graph, model_graph(planted, twin_store.tla_state))
+
+
+def test_each_rule_has_a_configuration_that_is_violated_without_it():
+    shown = {config.without for config in CONFIGS.values() if config.expected.verdict == "violated"}
+    assert shown >= {(rule,) for rule in switches(STORE)}
+
+
+def test_each_configuration_that_holds_checks_the_refinement_or_liveness():
+    holding = [config for config in CONFIGS.values() if config.expected.verdict == "holds"]
+    assert {config.tlc_properties for config in holding} == {("ImplementsAtomicStore",), ("EventuallyReturns",)}
+
+
+def test_every_action_happens():
+    budget = Budget(calls=2, delays=1, lost_replies=1, forgettings=1, give_ups=1)
+    actions = Explorer(Config(Rules(), 1, budget, ("set", "wait", "delete_key"))).explore().actions
+    faults = {"LoseReply", "Delay", "GiveUp", "Arrive", "Forget"}
+    assert set(actions) == {"Start", *(row.action for row in TABLE.values()), *faults}
