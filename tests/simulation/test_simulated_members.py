@@ -7,7 +7,7 @@ import pytest
 
 from rallypoint.testing.calls.real import RealTestbed
 from rallypoint.testing.calls.simulated import SimulatedTestbed
-from rallypoint.testing.calls.wire import Call, Request, Symptom
+from rallypoint.testing.calls.wire import Call, Request, Stall, Symptom
 
 pytestmark = pytest.mark.ci
 KEY, OLD, NEW = "a2V5", "b2xk", "bmV3"
@@ -48,11 +48,11 @@ def finish(testbed, call):
     return call.result
 
 
-def ask_stalled_member(testbed, *, hangs):
+def ask_stalled_member(testbed, how):
     """Return whether each request gets the value that was written during the stall, and what a lost write does."""
     write(testbed, OLD)
     index = json.loads(finish(testbed, start_request(testbed, "first", REQUESTS["v2 read"])))["node"]["modifiedIndex"]
-    testbed.stall_member(1, 60, hangs=hangs)
+    testbed.stall_member(1, how, 60)
     write(testbed, NEW)
     calls = [
         start_request(testbed, name, it._replace(target=it.target.format(index=index + 1)))
@@ -68,11 +68,11 @@ def ask_stalled_member(testbed, *, hangs):
 
 def test_a_stalled_member():
     with closing(RealTestbed(3, Symptom.RESET)) as testbed:
-        real = ask_stalled_member(testbed, hangs=True)
+        real = ask_stalled_member(testbed, Stall.HANGS)
     simulated = []
-    for hangs in True, False:
+    for how in Stall.HANGS, Stall.LAGS:
         with closing(SimulatedTestbed(3, Symptom.RESET)) as testbed:
-            simulated.append(ask_stalled_member(testbed, hangs=hangs))
+            simulated.append(ask_stalled_member(testbed, how))
     for name, outcome in real.items():
         assert outcome in [each[name] for each in simulated], name
     may_be_stale = {name for each in simulated for name in REQUESTS if not each[name]}

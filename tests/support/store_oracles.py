@@ -11,7 +11,7 @@ from store_specification import BLOCKS, DictStore, Register, Write
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
 
-from rallypoint.testing.calls.machine import HISTORY_EVENTS, CallMachine
+from rallypoint.testing.calls.machine import HISTORY_EVENTS, OBSERVER, CallMachine
 from rallypoint.testing.calls.wire import Request
 from rallypoint.testing.linearizability import Operation
 
@@ -19,7 +19,10 @@ PYTORCH = "PyTorch"
 """The client that uses PyTorch's own classes. It meets no faults, because it is known not to survive them."""
 AGENT = "B"
 """The client whose store reads many keys with one request, as that of our agents does."""
-PREFIX, RUN_ID = "/store", "run"
+CLONE = "C"
+PREFIX, RUN_ID, TTL_S = "/store", "run", 10**6
+OLD_KEYS, FOREIGN_KEY = [f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "ab"], f"torch.rendezvous.{RUN_ID}.1.0/a"
+VANISHINGS = ("delete_state", "await_expiry")
 WRITES = ("set", "add", "append", "compare_set", "delete_key", "discard", "queue_push", "queue_pop")
 ANY_RESULT = object()
 
@@ -28,13 +31,13 @@ def may_create_late(call):
     return any("prevExist=false" in request.body for request in call.late)
 
 
-def has_missed_history(call):
-    """Return whether the reply to a write has failed to come, and the v2 API has forgotten the start of the call."""
-    return call.foreign_events >= HISTORY_EVENTS and any(request.kind == "write" for request in call.unanswered)
+def has_missed_reply(call):
+    return any(request.kind == "write" for request in call.unanswered)
 
 
-def overlap(one, other):
-    return one is not other and one.start <= other.end and other.start <= one.end
+def find_rivals(call, calls):
+    """Return the other calls whose requests can have arrived during this one."""
+    return [it for it in calls if it is not call and it.start <= call.end and (call.start <= it.end or it.late)]
 
 
 def connect_python_etcd(module, endpoints):
@@ -104,7 +107,8 @@ class StoreOracle(CallMachine):
                 http = module("rallypoint.impl.etcd.rendezvous").AgentKeyValue(http, PREFIX)
         else:
             http = module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
-        return module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timeout)
+        store = module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timeout)
+        return store.clone() if client.startswith(CLONE) else store
 
     def perform(self, call, store):
         """Make a call. The two errors that only tell what the store holds count as results."""
@@ -190,12 +194,12 @@ class StoreOracle(CallMachine):
 
     def may_raise(self, call):
         """The exception: the v2 API may have forgotten whose write has changed a key."""
-        if not (self.api == "v2" and has_missed_history(call) and "may or may not" in str(call.error)):
+        is_forgotten = self.api == "v2" and len(call.foreign_events) >= HISTORY_EVENTS
+        if not (is_forgotten and has_missed_reply(call) and "may or may not" in str(call.error)):
             return False
         own = split_writes(call)
         keys, deletions = {arguments[0] for _, arguments, _ in own}, ("delete_key", "discard")
-        rivals = (other for other in self.calls if overlap(call, other) or (other is not call and other.late))
-        changes = [part for other in rivals for part in split_writes(other)]
+        changes = [part for other in find_rivals(call, self.calls) for part in split_writes(other)]
         is_contended = any(method in deletions or arguments[0] in keys for method, arguments, _ in changes)
         return is_contended or any(method in deletions for method, _, _ in own)
 
@@ -210,13 +214,13 @@ class BackendOracle(CallMachine):
         """The tokens that the observer has read."""
 
     def connect(self, client, endpoints):
-        module, ttl = self.testbed.module, 10**6
+        module = self.testbed.module
         backends = module("rallypoint.impl.etcd_rendezvous_backend")
         if client.startswith(PYTORCH):
             backend = module("torch.distributed.elastic.rendezvous.etcd_rendezvous_backend").EtcdRendezvousBackend
-            return backend(connect_python_etcd(module, endpoints), RUN_ID, backends.STATE_PREFIX, ttl), None
+            return backend(connect_python_etcd(module, endpoints), RUN_ID, backends.STATE_PREFIX, TTL_S), None
         parameters = RendezvousParameters(
-            "etcd-v2", ",".join(endpoints), RUN_ID, 1, 2, read_timeout=self.timeout, ttl=ttl
+            "etcd-v2", ",".join(endpoints), RUN_ID, 1, 2, read_timeout=self.timeout, ttl=TTL_S
         )
         return backends.open_backend(parameters)
 
@@ -224,12 +228,20 @@ class BackendOracle(CallMachine):
         backend, store = backend_and_store
         if call.method == "delete_state":
             return self.testbed.send(Request("DELETE", f"/v2/keys/torch/elastic/rendezvous/{RUN_ID}"))
-        if call.method == "fill_store":
-            return store.multi_set([f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "ab"], [b"", b""])
-        return super().perform(call, backend)
+        if call.method == "await_expiry":
+            return None
+        return super().perform(call, backend if call.method.endswith("_state") else store)
 
     def leave_leftovers(self):
-        self.ask("fill_store")
+        self.ask("multi_set", [*OLD_KEYS, FOREIGN_KEY], [b""] * 3)
+
+    def clean_up(self):
+        if self.calls[0].method == "multi_set":
+            self.ask("list_keys")
+        if self.testbed.is_simulated:
+            self.testbed.run_until(lambda: False, TTL_S + 1)
+            self.ask("await_expiry")
+            self.observe()
 
     def observe(self):
         current = self.ask("get_state")
@@ -237,13 +249,23 @@ class BackendOracle(CallMachine):
             self.seen.append(token)
 
     def explain(self, call):
-        if call.method == "delete_state":
+        if call.method in VANISHINGS:
             yield call.as_operation(lambda register: [register._replace(current=None)])
+        elif call.method == "list_keys":
+            yield call.as_operation(lambda register: [register] * self.are_leftovers_right(call.result), is_read=True)
         elif call.method == "get_state" and not call.error:
             yield call.as_operation(lambda register: [register] * (register.current == call.result), is_read=True)
         elif call.method == "set_state":
             yield call.as_operation(partial(self.write_unseen if call.error else self.write, call))
             yield from self.create_again(call)
+            if not call.error and (self.cannot_know(call) or self.has_twin(call)):
+                yield Operation(call.start, None, partial(self.write_unseen, call))
+
+    def are_leftovers_right(self, keys):
+        """Our backend removes the keys of an earlier run of its id before it creates a state, and no other keys."""
+        ours = (call for call in self.calls if call.method == "set_state" and not call.client.startswith(PYTORCH))
+        has_created = any(call.arguments[1] is None and call.result and call.result[2] for call in ours)
+        return keys == [FOREIGN_KEY] if has_created else FOREIGN_KEY in keys
 
     def write(self, call, register):
         """The exception: after a lost message, another client's write of the same bytes counts as the caller's own."""
@@ -251,13 +273,19 @@ class BackendOracle(CallMachine):
         if call.result is None or call.result[2] is False:
             return [register] * (not register.accepts(token) and register.current == (call.result and call.result[:2]))
         write = Write(token, state, call.result[1])
-        is_twin = write in register.writes and any(request.kind == "write" for request in call.unanswered)
+        is_twin = write in register.writes and has_missed_reply(call)
+        is_twin |= register.current == call.result[:2] and self.cannot_know(call)
         return register.write(write) + [register] * is_twin if call.result[0] == state else []
+
+    def has_twin(self, call):
+        """Return whether an equal call has had the same result, so that this one may have lost track of its write."""
+        others = (it for it in self.calls if it is not call and it.arguments == call.arguments)
+        return has_missed_reply(call) and any(it.result == call.result or it.error for it in others)
 
     def write_unseen(self, call, register):
         """Return the registers after a write whose token only other calls may have learned."""
         state, token = call.arguments
-        results = (other.result for other in self.calls if other.result)
+        results = (other.result for other in self.calls if other.result and other.method.endswith("_state"))
         tokens = {("unseen", call.start, len(register.writes)), *(it[1] for it in results if it[0] == state)}
         return [after for new in tokens for after in register.write(Write(token, state, new))]
 
@@ -267,7 +295,7 @@ class BackendOracle(CallMachine):
         def create(register):
             return self.write_unseen(call, register) if register.writes else []
 
-        vanishes = any(other.method == "delete_state" and other.end > call.start for other in self.calls)
+        vanishes = any(other.method in VANISHINGS and other.end > call.start for other in self.calls)
         if vanishes:
             yield from (Operation(call.start, None, create) for it in call.late if "prevExist=false" in it.body)
 
@@ -275,7 +303,18 @@ class BackendOracle(CallMachine):
         return not call.client.startswith(PYTORCH)
 
     def may_raise(self, call):
-        """The exception: the v2 API may have forgotten whose write has changed the state."""
-        rivals = (other for other in self.calls if overlap(call, other) or (other is not call and other.late))
-        is_contended = any(other.method in ("set_state", "delete_state") for other in rivals)
-        return isinstance(call.error, RendezvousConnectionError) and has_missed_history(call) and is_contended
+        return isinstance(call.error, RendezvousConnectionError) and self.cannot_know(call)
+
+    def cannot_know(self, call):
+        """The exception: a reply was lost, and etcd may have forgotten the write that has replaced the token's state.
+
+        Then ``set_state`` may raise, or report success if the current state has its bytes.
+        """
+        if call.method != "set_state" or not has_missed_reply(call):
+            return False
+        token, reads = call.arguments[1], (it for it in self.calls if it.method == "get_state" and not it.error)
+        earlier = [it for it in reads if it.client == OBSERVER and it.end <= call.start]
+        sighting = next((it for it in reversed(earlier) if it.result and it.result[1] == token), call)
+        has_rival = any(it.method in ("set_state", *VANISHINGS) for it in find_rivals(call, self.calls))
+        is_stale = sighting not in (call, earlier[-1])
+        return (is_stale or has_rival) and call.foreign_events.stop - sighting.foreign_events.start >= HISTORY_EVENTS

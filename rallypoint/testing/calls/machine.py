@@ -25,7 +25,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from rallypoint.testing.calls.real import RealTestbed
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.story import read_story, replay, shorten, write_story
-from rallypoint.testing.calls.wire import ATTEMPT_S, FAULTS, RECOVERY_S, Call, Fate, Fault, Symptom, Testbed
+from rallypoint.testing.calls.wire import ATTEMPT_S, FAULTS, RECOVERY_S, Call, Fate, Fault, Stall, Symptom, Testbed
 from rallypoint.testing.linearizability import Operation, SearchTooLongError, find_unexplained
 
 CLIENTS = ("A", "B", "C")
@@ -91,6 +91,7 @@ class CallMachine(RuleBasedStateMachine):
         self._running: list[Call] = []
         self._changes: list[tuple[float, str]] = []
         self._observed_revision = -1
+        self._foreign_events = 0
         self._stalled_until = 0.0
 
     @classmethod
@@ -187,16 +188,18 @@ class CallMachine(RuleBasedStateMachine):
     def others_use_etcd(self, events: int) -> None:
         """The v2 API remembers its last 1,000 events, and the history of the v3 API is compacted."""
         with self._step(f"others write {events} times"):
-            running = self.running_calls()
+            self._foreign_events += events
+            for call in self.running_calls():
+                call.foreign_events = range(call.foreign_events.start, self._foreign_events)
             self.testbed.add_foreign_events(events)
-            for call in running:
-                call.foreign_events += events
 
-    @rule(member=MEMBERS, how=st.sampled_from(["hangs", "lags"]), seconds=SECONDS)
+    @rule(member=MEMBERS, how=st.sampled_from([stall.value for stall in Stall]), seconds=SECONDS)
     def member_stalls(self, member: int, how: str, seconds: float) -> None:
         """Of three members the other two go on, so that no call may wait for this one to recover."""
         with self._step(f"member {member % self.testbed.members} {how} for {seconds} s"):
-            self.testbed.stall_member(member, seconds, hangs=how == "hangs")
+            if Stall(how) is Stall.IS_DOWN:
+                self.testbed.wire.break_connections(self.running_calls())
+            self.testbed.stall_member(member, Stall(how), seconds)
             self.testbed.wire.disturb(None, seconds, RECOVERY_S + seconds * (self.testbed.members == 1))
             self._stalled_until = self.testbed.now + seconds
 
@@ -231,7 +234,7 @@ class CallMachine(RuleBasedStateMachine):
         with self._step():
             if client == NEW_CLIENT:
                 client = f"{CLIENTS[len(self._objects) % len(CLIENTS)]}{len(self.calls)}"
-            while not self.testbed.tells_threads_apart and any(it.client == client for it in self.running_calls()):
+            while not self.testbed.is_simulated and any(it.client == client for it in self.running_calls()):
                 client += "'"
             call = Call(client, method, arguments, deque(FAULTS[text] for text in faults))
             self.testbed.wire.expect_activity(call, ATTEMPT_S * (self.testbed.now < self._stalled_until))
@@ -275,7 +278,7 @@ class CallMachine(RuleBasedStateMachine):
                 call.error = error
             call.end = testbed.now
 
-        call.start = testbed.now
+        call.start, call.foreign_events = testbed.now, range(self._foreign_events, self._foreign_events)
         self.calls.append(call)
         self._running.append(call)
         testbed.start_thread(call, run)
@@ -314,7 +317,7 @@ class CallMachine(RuleBasedStateMachine):
             self._settle()
         for call in self.running_calls():
             call.faults.clear()
-        self._await_calls(RECOVERY_S + 2 * testbed.prompt_s if testbed.tells_threads_apart else 0)
+        self._await_calls(RECOVERY_S + 2 * testbed.prompt_s if testbed.is_simulated else 0)
         self._deliver_all()
         self.end_waits()
         self._await_calls(max((self.timeouts_of(call)[1] for call in self.calls), default=0) + 10 * MAX_SLACK_S)

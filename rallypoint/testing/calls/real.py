@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.live.proxies import proxy
-from rallypoint.testing.calls.wire import Call, Fate, Request, Symptom, Testbed
+from rallypoint.testing.calls.wire import Call, Fate, Request, Stall, Symptom, Testbed
 
 POLL_S = 0.005
 PATIENCE_S = 60.0
@@ -55,10 +55,10 @@ class _WiredProxy(proxy.FaultProxy):
 
 
 class RealTestbed(Testbed):
-    """A member is stalled by SIGSTOP. When it goes on, it lags for a moment."""
+    """Every stall is a SIGSTOP. When the member goes on, it lags for a moment."""
 
     prompt_s = 10.0
-    tells_threads_apart = False
+    is_simulated = False
 
     def __init__(self, members: int, symptom: Symptom) -> None:
         super().__init__(members, symptom)
@@ -115,7 +115,7 @@ class RealTestbed(Testbed):
         self.send(Request("POST", "/v3/kv/put", json.dumps({"key": _ANY_KEY})))
         self.send(Request("POST", "/v3/kv/compaction", json.dumps({"revision": self._v3_revision()})))
 
-    def stall_member(self, member: int, seconds: float, *, hangs: bool) -> None:
+    def stall_member(self, member: int, how: Stall, seconds: float) -> None:
         self.recover_members()
         number = self._numbers[member % self.members]
         timer = threading.Timer(seconds, os.kill, (self.etcd.pid(number), signal.SIGCONT))

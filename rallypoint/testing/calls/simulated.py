@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from rallypoint.testing.calls.wire import Call, Fate, Request, Symptom, Testbed, Wire
+from rallypoint.testing.calls.wire import Call, Fate, Request, Stall, Symptom, Testbed, Wire
 from rallypoint.testing.simulation.etcd import EtcdMember, EtcdServer
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_task
@@ -64,7 +64,7 @@ class SimulatedTestbed(Testbed):
     """The same steps with the same ``seed`` give the same run."""
 
     prompt_s = 1.0
-    tells_threads_apart = True
+    is_simulated = True
 
     def __init__(self, members: int, symptom: Symptom, seed: int = 0, program: Program | None = None) -> None:
         super().__init__(members, symptom)
@@ -121,10 +121,10 @@ class SimulatedTestbed(Testbed):
         self._etcd.v2.add_foreign_events(count)
         self._etcd.v3.add_foreign_events(count)
 
-    def stall_member(self, member: int, seconds: float, *, hangs: bool) -> None:
+    def stall_member(self, member: int, how: Stall, seconds: float) -> None:
         self.recover_members()
         stalled, stalls = self._members[member % self.members], self._stalls
-        (stalled.hang if hangs else stalled.lag)()
+        {Stall.HANGS: stalled.hang, Stall.LAGS: stalled.lag, Stall.IS_DOWN: stalled.stop}[how]()
         self._world.call_later(seconds, lambda: stalls == self._stalls and stalled.recover())
 
     def recover_members(self) -> None:

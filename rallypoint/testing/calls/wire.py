@@ -44,6 +44,14 @@ class Symptom(Enum):
     ERROR = "error"
 
 
+class Stall(Enum):
+    """How a member of etcd fails to serve."""
+
+    HANGS = "hangs"
+    LAGS = "lags"
+    IS_DOWN = "is down"
+
+
 class Fault(NamedTuple):
     target: str
     """The kind of request that it waits for, or "next" for any."""
@@ -110,8 +118,8 @@ class Call:
     """The requests whose replies it may have missed."""
     late: list[Request] = field(default_factory=list)
     """Those of them that may have arrived after it had given them up."""
-    foreign_events: int = 0
-    """How often other users of etcd have written during the call."""
+    foreign_events: range = range(0)
+    """The numbers of the writes that other users of etcd have made during the call."""
 
     @property
     def has_ended(self) -> bool:
@@ -159,8 +167,8 @@ class Testbed(ABC):
     OBSERVER = "observer"
     prompt_s: float
     """An undisturbed call takes no longer than this."""
-    tells_threads_apart: bool
-    """Whether it knows to which of a client's concurrent calls a request belongs."""
+    is_simulated: bool
+    """Then waiting costs nothing, and it is known to which of a client's threads a request belongs."""
 
     def __init__(self, members: int, symptom: Symptom) -> None:
         self.members = members
@@ -200,8 +208,8 @@ class Testbed(ABC):
         """Let other users of etcd write so many times, and compact the history of the v3 API."""
 
     @abstractmethod
-    def stall_member(self, member: int, seconds: float, *, hangs: bool) -> None:
-        """Let a member hang or lag from now on, and any other one recover. Member 0 is the first leader."""
+    def stall_member(self, member: int, how: Stall, seconds: float) -> None:
+        """Stall a member from now on, and let any other one recover. Member 0 is the first leader."""
 
     @abstractmethod
     def recover_members(self) -> None: ...

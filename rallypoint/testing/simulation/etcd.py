@@ -118,6 +118,8 @@ class EtcdMember(EtcdServer):
         self._old_keys = self.v2.snapshot(self), self.v3.snapshot(self)
 
     def recover(self) -> None:
+        if self._stops:
+            self.start()
         backlog, self._backlog, self._hangs, self._old_keys = self._backlog, [], False, None
         for work in backlog:
             work()
