@@ -577,6 +577,7 @@ def install_agent() -> None:
 def _warn_of_other_agent(reason: str) -> None:
     logger.warning(
         "%s, so a lost node may cost a restart or fail the job. Only rallypoint's rendezvous is used: ranks may "
-        "change, and workers are neither watched nor fenced",
+        "change, workers are neither watched nor fenced, and the options preload, hang_timeout, health_command, "
+        "keep_workers, fatal_exit_codes, no_retry_exit_code, node_unit and outage_timeout have no effect",
         reason,
     )
