@@ -45,6 +45,7 @@ from rallypoint.model.job.machine.actions import (
     MarkStopped,
     OpenWorkerStore,
     ReadExitBarrier,
+    ReadLiving,
     ReadMembership,
     ReadPorts,
     ReadRecord,
@@ -385,6 +386,7 @@ def look(
     node = _node(rules)._replace(save_wait=SaveWait(LONG_AGO if save_overdue else NOW - DEFAULT_LIMITS.save_watch_s))
     answers: dict[type[Action], Event] = {
         ReadRecord: RecordRead(record, NOW),
+        ReadLiving: LivingRead(frozenset()),
         ReadMembership: membership,
         ReadRound: RoundRead(record, Roster(call.members)),
         CallRoll: RollCalled(call),
