@@ -1,18 +1,12 @@
-"""What the clients of the stores promise while writers race, and replies are lost or late."""
+"""How many requests the clients of the stores need, and what they make of lost or late replies."""
 
 from datetime import timedelta
 
 import pytest
-from hypothesis import example, given
-from hypothesis import strategies as st
 from scripted_jobs import C10D, ETCD
 
 from rallypoint.testing.cluster import JobSpec
-from rallypoint.testing.simulation import Program, SimulatedCluster
-from rallypoint.testing.simulation.loader import PACKAGE
-
-WRITERS, UPDATES = 3, 3
-EVERY_THIRD_REPLY = frozenset(range(0, 60, 3))
+from rallypoint.testing.simulation import SimulatedCluster
 
 
 def open_store(cluster):
@@ -32,41 +26,6 @@ def lose_replies(cluster, numbers):
     cluster.network.before_send = lose_reply
 
 
-def count_together(seed, lost_replies, program=None):
-    """Return what all calls of ``add`` have returned. ``lost_replies`` holds numbers of requests."""
-    with SimulatedCluster(JobSpec(ETCD, 1, 1, seed=seed), program) as cluster:
-        module, counts = cluster.program.module, []
-
-        def count():
-            store = open_store(cluster)
-            counts.extend([store.add("counter", 1) for _ in range(UPDATES)])
-
-        def race():
-            threads = [module("threading").Thread(target=count) for _ in range(WRITERS)]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join()
-
-        lose_replies(cluster, lost_replies)
-        cluster.call(race)
-        assert cluster.world.crashes == []
-        return sorted(counts)
-
-
-@given(seed=st.integers(0, 999), lost_replies=st.frozensets(st.integers(0, 40), max_size=20))
-@example(seed=0, lost_replies=EVERY_THIRD_REPLY)
-def test_each_update_takes_effect_once(seed, lost_replies):
-    assert count_together(seed, lost_replies) == list(range(1, WRITERS * UPDATES + 1))
-
-
-@pytest.mark.ci
-def test_a_lost_reply_that_is_taken_for_a_success_is_noticed():
-    source = (PACKAGE / "impl/store/v3.py").read_text()
-    program = Program(sources={"impl/store/v3.py": source.replace("(unsure and written > before)", "unsure")})
-    assert any(len(set(count_together(seed, EVERY_THIRD_REPLY, program))) < WRITERS * UPDATES for seed in range(10))
-
-
 @pytest.mark.parametrize("lost_replies", [(), (0,), (1, 2), (0, 2, 4)])
 def test_each_batch_of_writes_takes_effect_once(lost_replies):
     keys = [f"key/{number}" for number in range(300)]
@@ -74,7 +33,8 @@ def test_each_batch_of_writes_takes_effect_once(lost_replies):
         before = cluster.etcd.v3.store.revision
         lose_replies(cluster, lost_replies)
         cluster.call(lambda: open_store(cluster).multi_set(keys, keys))
-        assert (cluster.requests, cluster.etcd.v3.store.revision - before) == (3 + len(lost_replies), 3)
+        assert cluster.etcd.v3.store.revision - before == 3
+        assert cluster.requests <= 3 + 2 * len(lost_replies)  # A loss costs a repetition and a read of the mark.
         assert cluster.call(lambda: open_store(cluster).multi_get(keys)) == [key.encode() for key in keys]
 
 

@@ -10,7 +10,6 @@ import os
 import sys
 
 import pytest
-from backend_machine import BackendMachine
 from samples import sized, slow_except
 from store_machine import DynamicStoreMachine, Etcd2StoreMachine, Etcd3StoreMachine
 
@@ -91,6 +90,6 @@ def test_rendezvous(run, request, record_property, tell):
     assert find_rules_without_effect(results, devices.members) == []
 
 
-@pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine, BackendMachine])
-def test_store_and_backend(kind, own_etcd):
+@pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine])
+def test_stores_of_handlers(kind, own_etcd):
     kind.run(own_etcd)

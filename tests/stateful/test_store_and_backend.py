@@ -9,6 +9,7 @@ says what the calls mean. To repeat a failure, paste its story into a test in th
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from hypothesis import strategies as st
@@ -16,7 +17,9 @@ from hypothesis.stateful import rule
 from samples import sized
 from store_oracles import PYTORCH, BackendOracle, StoreOracle
 
-from rallypoint.testing.calls.machine import ANY_CLIENT, ANY_FAULTS, NEW_CLIENT, READ_FAULTS
+from rallypoint.testing.calls.machine import ANY_CLIENT, ANY_FAULTS, NEW_CLIENT, READ_FAULTS, NotLinearizableError
+from rallypoint.testing.calls.simulated import SimulatedTestbed
+from rallypoint.testing.calls.wire import Symptom
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
 
@@ -141,6 +144,19 @@ class BackendMachine(BackendOracle):
 def test_simulated_histories(machine, pytestconfig):
     examples = pytestconfig.option.simulated or sized(ci=100 if os.environ.get("CI") else 200, slow=1000)
     machine.run(examples, pytestconfig.option.hypothesis_seed or 0)
+
+
+def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
+    """The store no longer cancels a creation whose reply has not come."""
+    with closing(SimulatedTestbed(1, Symptom.RESET)) as testbed:
+        rules = testbed.module("rallypoint.model.store.operation").Rules(cancel_creations=False)
+        monkeypatch.setattr(testbed.module("rallypoint.impl.store.v2")._Requests, "rules", rules)
+    with pytest.raises(NotLinearizableError) as failure:
+        V2StoreMachine.run(200)
+    story = str(failure.value).partition("\n\n")[2]
+    assert len(story.splitlines()) < 10
+    with pytest.raises(NotLinearizableError):
+        exec(story)
 
 
 def use_store(state):

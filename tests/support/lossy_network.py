@@ -32,7 +32,6 @@ MESSAGES = {
 }
 WRITE_LOSSES = st.sampled_from(["nothing", "reply to write", "write"])
 READ_LOSSES = st.sampled_from(["nothing", "reply to read"])
-MOMENTS = st.sampled_from(["before the write", "after the loss"])
 
 
 class LossyNetwork(FaultProxy):
@@ -74,7 +73,7 @@ class LossyNetwork(FaultProxy):
             self._interruption = None
 
     def race(self, call, rival, lost, rival_comes):
-        """Return the results of a call that loses a message, and of a rival that comes at one of ``MOMENTS``."""
+        """Return the results of a lossy call and of its rival, "before the write" or "after the loss"."""
         when = is_write if rival_comes == "before the write" else lambda _: self.has_lost
         with self.losing(lost), self.interrupting(when, rival) as rivals_result:
             result = call()

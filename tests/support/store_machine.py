@@ -1,14 +1,13 @@
 """The store that a handler returns behaves like a dictionary, on a real etcd and although messages are lost.
 
 Two nodes form a round. Node A reaches etcd through a network that loses messages, and node B reaches it directly.
-Each call must return what ``DictStore`` does, which shares no code with the product or its models.
+Each call must return what ``DictStore`` does. tests/stateful/test_store_and_backend.py has the races and late requests.
 """
 
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from copy import deepcopy
 from datetime import timedelta
 from functools import partial
 
@@ -16,7 +15,8 @@ import etcd
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
-from lossy_network import MOMENTS, READ_LOSSES, WRITE_LOSSES, LossyMachine, is_watch
+from lossy_network import READ_LOSSES, WRITE_LOSSES, LossyMachine, is_watch
+from store_specification import NO_NUMBER, DictStore
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
@@ -32,82 +32,40 @@ KEYS = st.sampled_from(ALL_KEYS)
 KEY_LISTS = st.lists(KEYS, max_size=3) | st.permutations(ALL_KEYS[:-1])  # Many keys can share one request.
 VALUES = st.sampled_from([b"1", b"", b"-7", b"x,y", b"\x00\xfb\xff\n"])
 AMOUNTS = st.sampled_from([1, 0, -3, 2**63 - 1])
-ALL_UPDATES = [("add", 1), ("append", b"0"), ("set", b"5"), ("compare_set", b"1", b"2"), ("delete_key",)]
-UPDATES = st.sampled_from(ALL_UPDATES)
 WAITS = st.sampled_from(["get", "multi_get", "wait"])
 TIMEOUT = timedelta(seconds=20)
 SHORT_TIMEOUT = timedelta(milliseconds=30)
 PROMPT_S = 5  # Even on a busy machine, a wait ends this soon after it should.
 
 
-class DictStore:
-    """What the methods of a store mean."""
-
-    def __init__(self):
-        self.values = {}
-        self.queues = {key: [] for key in ALL_KEYS}
-
-    def set(self, key, value):
-        self.values[key] = value
+class Oracle(DictStore):
+    """Adds the calls for several keys, which are atomic here because the nodes take turns."""
 
     def multi_set(self, keys, values):
         self.values.update(zip(keys, values, strict=True))
 
-    def add(self, key, amount):
-        total = (int(self.values.get(key) or 0) + amount + 2**63) % 2**64 - 2**63
-        self.values[key] = b"%d" % total
-        return total
-
-    def append(self, key, value):
-        self.values[key] = self.values.get(key, b"") + value
-
-    def compare_set(self, key, expected, desired):
-        if self.values.get(key, b"") == expected:
-            self.values[key] = desired
-        return self.values.get(key, expected)
-
-    def delete_key(self, key):
-        return self.values.pop(key, None) is not None
-
     def delete_many(self, keys):
-        self.values = {key: value for key, value in self.values.items() if key not in keys}
-
-    def get(self, key):
-        return self.values[key]
+        for key in keys:
+            self.discard(key)
 
     def multi_get(self, keys):
         return [self.values[key] for key in keys]
 
     def read_many(self, keys):
-        return [self.values.get(key) for key in keys]
-
-    def check(self, keys):
-        return all(key in self.values for key in keys)
+        return list(map(self.read, keys))
 
     def wait(self, keys):
         assert self.check(keys)
 
-    def num_keys(self):
-        return len(self.values)
-
-    def queue_push(self, key, value):
-        self.queues[key].append(value)
-
-    def queue_pop(self, key, block):
-        return self.queues[key].pop(0)
-
-    def queue_len(self, key):
-        return len(self.queues[key])
-
 
 def result_of(store, method, *arguments):
-    """Return the result of a call. That of an ``add`` to a value that is no number is the class of its error."""
+    """Return the result of a call. That of an ``add`` to a value that is no number is ``NO_NUMBER``."""
     try:
         return getattr(store, method)(*arguments)
     except ValueError:
         if method != "add":
             raise
-        return ValueError
+        return NO_NUMBER
 
 
 class StoreMachine(LossyMachine):
@@ -122,7 +80,7 @@ class StoreMachine(LossyMachine):
             self.a, self.b = pool.map(lambda handler: handler.next_rendezvous().store, self.handlers)
         self.a.set_timeout(TIMEOUT)
         self.b.set_timeout(TIMEOUT)
-        self.oracle = DictStore()
+        self.oracle = Oracle()
 
     def call(self, store, method, *arguments, lost="nothing"):
         with self.network.losing(lost):
@@ -167,12 +125,6 @@ class StoreMachine(LossyMachine):
 
     @rule(key=KEYS, value=VALUES, lost=WRITE_LOSSES)
     def set(self, key, value, lost):
-        self.call(self.a, "set", key, value, lost=lost)
-
-    @rule(key=KEYS, value=VALUES, lost=WRITE_LOSSES)
-    def set_what_b_has_overwritten(self, key, value, lost):
-        self.call(self.b, "set", key, value)
-        self.call(self.b, "append", key, b"0")
         self.call(self.a, "set", key, value, lost=lost)
 
     @rule()
@@ -235,35 +187,6 @@ class StoreMachine(LossyMachine):
         assert isinstance(caught.value, LookupError)
         assert self.a.timeout == TIMEOUT
 
-    @rule(key=KEYS, of_a=UPDATES, of_b=UPDATES, lost=WRITE_LOSSES, b_comes=MOMENTS)
-    def updates_race(self, key, of_a, of_b, lost, b_comes):
-        """One of the two orders of the calls must explain both results, and what the store holds afterwards."""
-        if of_a == of_b == ("delete_key",):
-            lost = "nothing"  # The history of etcd v2 does not say who has deleted a key, so both could report it.
-
-        def update(store, method, *arguments):
-            return result_of(store, method, key, *arguments)
-
-        results = self.network.race(partial(update, self.a, *of_a), partial(update, self.b, *of_b), lost, b_comes)
-        a_first, b_first = deepcopy(self.oracle), deepcopy(self.oracle)
-        allowed = [
-            ((update(a_first, *of_a), update(a_first, *of_b)), a_first.values),
-            ((update(b_first, *of_b), update(b_first, *of_a))[::-1], b_first.values),
-        ]
-        self.oracle.values = self.read_contents()
-        assert (results, self.oracle.values) in allowed, f"{results, self.oracle.values} is none of {allowed}"
-
-    @rule(key=KEYS, lost=WRITE_LOSSES, b_comes=MOMENTS)
-    def both_count_up(self, key, lost, b_comes):
-        """A barrier relies on this race, in which both nodes try to write the same value."""
-        self.updates_race(key, ("add", 1), ("add", 1), lost, b_comes)
-
-    @rule(key=KEYS)
-    def b_builds_on_each_update_whose_reply_is_lost(self, key):
-        for update in ALL_UPDATES:
-            self.call(self.b, "set", key, b"1")
-            self.updates_race(key, update, ("add", 10), "reply to write", "after the loss")
-
 
 class EtcdStoreMachine(StoreMachine):
     """The further rules for a handler that returns an ``EtcdStore`` without a ``PrefixStore`` around it."""
@@ -293,7 +216,7 @@ class EtcdStoreMachine(StoreMachine):
 
     @rule(key=KEYS, value=VALUES, lost=WRITE_LOSSES)
     def drain_queue_and_wait_for_b(self, key, value, lost):
-        while self.oracle.queues[key]:
+        while self.oracle.queue_len(key):
             self.call(self.b, "queue_pop", key, True)
         with pytest.raises(DistStoreError, match="empty"):
             self.a.queue_pop(key, False)

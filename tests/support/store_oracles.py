@@ -7,7 +7,7 @@ import math
 from datetime import timedelta
 from functools import partial
 
-from store_specification import BLOCKS, DictStore, Register, Write
+from store_specification import BLOCKS, EMPTY, NO_NUMBER, DictStore, Register, Write
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
 
@@ -86,7 +86,7 @@ def awaited_keys(call):
 
 class StoreOracle(CallMachine):
     api = ""
-    initial_state = frozenset()
+    initial_state = DictStore().state
 
     def __init__(self):
         super().__init__()
@@ -120,11 +120,11 @@ class StoreOracle(CallMachine):
         except ValueError:
             if call.method != "add" or call.client.startswith(PYTORCH):
                 raise
-            return "no number"
+            return NO_NUMBER
         except DistStoreError as error:
             if call.method != "queue_pop" or "queue is empty" not in str(error):
                 raise
-            return "empty"
+            return EMPTY
         return sorted(result) if call.method == "list_keys" else result
 
     def leave_leftovers(self):
@@ -167,7 +167,11 @@ class StoreOracle(CallMachine):
         """The exception: in an absent key, PyTorch's store can see a creation that arrives after it was cancelled."""
         states = apply(method, arguments, result, state)
         key = arguments[0][0] if method == "check" else arguments[0]
-        creators = (it for it in self.calls if it.start < call.end and may_create_late(it) and key not in dict(state))
+        creators = (
+            it
+            for it in self.calls
+            if it.start < call.end and may_create_late(it) and key not in DictStore(state).values
+        )
         for creation in (part[:2] for other in creators for part in split_writes(other) if part[1][0] == key):
             (created,) = apply(*creation, ANY_RESULT, state)
             states += [after if method in WRITES else state for after in apply(method, arguments, result, created)]

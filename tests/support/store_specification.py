@@ -4,17 +4,19 @@ from typing import NamedTuple
 
 BLOCKS = "blocks"
 """The result of a call that cannot return in this state."""
+NO_NUMBER, EMPTY = "no number", "empty"
+"""The results that stand for the errors of ``add`` and ``queue_pop``."""
 
 
 class DictStore:
-    """A store in one process, on which each call is atomic. ``state`` is a set of keys and their values."""
+    """A store in one process, on which each call is atomic. ``state`` has its keys and its queues."""
 
-    def __init__(self, state=()):
-        self.values = dict(state)
+    def __init__(self, state=((), ())):
+        self.values, self.queues = map(dict, state)
 
     @property
     def state(self):
-        return frozenset(self.values.items())
+        return frozenset(self.values.items()), frozenset(self.queues.items())
 
     def set(self, key, value):
         self.values[key] = value
@@ -23,7 +25,7 @@ class DictStore:
         try:
             total = (int(self.values.get(key) or 0) + amount + 2**63) % 2**64 - 2**63
         except ValueError:
-            return "no number"
+            return NO_NUMBER
         self.values[key] = b"%d" % total
         return total
 
@@ -51,22 +53,22 @@ class DictStore:
         return all(key in self.values for key in keys)
 
     def list_keys(self):
-        return sorted(key for key in self.values if isinstance(key, str))
+        return sorted(self.values)
 
     def num_keys(self):
-        return len(self.list_keys())
+        return len(self.values)
 
     def queue_push(self, key, value):
-        self.values["queue", key] = (*self.values.get(("queue", key), ()), value)
+        self.queues[key] = (*self.queues.get(key, ()), value)
 
     def queue_pop(self, key, block):
-        if not (items := self.values.get(("queue", key))):
-            return BLOCKS if block else "empty"
-        self.values["queue", key] = items[1:]
+        if not (items := self.queues.get(key)):
+            return BLOCKS if block else EMPTY
+        self.queues[key] = items[1:]
         return items[0]
 
     def queue_len(self, key):
-        return len(self.values.get(("queue", key), ()))
+        return len(self.queues.get(key, ()))
 
 
 class Write(NamedTuple):

@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
+from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.testing.calls.real import RealTestbed
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.story import read_story, replay, shorten, write_story
@@ -111,6 +112,7 @@ class CallMachine(RuleBasedStateMachine):
         with ExitStack() as patches:
             # Otherwise six copies that differ in a single choice would follow each example.
             patches.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from"))
+            patches.enter_context(silence_logs())
             patches.callback(gc.set_threshold, *gc.get_threshold())
             gc.set_threshold(100_000)
             create = hypothesis.seed(f"{cls.__name__} {seed}")(partial(cls))
