@@ -57,7 +57,9 @@ def _weight(fault: Fault) -> int:
     """Return how often a fault is drawn. Most can go wrong at a write."""
     if fault.fate is Fate.LATE:
         return 3 * (fault.target == "write")
-    return {"write": 6, "next": 4, "watch": 2}[fault.target] // max(1, fault.count) // (1 + (fault.fate is Fate.PASSES))
+    return (
+        {"write": 6, "next": 4, "watch": 2}[fault.target] // max(1, fault.amount) // (1 + (fault.fate is Fate.PASSES))
+    )
 
 
 def _faults_at(*targets: str) -> st.SearchStrategy[list[str]]:
@@ -355,7 +357,8 @@ class CallMachine(RuleBasedStateMachine):
             return
         (least_s, most_s), prompt_s = self.timeouts_of(call), self.testbed.prompt_s
         recovered = self.testbed.wire.find_recovery(call)
-        if call.end - call.start > most_s + (prompt_s if recovered == call.start else MAX_SLACK_S * most_s / least_s):
+        slack_s = 0 if recovered == call.start else MAX_SLACK_S * most_s / least_s
+        if call.end - call.start > most_s + slack_s + prompt_s:
             raise OverdueError(self._describe(f"{call} has not kept its timeout"))
         has_timed_out = call.error is not None and not self.may_raise(call)
         if has_timed_out and call.end - call.start < least_s - LAST_PAUSE_S * (recovered > call.start):

@@ -125,7 +125,7 @@ class SimulatedTestbed(Testbed):
         self.recover_members()
         stalled, stalls = self._members[member % self.members], self._stalls
         {Stall.HANGS: stalled.hang, Stall.LAGS: stalled.lag, Stall.IS_DOWN: stalled.stop}[how]()
-        self._world.call_later(seconds, lambda: stalls == self._stalls and stalled.recover())
+        self._world.call_later(seconds, lambda: stalled.recover() if stalls == self._stalls else None)
 
     def recover_members(self) -> None:
         self._stalls += 1

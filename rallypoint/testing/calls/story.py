@@ -8,12 +8,19 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hypothesis.stateful import RuleBasedStateMachine
 
-PLAIN_ARGUMENTS = {"members": 1, "is_old": False, "has_leftovers": False, "losses": "reset", "seed": 0, "client": "A"}
+PLAIN_ARGUMENTS: Mapping[str, Any] = {
+    "members": 1,
+    "is_old": False,
+    "has_leftovers": False,
+    "losses": "reset",
+    "seed": 0,
+    "client": "A",
+}
 
 
 class Step(NamedTuple):
@@ -47,7 +54,7 @@ def replay(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> Asser
             for rule, arguments in steps:
                 getattr(state, rule)(**arguments)
         finally:
-            state.teardown()
+            state.teardown()  # type: ignore[no-untyped-call]
     except AssertionError as error:
         return error
     return None

@@ -56,12 +56,12 @@ class Fault(NamedTuple):
     target: str
     """The kind of request that it waits for, or "next" for any."""
     fate: Fate
-    count: int = 0
+    amount: int = 0
     """For how many steps the request is held, or how many other requests overtake a late one."""
 
     def __str__(self) -> str:
-        unit = {Fate.HELD: f" for {self.count} step", Fate.LATE: f" by {self.count} request"}.get(self.fate, "")
-        return f"{self.target}: {self.fate.value}{unit}{'s' * (self.count > 1)}"
+        unit = {Fate.HELD: f" for {self.amount} step", Fate.LATE: f" by {self.amount} request"}.get(self.fate, "")
+        return f"{self.target}: {self.fate.value}{unit}{'s' * (self.amount > 1)}"
 
 
 FAULTS = {
@@ -241,7 +241,7 @@ class Wire:
             fault = call.faults.popleft()
             call.struck.append(str(fault._replace(target=request.kind)))
         if fault.fate is Fate.HELD:
-            self._held.append(_Held(call, request, self._testbed.now, fault.count, release))
+            self._held.append(_Held(call, request, self._testbed.now, fault.amount, release))
             return fault.fate
         for late in self._late:
             late.overtakers_left -= 1
@@ -251,7 +251,7 @@ class Wire:
             self.expect_activity(call, silence_s)
             call.unanswered.append(request)
         if fault.fate is Fate.LATE and request.kind == "write":
-            self._late.append(_Late(call, request, fault.count))
+            self._late.append(_Late(call, request, fault.amount))
             call.late.append(request)
         elif fault.fate is Fate.PASSES and is_stalled:
             call.unanswered.append(request)
