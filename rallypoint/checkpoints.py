@@ -75,7 +75,7 @@ def new_checkpoint(folder: str | os.PathLike[str], step: int, *, keep: int | Non
         start.propose_rollback(step, is_inferred=True)
     start.tidy(step, keep)  # What failed saves have left may take up the space that this one needs.
     checkpoint = start.name_checkpoint(step)
-    with start.writing(checkpoint, may_add_files=True):
+    with start.writing(checkpoint):
         yield checkpoint
     start.tidy(step, keep)
 

@@ -20,6 +20,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -95,15 +96,23 @@ def read_checkpoints(folder: Path) -> list[Checkpoint]:
     return choice.apply_rollbacks(scan(folder), read_rollbacks(folder))
 
 
+def is_whole(folder: Path, checkpoint: Checkpoint) -> bool:
+    return not marks.find_damage(folder / checkpoint.path)
+
+
+def is_only_edited(folder: Path, checkpoint: Checkpoint, whole: Checkpoint) -> bool:
+    return marks.is_only_edited(folder / checkpoint.path, folder / whole.path)
+
+
 def find_newest(folder: Path, checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
     """Return the checkpoint to resume from. Warn if it, or one that it passes over, is not whole."""
-    newest = choice.choose_resumed(checkpoints, lambda each: not marks.find_damage(folder / each.path))
+    newest = choice.choose_resumed(checkpoints, partial(is_whole, folder), partial(is_only_edited, folder))
     for each in choice.list_complete(checkpoints):
         damage = marks.find_damage(path := folder / each.path)
         if damage and each == newest:
             logger.warning(
-                "using %s, although %s, because no checkpoint has all of its files as they were saved. "
-                "Unless you or your program have changed it on purpose, stop the job and restore it from a backup",
+                "using %s, although %s. Unless you or your program have changed it on purpose, stop the job, and "
+                "restore it from a backup or remove it",
                 *(path, damage),
             )
         elif damage:

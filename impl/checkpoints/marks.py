@@ -17,7 +17,7 @@ import re
 import shlex
 import shutil
 import stat
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,6 +26,7 @@ from rallypoint.model.checkpoints.choice import Status
 
 SOLE_MARK, _SOLE_FAILURE = "saved-by-0-of-1", "failed-by-0-of-1"
 _FIRST_LINE = "This rank has stored its part of the checkpoint.\n"
+_COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip")
 _OPEN_BUT_DELETED = (".nfs", ".fuse_hidden")  # Files with these names vanish when they are closed.
 
 
@@ -60,16 +61,55 @@ def is_whole(checkpoint: Path) -> bool:
 
 
 def find_damage(checkpoint: Path) -> str | None:
-    """Name a listed file that is missing or too short. A JSON file that still parses was edited, and not cut."""
+    """Name a listed file that is missing or too short."""
+    for name, listed, found in _find_differences(checkpoint):
+        return f"{name} is missing" if found is None else f"{name} has only {found} of {listed} bytes"
+    return None
+
+
+def _find_differences(checkpoint: Path) -> Iterator[tuple[str, int, int | None]]:
+    """Yield the name, the listed size and the present size of each such file. JSON that still parses was not cut."""
     for name, size in _read_file_list(checkpoint).items():
         try:
             if (found := (checkpoint / name).stat().st_size) < size and not _is_whole_json(checkpoint / name):
-                return f"{name} has only {found} of {size} bytes"
+                yield name, size, found
         except (FileNotFoundError, NotADirectoryError):
-            return f"{name} is missing"
+            yield name, size, None
         except PermissionError:  # It may be a part that only another user loads.
             continue
-    return None
+
+
+def is_only_edited(checkpoint: Path, whole: Path) -> bool:
+    """Tell whether each file that differs from the list was compressed, or is no better in the checkpoint ``whole``.
+
+    The latter counts only where a list can mislead. If ``whole`` has none, it may have been edited in the same way.
+    And with several ranks, a fast one may have added a temporary file before the list was written.
+    """
+    try:
+        sizes, older, older_list = _read_sizes(checkpoint), _read_sizes(whole), _read_file_list(whole)
+    except OSError:
+        return False
+    older_kinds = _list_kinds(older)
+    may_mislead = not older_list or len(list_marks(checkpoint, "saved")) > 1
+    is_comparable = may_mislead and _list_kinds(older_list or older) <= _list_kinds(sizes)
+
+    def is_edit(name: str, found: int | None) -> bool:
+        if found is not None:
+            return not older_list and 0 < found == older.get(name)
+        is_compressed = any(sizes.get(name + suffix) for suffix in _COMPRESSED)
+        return is_compressed or (is_comparable and older_kinds.isdisjoint(_list_kinds([name])))
+
+    return all(is_edit(name, found) for name, _, found in _find_differences(checkpoint))
+
+
+def _read_sizes(checkpoint: Path) -> dict[str, int]:
+    return {str(path.relative_to(checkpoint)): path.stat().st_size for path in files.walk(checkpoint) if path.is_file()}
+
+
+def _list_kinds(names: Iterable[str]) -> set[str]:
+    """Return these names without a suffix of compression, and without the numbers of steps and ranks."""
+    plain = (name.rpartition(".")[0] if name.endswith(_COMPRESSED) else name for name in names)
+    return {re.sub("[0-9]+", "", name) for name in plain}
 
 
 def _is_whole_json(file: Path) -> bool:
@@ -98,30 +138,17 @@ def _parse_file_list(mark: Path) -> dict[str, int]:
     return sizes
 
 
-def list_stored_files(checkpoint: Path, usual_names: Collection[str] = ()) -> str:
-    """Store all files of a checkpoint whose ranks have finished, and return its file list.
-
-    A rank that has finished early may have added a file that it will rename or remove. Only the name tells that from
-    the part of a slow rank. So if there are ``usual_names``, the list leaves out all others.
-    """
+def list_stored_files(checkpoint: Path) -> str:
+    """Store all files of a checkpoint whose ranks have finished, and return its file list."""
     lines = []
     for path in files.walk(checkpoint):
         files.sync(path)  # Opening a file also lets NFS renew the size that it has cached.
         with suppress(FileNotFoundError):
             status = path.lstat()
-            has_data = stat.S_ISREG(status.st_mode) and status.st_size and not path.name.startswith(_OPEN_BUT_DELETED)
-            if has_data and (not usual_names or _name_without_numbers(path, checkpoint) in usual_names):
+            if stat.S_ISREG(status.st_mode) and status.st_size and not path.name.startswith(_OPEN_BUT_DELETED):
                 lines.append(json.dumps({"file": str(path.relative_to(checkpoint)), "bytes": status.st_size}) + "\n")
     files.sync(checkpoint)
     return "".join(lines)
-
-
-def list_usual_names(checkpoint: Path) -> set[str]:
-    return {_name_without_numbers(path, checkpoint) for path in files.walk(checkpoint)}
-
-
-def _name_without_numbers(path: Path, checkpoint: Path) -> str:
-    return re.sub("[0-9]+", "", str(path.relative_to(checkpoint)))
 
 
 def create_mark(mark: Path, file_list: str = "") -> None:
@@ -141,8 +168,9 @@ def mark_alone(checkpoint: Path) -> None:
 
 
 def renew_file_list(checkpoint: Path) -> None:
-    """Accept the changes that the training itself has made to a complete checkpoint."""
-    file_list = list_stored_files(checkpoint)
+    """Accept the changes that the training itself has made to a complete checkpoint. List no added file."""
+    listed, entries = _read_file_list(checkpoint), list_stored_files(checkpoint).splitlines(keepends=True)
+    file_list = "".join(entry for entry in entries if json.loads(entry)["file"] in listed)
     for mark in filter(_parse_file_list, [checkpoint / name for name in list_marks(checkpoint, "saved")]):
         mark.write_text(_FIRST_LINE + file_list)
         files.sync(mark)

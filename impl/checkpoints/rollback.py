@@ -5,7 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 from rallypoint.impl.checkpoints import files, marks
-from rallypoint.impl.checkpoints.folder import START, Record, logger, read_checkpoints, start_name
+from rallypoint.impl.checkpoints.folder import (
+    START,
+    Record,
+    is_only_edited,
+    is_whole,
+    logger,
+    read_checkpoints,
+    start_name,
+)
 from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.impl.checkpoints.trainer_files import find_defect, read_best_step
 from rallypoint.model.checkpoints import choice
@@ -57,8 +65,15 @@ def _has_same_files(alias: Path, published: Path) -> bool:
 def _list_history(folder: Path) -> list[Path]:
     """List the checkpoints that a start would resume from if they were the newest."""
     complete = choice.list_complete(read_checkpoints(folder))
-    whole = [each for each in complete if not marks.find_damage(folder / each.path)]
-    return [folder / each.path for each in choice.list_history(whole or complete)]
+    whole = [each for each in complete if is_whole(folder, each)]
+    edited = [
+        each
+        for each in complete
+        if (older := next((other for other in whole if other.step <= each.step), None))
+        and older.step < each.step
+        and is_only_edited(folder, each, older)
+    ]
+    return [folder / each.path for each in choice.list_history(whole + edited or complete)]
 
 
 def _has_training(folder: Path) -> bool:
@@ -70,7 +85,8 @@ def _is_complete(folder: Path, checkpoint: Path) -> bool:
     """A checkpoint of plain Trainer needs no marks. One that lies in a start does, as some rank may be missing."""
     is_in_start = START.fullmatch(checkpoint.parent.name) and folder.resolve() in checkpoint.resolve().parents
     if marks.is_marked(checkpoint):
-        return marks.is_whole(checkpoint) or not any(map(marks.is_whole, _list_history(folder)))
+        whole = next(filter(marks.is_whole, _list_history(folder)), None)
+        return whole is None or marks.is_whole(checkpoint) or marks.is_only_edited(checkpoint, whole)
     return not (is_in_start or find_defect(checkpoint, needs_optimizer=False))
 
 

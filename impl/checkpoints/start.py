@@ -16,6 +16,8 @@ from rallypoint.impl.checkpoints.folder import (
     Record,
     explain_choice,
     find_newest,
+    is_only_edited,
+    is_whole,
     logger,
     parse_repetition,
     read_checkpoints,
@@ -87,11 +89,8 @@ class Start:
         return f"{outcome}-by-{self.group.rank}-of-{self.group.size}"
 
     @contextmanager
-    def writing(self, checkpoint: Path, *, may_add_files: bool) -> Iterator[None]:
-        """Create the checkpoint's folder. After the block, store this rank's part, and then add its mark.
-
-        ``may_add_files`` says that a rank returns to the user's program while others still write.
-        """
+    def writing(self, checkpoint: Path) -> Iterator[None]:
+        """Create the checkpoint's folder. After the block, store this rank's part, and then add its mark."""
         with suppress(FileNotFoundError, PermissionError):
             if self.group.rank == 0 or self.owner.removes_records():
                 files.create(Record.BEGUN.locate(self.folder, checkpoint))
@@ -115,7 +114,7 @@ class Start:
         marks.create_mark(checkpoint / self.name_mark(), file_list)
         self._require_undeleted(checkpoint)
         if self.group.size == 1 or self._is_to_list_files(checkpoint):
-            self._finish(checkpoint, may_add_files=may_add_files)
+            self._finish(checkpoint)
 
     def _require_undeleted(self, checkpoint: Path) -> None:
         if Record.DISCARDED.locate(self.folder, checkpoint).exists():
@@ -144,12 +143,11 @@ class Start:
                 return True
         return False
 
-    def _finish(self, checkpoint: Path, *, may_add_files: bool) -> None:
+    def _finish(self, checkpoint: Path) -> None:
         """Add the file list to a checkpoint that has just become complete, and forget that its save has begun."""
         if self.group.size > 1:
-            usual_names = self._find_usual_names(files.parse_step(checkpoint) or 0) if may_add_files else set()
             try:
-                file_list = marks.list_stored_files(checkpoint, usual_names)
+                file_list = marks.list_stored_files(checkpoint)
             except OSError:  # Some data is not stored, so the checkpoint must not count.
                 (checkpoint / self.name_mark()).unlink(missing_ok=True)
                 raise
@@ -161,14 +159,6 @@ class Start:
         with suppress(OSError):
             (record := Record.BEGUN.locate(self.folder, checkpoint)).unlink()
             files.sync(record.parent)
-
-    def _find_usual_names(self, step: int) -> set[str]:
-        """Return the names in the checkpoint before this step, if there is one."""
-        with suppress(OSError):
-            for each in choice.list_complete(read_checkpoints(self.folder), self.number):
-                if each.step < step:
-                    return marks.list_usual_names(self.folder / each.path)
-        return set()
 
     def tidy(self, step: int, keep: int | None, find_best: Callable[[Path], set[int]] = lambda _: set()) -> None:
         """On rank 0, delete what is not needed. ``find_best`` names the steps that must stay with a checkpoint."""
@@ -211,9 +201,9 @@ class Start:
     ) -> None:
         if not (history := choice.list_history(checkpoints, self.number)):
             return
-        is_whole = cache(lambda each: not marks.find_damage(self.folder / each.path))
+        whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
         # The next start prefers a published save of the newest step, which may be protected and name another best one.
-        newest = {choice.choose_resumed(checkpoints, is_whole, start) for start in (self.number, None)}
+        newest = {choice.choose_resumed(checkpoints, whole, edited, start) for start in (self.number, None)}
         surplus = choice.choose_surplus(
             checkpoints,
             own_start=self.number,
@@ -221,7 +211,8 @@ class Start:
             keep=keep,
             best_steps={best for each in newest if each for best in find_best(self.folder / each.path)},
             loading=() if self._has_completed(history) else self._find_resumed(checkpoints),
-            is_whole=is_whole,
+            is_whole=whole,
+            is_only_edited=edited,
         )
         if surplus:  # Another rank may not have stored its mark yet, and earlier releases have stored nothing.
             for checkpoint in {history[0], next(each for each in history if each.step <= step)}:

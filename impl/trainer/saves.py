@@ -157,7 +157,7 @@ class SafeTrainer:
         self._tidy(step)
         checkpoint = self.start.name_checkpoint(step)
         uploads: list[str] = []
-        with self.start.writing(checkpoint, may_add_files=False):
+        with self.start.writing(checkpoint):
             best = self._locate(getattr(trainer.state, "best_global_step", None)) or trainer.state.best_model_checkpoint
             parent = str(checkpoint.parent)
             with replacing(trainer, _get_output_dir=lambda trial=None: parent, _push_from_checkpoint=uploads.append):

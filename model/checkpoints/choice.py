@@ -7,7 +7,7 @@ A deletion needs evidence: that the save has not ended, or that enough newer che
 is no evidence, because a copy of the folder may have lost it.
 
 A complete checkpoint is *whole* if it still has the files that its marks list. Damage cannot be told from an edit, so
-one that is not whole remains complete. The training only prefers the newest whole one, and does not delete that.
+one that is not whole remains complete. The training only prefers the newest whole one, and keeps what it prefers.
 """
 
 from __future__ import annotations
@@ -99,11 +99,20 @@ def list_history(checkpoints: Sequence[Checkpoint], own_start: int | None = None
 
 
 def choose_resumed(
-    checkpoints: Sequence[Checkpoint], is_whole: Callable[[Checkpoint], bool], own_start: int | None = None
+    checkpoints: Sequence[Checkpoint],
+    is_whole: Callable[[Checkpoint], bool],
+    is_only_edited: Callable[[Checkpoint, Checkpoint], bool],
+    own_start: int | None = None,
 ) -> Checkpoint | None:
-    """Return the newest whole checkpoint, or else the newest complete one."""
+    """Return the newest whole checkpoint, or else the newest complete one.
+
+    A later step goes first if it ``is_only_edited`` in comparison with the whole one. Otherwise a script that edits
+    each checkpoint would go back to the same whole one after every restart.
+    """
     complete = list_complete(checkpoints, own_start)
-    return next(filter(is_whole, complete), complete[0] if complete else None)
+    if (whole := next(filter(is_whole, complete), None)) is None:
+        return next(iter(complete), None)
+    return next((each for each in complete if each.step > whole.step and is_only_edited(each, whole)), whole)
 
 
 def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], older: set[int]) -> set[int]:
@@ -147,12 +156,13 @@ def choose_surplus(
     best_steps: Collection[int],
     loading: Collection[Checkpoint],
     is_whole: Callable[[Checkpoint], bool],
+    is_only_edited: Callable[[Checkpoint, Checkpoint], bool],
 ) -> list[Checkpoint]:
     """Return what exceeds the limit ``keep`` when the training has reached ``step``.
 
     The newest and the best steps always stay. The other steps fill the limit, then the abandoned checkpoints, and last
-    the earlier saves of a step. What is ahead of ``step``, what a slow rank may still be ``loading``, the newest whole
-    checkpoint, and a whole save of each best step stay in addition.
+    the earlier saves of a step. What is ahead of ``step``, what a slow rank may still be ``loading``, and a whole save
+    of each best step stay in addition. So does the newest whole checkpoint, if a start would pass over the newest one.
     """
     own = [each for each in checkpoints if not each.is_users_copy]
     saves = [each for each in list_complete(own, own_start) if each.step <= step]
@@ -165,8 +175,9 @@ def choose_surplus(
     kept = (needed + others)[: max(keep, len(needed))]
 
     whole = list_history(list(filter(is_whole, saves)), own_start)
-    fallbacks = [each for each in whole if each is whole[0] or each.step in best_steps]
-    kept += fallbacks + [each for each in history if whole and each.step == whole[0].step]  # An alias needs that one.
+    kept += [each for each in whole if each.step in best_steps]
+    if (resumed := choose_resumed(saves, is_whole, is_only_edited, own_start)) and resumed is not history[0]:
+        kept += [resumed, whole[0], *(each for each in history if each.step == whole[0].step)]  # An alias needs that.
     kept_steps = {each.step for each in kept if each.status is Status.COMPLETE}
 
     def is_surplus(each: Checkpoint) -> bool:

@@ -98,6 +98,7 @@ class CheckpointMachine(RuleBasedStateMachine):
         self.is_intact = True  # The user has removed nothing, so the best checkpoint and each rollback must be there.
         self.saves, self.launches, self.stale, self.copies = [], [], [], []
         self.job = None
+        self.lost_best_steps = set()  # Stale workers name these as their best, although the job has replaced them.
         self.safe_step = 0  # The job has been told that this step is saved.
         self.extra_room = 0  # Stale workers delete nothing, so their saves need extra space.
 
@@ -278,6 +279,8 @@ class CheckpointMachine(RuleBasedStateMachine):
         if errors := self.end_save(launch):
             assert all(isinstance(error, OSError | RuntimeError) for error in errors), errors
             self.stale.remove(launch)
+        if self.job.processes or not self.has_best(launch.save):  # A save that is under way may be about to delete it.
+            self.lost_best_steps.add(launch.save.best_step)
 
     @precondition(lambda self: "power" in self.faults)
     @rule(entries=st.sampled_from(list(LOST_ENTRIES)))
@@ -334,6 +337,7 @@ class CheckpointMachine(RuleBasedStateMachine):
     @precondition(lambda self: "compression" in self.faults)
     @rule(spares_newest=st.booleans(), times=st.sampled_from([1, 7]), order=st.sampled_from([1, -1]))
     def compress_after_each_save(self, spares_newest, times, order):
+        """The script loads what it has compressed, so it must lose no step."""
         self.stale.clear()
         self.unprotect()
         for _ in range(times):
@@ -343,7 +347,6 @@ class CheckpointMachine(RuleBasedStateMachine):
                 save = self.find_writer(part)
                 if save and save.is_complete and not (spares_newest and save is self.job.save):
                     part.rename(part.with_suffix(".gz"))
-            self.lower_safe_step()
             self.volume.sync_all()
         self.the_space_is_bounded()
         self.launch()
@@ -501,7 +504,7 @@ class CheckpointMachine(RuleBasedStateMachine):
         assert (save.step if save else 0) >= self.safe_step, "the last complete checkpoint is lost"
         if save and self.is_intact:
             assert save.step < save.launch.abandoned_from, f"{chosen} is of an abandoned history"
-            assert self.has_best(save), "the best checkpoint is lost"
+            assert self.has_best(save) or save.best_step in self.lost_best_steps, "the best checkpoint is lost"
 
     @invariant()
     def the_choice_is_safe(self):

@@ -142,6 +142,84 @@ def test_the_loss_of_a_slow_ranks_part_shows_although_its_name_has_the_step(tmp_
     assert step_of(newest_checkpoint(tmp_path)) == 10
 
 
+EDITS = {
+    "compressed": lambda file: file.rename(file.with_suffix(".gz")),
+    "converted": lambda file: file.rename(file.with_suffix(".safetensors")),
+    "removed": Path.unlink,
+    "shortened": lambda file: os.truncate(file, 3),
+}
+
+
+def save_files(workers, step, names, **options):
+    for worker in reversed(workers):
+        with worker.saving(step, **options) as checkpoint:
+            for name in names:
+                (checkpoint / name.format(rank=worker.rank)).write_text("the state")
+    return checkpoint
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_script_that_edits_each_checkpoint_does_not_go_back_to_one_of_an_earlier_release(edit, tmp_path, caplog):
+    for source, steps in (RELEASED, [10]), (PACKAGED, [20, 30]):
+        workers = start(tmp_path, "any", size=1, source=source)
+        for step in steps:
+            EDITS[edit](checkpoint := save_files(workers, step, ["model", "optimizer"], keep=9) / "optimizer")
+    assert newest_checkpoint(tmp_path) == checkpoint.parent
+    assert "optimizer" in caplog.text
+    roll_back(tmp_path, edited := checkpoint.parent.with_name("checkpoint-20"))
+    assert newest_checkpoint(tmp_path) == edited
+    (edited / "model").unlink()
+    assert step_of(newest_checkpoint(tmp_path)) == 10
+
+
+@pytest.mark.parametrize("source", [RELEASED, PACKAGED], ids=["without a list", "with a list"])
+@pytest.mark.parametrize("is_first_compressed", [False, True])
+def test_compression_costs_no_step_and_hides_no_loss(source, is_first_compressed, tmp_path):
+    first = save_files(start(tmp_path, "first", source=source), 10, ["part-{rank}"])
+    second = save_files(start(tmp_path, "second"), 20, ["part-{rank}"])
+    for part in [*second.glob("part-*"), *(first.glob("part-*") if is_first_compressed else ())]:
+        EDITS["compressed"](part)
+    assert newest_checkpoint(tmp_path) == second
+    (second / "part-1.gz").unlink()
+    assert newest_checkpoint(tmp_path) == (second if is_first_compressed and source == PACKAGED else first)
+
+
+@pytest.mark.parametrize(
+    ("size", "names", "damage"),
+    [
+        (2, ["state", "shard-{rank}-af"], "removed"),
+        (2, ["state", "shard-{rank}-c", "average"], "shortened"),
+        (1, ["state", "shard-{rank}-c", "average"], "removed"),
+    ],
+)
+def test_damage_shows_in_a_file_whose_name_is_new(size, names, damage, tmp_path):
+    first = save_files(workers := start(tmp_path, "first", size=size), 10, ["state", "shard-{rank}-c"])
+    EDITS[damage](save_files(workers, 20, names) / names[-1].format(rank=0))
+    assert newest_checkpoint(tmp_path) == first
+
+
+def test_a_temporary_file_of_a_fast_rank_in_each_save_costs_neither_steps_nor_space(tmp_path):
+    save(workers := start(tmp_path, "first"), 10)
+    for step in (20, 30, 40, 50):
+        workers[0].save(step)
+        (export := tmp_path / f"start-000001/checkpoint-{step}/export.tmp").write_text("weights")
+        workers[1].save(step)
+        export.unlink()
+        assert newest_checkpoint(tmp_path) == export.parent
+    assert list_steps(tmp_path) == [30, 40, 50]
+
+
+def test_accepting_the_changes_of_a_callback_lists_no_file_that_was_added(tmp_path):
+    workers = start(tmp_path, "first", size=1)
+    checkpoint = [save_files(workers, step, ["model", "optimizer"]) for step in (10, 20)][-1]
+    (checkpoint / "optimizer").rename(upload := checkpoint / "upload.tmp")
+    publishing.accept_changes(Owner(tmp_path, 1), checkpoint)
+    upload.unlink()
+    assert newest_checkpoint(tmp_path) == checkpoint
+    (checkpoint / "model").unlink()
+    assert step_of(newest_checkpoint(tmp_path)) == 10
+
+
 def test_a_file_that_was_added_or_has_grown_is_no_damage(tmp_path):
     save(start(tmp_path, "first"), 10)
     (newest_checkpoint(tmp_path) / "notes.txt").write_text("a good one")

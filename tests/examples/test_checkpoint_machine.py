@@ -61,6 +61,22 @@ def test_a_protected_checkpoint_keeps_its_best_one_when_its_step_is_saved_again(
         state.teardown()
 
 
+def test_a_stale_trainer_that_overtakes_the_job_loses_no_step_although_its_best_checkpoint_is_gone():
+    state = CheckpointMachine()
+    try:
+        state.begin(size=1, uses_trainer=True, keep=1)
+        state.save(is_best=True)
+        state.become_stale()
+        state.save(is_best=True)
+        state.save_as_stale_workers(index=0, steps=3)
+        state.launch()
+        assert state.job.step == 4
+        state.save()
+        state.the_choice_is_safe()
+    finally:
+        state.teardown()
+
+
 @pytest.mark.parametrize(
     ("size", "uses_trainer", "rule", "arguments"),
     [
