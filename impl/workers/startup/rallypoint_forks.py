@@ -113,7 +113,6 @@ class Shield:
             self._inherited[number](number, frame)
         except BaseException as error:
             if self._is_bare:
-                atexit.register(self._writes.backdate_new_files)
                 raise
             self._writes.leave_handler()
             if isinstance(error, Exception) or not _is_in_pool(frame):

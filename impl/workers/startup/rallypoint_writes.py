@@ -1,8 +1,8 @@
 """Keeps a fork whose signal has come late from replacing or removing a checkpoint with its stale model.
 
-The rule is that such a fork leaves the *protected* files as they are: those that have content, and that may be the work
-of another process. Inside the inherited handler, that is any file that the handler has not created. Outside it, the
-fork may be doing its proper work, so that is only a file from the time of the stop that the fork has not used.
+The rule is that such a fork leaves the *protected* files as they are. Inside the inherited handler, those are the files
+of others, and new ones that look like a checkpoint. Outside it, the fork may be doing its proper work, so they are only
+the files with content from the time of the stop that the fork has not used.
 
 A change of a protected file seems to succeed, so that the fork goes on. For that, the functions that change files are
 wrapped. An audit hook notes which files the fork uses, and refuses a change that has passed by the wrappers.
@@ -11,7 +11,6 @@ wrapped. An audit hook notes which files the fork uses, and refuses a change tha
 # ruff: noqa: SIM105 (contextlib may not be loaded)
 
 import os
-import stat
 import sys
 import time
 from _thread import get_ident
@@ -24,7 +23,11 @@ if TYPE_CHECKING:
 HEAD_START_S = 0.1  # The script may handle its signal a moment before its forks do.
 NO_CHECKPOINTS = (".lock", ".pid", ".pyc")
 LOGS = (".log", ".out", ".err", ".txt", ".csv", ".tsv", ".jsonl")
+MODEL_WORDS = (".pt", ".safetensors", "ckpt", "checkpoint", "model", "weights")
+STATE_WORDS = (".pkl", ".pickle", ".joblib", ".np", ".h5", ".bin", "state", "snapshot", "step", "epoch", "resume")
+"""These words do not count in a name that bears the fork's process ID, which the script would not resume from."""
 MODE_FLAGS = {"w": os.O_TRUNC, "x": os.O_EXCL, "a": os.O_APPEND, "+": os.O_RDWR}
+WRITING_FLAGS = os.O_WRONLY | os.O_CREAT | sum(MODE_FLAGS.values())
 SAFETENSORS = "safetensors._safetensors_rust"
 QUEUES = ("Queue", "JoinableQueue", "SimpleQueue")
 FUNCTION_TYPES = (type(len), type(lambda: None))
@@ -36,6 +39,8 @@ class HandlerRun:
 
     def __init__(self) -> None:
         self.other_threads = set(sys._current_frames()) - {get_ident()}
+        self.is_void = False
+        """Whether a write was discarded. The run then leaves no files, because they may say that a save was made."""
         self.created: set[str] = set()
         self.held: set[str] = set()
         """The files that the fork itself has open for writing. The handler may rename them."""
@@ -55,6 +60,24 @@ class HandlerRun:
         for descriptor, copy in self._copies.items():
             os.dup2(copy, descriptor, inheritable=False)
             os.close(copy)
+
+    def forbids_opening(self, path: str, flags: int) -> bool:
+        if not os.path.exists(path):
+            return self.protects(path) and not _is_log(path, flags)
+        if flags & (os.O_EXCL | os.O_APPEND) or not os.path.isfile(path):
+            return False
+        return self.protects(path) and (os.path.getsize(path) > 0 or self.is_void or _looks_like_checkpoint(path))
+
+    def protects(self, path: str) -> bool:
+        names = os.listdir(path) if os.path.isdir(path) and not os.path.islink(path) else ()
+        if _looks_like_checkpoint(path) or any(self.protects(f"{path}/{name}") for name in names):
+            return True
+        is_foreign = os.path.lexists(path) and path not in self.created and not path.endswith(NO_CHECKPOINTS)
+        return (self.is_void or is_foreign) and not _bears_own_pid(path)
+
+    def make_void(self) -> None:
+        _remove_quietly([it for it in [*self.created] if not self.protects(it) and not _bears_own_pid(it)])
+        self.is_void = True
 
 
 class ProtectedFiles:
@@ -77,12 +100,19 @@ class ProtectedFiles:
         return next((run for run in self.runs[::-1] if get_ident() not in run.other_threads), None)
 
     def forbids_opening(self, path: str, flags: int) -> bool:
+        if not flags & WRITING_FLAGS or not path or os.path.isdir(path):
+            return False
+        if (self.run or self.kept) and not os.path.isdir(os.path.dirname(path)):  # Its folder was discarded.
+            return True
+        if run := self.run:
+            return run.forbids_opening(os.path.realpath(path), flags)
         if flags & os.O_EXCL:
             return self.is_kept(path)
-        is_in_place = flags & os.O_ACCMODE and not flags & os.O_APPEND
-        if not (flags & os.O_TRUNC or (is_in_place and self.run)) or not path or os.path.isdir(path):
-            return False
-        return path in self.kept or self.is_protected(os.path.realpath(path))
+        return bool(flags & os.O_TRUNC) and (path in self.kept or self.is_protected(os.path.realpath(path)))
+
+    def forbids_creating(self, path: str) -> bool:
+        is_void = (run := self.run) is not None and run.is_void
+        return is_void or self.is_kept(path) or (not os.path.lexists(path) and self.is_protected(path))
 
     def forbids_removing(self, path: str) -> bool:
         return self.is_kept(path) if self.has_run_program and not self.run else self.is_protected(path)
@@ -100,27 +130,29 @@ class ProtectedFiles:
         if self.is_kept(path):
             return True
         try:
-            status = os.lstat(path)
-            if stat.S_ISDIR(status.st_mode):
+            if path and (run := self.run):
+                return run.protects(path)
+            has_lost_save = any(map(_looks_like_checkpoint, [*self.kept]))
+            if has_lost_save and _looks_like_checkpoint(path) and path not in self.used:
+                return self._is_late()
+            if os.path.isdir(path) and not os.path.islink(path):
                 return any(self.is_protected(f"{path}/{name}") for name in os.listdir(path))
+            status = os.lstat(path)
         except OSError:
             return False
-        if not status.st_size or path.endswith(NO_CHECKPOINTS):
-            return False
-        if run := self.run:
-            return path not in run.created
-        return status.st_ctime >= self._protected_since and path not in self.used and self._is_late()
+        is_newer = status.st_size > 0 and status.st_ctime >= self._protected_since
+        return is_newer and not path.endswith(NO_CHECKPOINTS) and path not in self.used and self._is_late()
 
     def keep(self, path: str) -> None:
         """A fork that has tried to change a newer file is stale, so older files are protected from it, too."""
-        self.kept.add(path)
         if not self.run:
+            self.kept.add(path)
             self._protected_since = 0.0
 
     def note_use(self, path: str, *, is_written: bool) -> None:
         paths = {path, os.path.realpath(path)} if path else set()
         self.used |= paths
-        if is_written and (not os.path.exists(path) or (os.path.isfile(path) and not os.path.getsize(path))):
+        if is_written and not os.path.lexists(path):
             self.created |= paths
             if run := self.run:
                 run.created |= paths
@@ -136,7 +168,6 @@ class WriteFilter:
 
     def __init__(self, is_late: "Callable[[], bool]") -> None:
         self._is_late = is_late
-        self._forked_at = time.time()
         self._has_started = self._has_warned = False
 
     def start(self) -> None:
@@ -152,18 +183,22 @@ class WriteFilter:
             **{("os", name): self._remove for name in ("remove", "unlink", "rmdir", "truncate")},
             **{("os", name): self._rename for name in ("rename", "replace")},
             **{("os", name): self._link for name in ("link", "symlink")},
+            **{("shutil", name): self._copy for name in ("copyfile", "copymode", "copystat")},
             ("os", "mkdir"): self._make_folder,
             # These are native, and raise no audit event.
             ("torch._C", "PyTorchFileWriter.__init__"): self._open_archive,
             ("torch._C", "ScriptModule.save"): self._save,
             (SAFETENSORS, "serialize_file"): self._save,
             (SAFETENSORS, "safe_open.__init__"): self._note_reading,
-            # With these, a handler could have another process write the stale model.
-            **{("multiprocessing.queues", f"{name}.put"): self._put for name in QUEUES},
+            ("h5py", "File.__init__"): self._open_h5,
+            # With these, a handler could write the stale model anywhere, or have another process write it.
+            ("torch", "save"): self._skip("save a model", None),
+            ("torch._C", "ScriptModule.save_to_buffer"): self._skip("save a model", b""),
+            (SAFETENSORS, "serialize"): self._skip("save a model", b""),
+            **{("multiprocessing.queues", f"{name}.put"): self._skip("fill a queue", None) for name in QUEUES},
             ("multiprocessing.util", "spawnv_passfds"): self._spawn,
             ("subprocess", "Popen._execute_child"): self._execute,
-            ("os", "system"): self._run_shell,
-            **{("os", name): self._end for name in ("_exit", "kill")},
+            ("os", "system"): self._skip("run a program", 0),
             ("_frozen_importlib", "_find_and_load"): self._import,
         }
         sys.addaudithook(self._audit)
@@ -173,16 +208,7 @@ class WriteFilter:
         self._files.runs.append(HandlerRun())
 
     def leave_handler(self) -> None:
-        self.backdate_new_files()
         self._files.runs.pop().restore_descriptors()
-
-    def backdate_new_files(self) -> None:
-        """A handler's files hold the state from the time of the fork, and must not pass for the latest checkpoint."""
-        for path in [*run.created] if (run := self._files.run) else ():
-            try:
-                os.utime(path, (self._forked_at, self._forked_at), follow_symlinks=False)
-            except OSError:
-                pass
 
     def _wrap_loaded_functions(self) -> None:
         wrappers: dict[object, object] = {}
@@ -206,7 +232,7 @@ class WriteFilter:
         files = self._files
         if event == "open":
             self._refuse_if(files.forbids_opening(path := _locate(args[0]), args[2]), f"change {path}")
-            files.note_use(path, is_written=bool(args[2] & os.O_ACCMODE))
+            files.note_use(path, is_written=bool(args[2] & os.O_CREAT) and not _is_log(path, args[2]))
         elif event == "os.rename":
             old, new = _locate(args[0], args[2]), _locate(args[1], args[3])
             self._refuse_if(files.forbids_renaming(old, new), f"move {old} to {new}")
@@ -218,10 +244,6 @@ class WriteFilter:
             files.has_run_program = True
         elif event in ("os.exec", "socket.connect"):
             self._refuse_if(bool(files.run), f"call {event}")
-        elif event in ("os.mkdir", "os.symlink"):
-            path = _locate(args[0 if event == "os.mkdir" else 1], args[2])
-            if not os.path.lexists(path):
-                files.note_use(path, is_written=True)
 
     def _open_file(self, original: "Any", file: object, mode: str = "r", *args: object, **kwargs: object) -> object:
         flags = sum(flag for letter, flag in MODE_FLAGS.items() if letter in mode)
@@ -231,18 +253,22 @@ class WriteFilter:
         whole = _locate(path, kwargs.get("dir_fd"))
         return self._open(lambda path: original(path, flags, *args, **kwargs), path, whole, flags)
 
+    def _open_h5(self, original: "Any", file: "Any", name: "Any", mode: str = "r", *args: "Any", **more: "Any") -> None:
+        flags = os.O_TRUNC if "w" in mode else 0 if mode == "r" else os.O_RDWR
+        self._open(lambda path: original(file, path, mode, *args, **more), name, _locate(name), flags)
+
     def _open(self, open_path: "Callable[[object], object]", path: object, whole: str, flags: int) -> object:
         """A nameless file takes the place of a protected one. Unlike the null device, it can be synced and mapped."""
         if not self._discards(self._files.forbids_opening(whole, flags), whole):
             return open_path(path)
         folders = [it for it in (os.getenv("TMPDIR"), "/tmp") if it and os.access(it, os.W_OK)]
-        scratch = os.path.join([*folders, os.path.dirname(whole)][0], f"rallypoint-{os.urandom(8).hex()}")
+        scratch = os.path.join([*folders, os.path.dirname(whole)][0], f"rallypoint-{os.getpid()}-{os.urandom(8).hex()}")
         try:
-            if not flags & os.O_EXCL:
+            if not flags & (os.O_EXCL | os.O_APPEND):
                 _create_scratch_file(scratch, None if flags & os.O_TRUNC else whole)
             return open_path(scratch)
         finally:
-            _remove_tree(scratch)
+            _remove_quietly([scratch])
 
     def _remove(self, original: "Any", path: object, *args: object, **kwargs: "Any") -> object:
         whole = _locate(path, kwargs.get("dir_fd"))
@@ -253,20 +279,32 @@ class WriteFilter:
         if not self._discards(self._files.forbids_renaming(old, new), new):
             original(src, dst, **kwargs)
         elif old in self._files.created and not self._files.is_protected(old):
-            _remove_tree(old)
+            _remove_quietly([it for it in [*self._files.created] if f"{it}/".startswith(f"{old}/")])
         else:
             self._files.keep(old)
 
     def _link(self, original: "Any", src: object, dst: object, *args: object, **kwargs: "Any") -> None:
-        if not self._files.is_kept(_locate(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd")))):
+        if self._may_create(_locate(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd")))):
             original(src, dst, *args, **kwargs)
 
     def _make_folder(self, original: "Any", path: object, *args: object, **kwargs: "Any") -> None:
-        if not self._files.is_kept(_locate(path, kwargs.get("dir_fd"))):
+        if self._may_create(_locate(path, kwargs.get("dir_fd"))):
             original(path, *args, **kwargs)
 
+    def _may_create(self, path: str) -> bool:
+        if self._discards(self._files.forbids_creating(path), path):
+            return False
+        if not os.path.lexists(path):
+            self._files.note_use(path, is_written=True)
+        return True
+
+    def _copy(self, original: "Any", src: object, dst: object, **kwargs: object) -> object:
+        is_forbidden = self._files.forbids_opening(whole := _locate(dst), os.O_TRUNC)
+        return dst if self._discards(is_forbidden, whole) else original(src, dst, **kwargs)
+
     def _may_save(self, path: object) -> bool:
-        if self._discards(self._files.forbids_opening(whole := _locate(path), os.O_TRUNC), whole):
+        whole = _locate(path)
+        if self._skips("save a model") or self._discards(self._files.forbids_opening(whole, os.O_TRUNC), whole):
             return False
         self._files.note_use(whole, is_written=True)
         return True
@@ -282,8 +320,8 @@ class WriteFilter:
         if original is not object.__init__:
             original(*args, **kwargs)
 
-    def _put(self, original: "Any", *args: object, **kwargs: object) -> object:
-        return None if self._skips("put something into a queue") else original(*args, **kwargs)
+    def _skip(self, action: str, result: object) -> "Callable[..., object]":
+        return lambda original, *args, **kwargs: result if self._skips(action) else original(*args, **kwargs)
 
     def _spawn(self, original: "Any", *args: object) -> object:
         self._refuse_if(bool(self._files.run), "run a program")
@@ -293,13 +331,6 @@ class WriteFilter:
         if self._skips("run a program"):
             words, executable = ["true"], None
         return original(process, words, executable, *args)
-
-    def _run_shell(self, original: "Any", command: object) -> object:
-        return 0 if self._skips("run a program") else original(command)
-
-    def _end(self, original: "Any", *args: object, **kwargs: object) -> object:
-        self.backdate_new_files()
-        return original(*args, **kwargs)
 
     def _import(self, original: "Any", *args: object) -> object:
         """An import is no save, so it does not count as part of a handler."""
@@ -316,20 +347,22 @@ class WriteFilter:
     def _discards(self, is_forbidden: bool, path: str) -> bool:
         if is_forbidden:
             self._files.keep(path)
-            self._warn(f"change {path}")
+            self._note_loss(f"change {path}")
         return is_forbidden
 
     def _skips(self, action: str) -> bool:
         if is_in_handler := self._files.run is not None:
-            self._warn(action)
+            self._note_loss(action)
         return is_in_handler
 
     def _refuse_if(self, is_forbidden: bool, action: str) -> None:
         if is_forbidden:
-            self._warn(action)
+            self._note_loss(action)
             raise PermissionError(f"a fork that has inherited its signal handler cannot {action} in a stop. {REMEDY}")
 
-    def _warn(self, action: str) -> None:
+    def _note_loss(self, action: str) -> None:
+        if run := self._files.run:
+            run.make_void()
         if not self._has_warned:
             self._has_warned = True
             line = (
@@ -367,6 +400,20 @@ def _locate(path: object, folder: "int | None" = None) -> str:
     return os.path.normpath(os.path.join(os.path.realpath(parent), name))
 
 
+def _is_log(path: str, flags: int) -> bool:
+    return bool(flags & os.O_APPEND) and path.endswith(LOGS)
+
+
+def _bears_own_pid(path: str) -> bool:
+    return str(os.getpid()) in "".join(it if it.isdigit() else " " for it in os.path.basename(path)).split()
+
+
+def _looks_like_checkpoint(path: str) -> bool:
+    name = os.path.basename(path).lower()
+    words = MODEL_WORDS if _bears_own_pid(path) else MODEL_WORDS + STATE_WORDS
+    return any(word in name for word in words) and not name.endswith(NO_CHECKPOINTS)
+
+
 def _create_scratch_file(path: str, source: "str | None") -> None:
     with open(path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as scratch:
         if source and os.path.exists(source):
@@ -374,16 +421,12 @@ def _create_scratch_file(path: str, source: "str | None") -> None:
                 scratch.writelines(iter(lambda: file.read(1 << 20), b""))
 
 
-def _remove_tree(path: str) -> None:
-    try:
-        if stat.S_ISDIR(os.lstat(path).st_mode):
-            for name in os.listdir(path):
-                _remove_tree(f"{path}/{name}")
-            os.rmdir(path)
-        else:
-            os.unlink(path)
-    except OSError:
-        pass
+def _remove_quietly(paths: "list[str]") -> None:
+    for path in sorted(paths, reverse=True):
+        try:
+            (os.rmdir if os.path.isdir(path) and not os.path.islink(path) else os.unlink)(path)
+        except OSError:
+            pass
 
 
 def _read_link(path: str) -> str:

@@ -152,24 +152,74 @@ def test_it_changes_no_checkpoint_and_the_fork_goes_on(way):
     assert not os.path.exists("draft")
 
 
-@pytest.mark.parametrize("end", ["None", "sys.exit()", "os._exit(0)"])
 @in_own_process
-def test_it_writes_new_files_and_they_do_not_pass_for_the_latest_checkpoint(end):
+def test_it_writes_new_files():
     def flush(*_):
-        os.mkdir("rows")
+        os.mkdir("rows"), Path("rows/flushed").touch()
         for rows in [1], [1, 2]:
             Path("rows/draft").write_text(json.dumps(rows))
             os.replace("rows/draft", "rows/all")
-        torch.save(0, "step-0")
-        eval(end)
 
-    turns = FORK.Barrier(2, timeout=30)
     install(flush)
-    (fork := FORK.Process(target=lambda: (turns.wait(), turns.wait(), receive_delayed_signal()))).start()
-    turns.wait(), time.sleep(0.05), torch.save(9, "step-9"), time.sleep(0.05), turns.wait()
-    fork.join()
-    assert (fork.exitcode, Path("rows/all").read_text(), torch.load("step-0")) == (0, "[1, 2]", 0)
-    assert max("step-0", "step-9", key=os.path.getmtime) == "step-9"
+    assert run_fork(receive_delayed_signal) == 0
+    assert (sorted(os.listdir("rows")), Path("rows/all").read_text()) == (["all", "flushed"], "[1, 2]")
+
+
+def save_into_opened_file():
+    with open("new", "wb") as file:
+        torch.save(0, file, _use_new_zipfile_serialization=False)
+
+
+NEW_SAVES = {
+    "torch.save": lambda: torch.save(0, "new"),
+    "an opened file": save_into_opened_file,
+    "a buffer": lambda: (torch.save(0, buffer := io.BytesIO()), Path("new").write_bytes(buffer.getvalue())),
+    "torch's native writer": lambda: torch._C.PyTorchFileWriter("new").write_end_of_file(),
+    "numpy": lambda: np.savez("new", weights=np.zeros(5)),
+    "a renamed draft": lambda: (Path(f"{os.getpid()}").write_text("stale"), os.rename(f"{os.getpid()}", "new.pt")),
+    "a copy": lambda: (torch.save(0, "new"), shutil.copy2("new", "best")),
+    "a folder": lambda: (os.makedirs("a/b"), Path("a/b/config").write_text("{}"), torch.save(0, "a/b/new")),
+}
+MARKERS = {
+    "a folder": lambda: os.mkdir("marker"),
+    "an exclusive lock": lambda: os.close(os.open("marker.lock", os.O_CREAT | os.O_EXCL)),
+    "an empty file": lambda: Path("marker").touch(),
+    "an appended file": lambda: open("marker", "a").close(),
+    "a link": lambda: os.symlink("new", "marker"),
+}
+
+
+@pytest.mark.parametrize("way", NEW_SAVES)
+@in_own_process
+def test_it_leaves_no_checkpoint_under_a_new_name(way):
+    before = os.listdir()
+    install(lambda *_: NEW_SAVES[way]())
+    assert (run_fork(receive_delayed_signal), os.listdir()) == (0, before)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["before", "after"])
+@pytest.mark.parametrize("marker", MARKERS)
+@in_own_process
+def test_it_leaves_no_marker_of_a_save_that_was_discarded(marker, order):
+    Path("last").write_text("current")
+    before = os.listdir()
+    install(lambda *_: [act() for act in (MARKERS[marker], lambda: Path("last").write_text("stale"))[::order]])
+    assert (run_fork(receive_delayed_signal), os.listdir()) == (0, before)
+
+
+@in_own_process
+def test_a_discarded_save_costs_neither_the_forks_own_file_nor_its_log_nor_its_later_work():
+    def handle(*_):
+        Path("last").write_text("stale")
+        Path(f"rows-{os.getpid()}.pkl").write_text("rows")
+        with open("train.log", "a") as log:
+            log.write("line")
+
+    Path("last").write_text("current")
+    install(handle)
+    assert run_fork(lambda: (receive_delayed_signal(), os.rename("last", "uploaded"))) == 0
+    assert [path.read_text() for path in Path().glob("rows-*")] == ["rows"]
+    assert (Path("train.log").read_text(), Path("uploaded").read_text()) == ("line", "current")
 
 
 @pytest.mark.parametrize(("name", "mode"), [("history", "a"), ("train.log", "w")])
@@ -322,6 +372,12 @@ def test_a_fork_whose_save_was_discarded_does_not_go_on_to_replace_older_files()
     paths[1].write_text("best")
     save_late(lambda: [path.write_text("stale") for path in paths], lambda: paths[0].write_text("current"))
     assert [path.read_text() for path in paths] == ["current", "best"]
+
+
+@in_own_process
+def test_a_fork_whose_save_was_discarded_does_not_go_on_to_save_under_a_new_name():
+    save_late(lambda: [torch.save(0, name) for name in ("last.pt", "0.pt")], lambda: torch.save(9, "last.pt"))
+    assert (torch.load("last.pt"), os.path.exists("0.pt")) == (9, False)
 
 
 NATIVE_LIBRARY = """
