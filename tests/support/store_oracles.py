@@ -201,11 +201,9 @@ class StoreOracle(CallMachine):
         is_forgotten = self.api == "v2" and len(call.foreign_events) >= HISTORY_EVENTS
         if not (is_forgotten and has_missed_reply(call) and "may or may not" in str(call.error)):
             return False
-        own = split_writes(call)
-        keys, deletions = {arguments[0] for _, arguments, _ in own}, ("delete_key", "discard")
-        changes = [part for other in find_rivals(call, self.calls) for part in split_writes(other)]
-        is_contended = any(method in deletions or arguments[0] in keys for method, arguments, _ in changes)
-        return is_contended or any(method in deletions for method, _, _ in own)
+        rivals = find_rivals(call, self.calls)
+        own, others = ({find_key(*part) for it in calls for part in split_writes(it)} for calls in ([call], rivals))
+        return bool(own & others)
 
 
 class BackendOracle(CallMachine):

@@ -54,12 +54,17 @@ class OverdueError(AssertionError):
 
 
 def _weight(fault: Fault) -> int:
-    """Return how often a fault is drawn. Most can go wrong at a write."""
-    if fault.fate is Fate.LATE:
-        return 3 * (fault.target == "write")
-    return (
-        {"write": 6, "next": 4, "watch": 2}[fault.target] // max(1, fault.amount) // (1 + (fault.fate is Fate.PASSES))
-    )
+    """Return how often a fault is drawn. Most can go wrong at a write, and before a watch has begun."""
+    match fault.fate, fault.target:
+        case Fate.LATE, target:
+            return 3 * (target == "write")
+        case Fate.MEMBER_HANGS, _:
+            return 1
+        case Fate.PASSES, target:
+            return {"write": 12, "next": 4, "watch": 0}[target]
+        case Fate.HELD, target:
+            return {"write": 6, "next": 4, "watch": 8}[target] // fault.amount
+    return {"write": 6, "next": 4, "watch": 2}[fault.target]
 
 
 def _faults_at(*targets: str) -> st.SearchStrategy[list[str]]:
@@ -95,7 +100,6 @@ class CallMachine(RuleBasedStateMachine):
         self._changes: list[tuple[float, str]] = []
         self._observed_revision = -1
         self._foreign_events = 0
-        self._stalled_until = 0.0
 
     @classmethod
     def run(cls, examples: int, seed: object = 0) -> None:
@@ -175,12 +179,24 @@ class CallMachine(RuleBasedStateMachine):
         losses=st.sampled_from(["reset", "reset", "error", "silence"]),
         timeout=st.sampled_from([60, 300]),
         seed=st.integers(0, 9),
+        pause_s=st.sampled_from([0, 0, 1.5]),
     )
     def etcd_starts(
-        self, members: int, is_old: bool, has_leftovers: bool, losses: str, timeout: int, seed: int, real: bool = False
+        self,
+        members: int,
+        is_old: bool,
+        has_leftovers: bool,
+        losses: str,
+        timeout: int,
+        seed: int,
+        pause_s: float = 0,
+        real: bool = False,
     ) -> None:
-        """``losses`` is what a client sees of a lost message. Add ``real=True`` to a story to run it on a real etcd."""
-        self.timeout = timeout
+        """``losses`` is what a client sees of a lost message. ``pause_s`` passes after each step.
+
+        Add ``real=True`` to a story to run it on a real etcd.
+        """
+        self.timeout, self._pause_s = timeout, pause_s
         self._testbed = self.open_testbed(members, Symptom(losses), seed, real=real)
         if has_leftovers:
             self.leave_leftovers()
@@ -199,13 +215,10 @@ class CallMachine(RuleBasedStateMachine):
 
     @rule(member=MEMBERS, how=st.sampled_from([stall.value for stall in Stall]), seconds=SECONDS)
     def member_stalls(self, member: int, how: str, seconds: float) -> None:
-        """Of three members the other two go on, so that no call may wait for this one to recover."""
         with self._step(f"member {member % self.testbed.members} {how} for {seconds} s"):
             if Stall(how) is Stall.IS_DOWN:
                 self.testbed.wire.break_connections(self.running_calls())
-            self.testbed.stall_member(member, Stall(how), seconds)
-            self.testbed.wire.disturb(None, seconds, RECOVERY_S + seconds * (self.testbed.members == 1))
-            self._stalled_until = self.testbed.now + seconds
+            self.testbed.wire.stall_member(member, Stall(how), seconds)
 
     @rule()
     def connections_break(self) -> None:
@@ -241,7 +254,8 @@ class CallMachine(RuleBasedStateMachine):
             while not self.testbed.is_simulated and any(it.client == client for it in self.running_calls()):
                 client += "'"
             call = Call(client, method, arguments, deque(FAULTS[text] for text in faults))
-            self.testbed.wire.expect_activity(call, ATTEMPT_S * (self.testbed.now < self._stalled_until))
+            may_fail_over = any(map(self.testbed.is_stalled, range(self.testbed.members)))
+            self.testbed.wire.expect_activity(call, ATTEMPT_S * may_fail_over)
             self._start(call)
 
     def ask(self, method: str, *arguments: object) -> Any:
@@ -274,6 +288,7 @@ class CallMachine(RuleBasedStateMachine):
         endpoints = testbed.endpoints(call.client, first_member)
 
         def run() -> None:
+            call.start = testbed.now  # A thread starts a moment later, so it does not overlap the previous call.
             try:
                 if call.client not in self._objects:
                     self._objects[call.client] = self.connect(call.client, endpoints)
@@ -298,6 +313,7 @@ class CallMachine(RuleBasedStateMachine):
             self._settle()
         self.testbed.wire.deliver_late_requests()
         self._observe_changes()
+        self.testbed.run_until(lambda: not self.running_calls(), self._pause_s)
 
     def _settle(self) -> None:
         """Run until each call has ended, is held, or waits."""

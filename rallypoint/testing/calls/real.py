@@ -30,8 +30,9 @@ _ANY_KEY = "Lw=="
 
 
 class _WiredProxy(proxy.FaultProxy):
-    def __init__(self, upstream: tuple[str, int], testbed: RealTestbed, client: str) -> None:
+    def __init__(self, upstream: tuple[str, int], member: int, testbed: RealTestbed, client: str) -> None:
         self._testbed = testbed
+        self._member = member
         self._client = client
         super().__init__(upstream)
 
@@ -40,7 +41,7 @@ class _WiredProxy(proxy.FaultProxy):
         request = Request(exchange.method, exchange.path + query, exchange.body.decode())
         testbed, released = self._testbed, threading.Event()
         call = testbed.latest_calls[self._client]
-        while (fate := testbed.wire.decide(call, request, released.set, is_stalled=testbed.is_stalled)) is Fate.HELD:
+        while (fate := testbed.wire.decide(call, request, self._member, released.set)) is Fate.HELD:
             while not released.wait(POLL_S):
                 if self._closing.is_set():
                     return proxy.Fault.DROP_REQUEST
@@ -77,9 +78,8 @@ class RealTestbed(Testbed):
     def now(self) -> float:
         return time.monotonic() - self._began
 
-    @property
-    def is_stalled(self) -> bool:
-        return self.now < self._stalled_until
+    def is_stalled(self, member: int) -> bool:
+        return self.now < self._stalled_until  # While the leader is paused, all members lose requests.
 
     def module(self, name: str) -> Any:
         return importlib.import_module(name)
@@ -88,7 +88,9 @@ class RealTestbed(Testbed):
         if first_member is None:
             return ["{}:{}".format(*self.etcd.endpoints[number]) for number in reversed(self._numbers)]
         if client not in self._proxies:
-            proxies = (_WiredProxy(self.etcd.endpoints[number], self, client) for number in self._numbers)
+            proxies = (
+                _WiredProxy(self.etcd.endpoints[it], member, self, client) for member, it in enumerate(self._numbers)
+            )
             self._proxies[client] = list(map(self._resources.enter_context, proxies))
         return [self._proxies[client][(first_member + turn) % self.members].endpoint for turn in range(self.members)]
 

@@ -25,9 +25,10 @@ def _installed_program() -> Program:
 class _WiredMember(EtcdMember):
     """A member whose requests have come through the wire."""
 
-    def __init__(self, process: NetworkProcess, majority: EtcdServer, wire: Wire, nobody: Socket) -> None:
+    def __init__(self, process: NetworkProcess, number: int, majority: EtcdServer, wire: Wire, nobody: Socket) -> None:
         super().__init__(process, PORT, majority)
         self.senders: dict[Socket, Call] = {}
+        self._number = number
         self._wire = wire
         self._nobody = nobody
         self._blocked: set[Socket] = set()
@@ -38,13 +39,11 @@ class _WiredMember(EtcdMember):
     def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
         request = Request(method, target, body)
         release = partial(self._release, connection, request)
-        fate = self._wire.decide(self.senders[connection], request, release, is_stalled=not self.is_current)
+        fate = self._wire.decide(self.senders[connection], request, self._number, release)
         if fate is Fate.PASSES:
             super().perform(connection, *request)
             return
         if fate is Fate.REPLY_LOST and request.kind == "write":
-            if not self.is_current:
-                self.senders[connection].late.append(request)
             super().perform(self._nobody, *request)
         if fate is Fate.HELD or self._wire.symptom is Symptom.SILENCE:
             self._blocked.add(connection)
@@ -77,8 +76,10 @@ class SimulatedTestbed(Testbed):
         self._etcd = EtcdServer(self._process("etcd"), PORT)
         self._nobody = Socket(self._etcd.process, PORT)
         self._nobody.error = errno.ECONNRESET
-        processes = [self._process(f"member-{number}") for number in range(members)]
-        self._members = [_WiredMember(process, self._etcd, self.wire, self._nobody) for process in processes]
+        self._members = [
+            _WiredMember(self._process(f"member-{number}"), number, self._etcd, self.wire, self._nobody)
+            for number in range(members)
+        ]
         self._stalls = 0
 
     @property
@@ -126,6 +127,9 @@ class SimulatedTestbed(Testbed):
         stalled, stalls = self._members[member % self.members], self._stalls
         {Stall.HANGS: stalled.hang, Stall.LAGS: stalled.lag, Stall.IS_DOWN: stalled.stop}[how]()
         self._world.call_later(seconds, lambda: stalled.recover() if stalls == self._stalls else None)
+
+    def is_stalled(self, member: int) -> bool:
+        return not self._members[member].is_current
 
     def recover_members(self) -> None:
         self._stalls += 1

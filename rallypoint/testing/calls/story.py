@@ -19,6 +19,7 @@ PLAIN_ARGUMENTS: Mapping[str, Any] = {
     "has_leftovers": False,
     "losses": "reset",
     "seed": 0,
+    "pause_s": 0,
     "client": "A",
 }
 

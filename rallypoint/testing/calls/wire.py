@@ -34,6 +34,8 @@ class Fate(Enum):
     REPLY_LOST = "reply lost"
     LATE = "late"
     """Its sender takes it for lost, and yet it arrives."""
+    MEMBER_HANGS = "member hangs"
+    """The member begins to hang just as the request reaches it."""
 
 
 class Symptom(Enum):
@@ -57,11 +59,12 @@ class Fault(NamedTuple):
     """The kind of request that it waits for, or "next" for any."""
     fate: Fate
     amount: int = 0
-    """For how many steps the request is held, or how many other requests overtake a late one."""
+    """For how many steps it is held, how many requests overtake it, or for how many seconds the member hangs."""
 
     def __str__(self) -> str:
-        unit = {Fate.HELD: f" for {self.amount} step", Fate.LATE: f" by {self.amount} request"}.get(self.fate, "")
-        return f"{self.target}: {self.fate.value}{unit}{'s' * (self.amount > 1)}"
+        units = {Fate.HELD: " for {} step", Fate.LATE: " by {} request", Fate.MEMBER_HANGS: " for {} second"}
+        amount = units.get(self.fate, "").format(self.amount) + "s" * (self.amount > 1)
+        return f"{self.target}: {self.fate.value}{amount}"
 
 
 FAULTS = {
@@ -71,6 +74,7 @@ FAULTS = {
         *(Fault(target, fate) for fate in (Fate.PASSES, Fate.LOST, Fate.REPLY_LOST)),
         *(Fault(target, Fate.HELD, steps) for steps in (1, 2, 4)),
         *(Fault(target, Fate.LATE, requests) for requests in (1, 2, 3, 5, 10, 30)),
+        *(Fault(target, Fate.MEMBER_HANGS, seconds) for seconds in (7, 40)),
     )
 }
 """All faults, by the texts that stories use."""
@@ -212,6 +216,10 @@ class Testbed(ABC):
         """Stall a member from now on, and let any other one recover. Member 0 is the first leader."""
 
     @abstractmethod
+    def is_stalled(self, member: int) -> bool:
+        """Return whether a request to this member may get no reply."""
+
+    @abstractmethod
     def recover_members(self) -> None: ...
 
     @abstractmethod
@@ -232,8 +240,8 @@ class Wire:
         self._late: list[_Late] = []
         self._disturbances: list[_Disturbance] = []
 
-    def decide(self, call: Call, request: Request, release: Callable[[], object], *, is_stalled: bool) -> Fate:
-        """Return the fate of a request to a member that may be stalled. If it is held, ask again after ``release``."""
+    def decide(self, call: Call, request: Request, member: int, release: Callable[[], object]) -> Fate:
+        """Return the fate of a request to this member. If it is held, ask again after ``release``."""
         self.deliver_late_requests()
         call.latest_request = request
         fault = Fault("next", Fate.PASSES)
@@ -243,6 +251,10 @@ class Wire:
         if fault.fate is Fate.HELD:
             self._held.append(_Held(call, request, self._testbed.now, fault.amount, release))
             return fault.fate
+        if fault.fate is Fate.MEMBER_HANGS:
+            self.stall_member(member, Stall.HANGS, fault.amount)
+            self.expect_activity(call, ATTEMPT_S)
+            fault = fault._replace(fate=Fate.PASSES)
         for late in self._late:
             late.overtakers_left -= 1
         if fault.fate is not Fate.PASSES:
@@ -253,7 +265,7 @@ class Wire:
         if fault.fate is Fate.LATE and request.kind == "write":
             self._late.append(_Late(call, request, fault.amount))
             call.late.append(request)
-        elif fault.fate is Fate.PASSES and is_stalled:
+        elif fault.fate is not Fate.LOST and self._testbed.is_stalled(member):
             call.unanswered.append(request)
             call.late.append(request)
         return fault.fate
@@ -301,6 +313,11 @@ class Wire:
                 call.unanswered.append(call.latest_request)
                 call.late.append(call.latest_request)
         self._testbed.break_connections()
+
+    def stall_member(self, member: int, how: Stall, seconds: float) -> None:
+        """Of three members the other two go on, so that no call may wait for this one to recover."""
+        self._testbed.stall_member(member, how, seconds)
+        self.disturb(None, seconds, RECOVERY_S + seconds * (self._testbed.members == 1))
 
     def count_step(self) -> None:
         for held in self._held:
