@@ -48,7 +48,7 @@ def no_late_effect(config: Config, state: State) -> bool:
 def result_is_true(config: Config, state: State) -> bool:
     """A call that returns has written if and only if it says so, and over the value that its result is computed from.
 
-    ``set`` returns nothing. It may also end because the key has got its value from another client.
+    ``set`` returns nothing. It may also end because another client's write has superseded it.
     """
     return all(
         [change.found for change in effects_of(state.store, number_of(client.mark))]

@@ -19,9 +19,10 @@ CONSTANTS
 VARIABLES
     value,      \* the key's value, or Absent
     calls,      \* each client's latest call, its status, and its result
-    late        \* the calls that have raised an error, and can still take effect
+    late,       \* the calls that have raised an error, and can still take effect
+    sets        \* how many calls of set have written. Each call notes this number when it begins
 
-vars == <<value, calls, late>>
+vars == <<value, calls, late, sets>>
 
 \* An absent key, which also stands for Python's None, and the empty value. Most calls take one for the other.
 Absent == -1
@@ -48,33 +49,43 @@ Result(call, v) ==
       [] OTHER -> Absent
 
 \* At first nobody has made a call.
-Init == value = First /\ late = {} /\ \A i \in Clients : calls[i].status = "none"
+Init == value = First /\ late = {} /\ sets = 0 /\ \A i \in Clients : calls[i].status = "none"
 
 \* Client i makes a call.
 Start(i) ==
     /\ calls[i].status # "pending" /\ calls'[i].call \in Calls
-    /\ calls' = [calls EXCEPT ![i] = [call |-> calls'[i].call, status |-> "pending", result |-> Absent]]
-    /\ UNCHANGED <<value, late>>
+    /\ calls' = [calls EXCEPT ![i] = [call |-> calls'[i].call, began |-> sets, status |-> "pending", result |-> Absent]]
+    /\ UNCHANGED <<value, late, sets>>
+
+\* A call changes the key.
+Apply(call) == value' = After(call, value) /\ sets' = IF call.name = "set" THEN sets + 1 ELSE sets
 
 \* The call of client i takes effect, and gets the result that it will return.
 TakeEffect(i) ==
     /\ calls[i].status = "pending" /\ ~IsBlocked(calls[i].call, value)
-    /\ value' = After(calls[i].call, value)
+    /\ Apply(calls[i].call)
     /\ calls' = [calls EXCEPT ![i].status = "done", ![i].result = Result(calls[i].call, value)]
     /\ UNCHANGED late
+
+\* A set can take effect unseen: now if the key has its value, or else right before a set that has come since its start.
+TakeEffectUnseen(i) ==
+    /\ calls[i].status = "pending" /\ calls[i].call.name = "set"
+    /\ value = calls[i].call.argument \/ sets > calls[i].began
+    /\ calls' = [calls EXCEPT ![i].status = "done"]
+    /\ UNCHANGED <<value, late, sets>>
 
 \* A call raises an error, before or after it has taken effect. A pending write may still be on its way.
 Raise(i) ==
     /\ calls[i].status \in {"pending", "done"}
     /\ late' \in IF calls[i].status = "pending" THEN {late, late \cup {calls[i].call}} ELSE {late}
     /\ calls' = [calls EXCEPT ![i].status = "raised", ![i].result = Absent]
-    /\ UNCHANGED value
+    /\ UNCHANGED <<value, sets>>
 
 \* A call takes effect after it has raised an error.
-TakeEffectLate == \E call \in late : value' = After(call, value) /\ late' = late \ {call} /\ UNCHANGED calls
+TakeEffectLate == \E call \in late : Apply(call) /\ late' = late \ {call} /\ UNCHANGED calls
 
 \* The steps and the behaviours of the store.
-Next == (\E i \in Clients : Start(i) \/ TakeEffect(i) \/ Raise(i)) \/ TakeEffectLate
+Next == (\E i \in Clients : Start(i) \/ TakeEffect(i) \/ TakeEffectUnseen(i) \/ Raise(i)) \/ TakeEffectLate
 Spec == Init /\ [][Next]_vars
 
 \* No call stays pending, unless it waits for a key that is absent again and again.

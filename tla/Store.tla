@@ -6,7 +6,7 @@
 (*                                                                                                *)
 (*   - A call reads the key (Read). get and wait watch an absent key, and read again (Watch).     *)
 (*   - It writes on the condition that the token is still current (Write), or else starts over.   *)
-(*     On v3, set does not read first.                                                            *)
+(*     On v3, set does not read first. On v2, it ends early if another set has superseded it.     *)
 (*   - On v2, it writes a value that it has created once more (Confirm). Before a deletion, it    *)
 (*     announces that (Announce), and puts its own mark on the value (Claim).                     *)
 (*                                                                                                *)
@@ -18,7 +18,7 @@
 (* unconfirmed value consult (Verify). A value that was created after its record is void.         *)
 (*                                                                                                *)
 (* If etcd has forgotten the events that a search on v2 needs, the client reads the key. It goes  *)
-(* on if that has its mark, or is still absent with no deletion announced (ReadDeletions).        *)
+(* on if that has its mark, or is absent and no other client has announced that (ReadDeletions).  *)
 (* Otherwise the call raises an error.                                                            *)
 (*                                                                                                *)
 (* The module implements AtomicStore, which says what callers can rely on. It abstracts from the  *)
@@ -28,10 +28,9 @@
 (*     repeated, so it needs no step. A write that never arrives is a Delay without an Arrive.    *)
 (*   - A search is one step. The real one on v2 takes a read and some watches. A watch on v3      *)
 (*     begins at the present index, and is followed by a read.                                    *)
-(*   - A real set on v2 leaves no mark when it replaces a value. It may take another client's     *)
-(*     write of the same value for its own, which is as if it had taken effect right after that.  *)
+(*   - Keys with the same hash share their announcement, which can only add to a doubt.           *)
 (*   - All clients follow these rules. PyTorch's store and rallypoint 0.5.0 return a void value   *)
-(*     (NeverVoid), and the deletions of 0.5.0 are neither announced nor claimed.                 *)
+(*     (NeverVoid). The deletions of 0.5.0 and of delete_many are neither announced nor claimed.  *)
 (*   - Two deleters could overtake each other's claims forever. Here each does so at most once.   *)
 (*     Real ones pause for a random time before they start over.                                  *)
 (*   - Time is not modelled: a call may time out at any moment, and a crash is a GiveUp without a *)
@@ -79,7 +78,7 @@ CancelCreations == "cancel_creations" \in Rules
 \* On v2, a deleter first puts its mark on the value.
 ClaimDeletions == "claim_deletions" \in Rules
 
-\* On v2, a deleter first announces that a key may be deleted.
+\* On v2, a deleter first announces that the key may be deleted.
 AnnounceDeletions == "announce_deletions" \in Rules
 
 \* On v2, a search needs only the event that replaced the value, and not all events since that was written.
@@ -97,24 +96,26 @@ AnyToken == -1
 Forgotten == -1
 
 \* What the calls mean. These operators of AtomicStore use none of its variables.
-Meaning == INSTANCE AtomicStore WITH Clients <- {}, Calls <- {}, First <- None, value <- None, calls <- <<>>, late <- {}
+Meaning == INSTANCE AtomicStore WITH
+    Clients <- {}, Calls <- {}, First <- None, value <- None, calls <- <<>>, late <- {}, sets <- 0
 
 \* What a refused or an unanswered write means. These operators of Register look only at the state of that write.
 Reg == INSTANCE Register WITH
     Rules <- {"read_back", "settle_first", "vanished_is_absent"}, LateCreates <- FALSE, Sets <- 0, Gets <- 0,
     Vanishings <- 0, store <- [modified |-> etcd.key.token], effects <- <<>>
 
-\* The calls that a client can make. Several of them lead to the same value, and 0 is the empty value.
+\* The calls that client i can make. Several of them lead to the same value, and 0 is the empty value.
 Call(name, argument, expected) == [name |-> name, argument |-> argument, expected |-> expected]
-Menu ==
+Menu(i) ==
     {Call(name, 0, 0) : name \in {"get", "wait", "check", "delete_key"}} \cup
-    {Call("set", 2, 0), Call("add", 1, 0), Call("append", 3, 0), Call("compare_set", 1, 0), Call("compare_set", 2, 1)}
+    {Call("set", i + 1, 0), Call("add", 1, 0), Call("append", 3, 0)} \cup
+    {Call("compare_set", 1, 0), Call("compare_set", 2, 1)}
 
 \* The n-th call has the marks from 10 * n on.
 NumberOf(mark) == mark \div 10
 
 \* The key as a read finds it: the value, its token, etcd's index, and what the last write has left beside the value.
-NoEntry == [value |-> None, token |-> 0, read_at |-> 0, mark |-> 0, is_unconfirmed |-> FALSE]
+NoEntry == [value |-> None, token |-> 0, read_at |-> 0, mark |-> 0, is_unconfirmed |-> FALSE, is_set |-> FALSE]
 
 -----------------------------------------------------------------------------
 (* What a client decides (model/store/operation.py) *)
@@ -181,13 +182,15 @@ FollowRegister(x, index) ==
     ELSE IF x.pc = "write" /\ Reg!Refused(x.write).pc = "find" THEN [x EXCEPT !.pc = "find", !.write = Reg!Refused(@)]
     ELSE Retry(x)
 
-\* Has another client written the value of this set since its first attempt?
-IsSetAlready(x) == x.call.name = "set" /\ x.write.pc # "idle" /\ x.seen.value = x.call.argument
+\* A set that has been refused can end if the key has its value, or if another set has come since its last read.
+IsSuperseded(x) ==
+    /\ x.call.name = "set" /\ x.write.pc # "idle"
+    /\ x.seen.value = x.call.argument \/ (x.seen.is_set /\ x.old.value # None /\ x.seen.token > x.old.read_at)
 
 \* The client concludes from the key's present value what etcd's history no longer tells.
 ResolveDoubt(x) ==
     IF x.seen.value # None /\ x.seen.mark = x.mark THEN Succeed(x, x.seen.token)
-    ELSE IF x.seen.value = None /\ x.token <= 0 THEN At(x, "deletions")
+    ELSE IF x.seen.value = None /\ (x.token <= 0 \/ x.new = None) THEN At(x, "deletions")
     ELSE Ended(x, "in doubt")
 
 \* A deletion has been announced, or needs no announcement.
@@ -205,7 +208,7 @@ ValueToWrite(call, v) ==
 Decide(x) ==
     LET v == x.seen.value
         y == [x EXCEPT !.old = x.seen, !.new = ValueToWrite(x.call, v)]
-    IN  IF IsSetAlready(x) THEN Ended(x, "read")
+    IN  IF IsSuperseded(x) THEN Ended(x, "read")
         ELSE IF x.is_in_doubt THEN ResolveDoubt(x)
         ELSE IF Meaning!IsBlocked(x.call, v) THEN At(y, "watch")
         ELSE IF IsDeletion(x.call, v) /\ ~V3 THEN (IF AnnounceDeletions THEN At(y, "announce") ELSE OnAnnounce(y))
@@ -227,8 +230,10 @@ OnClaim(x, index) == IF index > 0 THEN BeginWrite(x, index) ELSE StartOver(x)
 \* A search has returned this index, or 0, or Forgotten.
 OnFind(x, index) == IF index = Forgotten THEN [x EXCEPT !.pc = "read", !.is_in_doubt = TRUE] ELSE FollowRegister(x, index)
 
-\* The key is absent. If nobody can have deleted it since the call's read, the creation has never arrived.
-OnDeletions(x, announced) == IF announced > x.old.read_at THEN Ended(x, "in doubt") ELSE Retry(x)
+\* The key is absent. If no other client can have deleted it, a creation has never arrived, and a deletion has.
+OnDeletions(x, announced) ==
+    IF x.token > 0 THEN Ended(x, IF announced > x.token THEN "in doubt" ELSE "written")
+    ELSE IF announced > x.old.read_at THEN Ended(x, "in doubt") ELSE Retry(x)
 
 \* The index after which a client's watch reports events.
 WatchedFrom(x) == IF WatchFromRead THEN x.seen.read_at ELSE x.seen.read_at + 1
@@ -250,6 +255,9 @@ ValueIn(e) == IF e.key.is_unconfirmed /\ IsVoid(e.key.token, CancelledAt(e, e.ke
 \* The events with which the call of this number has taken effect.
 EffectsOf(e, number) == {change \in Changes(e) : change.is_effect /\ NumberOf(change.mark) = number}
 
+\* How many calls of set have taken effect with a write.
+SetsDone == Cardinality({change \in Changes(etcd) : change.is_effect /\ change.name = "set"})
+
 \* Do the conditions of a write hold? On v2, every fence stays 0.
 Fits(e, i, x) == x.token \in {AnyToken, e.key.token} /\ x.fence = e.fences[i][1]
 
@@ -261,9 +269,10 @@ Changed(e, i, x, v, mark) ==
     LET index == e.last + 1
         unconfirmed == x.pc = "write" /\ NeedsConfirmation(x)
         change == [at |-> index, over |-> e.key.token, mark |-> mark, deletes |-> v = None, found |-> ValueIn(e),
-                   is_effect |-> x.pc = "write" /\ ~(unconfirmed /\ CancelledAt(e, mark) > 0)]
+                   is_effect |-> x.pc = "write" /\ ~(unconfirmed /\ CancelledAt(e, mark) > 0), name |-> x.call.name]
         key == IF v = None THEN NoEntry
-               ELSE [NoEntry EXCEPT !.value = v, !.token = index, !.mark = mark, !.is_unconfirmed = unconfirmed]
+               ELSE [NoEntry EXCEPT !.value = v, !.token = index, !.mark = mark, !.is_unconfirmed = unconfirmed,
+                                    !.is_set = x.pc = "write" /\ x.call.name = "set" /\ x.token > 0]
     IN  IF Fits(e, i, x) THEN WithFence([e EXCEPT !.key = key, !.last = index, !.changes = Append(@, change)], i, mark)
         ELSE e
 
@@ -326,8 +335,9 @@ Fenced(i) == [c[i] EXCEPT !.fence = etcd'.fences[i][1]]
 Start(i) ==
     /\ c[i].pc = "idle"
     /\ Pay("calls")
-    /\ \E call \in Menu : call.name \in Names /\ Become(i, Begun(c[i], call, 10 * left.calls))
-    /\ UNCHANGED <<etcd, flying, abandoned>>
+    /\ \E call \in Menu(i) : call.name \in Names /\ Become(i, Begun(c[i], call, 10 * left.calls))
+    /\ etcd' = [etcd EXCEPT !.began[i] = SetsDone]
+    /\ UNCHANGED <<flying, abandoned>>
 
 \* The client reads the key.
 Read(i) == c[i].pc = "read" /\ Asks(i, OnRead(c[i], [etcd.key EXCEPT !.read_at = etcd.last]))
@@ -338,7 +348,7 @@ Verify(i) == c[i].pc = "verify" /\ Asks(i, OnVerify(c[i], CancelledAt(etcd, c[i]
 \* The client's watch ends, so it reads again.
 Watch(i) == c[i].pc = "watch" /\ Wakes(c[i]) /\ Asks(i, At(c[i], "read"))
 
-\* The client records that a key of this store is about to be deleted.
+\* The client records that the key is about to be deleted.
 Announce(i) == c[i].pc = "announce" /\ Sends(i) /\ Become(i, OnAnnounce(c[i]))
 
 \* The client writes the value that it will delete once more, with its own mark.
@@ -415,6 +425,7 @@ Init ==
                forgotten |-> 0,                     \* the events up to this index are gone from the history
                cancelled |-> {},                    \* on v2, the mark and the index of each cancellation
                announced |-> 0,                     \* on v2, the index of the latest announcement
+               began |-> [i \in Slots |-> 0],       \* for the refinement, SetsDone at the start of each latest call
                fences |-> [i \in Slots |-> <<0, 0>>]]   \* on v3, the index of each fence, and the mark that it holds
     /\ c = [i \in Slots |-> Fresh]
     /\ flying = {}
@@ -475,7 +486,7 @@ NoLateEffect ==
             \/ \E i \in Slots : c[i].pc # "idle" /\ NumberOf(c[i].mark) = number
 
 \* A call that returns has written if and only if it says so, and over the value that its result is computed from.
-\* set returns nothing. It may also end because the key has got its value from another client.
+\* set returns nothing. It may also end because another client's write has superseded it.
 ResultIsTrue ==
     \A i \in Slots :
         c[i].outcome \in {"read", "written"} /\ c[i].call.name # "set" =>
@@ -491,8 +502,10 @@ DoubtHasCause == \A i \in Slots : c[i].outcome = "in doubt" => ~V3 /\ c[i].old.r
 (* client learns of that. Any other call takes effect with its last read of the key.                              *)
 
 \* The latest call of client x. What a verification will find is already fixed at the read before it.
-CallOf(x) ==
-    LET Has(y, status) == [call |-> Numbered(y), status |-> status, result |-> IF status = "done" THEN Returned(y) ELSE None]
+CallOf(x, began) ==
+    LET Has(y, status) ==
+            [call |-> Numbered(y), began |-> began, status |-> status,
+             result |-> IF status = "done" THEN Returned(y) ELSE None]
         verified == IF x.pc = "verify" THEN OnVerify(x, CancelledAt(etcd, x.seen.mark)) ELSE x
     IN  CASE x.mark = 0 -> Has(x, "none")
           [] x.outcome \in {"in doubt", "timed out"} -> Has(x, "raised")
@@ -505,7 +518,8 @@ Atomic == INSTANCE AtomicStore WITH
     Calls <- [name : Names, argument : Nat, expected : Nat, number : Nat],
     First <- IF Filled THEN 1 ELSE None,
     value <- ValueIn(etcd),
-    calls <- [i \in Slots |-> CallOf(c[i])],
+    calls <- [i \in Slots |-> CallOf(c[i], etcd.began[i])],
+    sets <- SetsDone,
     late <- {call \in abandoned : EffectsOf(etcd, call.number) = {}}
 
 \* Each step is a step of the atomic store, or changes nothing that it speaks of.

@@ -22,6 +22,7 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousStateError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
+from rallypoint.impl.core.cleanup import discard_keys
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.kv import read_if_present
 from rallypoint.impl.dynamic.shared_state import SharedState
@@ -236,7 +237,7 @@ class StateClient:
             for _ in range(len(self._written)):
                 number, key = self._written.popleft()
                 if number < round_number:
-                    self._store.delete_key(key)
+                    discard_keys(self._store, [key])
                 else:
                     self._written.append((number, key))
 

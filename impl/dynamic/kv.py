@@ -11,6 +11,7 @@ from typing import Any
 from torch.distributed import DistError, DistNetworkError, DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from rallypoint.impl.core.cleanup import discard_keys
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
 from rallypoint.impl.transport.tcpstore import ABSENT, CheckedTcpStore, TcpStore
@@ -31,6 +32,8 @@ class JobKeys(PrefixStore):
         super().__init__(prefix, store)
         if isinstance(store, TcpStore):
             self.read_many = lambda keys: store.read_many(f"{prefix}/{key}" for key in keys)
+        elif hasattr(store, "delete_many"):
+            self.delete_many = lambda keys: discard_keys(store, [f"{prefix}/{key}" for key in keys])
 
 
 class RoundStore(PrefixStore):
@@ -119,7 +122,7 @@ class RoundStore(PrefixStore):
                 self._unchecked.delete_keys(map(self._full_key, self._written))
                 self._written.clear()
             while self._written:
-                self._store.delete_key(self._full_key(self._written.popitem()[0]))
+                discard_keys(self._store, [self._full_key(self._written.popitem()[0])])
 
     def _full_key(self, key: str | bytes) -> Any:
         if isinstance(key, bytes | bytearray):

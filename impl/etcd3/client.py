@@ -174,7 +174,7 @@ class EtcdV3:
                 self._mirror = None
                 mirror = self._ensure_watch(prefix, deadline)
             is_due = time.monotonic() >= mirror.confirmed_at + WATCH_CHECK_INTERVAL_S
-            if not mirror.loaded or (is_due and not mirror.confirm(self._read_changes(mirror, deadline))):
+            if not mirror.loaded or (is_due and not mirror.is_confirmed_by(self._read_changes(mirror, deadline))):
                 self._load(mirror, deadline)
             return mirror.view(prefix)
         finally:
@@ -244,7 +244,7 @@ class EtcdV3:
         since = self._read_changes(mirror, deadline)
         if not mirror.loaded or since.revision < mirror.revision:
             return False
-        if mirror.confirm(since):
+        if mirror.is_confirmed_by(since):
             return True
         if mirror.is_watched:
             was_trusted = not self.http.watches.must_poll()
@@ -334,12 +334,15 @@ class WatchCache:
         self.loaded = True
         self.confirmed_at = self._heard_at = time.monotonic()
 
-    def confirm(self, changes: Answer) -> bool:
-        """Return whether etcd has no newer key and as many keys as this cache, and if so trust the watch again."""
-        is_current = not changes.found and changes.count == len(self._nodes) and changes.revision >= self.revision
-        if is_current:
+    def confirm(self, count: int) -> bool:
+        """Return whether etcd has as many keys as this cache, and if so trust the watch again."""
+        if count == len(self._nodes):
             self.confirmed_at = self._heard_at = time.monotonic()
-        return is_current
+        return count == len(self._nodes)
+
+    def is_confirmed_by(self, changes: Answer) -> bool:
+        """Return whether a read of the newer keys shows that this cache is current."""
+        return not changes.found and changes.revision >= self.revision and self.confirm(changes.count)
 
     def view(self, prefix: str) -> model.View:
         if prefix not in self._views:

@@ -22,6 +22,7 @@ from torch.distributed import DistError
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
+from rallypoint.impl.core.cleanup import discard_keys
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
 from rallypoint.impl.job.trace import JobTrace
 from rallypoint.model.core.codec import decode, encode
@@ -132,7 +133,7 @@ class JobStore:
 
     def delete_roster(self, round_id: str) -> None:
         with _connection_errors():
-            self._store.delete_key(f"roster/{round_id}")
+            discard_keys(self._store, [f"roster/{round_id}"])
 
     def write_report(self, ticket: str, report: str) -> None:
         """Report, unless there is a report already."""
@@ -185,7 +186,7 @@ class JobStore:
     def write_save_status(self, ticket: str, status: SaveStatus) -> None:
         with _connection_errors():
             if status is SaveStatus.UNKNOWN:
-                self._store.delete_key(f"saving/{ticket}")
+                discard_keys(self._store, [f"saving/{ticket}"])
             else:
                 self._store.set(f"saving/{ticket}", status.value.encode())
 
@@ -218,11 +219,7 @@ class JobStore:
         """Delete what is stored about these members of earlier rounds."""
         keys = [f"{kind}/{ticket}" for ticket, kind in product(tickets, ("report", "evidence", "saving", "dead"))]
         with _connection_errors():
-            if hasattr(self._store, "delete_many"):
-                self._store.delete_many(keys)
-            else:
-                for key in keys:
-                    self._store.delete_key(key)
+            discard_keys(self._store, keys)
 
     def call_roll(self, roster: Roster, living: Collection[str]) -> RollCall | None:
         """Read the reports of all members. Return None for an empty roster."""

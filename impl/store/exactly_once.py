@@ -20,6 +20,7 @@ from rallypoint.model.register.operation import IDLE, Client, Find
 
 HISTORY_WAIT_S = 0.5  # seconds without an event after which an absent key is taken to have no further history
 HISTORY_EVENTS = 1000
+SILENT_WATCHES = 3  # After so many watches that miss an event which exists, a proxy is taken to hide the history.
 IF_ABSENT = {"prevExist": "false"}
 
 
@@ -145,11 +146,11 @@ def replacing_event(http: EtcdHttp, key: str, token: int, deadline: float) -> An
     raise HistoryLostError(f"etcd's history of {key} after index {token} is gone")
 
 
-def events_until(http: EtcdHttp, key: str, indices: range, deadline: float, *, recursive: bool) -> Iterator[Answer]:
-    """Yield the events with these indices. The key, or a key below it, must have one at their end or later."""
+def events_below(http: EtcdHttp, folder: str, indices: range, deadline: float) -> Iterator[Answer]:
+    """Yield the events below a folder that have these indices. It must have an event after them."""
     index = indices.start
     while index in indices:
-        event = _event(http, key, index, deadline, exists=True, recursive=recursive)
+        event = _event(http, folder, index, deadline, exists=True, recursive=True)
         assert event is not None
         if event.node.modified in indices:
             yield event
@@ -178,7 +179,7 @@ def _event(
     http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool, recursive: bool = False
 ) -> Answer | None:
     """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while."""
-    end = deadline if exists else min(deadline, time.monotonic() + HISTORY_WAIT_S)
+    end = min(deadline, time.monotonic() + (SILENT_WATCHES * http.attempt_timeout if exists else HISTORY_WAIT_S))
     while time.monotonic() < end:
         try:
             event = http.watch(key, index, end, recursive=recursive)
@@ -193,9 +194,11 @@ def _event(
             index = event.node.modified + 1  # etcd tells the deletion of a folder /run-1 to who asks for /run-10, too
         if isinstance(event, Refusal) and event.code == INDEX_CLEARED:
             raise HistoryLostError(f"etcd's history of {key} after index {index} is gone")
-    if end < deadline:
-        return None
-    raise OutOfTimeError("etcd did not tell the history of the key")
+    if end == deadline:
+        raise OutOfTimeError("etcd did not tell the history of the key")
+    if exists:
+        raise HistoryLostError(f"no watch has told the history of {key} after index {index}")
+    return None
 
 
 def is_absent(reply: Answer | Refusal) -> bool:

@@ -36,11 +36,11 @@ class _Backoff:
     def __init__(self) -> None:
         self._pauses = iter(BACKOFF_PAUSES_S)
 
-    def pause(self, error: EtcdUnavailable, deadline: float, *, may_have_written: bool) -> None:
+    def pause(self, error: EtcdUnavailable, deadline: float, prefix: str = "", *, may_have_written: bool) -> None:
         """Sleep before the next attempt. Raise OutOfTimeError if there is no time for one."""
         seconds = next(self._pauses, BACKOFF_PAUSES_S[-1])
         if time.monotonic() + seconds >= deadline:
-            raise OutOfTimeError(error.reason + "; it may have taken effect" * may_have_written) from error
+            raise OutOfTimeError(prefix + error.reason + "; it may have taken effect" * may_have_written) from error
         time.sleep(seconds)
 
 
@@ -66,6 +66,11 @@ class Slot:
     index: int
     mark: int = 0
     is_unconfirmed: bool = False
+    is_set: bool = False
+
+    def entry(self) -> Entry:
+        """Return the read as the model takes it."""
+        return Entry(self.value, self.modified, self.index, self.mark, self.is_unconfirmed, self.is_set)
 
 
 Watcher: TypeAlias = Callable[[Slot], float]
@@ -103,15 +108,16 @@ def run_call(call: Call, requests: Requests, deadline: float, watch: Watcher | N
                 assert watch is not None
                 deadline, backoff = watch(requests.slot), _Backoff()
             elif isinstance(request, store.Read):
-                slot = requests.slot = requests.read(deadline)
-                answer = Answer(entry=Entry(slot.value, slot.modified, slot.index, slot.mark, slot.is_unconfirmed))
+                requests.slot = requests.read(deadline)
+                answer = Answer(entry=requests.slot.entry())
             else:
                 answer = requests.send(request, deadline)
         except EtcdUnavailable as error:
             if error.maybe_applied or client.pc == "confirm":  # A call has succeeded without its confirmation, too.
                 client = store.lost(rules, client)
             if client.pc != IDLE:
-                backoff.pause(error, deadline, may_have_written=client.write.unsure)
+                contention = "other clients keep changing the key; " * (longest_pause == MAX_CONTENTION_PAUSE_S)
+                backoff.pause(error, deadline, contention, may_have_written=client.write.unsure)
             continue
         client = store.step(rules, client, answer)
         if isinstance(request, store.Write) and client.pc == "read":

@@ -9,23 +9,31 @@ Names. Where base64(key) holds a slash, upstream's name is a path of several seg
 not have, are at ``PREFIX/~q~...``.
 
 Values. A write appends its mark, as 16 characters outside the base64 alphabet, which readers of base64 skip, upstream's
-among them. A 17th says that the value is an unconfirmed creation. A confirmation has no mark, and neither has a ``set``
-over a value, so ``set`` leaves exactly what upstream's does.
+among them. A 17th says that the value is an unconfirmed creation, or comes from ``set``. A confirmation has no mark.
 
-Records. ``PREFIX/~c~MARK`` cancels a creation, and ``PREFIX/~d~`` announces deletions. They stay as long as the prefix.
+Records. ``PREFIX/~c~MARK`` cancels a creation. ``PREFIX/_deleted-HASH`` announces the deletions of the keys with this
+hash, and etcd leaves it out of listings. Both stay as long as the prefix.
 """
 
 from __future__ import annotations
 
 import binascii
 import time
+import zlib
 from base64 import b64decode, b64encode, urlsafe_b64encode
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import TypeAlias, TypeGuard
 
-from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
-from rallypoint.impl.store.exactly_once import IF_ABSENT, events_until, replacing_event, retry_until_answered
-from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, HistoryLostError, KeySpace, Requests, Slot
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, sleep_within
+from rallypoint.impl.store.exactly_once import (
+    IF_ABSENT,
+    events_below,
+    key_history,
+    replacing_event,
+    retry_until_answered,
+)
+from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, HistoryLostError, KeySpace, Requests, Slot, run_call
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
 from rallypoint.model.errors import UnusableError
@@ -40,10 +48,14 @@ _FROM_MARKS = str.maketrans(MARKS, "0123456789abcdef")
 _NO_MARKS = str.maketrans("", "", MARKS)
 QUEUE = "~q~"
 CANCELLATION = "~c~"
-ANNOUNCEMENT = "~d~"
+ANNOUNCEMENT = "_deleted-"
+ANNOUNCEMENTS = 1024  # A store has at most this many, however many keys it deletes.
+UNCONFIRMED, SET = "0", "1"  # the digits that can follow a mark
 CHANGED = frozenset({NOT_FOUND, COMPARE_FAILED, NOT_A_FILE, NOT_A_DIRECTORY, ALREADY_EXISTS})
 TOO_LARGE = 210
-SEARCH_ATTEMPTS = 3  # A search of the history may take as long as this many requests without a reply.
+
+
+_Decode: TypeAlias = Callable[[Node], bytes]
 
 
 class UnreadableError(Exception):
@@ -67,33 +79,47 @@ class KeyValue(KeySpace[EtcdHttp]):
     def _requests(self, call: Call, names: tuple[str, ...]) -> AbstractContextManager[Requests]:
         return nullcontext(_Requests(self, call, names))
 
-    def read_stored(self, names: tuple[str, ...], deadline: float) -> Slot:
+    def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
+        """There are no transactions. But a deletion without a result needs neither a claim nor an announcement."""
+        if any(value is not None for value in values.values()):
+            return False
+        for key in values:
+            requests = _Requests(self, Call("delete_key"), self.names(key))
+            requests.rules = store.Rules(claim_deletions=False, announce_deletions=False)
+            with suppress(HistoryLostError):  # The value that was read is gone, whoever has removed it.
+                run_call(Call("delete_key"), requests, deadline())
+        return True
+
+    def read_stored(self, names: tuple[str, ...], decode: _Decode, deadline: float) -> Slot:
         """Read the key as etcd has it, with one attempt at each of its possible names."""
-        quiet, slot = self._quiet_slot, self._read_slot(names, deadline)
+        quiet, slot = self._quiet_slot, self._read_slot(names, decode, deadline)
         if quiet is not None and quiet.names == names:
             self._quiet_slot = None
             if slot.value != quiet.value:
                 self.http.check_watch(slot.name, quiet.index + 1, deadline)
         return slot
 
-    def _read_slot(self, names: tuple[str, ...], deadline: float) -> Slot:
+    def _read_slot(self, names: tuple[str, ...], decode: _Decode, deadline: float) -> Slot:
         first = self.http.call("GET", names[0], {}, deadline)
-        if _is_file(first) or len(names) == 1:
-            return _slot(names, names[0], first, first.index)
+        if len(names) == 1 or (_is_file(first) and not self._is_void(first.node, deadline)):
+            return _slot(names, names[0], first, first.index, decode)
         second = self.http.call("GET", names[1], {}, deadline)
         blocked = isinstance(second, Answer) if not _is_file(second) else False
         if blocked or (isinstance(second, Refusal) and second.code == NOT_A_DIRECTORY):
-            return _slot(names, names[0], first, first.index)
-        return _slot(names, names[1], second, first.index)
+            return _slot(names, names[0], first, first.index, decode)
+        return _slot(names, names[1], second, first.index, decode)
+
+    def _is_void(self, node: Node, deadline: float) -> bool:
+        """Is this a late creation? Under the first name of a key, it must not hide the value under the second."""
+        mark, kind = _mark_of(node)
+        if kind != UNCONFIRMED:
+            return False
+        record = self.http.call("GET", self.cancellation(mark), {}, deadline)
+        return isinstance(record, Answer) and store.is_void(node.modified, record.node.modified)
 
     def cancellation(self, mark: int) -> str:
         """Return the name of the record that cancels the creation with this mark."""
         return f"{self.root}/{CANCELLATION}{mark:016x}"
-
-    @property
-    def announcement(self) -> str:
-        """The name of the record that is written before each deletion."""
-        return f"{self.root}/{ANNOUNCEMENT}"
 
     def await_change(self, slot: Slot, deadline: float) -> None:
         """Return when the key may differ from ``slot``, at the latest at the deadline. No event is missed."""
@@ -116,12 +142,9 @@ class KeyValue(KeySpace[EtcdHttp]):
 
     def remove_older(self, wanted: Callable[[bytes], bool], index: int, deadline: float) -> None:
         """Delete the wanted keys that were last written at or before etcd's ``index``."""
-        nodes = self._all_nodes(deadline).values()
-        old = [it for it in nodes if it.modified <= index and (key := self._key_of(it)) is not None and wanted(key)]
-        if old:
-            retry_until_answered(self.http, "PUT", self.announcement, {"value": ""}, deadline)
-        for node in old:
-            retry_until_answered(self.http, "DELETE", node.key, {"prevIndex": str(node.modified)}, deadline)
+        for node in self._all_nodes(deadline).values():
+            if node.modified <= index and (key := self._key_of(node)) is not None and wanted(key):
+                retry_until_answered(self.http, "DELETE", node.key, {"prevIndex": str(node.modified)}, deadline)
 
     def _all_nodes(self, deadline: float) -> dict[str, Node]:
         reply = retry_until_answered(self.http, "GET", self.root, {"recursive": "true"}, deadline).reply
@@ -132,8 +155,8 @@ class KeyValue(KeySpace[EtcdHttp]):
         nodes = self._all_nodes(deadline)
 
         def is_void(node: Node) -> bool:
-            mark, is_unconfirmed = _mark_of(node)
-            record = nodes.get(self.cancellation(mark)) if is_unconfirmed else None
+            mark, kind = _mark_of(node)
+            record = nodes.get(self.cancellation(mark)) if kind == UNCONFIRMED else None
             return record is not None and store.is_void(node.modified, record.modified)
 
         return {key: it for it in nodes.values() if (key := self._key_of(it)) is not None and not is_void(it)}
@@ -159,10 +182,12 @@ class _Requests(Requests):
 
     def __init__(self, space: KeyValue, call: Call, names: tuple[str, ...]) -> None:
         super().__init__(names)
-        self._space, self._http, self._call = space, space.http, call
+        self._space, self._http = space, space.http
+        self._decode = _any_value if call.name == "set" else _value_of
+        self._announcement = f"{space.root}/{ANNOUNCEMENT}{zlib.crc32(names[0].encode()) % ANNOUNCEMENTS}"
 
     def read(self, deadline: float) -> Slot:
-        return self._space.read_stored(self.slot.names, deadline)
+        return self._space.read_stored(self.slot.names, self._decode, deadline)
 
     def send(self, request: store.Request, deadline: float) -> store.Answer:
         match request:
@@ -175,17 +200,16 @@ class _Requests(Requests):
             case store.ReadCancellation():
                 return store.Answer(self._written_at(self._space.cancellation(request.mark), deadline))
             case store.Announce():
-                self._put(self._space.announcement, "", {}, deadline)
+                self._put(self._announcement, "", {}, deadline)
             case store.ReadAnnouncement():
-                return store.Answer(self._written_at(self._space.announcement, deadline))
+                return store.Answer(self._written_at(self._announcement, deadline))
         return store.Answer()
 
     def _text(self, write: store.Write) -> str:
         """Return what etcd stores for a write that is no deletion."""
         text = b64encode(write.value or b"").decode()
-        if not write.mark or (self._call.name == "set" and not write.is_unconfirmed):
-            return text
-        return text + (f"{write.mark:016x}" + "0" * write.is_unconfirmed).translate(_TO_MARKS)
+        kind = UNCONFIRMED if write.is_unconfirmed else SET if write.is_set else ""
+        return text + f"{write.mark:016x}{kind}".translate(_TO_MARKS) if write.mark else text
 
     def _write(self, write: store.Write, deadline: float) -> int:
         """Return the index of the write, or 0 if it is refused because the key has changed."""
@@ -195,7 +219,9 @@ class _Requests(Requests):
         return _index_of(self._http.call("DELETE", self.slot.name, condition, deadline), self.slot.name, 0)
 
     def _put(self, name: str, text: str, condition: dict[str, str], deadline: float) -> int:
-        return _index_of(self._http.call("PUT", name, {"value": text, **condition}, deadline), name, len(text))
+        return _index_of(
+            self._http.call("PUT", name, {"value": text, **condition}, deadline), name, len(text.rstrip(MARKS))
+        )
 
     def _written_at(self, name: str, deadline: float) -> int:
         reply = self._http.call("GET", name, {}, deadline)
@@ -208,12 +234,11 @@ class _Requests(Requests):
         now = self._http.call("GET", name, {}, deadline)
         if isinstance(now, Answer) and self._has_text(now, write):
             return 0 if store.is_void(now.node.modified, cancelled_at) else now.node.modified
-        end = min(deadline, time.monotonic() + SEARCH_ATTEMPTS * self._http.attempt_timeout)
         try:
             if write.token:
-                return self._find_swap(write, end)
-            return self._find_creation(write, range(find.since + 1, cancelled_at), now, end)
-        except (HistoryLostError, OutOfTimeError):  # A proxy that lets no watch through hides the history, too.
+                return self._find_swap(write, deadline)
+            return self._find_creation(write, range(find.since + 1, cancelled_at), deadline)
+        except HistoryLostError:
             return store.FORGOTTEN
 
     def _has_text(self, reply: Answer, write: store.Write) -> bool:
@@ -226,17 +251,21 @@ class _Requests(Requests):
         is_own = event.action == "compareAndDelete" if write.value is None else self._has_text(event, write)
         return event.node.modified if is_own else 0
 
-    def _find_creation(self, write: store.Write, indices: range, now: Answer | Refusal, deadline: float) -> int:
+    def _find_creation(self, write: store.Write, indices: range, deadline: float) -> int:
         """Search the events between the call's read and its cancellation.
 
-        A watch for an event that does not exist never ends. So the search follows the key up to its last write, or if
-        it is absent, the whole store up to the cancellation.
+        Only silence ends the history of an absent key, and that proves nothing if a deletion has been announced since
+        the last event. Then the search goes on through the events of the whole store, which end with the cancellation.
         """
-        if isinstance(now, Answer):
-            indices = range(indices.start, min(indices.stop, now.node.modified))
-            events = events_until(self._http, self.slot.name, indices, deadline, recursive=False)
-        else:
-            events = events_until(self._http, self._space.root, indices, deadline, recursive=True)
+        last = indices.start - 1
+        for event in key_history(self._http, self.slot.name, last, deadline):
+            if (last := event.node.modified) not in indices:
+                return 0
+            if self._has_text(event, write):
+                return last
+        if self._written_at(self._announcement, deadline) <= last:
+            return 0
+        events = events_below(self._http, self._space.root, range(last + 1, indices.stop), deadline)
         return next((event.node.modified for event in events if self._has_text(event, write)), 0)
 
 
@@ -263,31 +292,42 @@ def _key_of(name: str) -> bytes | None:
         return None
 
 
-def _is_file(reply: Answer | Refusal) -> bool:
+def _is_file(reply: Answer | Refusal) -> TypeGuard[Answer]:
     return isinstance(reply, Answer) and not reply.node.is_dir
 
 
-def _slot(names: tuple[str, ...], name: str, reply: Answer | Refusal, index: int) -> Slot:
+def _slot(names: tuple[str, ...], name: str, reply: Answer | Refusal, index: int, decode: _Decode) -> Slot:
     if isinstance(reply, Refusal):
         if reply.code != NOT_FOUND:
             raise _refused(reply, name)
         return Slot(names, name, None, 0, index)
     if reply.node.value is None:
         raise UnusableError("a directory where a key should be", name, "use another prefix for the store")
-    return Slot(names, name, _value_of(reply.node), reply.node.modified, reply.index, *_mark_of(reply.node))
+    node, (mark, kind) = reply.node, _mark_of(reply.node)
+    # The set of PyTorch and of earlier releases replaces the node. If anything else has done so, it was deleted before.
+    is_set = kind == SET or (not mark and node.created == node.modified)
+    return Slot(names, name, decode(node), node.modified, reply.index, mark, kind == UNCONFIRMED, is_set)
 
 
-def _mark_of(node: Node) -> tuple[int, bool]:
-    """Return the mark of a value or 0, and whether the value is an unconfirmed creation."""
+def _mark_of(node: Node) -> tuple[int, str]:
+    """Return the mark of a value or 0, and the digit that follows it, if any."""
     tail = (node.value or "")[-MARK_LENGTH - 1 :]
     digits = tail[len(tail.rstrip(MARKS)) :].translate(_FROM_MARKS)
-    return int(digits[:MARK_LENGTH] or "0", 16), len(digits) > MARK_LENGTH
+    return int(digits[:MARK_LENGTH] or "0", 16), digits[MARK_LENGTH:]
+
+
+def _any_value(node: Node) -> bytes:
+    """Return the value, or a stand-in if it is corrupt, because ``set`` must be able to repair that."""
+    try:
+        return _value_of(node)
+    except UnreadableError as error:
+        return str(error).encode()
 
 
 def _value_of(node: Node) -> bytes:
     try:
         return b64decode((node.value or "").translate(_NO_MARKS), validate=True)
-    except binascii.Error as error:
+    except ValueError as error:
         raise UnreadableError(f"the value of {node.key} is not base64: {error}") from error
 
 

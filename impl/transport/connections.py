@@ -185,7 +185,7 @@ class ConnectionPool:
     def _connect_and_greet(self, deadline: float, greeting: Greeting | None) -> socket.socket:
         if greeting is None:
             return self._connect(deadline)
-        end = min(deadline, time.monotonic() + greeting.timeout)
+        end = time.monotonic() + min(_seconds_left(deadline) / 2, greeting.timeout)  # Another address may answer.
         line = self._connect(end)
         try:
             incoming = _ask(line, self._request(*greeting[:4], "1.1"), end)

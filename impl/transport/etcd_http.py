@@ -101,6 +101,7 @@ class EtcdHttp(Endpoints):
         self.read_timeout = read_timeout
         self.index = 0  # the highest index that etcd has told
         self._expected_cluster = access.expected_cluster_id
+        self._cluster = self._expected_cluster or ""  # So the members of no other cluster are ever learned.
         self._readable_key: str | None = None
 
     @classmethod

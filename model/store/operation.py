@@ -12,7 +12,7 @@ from the next, so a creation without a reply is *cancelled*:
   record counts as absent. A creator *confirms* its value by writing it again, which spares readers the record.
 
 Each write has a *mark*, by which its author finds it after a lost reply. On v2, a deletion can carry none. So a deleter
-first *claims* the value with its mark, and *announces* that a key of this store may be gone from etcd's history.
+first *claims* the value with its mark, and *announces* the deletion in a record, which outlasts etcd's history.
 
 ``start`` begins a call. A driver sends the request that ``want`` returns, and passes the answer to ``step``, until the
 client is idle again. It calls ``lost`` if a write gets no reply, and gives up by raising an error.
@@ -63,6 +63,8 @@ class Entry(NamedTuple):
     """The mark of the last write, or 0 if it has none."""
     is_unconfirmed: bool = False
     """Whether the last write is a creation on v2, which may have been cancelled."""
+    is_set: bool = False
+    """Whether the last write is a ``set`` over a value, on v2."""
 
 
 # --- requests -----------------------------------------------------------------------------------------------------
@@ -88,6 +90,7 @@ class Write(NamedTuple):
     fence: int
     """On v3, the index at which the writer's fence must have been written last."""
     is_unconfirmed: bool = False
+    is_set: bool = False
 
 
 class Cancel(NamedTuple):
@@ -112,7 +115,7 @@ class Find(NamedTuple):
 
 
 class Announce(NamedTuple):
-    """Record that a key of this store is about to be deleted."""
+    """Record that the key is about to be deleted."""
 
 
 class ReadAnnouncement(NamedTuple):
@@ -228,15 +231,22 @@ def _begin_write(client: Client, token: int | None) -> Client:
     return client._replace(pc="write", token=token, write=register.Client("swap" if token else "create"))
 
 
-def _is_set_already(client: Client) -> bool:
-    """Has another client written the value of this ``set`` since its first attempt? Then many such calls end soon."""
-    return client.call.name == "set" and client.write.pc != register.IDLE and client.seen.value == client.call.argument
+def _is_superseded(client: Client) -> bool:
+    """Can this ``set`` end without another attempt? Otherwise faster clients could refuse it forever.
+
+    It can if the key has its value by now. It also can if another ``set`` has come since its last read, because nobody
+    can tell that it has not taken effect right before that one.
+    """
+    seen, old = client.seen, client.old
+    was_overwritten = seen.is_set and old.value is not None and seen.token > old.read_at
+    has_tried = client.call.name == "set" and client.write.pc != register.IDLE
+    return has_tried and (was_overwritten or seen.value == client.call.argument)
 
 
 def _decide(rules: Rules, client: Client) -> Client:
     """Choose what to do with the value that has been read."""
     call, value = client.call, client.seen.value
-    if _is_set_already(client):
+    if _is_superseded(client):
         return _ended(client, READ)
     if client.is_in_doubt:
         return _resolve_doubt(rules, client)
@@ -254,7 +264,7 @@ def _resolve_doubt(rules: Rules, client: Client) -> Client:
     """Conclude from the key's present value what etcd's history no longer tells."""
     if client.seen.value is not None and client.seen.mark == client.mark:
         return _succeed(rules, client, client.seen.token)
-    if client.seen.value is None and not client.token:
+    if client.seen.value is None and (not client.token or client.new is None):
         return client._replace(pc="deletions")
     return _ended(client, IN_DOUBT)
 
@@ -336,8 +346,10 @@ def _on_find(rules: Rules, client: Client, answer: Answer) -> Client:
 
 
 def _on_deletions(rules: Rules, client: Client, answer: Answer) -> Client:
-    """The key is absent. If nobody can have deleted it since the call's read, the creation has never arrived."""
-    return _ended(client, IN_DOUBT) if answer.at > client.old.read_at else _retry(rules, client)
+    """The key is absent. If no other client can have deleted it, a creation has never arrived, and a deletion has."""
+    if answer.at > (client.token or client.old.read_at):
+        return _ended(client, IN_DOUBT)
+    return _ended(client, WRITTEN) if client.token else _retry(rules, client)
 
 
 # --- the table ------------------------------------------------------------------------------------------------------
@@ -378,7 +390,8 @@ def _want_claim(rules: Rules, client: Client) -> Write:
 
 
 def _want_write(rules: Rules, client: Client) -> Write:
-    return Write(client.new, client.token, client.mark, client.fence, _needs_confirmation(rules, client))
+    is_set = client.call.name == "set" and bool(client.token)
+    return Write(client.new, client.token, client.mark, client.fence, _needs_confirmation(rules, client), is_set)
 
 
 def _want_confirm(rules: Rules, client: Client) -> Write:
@@ -407,7 +420,9 @@ TABLE: dict[ClientState, Row] = {
     "confirm": Row("Confirm", _want_confirm, _on_confirm, "confirming its creation"),
     "cancel": Row("Cancel", _want_cancel, _on_cancel, "cancelling a write that got no reply"),
     "find": Row("Find", _want_find, _on_find, "finding out whether that write took effect"),
-    "deletions": Row("ReadDeletions", _want_deletions, _on_deletions, "looking whether a key may have been deleted"),
+    "deletions": Row(
+        "ReadDeletions", _want_deletions, _on_deletions, "looking whether another client may have deleted the key"
+    ),
 }
 """The state machine: one row for each state in which the client has a request to send."""
 

@@ -18,10 +18,10 @@ from rallypoint.model.store.operation import FORGOTTEN, IDLE, Answer, Client, En
 
 MENU = (
     *(Call(name) for name in ("get", "wait", "check", "delete_key")),
-    *(Call("set", b"2"), Call("add", b"1"), Call("append", b"3")),
+    *(Call("add", b"1"), Call("append", b"3")),
     *(Call("compare_set", b"1", b""), Call("compare_set", b"2", b"1")),
 )
-"""The calls that a client can make. Several of them lead to the same value."""
+"""The calls that every client can make, besides a ``set`` of its slot plus 1. Several lead to the same value."""
 MARKS_PER_CALL = 10  # The n-th call has the marks from 10 * n on.
 
 
@@ -68,6 +68,8 @@ class Change(NamedTuple):
     """Whether a call takes effect with it. A claim, a confirmation and a void creation are no effects."""
     found: bytes | None
     """The value that the store had before."""
+    name: str
+    """The name of its call."""
 
 
 class Late(NamedTuple):
@@ -95,6 +97,8 @@ class Etcd(NamedTuple):
     """On v2, the index of the latest announcement."""
     fences: tuple[tuple[int, int], ...]
     """On v3, the index of each client's fence, and the mark that it holds."""
+    began: tuple[int, ...]
+    """For each client, how many calls of ``set`` had taken effect when its latest call began."""
     flying: frozenset[Late]
     abandoned: frozenset[tuple[int, Call]]
     """The numbered calls that have timed out while a write of theirs could still take effect."""
@@ -127,9 +131,11 @@ class State(NamedTuple):
 # TLA+: Init
 def initial(config: Config) -> State:
     """Return the state in which all clients are idle."""
-    key, budget, nothing = Entry(b"1", 1) if config.filled else Entry(), config.budget, frozenset[Late]()
-    fences = ((0, 0),) * config.workers
-    etcd = Etcd(key, key.token, (), 0, frozenset(), 0, fences, nothing, frozenset(), budget.calls, budget.delays)
+    key = Entry(b"1", 1) if config.filled else Entry()
+    budget, fences, began = config.budget, ((0, 0),) * config.workers, (0,) * config.workers
+    etcd = Etcd(
+        key, key.token, (), 0, frozenset(), 0, fences, began, frozenset(), frozenset(), budget.calls, budget.delays
+    )
     return State(etcd, tuple(Worker(slot, Client()) for slot in range(config.workers)), budget)
 
 
@@ -159,14 +165,14 @@ def _with_fence(etcd: Etcd, slot: int, mark: int) -> Etcd:
 
 
 # TLA+: Fits, Changed
-def _written(rules: Rules, etcd: Etcd, slot: int, write: store.Write, is_of_call: bool) -> Etcd:
+def _written(rules: Rules, etcd: Etcd, slot: int, write: store.Write, sender: Client) -> Etcd:
     """Apply a write if its conditions hold."""
     if write.token not in (None, etcd.key.token) or write.fence != etcd.fences[slot][0]:
         return etcd
     index, deletes = etcd.last + 1, write.value is None
-    is_effect = is_of_call and not (write.is_unconfirmed and cancelled_at(etcd, write.mark))
-    change = Change(index, etcd.key.token, write.mark, deletes, is_effect, value_in(etcd))
-    key = Entry() if deletes else Entry(write.value, index, 0, write.mark, write.is_unconfirmed)
+    is_effect = sender.pc == "write" and not (write.is_unconfirmed and cancelled_at(etcd, write.mark))
+    change = Change(index, etcd.key.token, write.mark, deletes, is_effect, value_in(etcd), sender.call.name)
+    key = Entry() if deletes else Entry(write.value, index, 0, write.mark, write.is_unconfirmed, write.is_set)
     etcd = etcd._replace(key=key, last=index, changes=(*etcd.changes, change))
     return _with_fence(etcd, slot, write.mark) if rules.v3 else etcd
 
@@ -202,7 +208,7 @@ def handle(rules: Rules, etcd: Etcd, slot: int, sender: Client) -> tuple[Etcd, A
     """Carry out the request that a client wants. Return etcd after it, and the answer."""
     match request := store.want(rules, sender):
         case store.Write():
-            after = _written(rules, etcd, slot, request, sender.pc == "write")
+            after = _written(rules, etcd, slot, request, sender)
             return after, Answer(after.last if after != etcd else 0, fence=after.fences[slot][0])
         case store.Cancel():
             after = _cancelled(rules, etcd, slot, request)
@@ -235,14 +241,18 @@ def is_answered(etcd: Etcd, client: Client, request: Request) -> bool:
 def moves(config: Config, etcd: Etcd, worker: Worker) -> Iterator[Move]:
     """Yield all steps that one client can take. The caller checks the budget."""
     slot, client = worker
-    for move in _calls(config, etcd, client) if client.pc == IDLE else _requests(config.rules, etcd, slot, client):
+    for move in (
+        _calls(config, etcd, slot, client) if client.pc == IDLE else _requests(config.rules, etcd, slot, client)
+    ):
         yield move._replace(worker=Worker(slot, move.worker))
 
 
-def _calls(config: Config, etcd: Etcd, client: Client) -> Iterator[Move]:
+# TLA+: SetsDone
+def _calls(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator[Move]:
     """Yield the calls that an idle client can begin."""
-    counted = etcd._replace(calls=etcd.calls - 1)
-    for call in MENU:
+    sets = sum(change.is_effect and change.name == "set" for change in etcd.changes)
+    counted = etcd._replace(calls=etcd.calls - 1, began=(*etcd.began[:slot], sets, *etcd.began[slot + 1 :]))
+    for call in (*MENU, Call("set", b"%d" % (slot + 1))):
         if call.name in config.names:
             yield Move(
                 "Start", counted, store.start(config.rules, call, etcd.calls * MARKS_PER_CALL, client.fence), "calls"

@@ -1,5 +1,6 @@
 """EtcdStore on a real etcd when a request arrives after its call has returned, or when etcd forgets its history."""
 
+import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -8,6 +9,7 @@ from http.client import HTTPConnection
 import etcd
 import pytest
 from torch.distributed import DistStoreError
+from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as PyTorchStore
 
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import AgentKeyValue
@@ -20,12 +22,13 @@ each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest
 
 
 class Network(FaultProxy):
-    """Loses one message of a write, and runs ``meanwhile`` before the next request."""
+    """Loses one message of a request that it ``picks``, and runs ``meanwhile`` before the next request."""
 
     fault, meanwhile, lost = None, None, None
+    picks = staticmethod(is_write)
 
     def _decide(self, exchange, client):
-        if self.fault and is_write(exchange):
+        if self.fault and self.picks(exchange):
             fault, self.fault, self.lost = self.fault, None, exchange
             return fault
         if self.meanwhile and not self.fault:
@@ -136,3 +139,52 @@ def test_a_lost_creation_is_repeated_on_a_busy_etcd_unless_the_key_may_have_been
     with pytest.raises(DistStoreError, match="may or may not"):
         store.set("k", "1")
     assert not rival.check(["k"])
+
+
+@pytest.mark.ci
+def test_a_deletion_without_a_reply_succeeds_on_a_busy_etcd(network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    other.multi_set(["k", "another key"], ["1", "2"])
+    network.picks = lambda exchange: exchange.method == "DELETE"
+    network.fault = Fault.DROP_REPLY
+    network.meanwhile = lambda: (other.delete_key("another key"), forget_history(server, prefix))
+    assert store.delete_key("k") is True
+
+
+@pytest.mark.parametrize("rival", ["ours", "PyTorch's"])
+def test_a_set_ends_although_a_faster_client_sets_the_key_all_the_time(rival, network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    if rival != "ours":
+        other = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix)
+    values = map(str, itertools.count())
+    network._decide = lambda *_: other.set("k", next(values))
+    store.set_timeout(timedelta(seconds=10))
+    store.set("k", "mine")
+    assert len(network.seen()) <= 5
+
+
+def test_set_repairs_a_corrupt_value(network, server, prefix):
+    store, _ = open_stores("v2", network, server, prefix)
+    etcd.Client("127.0.0.1", server.get_port()).write(f"{prefix}/aw==", "not base64 ä")
+    with pytest.raises(DistStoreError, match="not base64"):
+        store.get("k")
+    store.set("k", "1")
+    assert store.get("k") == b"1"
+
+
+def test_a_lost_creation_costs_few_requests_however_busy_the_store_is(network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    network.fault = Fault.DROP_REQUEST
+    network.meanwhile = lambda: (other.multi_set(map(str, range(50)), ["x"] * 50), other.delete_key("0"))
+    store.set("k", "1")
+    assert len(network.seen()) < 20
+
+
+def test_a_late_creation_under_one_name_of_a_key_does_not_hide_the_other(network, server, prefix):
+    """In base64, the short key is a file where the long one needs a directory."""
+    store, other = open_stores("v2", network, server, prefix)
+    other.set("ab?", "in the way")
+    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: other.delete_key("ab?")
+    store.set("ab?xyz", "1")
+    network.deliver_lost_request()
+    assert other.read_many(["ab?xyz"]) == [b"1"]

@@ -58,6 +58,7 @@ def tla_state(config: Config, state: State) -> tla.State:
         "key": _entry(etcd.key),
         "changes": [{**change._asdict(), "found": _value(change.found)} for change in etcd.changes],
         "fences": dict(enumerate(etcd.fences)),
+        "began": dict(enumerate(etcd.began)),
         **{name: getattr(etcd, name) for name in ("last", "forgotten", "cancelled", "announced")},
     }
     return tla.State(

@@ -13,7 +13,7 @@ from rallypoint.cli.review.pairs import pairing, twins_of
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
-from rallypoint.spec.protocols import MODELLED, Protocol, of_module
+from rallypoint.spec.protocols import MODELLED, STORE, Protocol, of_module
 from rallypoint.spec.sources import ROOT, protocol_files
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config, Counts
@@ -81,10 +81,23 @@ def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Seq
         modules = {file for config in configs for file in _module_files(config.module)}
         python = [change for change in changes if not change.is_tla and change.file in protocol_files(protocol)]
         tla = [change for change in changes if change.file in modules]
+        if protocol == STORE:
+            python, tla = ([it for it in side if _concerns_store(it)] for side in (python, tla))
         new_configs = [config for config in configs if _entry(config) != old_entries.get(config.name)]
         if python or tla or new_configs:
             impacts.append(Impact(protocol, configs, python, tla, new_configs))
     return impacts
+
+
+def _concerns_store(change: Change) -> bool:
+    """The store uses a few of the register's definitions, and has others of the same names itself."""
+    users = {"model/register/operation.py": "model/store/operation.py", "tla/Register.tla": "tla/Store.tla"}
+    if change.file not in users or change.name == REST:
+        return True
+    names = re.findall(r"(?:\bregister\.|\bReg!)(\w+)", (ROOT / users[change.file]).read_text(encoding="utf-8"))
+    known = list(definitions_in(change.file).values())
+    used = _used_by((definition for definition in known if definition.name in names), known)
+    return change.after is None or any(definition.name == change.name for definition in used)
 
 
 def _entry(config: Config) -> Config:
@@ -214,7 +227,8 @@ def protocol_warnings(impact: Impact) -> Iterator[str]:
         )
         where = "in Python and in TLA+" if in_python and in_tla else f"only in {'TLA+' if in_tla else 'Python'}"
         yield f"{title}: the property `{name}` has changed, {where}. Make sure that it has not become weaker."
-    changes_model = any(change.file.startswith(f"model/{impact.protocol.name}/") for change in impact.python)
+    folders = (f"model/{impact.protocol.name}/", *(["model/register/"] if impact.protocol == STORE else []))
+    changes_model = any(change.file.startswith(folders) for change in impact.python)
     if changes_model and not impact.changes_tla_steps:
         yield f"{title}: the model has changed, but the steps of the TLA+ specification have not."
     if impact.changes_tla_steps and not changes_model:

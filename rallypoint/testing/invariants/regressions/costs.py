@@ -33,7 +33,7 @@ COST_POLICIES = RegressionChecks()
 FEW_NODES = 8
 MAX_REQUESTS_PER_SECOND = 600
 ROLL_CALL_REQUESTS_PER_SECOND = 45
-START_REQUESTS = 62
+START_REQUESTS = 75
 MAX_BUSY_LOOP_S = 0.1
 JOIN_S = 0.5
 """From the end of a round's last worker to the start of the next round's."""

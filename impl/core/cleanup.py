@@ -1,0 +1,15 @@
+"""Deletes keys that are no longer needed, from any store."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+
+def discard_keys(store: Any, keys: Sequence[str]) -> None:
+    """Delete the keys without asking which of them existed. On etcd, that takes fewer requests than ``delete_key``."""
+    if hasattr(store, "delete_many"):
+        store.delete_many(keys)
+    else:
+        for key in keys:
+            store.delete_key(key)
