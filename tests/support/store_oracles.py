@@ -11,8 +11,8 @@ from store_specification import BLOCKS, EMPTY, NO_NUMBER, DictStore, Register, W
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
 
-from rallypoint.testing.calls.machine import HISTORY_EVENTS, OBSERVER, CallMachine
-from rallypoint.testing.calls.wire import Request
+from rallypoint.testing.calls.machine import OBSERVER, CallMachine
+from rallypoint.testing.calls.wire import HISTORY_EVENTS, Request
 from rallypoint.testing.linearizability import Operation
 
 PYTORCH = "PyTorch"
@@ -27,8 +27,8 @@ WRITES = ("set", "add", "append", "compare_set", "delete_key", "discard", "queue
 ANY_RESULT = object()
 
 
-def may_create_late(call):
-    return any("prevExist=false" in request.body for request in call.late)
+def is_creation(request):
+    return "prevExist=false" in request.body
 
 
 def has_missed_reply(call):
@@ -160,8 +160,17 @@ class StoreOracle(CallMachine):
         for part in split(call):
             if part[0] in WRITES:
                 yield (earlier := call.as_operation(partial(effect, *part), after=earlier, key=find_key(*part)))
+                if self.may_repeat(call, find_key(*part)):
+                    yield Operation(call.start, None, partial(apply, *part[:2], ANY_RESULT), key=find_key(*part))
             else:
                 yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
+
+    def may_repeat(self, call, key):
+        """The exception: ``delete_many`` leaves no record of a creation that has lost its reply and etcd's history."""
+        if len(call.foreign_events) < HISTORY_EVENTS or not any(map(is_creation, call.unanswered)):
+            return False
+        deletions = (it for it in find_rivals(call, self.calls) if it.method == "delete_many")
+        return any(find_key(*part) == key for it in deletions for part in split(it))
 
     def apply_in_pytorch(self, call, method, arguments, result, state):
         """The exception: in an absent key, PyTorch's store can see a creation that arrives after it was cancelled."""
@@ -170,7 +179,7 @@ class StoreOracle(CallMachine):
         creators = (
             it
             for it in self.calls
-            if it.start < call.end and may_create_late(it) and key not in DictStore(state).values
+            if it.start < call.end and any(map(is_creation, it.late)) and key not in DictStore(state).values
         )
         for creation in (part[:2] for other in creators for part in split_writes(other) if part[1][0] == key):
             (created,) = apply(*creation, ANY_RESULT, state)
@@ -299,7 +308,7 @@ class BackendOracle(CallMachine):
 
         vanishes = any(other.method in VANISHINGS and other.end > call.start for other in self.calls)
         if vanishes:
-            yield from (Operation(call.start, None, create) for it in call.late if "prevExist=false" in it.body)
+            yield from (Operation(call.start, None, create) for it in call.late if is_creation(it))
 
     def is_timed(self, call):
         return not call.client.startswith(PYTORCH)

@@ -20,13 +20,24 @@ import hypothesis
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.internal.conjecture import engine
-from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.testing.calls.real import RealTestbed
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.story import read_story, replay, shorten, write_story
-from rallypoint.testing.calls.wire import ATTEMPT_S, FAULTS, RECOVERY_S, Call, Fate, Fault, Stall, Symptom, Testbed
+from rallypoint.testing.calls.wire import (
+    ATTEMPT_S,
+    FAULTS,
+    HISTORY_EVENTS,
+    RECOVERY_S,
+    Call,
+    Fate,
+    Fault,
+    Stall,
+    Symptom,
+    Testbed,
+)
 from rallypoint.testing.linearizability import Operation, SearchTooLongError, find_unexplained
 
 CLIENTS = ("A", "B", "C")
@@ -34,7 +45,6 @@ NEW_CLIENT = "new"
 """Stands for a process that makes only one call."""
 OBSERVER = Testbed.OBSERVER
 STEPS = 30
-HISTORY_EVENTS = 1000
 MAX_SLACK_S = 20.5
 """While etcd is slow, a call may take this much longer than its timeout."""
 LAST_PAUSE_S = 0.6
@@ -58,7 +68,7 @@ def _weight(fault: Fault) -> int:
     match fault.fate, fault.target:
         case Fate.LATE, target:
             return 3 * (target == "write")
-        case Fate.MEMBER_HANGS, _:
+        case Fate.MEMBER_HANGS | Fate.HISTORY_FORGOTTEN, _:
             return 1
         case Fate.PASSES, target:
             return {"write": 12, "next": 4, "watch": 0}[target]
@@ -70,7 +80,8 @@ def _weight(fault: Fault) -> int:
 def _faults_at(*targets: str) -> st.SearchStrategy[list[str]]:
     """Draw up to four faults. Half of them give other calls a turn before the caller can react."""
     texts = [text for text, fault in FAULTS.items() if fault.target in targets for _ in range(_weight(fault))]
-    turns = st.sampled_from([()] * 4 + [(str(Fault("next", Fate.HELD, steps)),) for steps in (1, 1, 2, 4)])
+    holds = [(str(Fault("next", Fate.HELD, steps)),) for steps in (1, 1, 2, 4)]
+    turns = st.sampled_from([()] * 5 + holds + [(*holds[0], str(Fault("next", Fate.HISTORY_FORGOTTEN)))])
     pairs = st.lists(st.tuples(st.sampled_from(texts), turns), max_size=4)
     return pairs.map(lambda drawn: [text for first, turn in drawn for text in (first, *turn)])
 
@@ -99,7 +110,6 @@ class CallMachine(RuleBasedStateMachine):
         self._running: list[Call] = []
         self._changes: list[tuple[float, str]] = []
         self._observed_revision = -1
-        self._foreign_events = 0
 
     @classmethod
     def run(cls, examples: int, seed: object = 0) -> None:
@@ -208,10 +218,7 @@ class CallMachine(RuleBasedStateMachine):
     def others_use_etcd(self, events: int) -> None:
         """The v2 API remembers its last 1,000 events, and the history of the v3 API is compacted."""
         with self._step(f"others write {events} times"):
-            self._foreign_events += events
-            for call in self.running_calls():
-                call.foreign_events = range(call.foreign_events.start, self._foreign_events)
-            self.testbed.add_foreign_events(events)
+            self.testbed.wire.add_foreign_events(events)
 
     @rule(member=MEMBERS, how=st.sampled_from([stall.value for stall in Stall]), seconds=SECONDS)
     def member_stalls(self, member: int, how: str, seconds: float) -> None:
@@ -235,6 +242,12 @@ class CallMachine(RuleBasedStateMachine):
         """Nodes run the same program, so their calls are often equal, and often at the same time."""
         if last := next((call for call in reversed(self.calls) if call.client != OBSERVER), None):
             self.call(client, last.method, *last.arguments, faults=faults)
+
+    @precondition(lambda self: self.running_calls())
+    @rule(client=ANY_CLIENT)
+    def running_call_gets_a_twin(self, client: str) -> None:
+        for call in self.running_calls()[-1:]:
+            self.call(client, call.method, *call.arguments)
 
     # For the rules of a subclass.
 
@@ -295,9 +308,9 @@ class CallMachine(RuleBasedStateMachine):
                 call.result = self.perform(call, self._objects[call.client])
             except Exception as error:
                 call.error = error
-            call.end = testbed.now
+            call.end, call.foreign_events = testbed.now, range(events_before, testbed.wire.foreign_events)
 
-        call.start, call.foreign_events = testbed.now, range(self._foreign_events, self._foreign_events)
+        call.start, events_before = testbed.now, testbed.wire.foreign_events
         self.calls.append(call)
         self._running.append(call)
         testbed.start_thread(call, run)

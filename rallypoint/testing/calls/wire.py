@@ -22,6 +22,7 @@ RECOVERY_S = 12.0
 """After this time a client has got over a fault. It may have to give up a silent watch, and then a silent read."""
 ATTEMPT_S = 5.0
 """After this time a client gives up one request."""
+HISTORY_EVENTS = 1000
 UNNOTICED_DELAY_S = 0.4
 SETTLING_S = 0.7
 """A call that has not gone on within this time is waiting for something."""
@@ -36,6 +37,8 @@ class Fate(Enum):
     """Its sender takes it for lost, and yet it arrives."""
     MEMBER_HANGS = "member hangs"
     """The member begins to hang just as the request reaches it."""
+    HISTORY_FORGOTTEN = "history forgotten"
+    """Others write so often just before the request that etcd forgets all earlier events."""
 
 
 class Symptom(Enum):
@@ -71,7 +74,7 @@ FAULTS = {
     str(fault): fault
     for target in ("next", "write", "watch")
     for fault in (
-        *(Fault(target, fate) for fate in (Fate.PASSES, Fate.LOST, Fate.REPLY_LOST)),
+        *(Fault(target, fate) for fate in (Fate.PASSES, Fate.LOST, Fate.REPLY_LOST, Fate.HISTORY_FORGOTTEN)),
         *(Fault(target, Fate.HELD, steps) for steps in (1, 2, 4)),
         *(Fault(target, Fate.LATE, requests) for requests in (1, 2, 3, 5, 10, 30)),
         *(Fault(target, Fate.MEMBER_HANGS, seconds) for seconds in (7, 40)),
@@ -234,26 +237,32 @@ class Wire:
 
     def __init__(self, testbed: Testbed, symptom: Symptom) -> None:
         self.symptom = symptom
+        self.foreign_events = 0
         self._testbed = testbed
         self._delivering = threading.Lock()
         self._held: list[_Held] = []
+        self._released: dict[Call, float] = {}
+        """Since when each request had been held, in case it is held again."""
         self._late: list[_Late] = []
         self._disturbances: list[_Disturbance] = []
 
     def decide(self, call: Call, request: Request, member: int, release: Callable[[], object]) -> Fate:
         """Return the fate of a request to this member. If it is held, ask again after ``release``."""
         self.deliver_late_requests()
-        call.latest_request = request
+        call.latest_request, since = request, self._released.pop(call, self._testbed.now)
         fault = Fault("next", Fate.PASSES)
         if call.faults and call.faults[0].target in ("next", request.kind) and not call.has_ended:
             fault = call.faults.popleft()
             call.struck.append(str(fault._replace(target=request.kind)))
         if fault.fate is Fate.HELD:
-            self._held.append(_Held(call, request, self._testbed.now, fault.amount, release))
+            self._held.append(_Held(call, request, since, fault.amount, release))
             return fault.fate
         if fault.fate is Fate.MEMBER_HANGS:
             self.stall_member(member, Stall.HANGS, fault.amount)
             self.expect_activity(call, ATTEMPT_S)
+            fault = fault._replace(fate=Fate.PASSES)
+        elif fault.fate is Fate.HISTORY_FORGOTTEN:
+            self.add_foreign_events(HISTORY_EVENTS)
             fault = fault._replace(fate=Fate.PASSES)
         for late in self._late:
             late.overtakers_left -= 1
@@ -301,6 +310,7 @@ class Wire:
             held.call.unanswered.append(held.request)
             held.call.late.append(held.request)
         self.expect_activity(held.call)
+        self._released[held.call] = held.since
         held.release()
         return True
 
@@ -313,6 +323,10 @@ class Wire:
                 call.unanswered.append(call.latest_request)
                 call.late.append(call.latest_request)
         self._testbed.break_connections()
+
+    def add_foreign_events(self, count: int) -> None:
+        self.foreign_events += count
+        self._testbed.add_foreign_events(count)
 
     def stall_member(self, member: int, how: Stall, seconds: float) -> None:
         """Of three members the other two go on, so that no call may wait for this one to recover."""
