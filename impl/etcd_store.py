@@ -187,10 +187,7 @@ class EtcdStore(Store):
         return bool(self._run(key, Call("delete_key")))
 
     def delete_many(self, keys: Iterable[Text]) -> None:
-        """Delete those of the keys that are there. This is for keys that no other client is creating.
-
-        On the v2 API it leaves no record, so a creation that has lost its reply and etcd's history may be repeated.
-        """
+        """Delete those of the keys that are there. This is for keys that no other client writes any more."""
         wanted = _as_key_list(keys)
         if not self._write_in_batches("delete", dict.fromkeys(map(_bytes, wanted))):
             for key in wanted:

@@ -118,11 +118,20 @@ def find_value(http: EtcdHttp, key: str, value: str, since: int, deadline: float
 
     Raises as ``perform_write`` does.
     """
-    now = retry_until_answered(http, "GET", key, {}, deadline).reply
-    if isinstance(now, Answer) and now.node.created == now.node.modified > since and now.node.value == value:
-        return now
+
+    def read_if_created() -> Answer | None:
+        now = retry_until_answered(http, "GET", key, {}, deadline).reply
+        if isinstance(now, Answer) and now.node.created == now.node.modified > since and now.node.value == value:
+            return now
+        return None
+
     creations = (event for event in key_history(http, key, since, deadline) if not event.replaced)
-    return next((event for event in creations if event.node.value == value), None)
+    try:
+        return read_if_created() or next((event for event in creations if event.node.value == value), None)
+    except HistoryLostError:
+        if now := read_if_created():  # A late request may have arrived since the first read.
+            return now
+        raise
 
 
 def replacing_event(http: EtcdHttp, key: str, token: int, deadline: float) -> Answer | None:
@@ -165,7 +174,7 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
     now = retry_until_answered(http, "GET", key, {}, deadline).reply
     if since > now.index:  # It is no index of this etcd, such as a token from before etcd lost its data.
         return
-    last = now.node.modified if isinstance(now, Answer) else None
+    last = now.node.modified if isinstance(now, Answer) and not now.node.is_dir else None
     index = since + 1
     while last is None or index <= last:
         event = _event(http, key, index, deadline, exists=last is not None or (existed and index == since + 1))

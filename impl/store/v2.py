@@ -22,7 +22,7 @@ import time
 import zlib
 from base64 import b64decode, b64encode, urlsafe_b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import TypeAlias, TypeGuard
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, sleep_within
@@ -80,14 +80,12 @@ class KeyValue(KeySpace[EtcdHttp]):
         return nullcontext(_Requests(self, call, names))
 
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
-        """There are no transactions. But a deletion without a result needs neither a claim nor an announcement."""
+        """Delete keys with fewer requests than ``delete_key`` needs. There are no transactions for other writes."""
         if any(value is not None for value in values.values()):
             return False
+        call = Call("delete_key")
         for key in values:
-            requests = _Requests(self, Call("delete_key"), self.names(key))
-            requests.rules = store.Rules(claim_deletions=False, announce_deletions=False)
-            with suppress(HistoryLostError):  # The value that was read is gone, whoever has removed it.
-                run_call(Call("delete_key"), requests, deadline())
+            run_call(call, _CleanupRequests(self, call, self.names(key)), deadline())
         return True
 
     def read_stored(self, names: tuple[str, ...], decode: _Decode, deadline: float) -> Slot:
@@ -267,6 +265,19 @@ class _Requests(Requests):
             return 0
         events = events_below(self._http, self._space.root, range(last + 1, indices.stop), deadline)
         return next((event.node.modified for event in events if self._has_text(event, write)), 0)
+
+
+class _CleanupRequests(_Requests):
+    """The requests of a deletion that has no result, and so needs no claim.
+
+    It leaves a record only if the creator of the value may be searching for it.
+    """
+
+    rules = store.Rules(claim_deletions=False)
+
+    def send(self, request: store.Request, deadline: float) -> store.Answer:
+        is_needless = isinstance(request, store.Announce) and not self.slot.is_unconfirmed
+        return store.Answer() if is_needless else super().send(request, deadline)
 
 
 def _names(key: bytes) -> tuple[str, ...]:

@@ -201,6 +201,7 @@ class Endpoints:
         except OSError:
             return None
         if members is None or self._cluster not in ("", members.cluster_id):
+            endpoint.connections.close()  # A write must not take this connection for a confirmed one.
             return None
         self._cluster = members.cluster_id
         self._remember_members(members, endpoint)

@@ -24,6 +24,7 @@ from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.impl.transport.etcd_members import MemberList
+from rallypoint.model.errors import UnusableError
 
 on_either_api = pytest.mark.parametrize("kind", [EtcdHttp, Etcd3Http], ids=["v2", "v3"])
 
@@ -190,6 +191,15 @@ def test_a_given_client_decides_whether_members_are_used(
     named.status = 502
     write(http)
     assert (other.writes, other.credentials) == (writes, writes)
+
+
+def test_no_member_of_an_unexpected_cluster_gets_a_write(start: Start) -> None:
+    members = start("a", "a", "a")
+    http = EtcdHttp.of_client(etcd.Client(*members[0].address, allow_reconnect=True, expected_cluster_id="b"))
+    for _ in members:
+        with pytest.raises(UnusableError, match="not the expected cluster"):
+            write(http)
+    assert [member.writes for member in members] == [0, 0, 0]
 
 
 @pytest.mark.parametrize(
