@@ -6,7 +6,8 @@ import json
 import time
 from typing import Any
 
-from rallypoint.impl.transport.etcd3_http import prefix_range, view_of
+from rallypoint.impl.etcd3.client import view_of
+from rallypoint.impl.transport.etcd3_http import prefix_range
 from rallypoint.live.proxies.proxy import Exchange, is_write
 from rallypoint.model.etcd3 import worker as model
 from rallypoint.model.etcd3.store import Await, View
