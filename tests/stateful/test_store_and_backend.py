@@ -152,7 +152,7 @@ def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
         rules = testbed.module("rallypoint.model.store.operation").Rules(cancel_creations=False)
         monkeypatch.setattr(testbed.module("rallypoint.impl.store.v2")._Requests, "rules", rules)
     with pytest.raises(NotLinearizableError) as failure:
-        V2StoreMachine.run(200)
+        V2StoreMachine.run(200, max_failures=1)
     story = str(failure.value).partition("\n\n")[2]
     assert len(story.splitlines()) < 10
     with pytest.raises(NotLinearizableError):

@@ -166,11 +166,13 @@ class StoreOracle(CallMachine):
                 yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
 
     def may_repeat(self, call, key):
-        """The exception: ``delete_many`` leaves no record of a creation that has lost its reply and etcd's history."""
+        """The exception: a creation loses its reply and etcd's history, is overwritten, and meets ``delete_many``."""
         if len(call.foreign_events) < HISTORY_EVENTS or not any(map(is_creation, call.unanswered)):
             return False
-        deletions = (it for it in find_rivals(call, self.calls) if it.method == "delete_many")
-        return any(find_key(*part) == key for it in deletions for part in split(it))
+        rivals = [
+            it for it in find_rivals(call, self.calls) if any(find_key(*part) == key for part in split_writes(it))
+        ]
+        return len(rivals) > 1 and any(it.method == "delete_many" for it in rivals)
 
     def apply_in_pytorch(self, call, method, arguments, result, state):
         """The exception: in an absent key, PyTorch's store can see a creation that arrives after it was cancelled."""

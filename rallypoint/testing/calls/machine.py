@@ -11,8 +11,7 @@ import gc
 import sys
 from collections import deque
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from functools import partial
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 from unittest import mock
 
@@ -110,10 +109,11 @@ class CallMachine(RuleBasedStateMachine):
         self._running: list[Call] = []
         self._changes: list[tuple[float, str]] = []
         self._observed_revision = -1
+        self._reported: tuple[type[AssertionError], ...] = ()
 
     @classmethod
-    def run(cls, examples: int, seed: object = 0) -> None:
-        """Let hypothesis run so many simulated examples. Raises the first failure, with its shortest story."""
+    def run(cls, examples: int, seed: object = 0, *, max_failures: int = 3) -> None:
+        """Let hypothesis run so many simulated examples. An error has a short story for each class of failure."""
         chosen = settings(
             max_examples=examples,
             stateful_step_count=STEPS,
@@ -131,15 +131,24 @@ class CallMachine(RuleBasedStateMachine):
             patches.enter_context(silence_logs())
             patches.callback(gc.set_threshold, *gc.get_threshold())
             gc.set_threshold(100_000)
-            create = hypothesis.seed(f"{cls.__name__} {seed}")(partial(cls))
-            try:
-                run_state_machine_as_test(create, settings=chosen)  # type: ignore[no-untyped-call]
-            except (NotLinearizableError, NeedlessFailureError, OverdueError) as error:
-                kind, steps = type(error), read_story(vars(error)["__notes__"])
-            else:
-                return
-            steps = shorten(steps, lambda shorter: isinstance(replay(cls, shorter), kind))
-        raise kind(f"{replay(cls, steps)}\n\n{write_story(cls, steps)}")
+            reports: dict[type[AssertionError], str] = {}
+
+            @hypothesis.seed(f"{cls.__name__} {seed}")
+            def create() -> CallMachine:
+                machine = cls()
+                machine._reported = tuple(reports)
+                return machine
+
+            while len(reports) < max_failures:
+                try:
+                    run_state_machine_as_test(create, settings=chosen)  # type: ignore[no-untyped-call]
+                    break
+                except (NotLinearizableError, NeedlessFailureError, OverdueError) as error:
+                    kind, steps = type(error), read_story(vars(error)["__notes__"])
+                steps = shorten(cls, steps, kind)  # While an error is being handled, ``teardown`` checks nothing.
+                reports[kind] = f"{replay(cls, steps)}\n\n{write_story(cls, steps)}"
+        if reports:
+            raise next(iter(reports))("\n\nAnother failure: ".join(reports.values()))
 
     # What a subclass defines.
 
@@ -290,7 +299,7 @@ class CallMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if self._testbed is not None:
-            with closing(self._testbed):
+            with closing(self._testbed), suppress(*self._reported):
                 if sys.exc_info()[0] is None:  # hypothesis also calls this for an example that it has given up.
                     self._finish()
                     self._check()

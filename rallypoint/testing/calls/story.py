@@ -1,14 +1,14 @@
 """Shortens the story of a failure.
 
-No step of a ``CallMachine`` needs the result of another, so any of them can be left out. Trying that directly takes a
-tenth of the runs that hypothesis's own shrinking needs.
+No step of a ``CallMachine`` needs the result of another, so any of them can be left out. Trying that directly takes
+seconds, where hypothesis's own shrinking can take minutes.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hypothesis.stateful import RuleBasedStateMachine
@@ -61,8 +61,12 @@ def replay(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> Asser
     return None
 
 
-def shorten(steps: Sequence[Step], fails: Callable[[Sequence[Step]], bool]) -> list[Step]:
-    """Return a story that still fails, and from which no step and no fault can be left out."""
+def shorten(machine: type[RuleBasedStateMachine], steps: Sequence[Step], kind: type[AssertionError]) -> list[Step]:
+    """Return a story that still fails in this way, and from which no step and no fault can be left out."""
+
+    def fails(candidate: Sequence[Step]) -> bool:
+        return isinstance(replay(machine, candidate), kind)
+
     story, before = list(steps), None
     while story != before:
         before = list(story)
