@@ -120,6 +120,12 @@ class Meeting:
     def await_all(self, name: str) -> None:
         self._store.wait([self.pass_point(name)])
 
+    def leave_store_last(self, name: str) -> None:
+        """Pass this point. A worker that serves the store waits for all others, because its new start would end it."""
+        key = self.pass_point(name)
+        if serves_store():
+            self._store.wait([key])
+
     def do_all_pass(self, name: str) -> bool:
         """Pass this point, and return whether all workers do.
 

@@ -51,8 +51,8 @@ UNFINISHED = (
     "Do not leave that loop with break or return"
 )
 REPLACES_ALL = (
-    "all workers start anew from the checkpoint, because rank {} was kept and has failed in its first step after that. "
-    "The interrupted step may have left something behind in an object of the script"
+    "rank {} was kept and has failed in its first step after that, so a restart replaces all workers and goes back to "
+    "the checkpoint. The interrupted step may have left something behind in an object of the script"
 )
 CANNOT_DISCARD = "the state cannot be discarded, because a worker of rallypoint 0.3.6 or earlier may hold it"
 
@@ -77,6 +77,7 @@ class Member:
         self._tracker: Tracker | None = None
         self._has_garbage = self._discards_state = self._is_script_running = False
         self._last_error = ""
+        """What has broken the last round. It is empty if the ranks have agreed to end that round."""
         self._owes_round = False
         """Whether the agent has given it a round that it has not entered yet."""
         for weight in state.list_weights().values():
@@ -159,7 +160,7 @@ class Member:
             link.tell(str(error))
         elif may_be_due_to_keeping(
             symptom,
-            is_first_step_after_recovery=agent.has_trained and self._is_in_first_step,
+            is_first_step_after_recovery=agent.has_trained and bool(self._last_error) and self._is_in_first_step,
             is_error_old=is_old,
             has_anything_else_failed=was_told or groups.nccl.has_aborted or _follows_failed_collective(error),
         ):
@@ -277,6 +278,8 @@ class Member:
                 raise StateError(CANNOT_DISCARD)
             self.held.version = FRESH
             self._meeting.await_all("discarded")  # A worker that starts anew forgets that it has asked for this.
+        if attendance.is_state_discarded and attendance.are_votes_numbered:  # No worker of 0.5.0 passes this point.
+            self._meeting.leave_store_last("informed")
         self._discards_state = False
         self._build_again_if_needed(is_state_held=attendance.is_state_held, is_discarded=attendance.is_state_discarded)
         self._meeting.await_all("ready")
@@ -339,7 +342,14 @@ def _describe_causes(error: BaseException) -> list[str]:
 
 
 def _follows_failed_collective(error: BaseException) -> bool:
-    return error.__context__ is not None and read_symptom(_describe_causes(error.__context__)) in VICTIM_SYMPTOMS
+    """Return whether the error was raised while a failed collective was handled, also by way of other errors."""
+    for _ in range(MAX_CAUSES):
+        if error.__context__ is None:
+            break
+        error = error.__context__
+        if read_symptom(_describe_causes(error)) in VICTIM_SYMPTOMS:
+            return True
+    return False
 
 
 def _describe_handover(plan: HandoverPlan) -> str:

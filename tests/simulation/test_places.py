@@ -62,6 +62,17 @@ def test_a_node_that_has_succeeded_alone_waits_for_its_store_only_if_a_standby_w
         assert job.rounds() == 1
 
 
+@on_etcd
+def test_a_node_that_has_taken_over_a_job_records_its_success_for_the_node_that_it_replaced(backend):
+    with Job(backend, 1, 1, **SHORT).started("A", "S") as job:
+        job.hit(FaultKind.ISOLATE, "A", 200)
+        job.trains("S", 150)
+        job.hit(FaultKind.ISOLATE, "S", 25)
+        job.finish_training()
+        job.ends(300, A=0, S=0)
+        assert job.rounds() == 2
+
+
 def test_a_standby_that_is_cut_off_as_it_reads_the_outcome_waits_while_the_store_may_be_there():
     with Job(C10D, 2, 2) as job:
         job.start_node("A", NodeSpec(finish_s=5))

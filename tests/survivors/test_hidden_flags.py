@@ -3,13 +3,14 @@
 import gc
 import os
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
-from forked_workers import ForkedJob
+from forked_workers import ForkedJob, ask_for
 
 import rallypoint.impl.rounds.member  # noqa: F401  Each fork would import it.
 from rallypoint.live.processes.network import isolated
@@ -87,6 +88,14 @@ def fail_after_losing_peer(round):
         return [][int(os.environ["RALLYPOINT_ROUND"])]
 
 
+def fail_twice_after_losing_peer(round):
+    if is_at(2, FAULT_STEP, 0, round):
+        with ExitStack() as clean_up:
+            clean_up.callback({}.pop, "loss")
+            clean_up.callback([].pop)
+            raise dist.DistNetworkError("a fault of the test")
+
+
 def fail_in_new_worker(round):
     if is_at(2, FAULT_STEP, 1, round):
         raise ValueError("a fault of the test")
@@ -97,11 +106,25 @@ def fail_in_second_step(round):
         raise ValueError("a fault of the test")
 
 
-@pytest.mark.parametrize("fault", [lose_peer, fail_after_losing_peer, fail_in_new_worker, fail_in_second_step])
+@pytest.mark.parametrize(
+    "fault", [lose_peer, fail_after_losing_peer, fail_twice_after_losing_peer, fail_in_new_worker, fail_in_second_step]
+)
 @isolated(120)
 def test_any_other_second_fault_keeps_the_state(fault):
     begins, log = run(fault)
     assert begins == [0, FAULT_STEP, FAULT_STEP + (fault is fail_in_second_step)], log
+
+
+@isolated(120)
+def test_an_error_after_a_change_between_two_steps_keeps_the_state():
+    def fail_after_join(round):
+        if is_at(1, 0, 0, round):
+            ask_for("join")
+        if is_at(2, 1, 0, round):
+            raise OSError("a fault of the test")
+
+    begins, log = run(fail_after_join)
+    assert begins == [0, 1, 1], log
 
 
 @pytest.mark.parametrize("is_in_state", [True, False])

@@ -109,6 +109,16 @@ def test_a_worker_that_serves_the_store_builds_again_without_failing_its_peers()
     job.ends(A=0)
 
 
+@pytest.mark.slow
+@isolated(400)
+def test_a_discarded_state_costs_one_restart_although_a_kept_worker_serves_the_store():
+    os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+    discard = "torch.distributed.barrier()\n        if number == 1: round.discard_state('a fault of the test')"
+    job = create_job(C10D, "1", "--nproc-per-node=3", "--max-restarts=1", inside=discard)
+    job.start("A")
+    job.ends(A=0)
+
+
 DIES_WITH_ITS_PARENT = f"""
 import ctypes
 ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL

@@ -105,9 +105,10 @@ def begin_round(node: NodeState, assignment: Assignment) -> tuple[NodeState, Rou
     me = Node(node.setup.name, record.round_id, rank, serves)
     # No round is planned before the last one is over, so a round that this node has seen as a standby is settled.
     node = node.with_place(round_id=record.round_id, rank=rank)._replace(dismissed_witness=node.link.witness)
+    size, takes_over = assignment.ranks.group_world_size, not node.member_ticket and record.round > record.first_round
+    node = node._replace(has_seen_other_nodes=node.has_seen_other_nodes or size > 1 or takes_over)
     node = node._replace(member_ticket=node.tickets[-1], known_launches=assignment.launches, job_id=record.job_id)
-    size = assignment.ranks.group_world_size
-    node = node._replace(store_host=assignment.store_host, has_seen_other_nodes=node.has_seen_other_nodes or size > 1)
+    node = node._replace(store_host=assignment.store_host)
     return node, Round(me, size, assignment.neighbour, record)
 
 

@@ -131,7 +131,7 @@ class NodeState(NamedTuple):
     store_host: str = ""
     """The rendezvous id of the node that hosted the store in that round, if it is known."""
     has_seen_other_nodes: bool = False
-    """Whether it has ever shared a round with another node, or has found one waiting."""
+    """Whether it has ever shared a round with another node, has taken over its job, or has found one waiting."""
     standbys_read_at: float = -math.inf
     last_rank: int | None = None
     restarts: int = 0
