@@ -100,8 +100,8 @@ def is_whole(folder: Path, checkpoint: Checkpoint) -> bool:
     return not marks.find_damage(folder / checkpoint.path)
 
 
-def is_only_edited(folder: Path, checkpoint: Checkpoint, whole: Checkpoint) -> bool:
-    return marks.is_only_edited(folder / checkpoint.path, folder / whole.path)
+def is_only_edited(folder: Path, checkpoint: Checkpoint, other: Checkpoint) -> bool:
+    return marks.is_only_edited(folder / checkpoint.path, folder / other.path)
 
 
 def find_newest(folder: Path, checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:

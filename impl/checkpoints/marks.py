@@ -27,6 +27,7 @@ from rallypoint.model.checkpoints.choice import Status
 SOLE_MARK, _SOLE_FAILURE = "saved-by-0-of-1", "failed-by-0-of-1"
 _FIRST_LINE = "This rank has stored its part of the checkpoint.\n"
 _COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip")
+_TEMPORARY = (".tmp", ".temp", ".partial")
 _OPEN_BUT_DELETED = (".nfs", ".fuse_hidden")  # Files with these names vanish when they are closed.
 
 
@@ -79,25 +80,26 @@ def _find_differences(checkpoint: Path) -> Iterator[tuple[str, int, int | None]]
             continue
 
 
-def is_only_edited(checkpoint: Path, whole: Path) -> bool:
-    """Tell whether each file that differs from the list was compressed, or is no better in the checkpoint ``whole``.
+def is_only_edited(checkpoint: Path, other: Path) -> bool:
+    """Tell whether each file that differs from the list was compressed, or is no better in the checkpoint ``other``.
 
-    The latter counts only where a list can mislead. If ``whole`` has none, it may have been edited in the same way.
+    The latter counts only where a list can mislead. If ``other`` has none, it may have been edited in the same way.
     And with several ranks, a fast one may have added a temporary file before the list was written.
     """
     try:
-        sizes, older, older_list = _read_sizes(checkpoint), _read_sizes(whole), _read_file_list(whole)
+        sizes, other_sizes, other_list = _read_sizes(checkpoint), _read_sizes(other), _read_file_list(other)
     except OSError:
         return False
-    older_kinds = _list_kinds(older)
-    may_mislead = not older_list or len(list_marks(checkpoint, "saved")) > 1
-    is_comparable = may_mislead and _list_kinds(older_list or older) <= _list_kinds(sizes)
+    other_kinds = _list_kinds(other_sizes)
+    may_mislead = not other_list or len(list_marks(checkpoint, "saved")) > 1
+    has_all_kinds = _list_kinds(other_list or other_sizes) <= _list_kinds(sizes)  # A name may contain a hash.
+    is_comparable = may_mislead and (has_all_kinds or not is_whole(other))
 
     def is_edit(name: str, found: int | None) -> bool:
         if found is not None:
-            return not older_list and 0 < found == older.get(name)
+            return not other_list and 0 < found == other_sizes.get(name)
         is_compressed = any(sizes.get(name + suffix) for suffix in _COMPRESSED)
-        return is_compressed or (is_comparable and older_kinds.isdisjoint(_list_kinds([name])))
+        return is_compressed or (is_comparable and other_kinds.isdisjoint(_list_kinds([name])))
 
     return all(is_edit(name, found) for name, _, found in _find_differences(checkpoint))
 
@@ -145,7 +147,8 @@ def list_stored_files(checkpoint: Path) -> str:
         files.sync(path)  # Opening a file also lets NFS renew the size that it has cached.
         with suppress(FileNotFoundError):
             status = path.lstat()
-            if stat.S_ISREG(status.st_mode) and status.st_size and not path.name.startswith(_OPEN_BUT_DELETED):
+            will_vanish = path.name.startswith(_OPEN_BUT_DELETED) or path.name.endswith(_TEMPORARY)
+            if stat.S_ISREG(status.st_mode) and status.st_size and not will_vanish:
                 lines.append(json.dumps({"file": str(path.relative_to(checkpoint)), "bytes": status.st_size}) + "\n")
     files.sync(checkpoint)
     return "".join(lines)

@@ -107,12 +107,15 @@ def choose_resumed(
     """Return the newest whole checkpoint, or else the newest complete one.
 
     A later step goes first if it ``is_only_edited`` in comparison with the whole one. Otherwise a script that edits
-    each checkpoint would go back to the same whole one after every restart.
+    each checkpoint would go back to the same whole one after every restart. If none is whole, the newest one gives way
+    only to one that is merely edited, and that has what the newest one has lost.
     """
-    complete = list_complete(checkpoints, own_start)
-    if (whole := next(filter(is_whole, complete), None)) is None:
-        return next(iter(complete), None)
-    return next((each for each in complete if each.step > whole.step and is_only_edited(each, whole)), whole)
+    if not (complete := list_complete(checkpoints, own_start)):
+        return None
+    if whole := next(filter(is_whole, complete), None):
+        return next((each for each in complete if each.step > whole.step and is_only_edited(each, whole)), whole)
+    newest, *others = complete
+    return next((each for each in others if not is_only_edited(newest, each) and is_only_edited(each, newest)), newest)
 
 
 def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], older: set[int]) -> set[int]:
@@ -162,7 +165,8 @@ def choose_surplus(
 
     The newest and the best steps always stay. The other steps fill the limit, then the abandoned checkpoints, and last
     the earlier saves of a step. What is ahead of ``step``, what a slow rank may still be ``loading``, and a whole save
-    of each best step stay in addition. So does the newest whole checkpoint, if a start would pass over the newest one.
+    of each best step stay in addition. If a start would pass over the newest one, so do its choice and the newest
+    whole checkpoint.
     """
     own = [each for each in checkpoints if not each.is_users_copy]
     saves = [each for each in list_complete(own, own_start) if each.step <= step]
@@ -177,7 +181,8 @@ def choose_surplus(
     whole = list_history(list(filter(is_whole, saves)), own_start)
     kept += [each for each in whole if each.step in best_steps]
     if (resumed := choose_resumed(saves, is_whole, is_only_edited, own_start)) and resumed is not history[0]:
-        kept += [resumed, whole[0], *(each for each in history if each.step == whole[0].step)]  # An alias needs that.
+        spared = [resumed, *whole[:1]]  # If one of them is an alias, it needs the published checkpoint of its step.
+        kept += spared + [each for each in history if any(each.step == other.step for other in spared)]
     kept_steps = {each.step for each in kept if each.status is Status.COMPLETE}
 
     def is_surplus(each: Checkpoint) -> bool:

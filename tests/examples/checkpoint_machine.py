@@ -530,9 +530,9 @@ class CheckpointMachine(RuleBasedStateMachine):
         return set(filter(None, map(self.find_whole_save, found)))
 
     def is_edited(self, checkpoint):
-        """A compressed file is no difference if the list lacks its first name, as in a rollback's copy."""
+        """Tell whether the list names a temporary file, or one that was compressed since."""
         marks = "".join(mark.read_text() for mark in checkpoint.glob("saved-by-*"))
-        return any(f'"{part.stem}"' in marks for part in checkpoint.glob("part-*.gz"))
+        return '"export"' in marks or any(f'"{part.stem}"' in marks for part in checkpoint.glob("part-*.gz"))
 
     def list_stored(self):
         return {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}

@@ -181,7 +181,7 @@ def test_compression_costs_no_step_and_hides_no_loss(source, is_first_compressed
         EDITS["compressed"](part)
     assert newest_checkpoint(tmp_path) == second
     (second / "part-1.gz").unlink()
-    assert newest_checkpoint(tmp_path) == (second if is_first_compressed and source == PACKAGED else first)
+    assert newest_checkpoint(tmp_path) == first
 
 
 @pytest.mark.parametrize(
@@ -202,17 +202,29 @@ def test_a_temporary_file_of_a_fast_rank_in_each_save_costs_neither_steps_nor_sp
     save(workers := start(tmp_path, "first"), 10)
     for step in (20, 30, 40, 50):
         workers[0].save(step)
-        (export := tmp_path / f"start-000001/checkpoint-{step}/export.tmp").write_text("weights")
+        (export := tmp_path / f"start-000001/checkpoint-{step}/export").write_text("weights")
         workers[1].save(step)
         export.unlink()
         assert newest_checkpoint(tmp_path) == export.parent
     assert list_steps(tmp_path) == [30, 40, 50]
+    (export.parent / "part-1").unlink()
+    assert step_of(newest_checkpoint(tmp_path)) == 40
+
+
+def test_a_temporary_file_that_a_kill_has_left_does_not_hold_the_training_back(tmp_path):
+    workers = start(tmp_path, "first")
+    for step in (10, 20):
+        workers[0].save(step)
+        (export := tmp_path / f"start-000001/checkpoint-{step}/export.tmp").write_text("weights")
+        workers[1].save(step)
+    export.rename(export.with_suffix(".onnx"))
+    assert newest_checkpoint(tmp_path) == export.parent
 
 
 def test_accepting_the_changes_of_a_callback_lists_no_file_that_was_added(tmp_path):
     workers = start(tmp_path, "first", size=1)
     checkpoint = [save_files(workers, step, ["model", "optimizer"]) for step in (10, 20)][-1]
-    (checkpoint / "optimizer").rename(upload := checkpoint / "upload.tmp")
+    (checkpoint / "optimizer").rename(upload := checkpoint / "upload")
     publishing.accept_changes(Owner(tmp_path, 1), checkpoint)
     upload.unlink()
     assert newest_checkpoint(tmp_path) == checkpoint
