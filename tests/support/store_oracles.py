@@ -16,7 +16,7 @@ from rallypoint.testing.calls.wire import HISTORY_EVENTS, Request
 from rallypoint.testing.linearizability import Operation
 
 PYTORCH = "PyTorch"
-"""The client that uses PyTorch's own classes. It meets no faults, because it is known not to survive them."""
+"""The client that uses PyTorch's own classes. It gets no faults, because it is known not to survive them."""
 AGENT = "B"
 """The client whose store reads many keys with one request, as that of our agents does."""
 CLONE = "C"
@@ -166,7 +166,7 @@ class StoreOracle(CallMachine):
                 yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
 
     def may_repeat(self, call, key):
-        """The exception: a creation loses its reply and etcd's history, is overwritten, and meets ``delete_many``."""
+        """The exception: a creation loses its reply and its history, is overwritten, and ``delete_many`` follows."""
         if len(call.foreign_events) < HISTORY_EVENTS or not any(map(is_creation, call.unanswered)):
             return False
         rivals = [
