@@ -4,7 +4,7 @@
 (*                                                                                                *)
 (* Each call takes effect in one step between its start and its return, and that step fixes its   *)
 (* result. Only a call that raises an error leaves its caller in doubt: it has taken effect, or   *)
-(* never will, or still does so once. A wait misses no write that stays.                          *)
+(* never will, or still does so once. A wait ends if its key is written and not deleted again.    *)
 (*                                                                                                *)
 (* A call for several keys is one call for each of them. A number stands for its decimal digits.  *)
 (* The module leaves out the errors for a value that is corrupt, too large or no number.          *)
@@ -67,7 +67,8 @@ TakeEffect(i) ==
     /\ calls' = [calls EXCEPT ![i].status = "done", ![i].result = Result(calls[i].call, value)]
     /\ UNCHANGED late
 
-\* A set can take effect unseen: now if the key has its value, or else right before a set that has come since its start.
+\* A set may end without a write if the key has its value, or if another set has written since its start. No caller can
+\* tell: if set(1) and set(2) overlap and the key ends as 2, set(1) may have taken effect directly before set(2).
 TakeEffectUnseen(i) ==
     /\ calls[i].status = "pending" /\ calls[i].call.name = "set"
     /\ value = calls[i].call.argument \/ sets > calls[i].began

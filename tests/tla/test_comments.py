@@ -7,7 +7,9 @@ import pytest
 from rallypoint.tla import SPEC_DIR
 
 
-@pytest.mark.parametrize("module", ["Job", "Dynamic", "Rendezvous3", "Rendezvous", "Register", "AtomicRegister", "Store", "AtomicStore"])
+@pytest.mark.parametrize(
+    "module", ["Job", "Dynamic", "Rendezvous3", "Rendezvous", "Register", "AtomicRegister", "Store", "AtomicStore"]
+)
 def test_each_definition_has_a_sentence(module):
     """Definitions without an empty line between them share one comment."""
     paragraphs = (SPEC_DIR / f"{module}.tla").read_text(encoding="utf-8").split("\n\n")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from rallypoint.model.store import operation as store
-from rallypoint.model.store.operation import FORGOTTEN, Answer, Entry, Request, Rules
+from rallypoint.model.store.operation import FORGOTTEN, READ, WRITTEN, Answer, Client, Entry, Request, Rules
 from rallypoint.model.store.system import Config, State, value_in
 
-HEADINGS = ("client", "etcd", "key")
+HEADINGS = ("client", "etcd", "key and calls")
 
 _PLAIN = {
     store.Read: "read",
@@ -40,7 +40,17 @@ def is_theirs(config: Config, slot: int) -> bool:
 
 def state_text(rules: Rules, state: State) -> str:
     key = state.store.key
-    return _entry_text(key) + (", void" if key.value != value_in(state.store) else "")
+    text = _entry_text(key) + (", void" if key.value != value_in(state.store) else "")
+    return "; ".join([text, *(f"{slot}: {_call_text(client)}" for slot, client in state.workers if client.mark)])
+
+
+def _call_text(client: Client) -> str:
+    name, argument, expected, _ = client.call
+    arguments = (expected, argument) if name == "compare_set" else (argument,) if argument else ()
+    text = f"{name}({', '.join(repr(it.decode()) for it in arguments)})"
+    if client.outcome not in (READ, WRITTEN):
+        return f"{text} {client.outcome}".rstrip()
+    return f"{text} returns {client.result.decode() if isinstance(client.result, bytes) else client.result}"
 
 
 def _entry_text(entry: Entry) -> str:
