@@ -20,7 +20,6 @@ from rallypoint.model.register.operation import IDLE, Client, Find
 
 HISTORY_WAIT_S = 0.5  # seconds without an event after which an absent key is taken to have no further history
 HISTORY_EVENTS = 1000
-SILENT_WATCHES = 3  # After so many watches that miss an event which exists, a proxy is taken to hide the history.
 IF_ABSENT = {"prevExist": "false"}
 
 
@@ -187,27 +186,34 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
 def _event(
     http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool, recursive: bool = False
 ) -> Answer | None:
-    """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while."""
-    end = min(deadline, time.monotonic() + (SILENT_WATCHES * http.attempt_timeout if exists else HISTORY_WAIT_S))
-    while time.monotonic() < end:
+    """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while.
+
+    A proxy may let no watch through. So the history counts as lost when watches have missed an event for half of the
+    time that was left, although reads were answered.
+    """
+    end = deadline if exists else min(deadline, time.monotonic() + HISTORY_WAIT_S)
+    patience_s = (deadline - time.monotonic()) / 2
+    while (began := time.monotonic()) < end:
         try:
             event = http.watch(key, index, end, recursive=recursive)
         except EtcdUnavailable:
             sleep_within(BACKOFF_PAUSES_S[0], end)
-            continue
-        if event is None and exists:  # A read turns to another member if this one hangs, and a watch does not.
-            retry_until_answered(http, "GET", key, {}, deadline)
+            event = None
         if isinstance(event, Answer):
             if recursive or f"{key}/".startswith(f"{event.node.key}/"):
                 return event
             index = event.node.modified + 1  # etcd tells the deletion of a folder /run-1 to who asks for /run-10, too
         if isinstance(event, Refusal) and event.code == INDEX_CLEARED:
             raise HistoryLostError(f"etcd's history of {key} after index {index} is gone")
-    if end == deadline:
-        raise OutOfTimeError("etcd did not tell the history of the key")
-    if exists:
-        raise HistoryLostError(f"no watch has told the history of {key} after index {index}")
-    return None
+        if event is None and exists:
+            waited_s, turn = time.monotonic() - began, http.turn
+            retry_until_answered(http, "GET", key, {}, deadline)  # Unlike a watch, it leaves a member that hangs.
+            patience_s -= waited_s if http.turn == turn else 0
+            if patience_s <= 0:
+                raise HistoryLostError(f"no watch has told the history of {key} after index {index}")
+    if end < deadline:
+        return None
+    raise OutOfTimeError("etcd did not tell the history of the key")
 
 
 def is_absent(reply: Answer | Refusal) -> bool:

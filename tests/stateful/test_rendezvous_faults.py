@@ -99,7 +99,7 @@ def dropping_a_failure(perform, client, request, deadline):
     return etcd3.Done() if "value='failed" in repr(request) else perform(client, request, deadline)
 
 
-ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_endpoint_at", lambda right, endpoints, turn: right(endpoints, 0)
+ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_next_endpoint", lambda right, endpoints, failed, *_, **__: failed
 RARE_RENEWALS = "core.leases:LeaseKeeper", "_renew", lambda renew, *given: 2.7 * renew(*given)
 UNKEPT_STORE = "etcd3.rendezvous:StoreLease", "hold", lambda hold, lease: None
 
