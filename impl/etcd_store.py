@@ -308,6 +308,8 @@ class EtcdStore(Store):
                 if missing := [index for index in missing if index not in values]:
                     last = missing.pop()
                     values[last] = self._await(wanted[last], wait)
+            if not values:
+                values = dict(enumerate(self._kv.read_leading([_bytes(key) for key in wanted], wait.deadline())))
             return [values[index] if index in values else self._await(key, wait) for index, key in enumerate(wanted)]
 
     def _read_values(self, keys: list[Text], deadline: Callable[[], float]) -> Iterable[bytes | None]:

@@ -37,7 +37,7 @@
 (*   - Time is not modelled: a call may time out at any moment, and a crash is a GiveUp without a *)
 (*     further call. A client makes one call at a time; real threads have a fence each.           *)
 (*   - etcd never loses its data, and no key expires. Queues are keys with other operations.      *)
-(*     Other keys, batches of writes on v3, endpoints and base64 are left out.                    *)
+(*     Other keys, reads and writes of many keys at once, endpoints and base64 are left out.      *)
 (*                                                                                                *)
 (* Faults and calls are steps, and a constant limits the number of each kind. Throughout, x is    *)
 (* the state of a client, i its slot, and e a state of etcd. The Python model in model/store/ has *)

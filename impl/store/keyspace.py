@@ -162,6 +162,10 @@ class KeySpace(ABC, Generic[_Http]):
         """Read all these keys with one request. Return None if they have to be read one by one."""
         return None
 
+    def read_leading(self, keys: Sequence[bytes], deadline: float) -> list[bytes]:
+        """Return the values of as many of the first keys as exist and can be read faster than one by one."""
+        return []
+
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
         """Write these keys in their order with few requests, each by its own ``deadline()``. None deletes a key.
 

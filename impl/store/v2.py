@@ -79,6 +79,19 @@ class KeyValue(KeySpace[EtcdHttp]):
     def _requests(self, call: Call, names: tuple[str, ...]) -> AbstractContextManager[Requests]:
         return nullcontext(_Requests(self, call, names))
 
+    def read_leading(self, keys: Sequence[bytes], deadline: float) -> list[bytes]:
+        """Only the first read goes through etcd's log. A later one is current if it has at least that one's index."""
+        values: list[bytes] = []
+        floor = 0
+        for names in map(self.names, keys if len(keys) > 1 else ()):
+            params = {"quorum": "false"} if floor else {}
+            reply = retry_until_answered(self.http, "GET", names[0], params, deadline).reply
+            if not _is_file(reply) or reply.index < floor or _mark_of(reply.node)[1] == UNCONFIRMED:
+                break
+            floor = floor or reply.index
+            values.append(_value_of(reply.node))
+        return values
+
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
         """Delete keys with fewer requests than ``delete_key`` needs. There are no transactions for other writes."""
         if any(value is not None for value in values.values()):

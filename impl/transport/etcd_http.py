@@ -11,14 +11,15 @@ advertised ones (defect P-A), and takes two to three times the CPU of ``connecti
 from __future__ import annotations
 
 import json
+import re
 import time
 from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, quote_plus
 
 from rallypoint.impl.core.retry import sleep_within
 from rallypoint.impl.transport.connections import Greeting, Headers, Reply
@@ -45,6 +46,7 @@ READ_TIMEOUT = 60.0  # seconds for one operation, as python-etcd and upstream ha
 INDEX_CLEARED = 401  # error code: the index is older than the 1000 events that etcd keeps
 REFUSED = frozenset({100, 101, 102, 104, 105, 107, 108, *range(200, 211), INDEX_CLEARED})
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+_PLAIN_FIELD = re.compile(r"[\w+/=.,:;!~^*()\[\]{}<>]*", re.ASCII)  # base64, and the marks of the store
 OTHER_CLUSTER = "this etcd is not the expected cluster"
 NO_V2 = "start etcd with --enable-v2 (3.5 or older), or use the backend rallypoint-etcd3"
 
@@ -206,7 +208,8 @@ class EtcdHttp(Endpoints):
     ) -> Answer | Refusal | None:
         """Send one request, and return its reply. Return None if a watch had no event in time, or was cut off."""
         end = self._attempt_deadline(deadline, len(fields.get("value", "")))
-        path, body, form = f"{self.access.version_prefix}/keys{quote(checked_key(key))}", b"", urlencode(fields)
+        path, body = f"{self.access.version_prefix}/keys{_quote_key(key)}", b""
+        form = "&".join([f"{name}={_quote_field(value)}" for name, value in fields.items()])
         headers = self._authorization(password)
         if method == "PUT":
             headers, body = headers | FORM, form.encode()
@@ -271,6 +274,18 @@ class EtcdHttp(Endpoints):
         if known not in {"", self._cluster}:
             self.index = 0
             raise EtcdUnavailable("etcd was replaced by another cluster", maybe_applied=True)
+
+
+@lru_cache(maxsize=1024)
+def _quote_key(key: str) -> str:
+    return quote(checked_key(key))
+
+
+def _quote_field(value: str) -> str:
+    """Encode a field of a form. ``quote_plus`` goes byte by byte, which takes a tenth of a small write's time."""
+    if not _PLAIN_FIELD.fullmatch(value):
+        return quote_plus(value)
+    return value.replace("+", "%2B").replace(";", "%3B")
 
 
 def _read_answer(reply: Reply) -> Answer | None:

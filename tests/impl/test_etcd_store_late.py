@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from http.client import HTTPConnection
@@ -188,3 +189,12 @@ def test_a_late_creation_under_one_name_of_a_key_does_not_hide_the_other(network
     store.set("ab?xyz", "1")
     network.deliver_lost_request()
     assert other.read_many(["ab?xyz"]) == [b"1"]
+
+
+def test_a_wait_for_several_keys_does_not_believe_a_member_that_lags(http, prefix, monkeypatch):
+    store = EtcdStore(http, prefix)
+    store.multi_set(["a", "b"], ["1", "old"])
+    outdated, call = http.call("GET", f"{prefix}/Yg==", {}, time.monotonic() + 20), http.call
+    store.set("b", "new")
+    monkeypatch.setattr(http, "call", lambda *request: outdated if request[2] else call(*request))
+    assert store.multi_get(["a", "b"]) == [b"1", b"new"]
