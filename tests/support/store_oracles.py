@@ -321,7 +321,8 @@ class BackendOracle(CallMachine):
     def cannot_know(self, call):
         """The exception: a reply was lost, and etcd may have forgotten the write that has replaced the token's state.
 
-        Then ``set_state`` may raise, or report success if the current state has its bytes.
+        Then ``set_state`` may raise, or report success if the current state has its bytes. A creation may raise if
+        there is no state, because that may have come and vanished.
         """
         if call.method != "set_state" or not has_missed_reply(call):
             return False
@@ -330,4 +331,7 @@ class BackendOracle(CallMachine):
         sighting = next((it for it in reversed(earlier) if it.result and it.result[1] == token), call)
         has_rival = any(it.method in ("set_state", *VANISHINGS) for it in find_rivals(call, self.calls))
         is_stale = sighting not in (call, earlier[-1])
-        return (is_stale or has_rival) and call.foreign_events.stop - sighting.foreign_events.start >= HISTORY_EVENTS
+        later = (it for it in self.calls if it.method == "get_state" and not it.error and it.start >= call.end)
+        may_have_vanished = token is None and bool(call.error) and next(later, call).result is None
+        is_unknown = is_stale or has_rival or may_have_vanished
+        return is_unknown and call.foreign_events.stop - sighting.foreign_events.start >= HISTORY_EVENTS
