@@ -17,7 +17,7 @@ from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, quote_plus
 
@@ -208,7 +208,7 @@ class EtcdHttp(Endpoints):
     ) -> Answer | Refusal | None:
         """Send one request, and return its reply. Return None if a watch had no event in time, or was cut off."""
         end = self._attempt_deadline(deadline, len(fields.get("value", "")))
-        path, body = f"{self.access.version_prefix}/keys{_quote_key(key)}", b""
+        path, body = f"{self.access.version_prefix}/keys{quote(checked_key(key))}", b""
         form = "&".join([f"{name}={_quote_field(value)}" for name, value in fields.items()])
         headers = self._authorization(password)
         if method == "PUT":
@@ -274,11 +274,6 @@ class EtcdHttp(Endpoints):
         if known not in {"", self._cluster}:
             self.index = 0
             raise EtcdUnavailable("etcd was replaced by another cluster", maybe_applied=True)
-
-
-@lru_cache(maxsize=1024)
-def _quote_key(key: str) -> str:
-    return quote(checked_key(key))
 
 
 def _quote_field(value: str) -> str:
