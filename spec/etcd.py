@@ -15,7 +15,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.participant import READY, NodeState, owned_keys, seen_document
+from rallypoint.model.etcd.participant import READY, NodeState, seen_document
 from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
@@ -76,13 +76,12 @@ def _no_key_was_lost(config: Config, state: State) -> bool:
     return state.left.lost_leases == config.budget.lost_leases and state.left.lost_runs == config.budget.lost_runs
 
 
-def _has_lasted(config: Config, state: State, key: str) -> bool:
-    """Return whether the key has been there since its node created it. A late write can bring back one that was not."""
-    if state.store.get(key) is None:
-        return False
-    if state.left.delays == config.budget.delays:
-        return True
-    return key in system.held_keys(config, state.workers) and _no_key_was_lost(config, state)
+def _followers(config: Config, state: State, document: Document) -> list[Worker]:
+    """Return our participants, other than the leader, that have not yet seen the round become final."""
+    ids = [owner for _, owner in document.owners or ()][1:] if config.rules.led else []
+    readers = (worker for worker in state.workers if worker.id in ids and worker.seen and worker.pc != "bump")
+    earlier = ((document.version, docs.JOINABLE), (document.version, docs.FROZEN))
+    return [worker for worker in readers if (seen_document(worker).version, seen_document(worker).status) in earlier]
 
 
 def final_all_confirmed(config: Config, state: State) -> bool:
@@ -90,10 +89,13 @@ def final_all_confirmed(config: Config, state: State) -> bool:
     document = _final_document(config, state)
     if document is None:
         return True
-    follower_keys = owned_keys(config.rules, document)[1:] if config.rules.led else ()
-    all_were_ready = all(state.store.value(key) == READY for key in follower_keys if _has_lasted(config, state, key))
-    none_repeated = len(document.keep_alives or ()) == docs.size(document)
-    return all_were_ready and docs.is_fully_confirmed(document) and none_repeated
+    followers = _followers(config, state, document)
+    if any(seen_document(worker).status == docs.JOINABLE for worker in followers):
+        return False
+    marks = {state.store.value(worker.lease) for worker in followers if worker.lease}
+    if _no_key_was_lost(config, state) and not marks <= {READY, None}:
+        return False
+    return docs.is_fully_confirmed(document) and len(document.keep_alives or ()) == docs.size(document)
 
 
 def version_never_reused(config: Config, state: State) -> bool:

@@ -1033,19 +1033,18 @@ AddressOfRank0 ==
 \* No key of a live node has been lost.
 NoKeyWasLost == left.lost_leases = LostLeases /\ left.lost_runs = LostRuns
 
-\* Has this key been there ever since its node created it? A late write can bring back one that was deleted or lost.
-HasLasted(key) == key \in store.keys /\ (left.delays = Delays \/ (Held(key) /\ NoKeyWasLost))
+\* Our participants, other than the leader, that have not yet seen the version become final.
+Followers ==
+    {i \in Slots : /\ w[i].id \in Elements(Owned(store.doc)) /\ Leader(store.doc) \notin {None, w[i].id}
+                   /\ w[i].seen.version = store.doc.version /\ w[i].seen.status \in {"joinable", "frozen"}}
 
-\* A final version has exactly one confirmation for each participant. Each of our participants but the leader has itself
-\* said that it is ready, unless its keep-alive has been gone since.
+\* A final version has exactly one confirmation for each participant, and each follower has seen it frozen. Unless a key
+\* was lost, no follower's keep-alive lacks the mark of "ready".
 FinalAllConfirmed ==
     store.doc.status = "final" =>
         /\ IsFullyConfirmed(store.doc)
         /\ Len(store.doc.keeps) = store.doc.size
-        /\ Leader(store.doc) # None =>
-              \A k \in 2 .. Len(Owned(store.doc)) :
-                  LET key == AliveKey(store.doc.version, Owned(store.doc)[k])
-                  IN  HasLasted(key) => key \in store.ready
+        /\ \A i \in Followers : w[i].seen.frozen /\ (NoKeyWasLost => w[i].lease \notin store.keys \ store.ready)
 
 \* If there are members of two versions, those of the older one are told to rejoin as soon as they ask.
 OneLiveVersion ==
