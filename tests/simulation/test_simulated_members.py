@@ -1,24 +1,132 @@
-"""A member of the simulated etcd that hangs or lags does what a paused follower of a real etcd can do."""
+"""A member of the simulated etcd that hangs or lags does what a follower of a real etcd of three members does.
+
+The real follower hangs because it is paused, and lags because the messages of its peers are held back.
+"""
 
 import json
-from contextlib import closing, suppress
+import re
+import socket
+import threading
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from rallypoint.testing.calls.real import RealTestbed
+from rallypoint.impl.etcd_server import find_free_port
+from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.live.proxies.proxy import FaultProxy
+from rallypoint.testing.calls import real
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.wire import Call, Request, Stall, Symptom
 
 pytestmark = pytest.mark.ci
-KEY, OLD, NEW = "a2V5", "b2xk", "bmV3"
-FORM = {"Content-Type": "application/x-www-form-urlencoded"}
-REQUESTS = {
+FOLLOWER, PATIENCE_S = 1, 30
+KEY, LATE_KEY, OLD, NEW = "a2V5", "bGF0ZQ==", "b2xk", "bmV3"
+READS = {
     "v2 read": Request("GET", "/v2/keys/key?quorum=true"),
-    "v2 read without a quorum": Request("GET", "/v2/keys/key"),
-    "v2 watch": Request("GET", "/v2/keys/key?wait=true&waitIndex={index}"),
+    "v2 watch": Request("GET", "/v2/keys/key?wait=true&waitIndex=NEXT"),
     "v3 read": Request("POST", "/v3/kv/range", json.dumps({"key": KEY})),
-    "v3 serializable read": Request("POST", "/v3/kv/range", json.dumps({"key": KEY, "serializable": True})),
+    "v3 watch": Request("POST", "/v3/watch", json.dumps({"create_request": {"key": KEY, "start_revision": 3}})),
 }
+LOCAL_READS = {
+    "v2 local read": Request("GET", "/v2/keys/key"),
+    "v3 local read": Request("POST", "/v3/kv/range", json.dumps({"key": KEY, "serializable": True})),
+}
+WRITES = {
+    "v2 write": (
+        Request("PUT", "/v2/keys/late", f"value={NEW}"),
+        Request("GET", "/v2/keys/late?wait=true&waitIndex=NEXT"),
+    ),
+    "v3 write": (
+        Request("POST", "/v3/kv/put", json.dumps({"key": LATE_KEY, "value": NEW})),
+        Request("POST", "/v3/watch", json.dumps({"create_request": {"key": LATE_KEY, "start_revision": 3}})),
+    ),
+}
+"""A write whose client closes the connection, and a watch that shows whether etcd has carried it out."""
+
+
+class PeerRelay(FaultProxy):
+    """Stands before a member's peer port. A member gets its messages as the reply to a request that names its URL."""
+
+    def __init__(self, upstream, reserved, follower_url, is_open):
+        self._follower_url, self._is_open = follower_url.encode(), is_open
+        super().__init__(upstream, reserved)
+
+    def _serve(self, client):
+        server = None
+        with suppress(OSError):
+            server = socket.create_connection(self._upstream)
+            self._keep(server)
+            server.sendall(head := client.recv(1 << 16))
+            self._start(lambda source: self._copy(source, server, is_held=False), client)
+            self._copy(server, client, is_held=b"X-Peerurls: " + self._follower_url in head)
+        self._drop(client, server)
+
+    def _copy(self, source, target, is_held):
+        with suppress(OSError):
+            while (data := source.recv(1 << 16)) and (not is_held or self._is_open.wait(PATIENCE_S)):
+                target.sendall(data)
+            target.shutdown(socket.SHUT_RDWR)
+
+
+class RelayedCluster(EtcdCluster):
+    """The member ``FOLLOWER`` never calls an election, and hears its peers only while ``hears_peers`` is set."""
+
+    def __init__(self, size):
+        super().__init__(size)
+        self.hears_peers, self._relays = threading.Event(), ExitStack()
+        self.hears_peers.set()
+        follower = self._members[FOLLOWER]
+        follower._command += ["--election-timeout=50000", "--initial-election-tick-advance=false"]
+        url = f"http://{follower._address}:{follower._peer_port}"
+        advertised = [socket.create_server((member._address, member._peer_port)) for member in self._members]
+        for member, listener in zip(self._members, advertised, strict=True):
+            with find_free_port() as free:
+                host, member._peer_port = free.getsockname()
+            member._command.append(f"--listen-peer-urls=http://{host}:{member._peer_port}")
+            self._relays.enter_context(PeerRelay((host, member._peer_port), listener, url, self.hears_peers))
+
+    def leader(self, timeout=10):
+        return FOLLOWER - 1  # The testbed only numbers the members from this one.
+
+    def stop(self):
+        self.hears_peers.set()
+        with self._relays:
+            super().stop()
+
+
+class LaggingTestbed(real.RealTestbed):
+    def stall_member(self, member, how, seconds):
+        if how is Stall.LAGS:
+            self.etcd.hears_peers.clear()
+        else:
+            super().stall_member(member, how, seconds)
+
+    def recover_members(self):
+        self.etcd.hears_peers.set()
+        super().recover_members()
+
+
+def start_request(testbed, name, request, member, seconds=PATIENCE_S):
+    """Send a request straight to a member. The call's result is the first of the two values that comes in time."""
+    call = Call(name, "request", ())
+    if testbed.is_simulated:
+        host, port = testbed.endpoints(name, member)[0].split(":")
+    else:
+        host, port = testbed.etcd.endpoints[member]
+    form = "Content-Type: application/x-www-form-urlencoded\r\n" * (request.method == "PUT")
+    head = f"{request.method} {request.target} HTTP/1.1\r\nHost: etcd\r\n{form}Content-Length: {len(request.body)}"
+
+    def ask():
+        connect, reply = testbed.module("socket").create_connection, ""
+        with closing(connect((host, int(port)), seconds)) as connection, suppress(TimeoutError):
+            connection.sendall(f"{head}\r\n\r\n{request.body}".encode())
+            while not (value := re.search(f"{OLD}|{NEW}", reply)) and (data := connection.recv(1 << 16)):
+                reply += data.decode()
+            call.result = value[0] if value else reply
+        call.end = testbed.now
+
+    testbed.start_thread(call, ask)
+    return call
 
 
 def write(testbed, value):
@@ -26,54 +134,53 @@ def write(testbed, value):
     testbed.send(Request("POST", "/v3/kv/put", json.dumps({"key": KEY, "value": value})))
 
 
-def start_request(testbed, name, request, seconds=30):
-    """Send a request to member 1. The result of the call is the reply's text, or None if none comes in time."""
-    call, clock = Call(name, "request", ()), testbed.module("time").monotonic
-    host, port = testbed.endpoints(name, 1)[0].split(":")
+def ask_stalled_member(testbed, how, awaited):
+    """Return the values that come during a stall, and those that come after it. ``awaited`` names the former.
 
-    def ask():
-        pool = testbed.module("rallypoint.impl.transport.connections").ConnectionPool(host, int(port), None)
-        with closing(pool), suppress(TimeoutError):
-            headers = FORM if request.method == "PUT" else {}
-            reply = pool.ask(request.method, request.target, headers, request.body.encode(), clock() + seconds)
-            call.result = reply.content.decode()
-        call.end = testbed.now
+    The value changes from OLD to NEW just after the stall has begun.
+    """
 
-    testbed.start_thread(call, ask)
-    return call
+    def start(name, request, member=FOLLOWER, seconds=PATIENCE_S):
+        request = request._replace(target=request.target.replace("NEXT", str(next_index)))
+        return start_request(testbed, name, request, member, seconds)
 
+    def wait_for(calls):
+        testbed.run_until(lambda: all(call.has_ended for call in calls), PATIENCE_S)
 
-def finish(testbed, call):
-    testbed.run_until(lambda: call.has_ended, 60)
-    return call.result
-
-
-def ask_stalled_member(testbed, how):
-    """Return whether each request gets the value that was written during the stall, and what a lost write does."""
     write(testbed, OLD)
-    index = json.loads(finish(testbed, start_request(testbed, "first", REQUESTS["v2 read"])))["node"]["modifiedIndex"]
-    testbed.stall_member(1, how, 60)
+    next_index = testbed.revision() - 1  # It is the sum of v2's index and v3's revision, which is 2.
+    wait_for([start(f"earlier {name}", READS[name]) for name in ("v2 read", "v3 read")])
+    testbed.stall_member(FOLLOWER, how, 10 * PATIENCE_S)
     write(testbed, NEW)
-    calls = [
-        start_request(testbed, name, it._replace(target=it.target.format(index=index + 1)))
-        for name, it in REQUESTS.items()
-    ]
-    abandoned = start_request(testbed, "write", Request("PUT", "/v2/keys/late", "value=late"), seconds=0.3)
-    outcome = {"the write is answered": finish(testbed, abandoned) is not None}
+    calls = [start(name, request) for name, request in (READS | LOCAL_READS).items()]
+    calls += [start(name, watch, member=0) for name, (_, watch) in WRITES.items()]
+    abandoned = [start(f"abandoned {name}", request, seconds=1) for name, (request, _) in WRITES.items()]
+    wait_for(abandoned + [call for call in calls if call.client in awaited])
+    during = {call.client: call.result for call in calls + abandoned if call.result}
     testbed.recover_members()
-    outcome |= {call.client: NEW in finish(testbed, call) for call in calls}
-    watch = start_request(testbed, "last", Request("GET", f"/v2/keys/late?wait=true&waitIndex={index}"), seconds=10)
-    return outcome | {"the write arrives": finish(testbed, watch) is not None}
+    wait_for([call for call in calls if call.client not in uncertain(how)])
+    return during, {call.client: call.result for call in calls if call.client not in {*during, *uncertain(how)}}
 
 
-def test_a_stalled_member():
-    with closing(RealTestbed(3, Symptom.RESET)) as testbed:
-        real = ask_stalled_member(testbed, Stall.HANGS)
-    simulated = []
-    for how in Stall.HANGS, Stall.LAGS:
-        with closing(SimulatedTestbed(3, Symptom.RESET)) as testbed:
-            simulated.append(ask_stalled_member(testbed, how))
-    for name, outcome in real.items():
-        assert outcome in [each[name] for each in simulated], name
-    may_be_stale = {name for each in simulated for name in REQUESTS if not each[name]}
-    assert may_be_stale == {"v2 read without a quorum", "v3 serializable read"}
+def uncertain(how):
+    """Return the requests whose outcome is a race in a real member that goes on after a pause.
+
+    It may serve a local read before it has caught up, as a member that lags does. And it may notice that the client of
+    a v3 write has gone before it proposes the write, which is then merely lost.
+    """
+    return {*LOCAL_READS, "v3 write"} if how is Stall.HANGS else set()
+
+
+@pytest.mark.parametrize(
+    ("how", "during", "after"),
+    [
+        (Stall.HANGS, {}, dict.fromkeys([*READS, "v2 write"], NEW)),
+        (Stall.LAGS, dict.fromkeys(LOCAL_READS, OLD) | dict.fromkeys(WRITES, NEW), dict.fromkeys(READS, NEW)),
+    ],
+    ids=["hangs", "lags"],
+)
+@pytest.mark.parametrize("testbed_type", [SimulatedTestbed, LaggingTestbed], ids=["simulated", "real"])
+def test_a_stalled_member(testbed_type, how, during, after, monkeypatch):
+    monkeypatch.setattr(real, "EtcdCluster", RelayedCluster)
+    with closing(testbed_type(3, Symptom.RESET)) as testbed:
+        assert ask_stalled_member(testbed, how, during) == (during, after)
