@@ -10,7 +10,7 @@ import __future__
 import ast
 import inspect
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, reduce
 from importlib import import_module
@@ -34,7 +34,7 @@ OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
 
 @dataclass(frozen=True)
 class Mutant:
-    """One change of one function. ``module`` is below ``rallypoint.model``.
+    """One change of one function. ``module`` is below ``rallypoint.model``, or a file in ``live_code.py``.
 
     ``at`` is the changed node's place in ``ast.walk`` of the function, and ``lines`` are those of its statement.
     """
@@ -117,8 +117,12 @@ def _definitions(module: str) -> dict[str, ast.FunctionDef]:
 
 def candidates(module: str) -> list[Mutant]:
     """Return every mutation of every function of the module, in the order of the source."""
+    return list_mutants(module, _definitions(module))
+
+
+def list_mutants(module: str, definitions: Mapping[str, ast.FunctionDef]) -> list[Mutant]:
     found = []
-    for function, definition in _definitions(module).items():
+    for function, definition in definitions.items():
         places = {node: at for at, node in enumerate(ast.walk(definition))}
         lines = {  # The walk is breadth first, so the innermost statement comes last.
             node: range(statement.lineno, (statement.end_lineno or 0) + 1)
@@ -138,10 +142,14 @@ def _mutated(mutant: Mutant) -> tuple[ast.FunctionDef, str]:
     """Return the changed function, and the change as text."""
     definition = ast.parse(ast.unparse(_definitions(mutant.module)[mutant.function])).body[0]
     assert isinstance(definition, ast.FunctionDef)
-    node = list(ast.walk(definition))[mutant.at]
+    return definition, mutate_node(list(ast.walk(definition))[mutant.at], mutant.kind)
+
+
+def mutate_node(node: ast.AST, kind: str) -> str:
+    """Change the node in place, and return the change as text."""
     before = ast.unparse(getattr(node, "test", node))
-    next(change for kind, _, change in KINDS if kind == mutant.kind)(node)
-    return definition, f"{before} -> {ast.unparse(getattr(node, 'test', node))}"
+    next(change for name, _, change in KINDS if name == kind)(node)
+    return f"{before} -> {ast.unparse(getattr(node, 'test', node))}"
 
 
 def describe(mutant: Mutant) -> str:
