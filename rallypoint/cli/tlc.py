@@ -15,16 +15,19 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from rallypoint.cli import tlc_faults
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools import lazy_functions
-from rallypoint.tla.tools.editor import files, module_name, select_in, specifications
+from rallypoint.tla.tools.editor import select_in, specifications
+from rallypoint.tla.tools.faults import FaultChoice, Tally, is_weighted, with_budgets
+from rallypoint.tla.tools.instances import INSTANCES, SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
 from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
-from rallypoint.tla.tools.tlc import Simulation, run_all
+from rallypoint.tla.tools.tlc import Job, Simulation, run_all
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 from rallypoint.tla.tools.values import State, changes, in_order, show
 
@@ -32,19 +35,32 @@ STYLES = {"holds": "green", "violated": "yellow", "not seen to fail": "green"}
 TLC_MOST = 2**31 - 1
 """TLC reads its numbers as Java's int."""
 MAX_UNUSED_NAMED = 3
+STOP_TIMEOUT_S = 120
+"""How long TLC may take to end a simulation whose time is over."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mode:
     """How TLC runs: with threads in one JVM, with distributed processes, or as a simulation.
 
-    ``changes`` has the constants that ``--set`` replaces. With any of them, the manifest's expectations do not apply.
+    ``changes`` has the constants that ``--set`` replaces, and ``faults`` is the number of ``--faults``. With either,
+    the manifest's expectations do not apply. ``seconds`` limits a simulation.
     """
 
     workers: int
     processes: int = 0
     simulation: Simulation | None = None
     changes: tuple[str, ...] = ()
+    faults: int | None = None
+    seconds: int | None = None
+
+    @property
+    def expects_nothing(self) -> bool:
+        return bool(self.changes or self.faults)
+
+    @property
+    def choice(self) -> FaultChoice:
+        return FaultChoice(self.faults, self.simulation.depth if self.simulation else None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +75,10 @@ class Outcome:
     def verdict(self) -> str:
         return "not seen to fail" if self.result.sampled and self.result.verdict == "holds" else self.result.verdict
 
+    @property
+    def tally(self) -> Tally:
+        return Tally.read(self.result.printed)
+
 
 def _cores() -> int:
     return min(8, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
@@ -69,6 +89,13 @@ def _cores() -> int:
 @click.option("--long", "with_long", is_flag=True, help="Check all configurations, not only the quick ones.")
 @click.option("--list", "only_list", is_flag=True, help="Only list the configurations.")
 @set_option
+@number_option(
+    "--faults",
+    1,
+    100,
+    "Allow any K faults, of any kinds, instead of the configuration's own. Without CONFIG, check each protocol.",
+    metavar="K",
+)
 @click.option(
     "--write",
     "folder",
@@ -91,7 +118,8 @@ def _cores() -> int:
     "Instead of a search, try this number of random behaviours of each configuration.",
     metavar="BEHAVIOURS",
 )
-@number_option("--depth", 2, TLC_MOST, "Largest number of states of a random behaviour.", default=100)
+@number_option("--seconds", 1, 10**6, "Simulate each configuration for at most this time.", metavar="SECONDS")
+@number_option("--depth", 2, TLC_MOST, "Largest number of states of a random behaviour.", default=SIMULATED_DEPTH)
 @number_option("--seed", 0, TLC_MOST, "The same seed gives the same behaviours.", default=1)
 @number_option(
     "--distributed",
@@ -106,10 +134,12 @@ def command(
     with_long: bool,
     only_list: bool,
     changes: tuple[str, ...],
+    faults: int | None,
     folder: Path | None,
     spec_dir: Path | None,
     workers: int | None,
     simulate: int | None,
+    seconds: int | None,
     depth: int,
     seed: int,
     distributed: int | None,
@@ -121,33 +151,40 @@ def command(
     prints counterexamples for the configurations that you name, and for those with an unexpected result. CONFIG is a
     name from --list, or an MC module such as MCMeeting.
 
+    With --faults or a simulation, CONFIG can also be a protocol: etcd, etcd3, dynamic, dynamic-host, register, store or
+    store-v3. A search has two nodes, and a simulation has up to five, with rare faults of all kinds.
+
     To try a change, copy the files with --write, edit them, and check them with --spec-dir. That uses a configuration's
     MC files if the folder has them, and compares only the verdict. --write replaces MC files, but no other module.
     You are warned if your modules may trigger a known bug of the TLC in use.
 
     The exit code is 0 if every configuration has the expected verdict and the expected number of states, else 1. A
-    simulation has no such number, and may miss an expected violation. With --set no verdict is expected: then 1 means
-    that something is violated.
+    simulation has no such number, and may miss an expected violation. With --set or --faults no verdict is expected:
+    then 1 means that something is violated.
     """
-    listed = select_in(spec_dir, load_manifest(), names)
+    simulation = Simulation(simulate or TLC_MOST, depth, seed) if simulate or seconds else None
+    mode = Mode(workers or _cores(), distributed or 0, simulation, changes, faults, seconds)
+    listed = _select(names or (tuple(INSTANCES) if faults else ()), spec_dir, mode)
     console = wide_console()
     if only_list:
         console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_list_row, listed)))
         write_json(json_file, {"configurations": [_config_json(config) for config in listed]})
         return 0
-    chosen = [config for config in listed if names or with_long or config.time == "quick"]
+    chosen = [config for config in listed if names or faults or with_long or config.time == "quick"]
     if changes:
         if not names:
             raise UnusableError("--set without a CONFIG", ", ".join(changes), "name the configurations to change")
         chosen = [replace(changed(config, changes), time="long", counts=Counts()) for config in chosen]
     if folder is not None:
-        return _write(chosen if names else [], folder)
-    simulation = Simulation(simulate, depth, seed) if simulate else None
-    mode = Mode(workers or _cores(), distributed or 0, simulation, changes)
-    if distributed and simulate:
+        return _write(chosen if names else [], folder, mode.choice)
+    if not simulation and (weighted := [config.name for config in chosen if is_weighted(config)]):
+        raise UnusableError("its steps are random, so it cannot be searched", weighted[0], "add --simulate 1000")
+    if distributed and simulation:
         raise UnusableError(
             "--distributed with --simulate", "TLC's server searches all states", "choose one of the two"
         )
+    if distributed and faults:
+        raise UnusableError("--distributed with --faults", "TLC's server counts no combinations", "use --workers")
     if distributed and (temporal := [config.name for config in chosen if config.properties]):
         where = f"temporal properties of {', '.join(temporal)}"
         raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
@@ -156,14 +193,17 @@ def command(
     java, jar = find_java(), find_jar()
     # Quick configurations run side by side with one thread each, and then the long ones in turn with all threads.
     # Simulations all run side by side, because only a single thread gives the same behaviours for the same seed.
-    small = [config for config in chosen if not distributed and (simulate or config.time != "long")]
+    small = [config for config in chosen if not distributed and (simulation or config.time != "long")]
     found = dict(_run(small, replace(mode, workers=1), mode.workers, bool(names), console))
     found.update(_run([config for config in chosen if config not in small], mode, 1, bool(names), console))
     outcomes = [found[config.name] for config in chosen]
-    console.print(_table([_cells(config, found.get(config.name)) for config in listed], simulation))
+    console.print(_table([_cells(config, found.get(config.name), mode) for config in listed], mode))
     for outcome in outcomes:
         if names or outcome.surprises:
             _explain(outcome, console)
+        if names and outcome.result.verdict == "holds":
+            for line in tlc_faults.describe(outcome.config, outcome.tally, mode.choice):
+                console.print(line)
     groups = {it.config.name: [it] for it in outcomes} if names else {"in at least one configuration": outcomes}
     for subject, group in groups.items():
         for line in _describe_checked(group, subject):
@@ -175,9 +215,10 @@ def command(
     version = max((outcome.result.version for outcome in outcomes), default="")
     console.print(f"TLC {version or 'has not said its version'}; Java {java.version}")
     if surprising := [outcome.config.name for outcome in outcomes if outcome.surprises]:
-        console.print(f"{'violated, or not finished' if changes else 'not as expected'}: {', '.join(surprising)}")
+        what = "violated, or not finished" if mode.expects_nothing else "not as expected"
+        console.print(f"{what}: {', '.join(surprising)}")
     else:
-        console.print("nothing violated" if changes else "every run as expected")
+        console.print("nothing violated" if mode.expects_nothing else "every run as expected")
     tools = {"java": java.version, "java found by": java.rule, "jar": jar.sha256, "jar found by": jar.rule}
     tools["TLC"] = version
     report = {"as_expected": not surprising, "tools": tools, "mode": asdict(mode), "warnings": warnings}
@@ -186,7 +227,18 @@ def command(
     return 1 if surprising else 0
 
 
-def _write(configs: Sequence[Config], folder: Path) -> int:
+def _select(names: Sequence[str], spec_dir: Path | None, mode: Mode) -> list[Config]:
+    """Return the named configurations and protocols, with the budgets of ``--faults``, or else the whole manifest."""
+    manifest = load_manifest()
+    protocols, others = [name for name in INSTANCES if name in names], [name for name in names if name not in INSTANCES]
+    if protocols and not (mode.faults or mode.simulation):
+        raise UnusableError("a protocol has no faults of its own", protocols[0], "add --faults 2, or --simulate 1000")
+    configs = [instance(name, manifest, is_simulated=bool(mode.simulation), folder=spec_dir) for name in protocols]
+    configs += select_in(spec_dir, manifest, others) if others or not names else []
+    return [with_budgets(config, mode.faults) for config in configs] if mode.faults else configs
+
+
+def _write(configs: Sequence[Config], folder: Path, choice: FaultChoice) -> int:
     """Write the files for an editor. An existing module of the specification is kept, because it may be edited."""
     if not configs:
         raise UnusableError("--write without a CONFIG", str(folder), "name the configurations to write")
@@ -199,11 +251,13 @@ def _write(configs: Sequence[Config], folder: Path) -> int:
             write_text(folder / module.name, module.read_text(encoding="utf-8"), "the specification")
     place = shlex.quote(str(folder))
     for config in configs:
-        for name, text in files(config).items():
+        for name, text in choice.files(config).items():
             write_text(folder / name, text, "the configuration")
-        click.echo(f"{config.name}: open {folder / module_name(config)}.tla in your editor, or run one of")
-        click.echo(f"  rallypoint tlc {config.name} --spec-dir {place}")
-        click.echo(f"  cd {place} && {_plain_tlc()} {module_name(config)}.tla")
+        module = choice.module_name(config)
+        again = module + " --simulate 1000" * bool(choice.depth) if choice.applies_to(config) else config.name
+        click.echo(f"{config.name}: open {folder / module}.tla in your editor, or run one of")
+        click.echo(f"  rallypoint tlc {again} --spec-dir {place}")
+        click.echo(f"  cd {place} && {_plain_tlc()} {' '.join((*choice.tlc_options(config), module))}.tla")
     return 0
 
 
@@ -219,8 +273,7 @@ def _run(
     configs: Sequence[Config], mode: Mode, parallel: int, coverage: bool, console: Console
 ) -> Iterator[tuple[str, Outcome]]:
     """Yield each name with its outcome when its run ends. ``coverage`` counts the uses of actions, which takes time."""
-    jobs = [config.job(workers=mode.workers) for config in configs]
-    jobs = [replace(job, coverage=coverage, processes=mode.processes, simulation=mode.simulation) for job in jobs]
+    jobs = [_job(config, mode, coverage) for config in configs]
     running: dict[int, str] = {}
 
     def update(index: int, now: Progress | None = None) -> None:
@@ -233,13 +286,20 @@ def _run(
             yield configs[index].name, _outcome(configs[index], result, mode)
 
 
+def _job(config: Config, mode: Mode, coverage: bool) -> Job:
+    job = mode.choice.job(config, mode.workers)
+    coverage = coverage and job.coverage and not is_weighted(config)
+    job = replace(job, coverage=coverage, processes=mode.processes, simulation=mode.simulation)
+    return replace(job, stop_after_s=mode.seconds, timeout_s=mode.seconds + STOP_TIMEOUT_S) if mode.seconds else job
+
+
 def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
     if result.violates == UNNAMED and len(config.invariants) == 1:
         result = replace(result, violates=config.invariants[0])
-    if result.verdict == "harness failed" or not (mode.changes or mode.simulation):
+    if result.verdict == "harness failed" or not (mode.expects_nothing or mode.simulation):
         return Outcome(config, result, config.surprises(result, workers=mode.workers + mode.processes))
     # There are no counts to compare. A random walk may miss a violation, or find another one than a search does.
-    is_unexpected = result.verdict == "violated" and (mode.changes or config.expected.verdict == "holds")
+    is_unexpected = result.verdict == "violated" and (mode.expects_nothing or config.expected.verdict == "holds")
     return Outcome(config, result, [f"{config.violated(result)} violated"] if is_unexpected else [])
 
 
@@ -281,15 +341,20 @@ def _config_json(config: Config) -> dict[str, Any]:
     }
 
 
-def _table(rows: Sequence[dict[str, object]], simulation: Simulation | None) -> Table:
+def _table(rows: Sequence[dict[str, object]], mode: Mode) -> Table:
     title, heads = "TLC", ["configuration", "states", "edges", "depth", "verdict", "as expected", "seconds"]
-    if simulation:
-        title += f", simulation: {simulation.behaviours:,} behaviours of up to {simulation.depth} states each"
-        title, heads = f"{title}, seed {simulation.seed}", ["configuration", "states checked", "verdict", "seconds"]
+    if simulation := mode.simulation:
+        behaviours = "behaviours" if simulation.behaviours == TLC_MOST else f"{simulation.behaviours:,} behaviours"
+        title += f", simulation: {behaviours} of up to {simulation.depth} states each, seed {simulation.seed}"
+        counted = [head for head in tlc_faults.SIMULATION_HEADS if any(head in cells for cells in rows)]
+        heads = ["configuration", *counted, "states checked", "verdict", "seconds"]
+    elif mode.faults:
+        title += f", {tlc_faults.any_faults(mode.faults)}"
+        heads = ["configuration", *tlc_faults.SEARCH_HEADS, "states", "verdict", "seconds"]
     return table(title, heads, ([cells.get(head, "") for head in heads] for cells in rows))
 
 
-def _cells(config: Config, outcome: Outcome | None) -> dict[str, object]:
+def _cells(config: Config, outcome: Outcome | None, mode: Mode) -> dict[str, object]:
     cells: dict[str, object] = {"configuration": config.name}
     if outcome is None:
         return cells | {"verdict": Text("not checked", "dim"), "as expected": Text(f"{config.time} class", "dim")}
@@ -299,6 +364,7 @@ def _cells(config: Config, outcome: Outcome | None) -> dict[str, object]:
     cells["verdict"] = Text(verdict, "bold red" if outcome.surprises else STYLES[outcome.verdict])
     cells["as expected"] = Text("no", "bold red") if outcome.surprises else Text("yes", "green")
     cells["states checked"] = result.generated
+    cells |= tlc_faults.cells(outcome.config, outcome.tally, mode.choice)
     return cells | {"states": result.states, "edges": result.edges, "depth": result.depth, "seconds": result.seconds}
 
 
@@ -370,6 +436,7 @@ def _outcome_json(outcome: Outcome | None) -> dict[str, Any]:
         "depth": result.depth,
         "generated": result.generated,
         "sampled": result.sampled,
+        **tlc_faults.as_json(config, outcome.tally, is_sampled=result.sampled),
         "seconds": round(result.seconds, 2),
         "as_expected": not outcome.surprises,
         "surprises": list(outcome.surprises),

@@ -45,6 +45,11 @@ def specifications(folder: Path) -> list[Path]:
     return sorted(module for module in folder.glob("*.tla") if not module.name.startswith("MC"))
 
 
+def with_idle_steps(formula: str) -> str:
+    """Return a specification in which a step that changes nothing is one of the actions."""
+    return STEPS.sub(r"[][\1 \/ UNCHANGED \2]_\2", formula)
+
+
 def files(config: Config) -> Mapping[str, str]:
     """Return the text of the configuration's module and of its cfg file, by file name."""
     name = module_name(config)
@@ -60,7 +65,7 @@ def files(config: Config) -> Mapping[str, str]:
         f"EXTENDS {config.module}",
         "",
         r"\* Each run has an end: without UNCHANGED, TLC would report it as a deadlock.",
-        "Checked == " + STEPS.sub(r"[][\1 \/ UNCHANGED \2]_\2", formula),
+        "Checked == " + with_idle_steps(formula),
         "====",
         "",
     ]

@@ -14,8 +14,8 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -51,7 +51,8 @@ class Job:
     ``dump`` names the dot file to write, and must end in ``.dot``. ``large`` gives the JVM half of the memory and its
     optimising compiler, which pays off in runs of about a minute or more. Only one worker thread guarantees the
     shortest trace and the exact depth. ``coverage`` counts how often each action is taken; without it, short runs take
-    a third less time.
+    a third less time. ``generated`` has the texts of further modules by name. ``stop_after_s`` lets a simulation end in
+    order after that time.
 
     If ``processes`` is set, TLC's distributed server and that many local processes replace the ``workers`` threads. The
     server supports no dump, simulation, coverage or temporal property. It shows only the end of a counterexample, and
@@ -69,6 +70,8 @@ class Job:
     coverage: bool = True
     processes: int = 0
     deadlock: bool = False
+    generated: Mapping[str, str] = field(default_factory=dict, hash=False)
+    stop_after_s: int | None = None
 
 
 OnProgress: TypeAlias = Callable[[int, Progress], None]
@@ -190,7 +193,8 @@ class _Run:
 
     def _main(self) -> list[str]:
         """Return the Java arguments that end with the main class, including the system properties that it needs."""
-        return ["tlc2.TLC"]
+        limit = self._job.stop_after_s
+        return [f"-Dtlc2.TLC.stopAfter={limit}", "tlc2.TLC"] if limit else ["tlc2.TLC"]
 
     def _start(self, temporary: str, arguments: list[str], output: int) -> subprocess.Popen[bytes]:
         """Start a JVM. ``temporary`` names the subfolder of the run's directory for its temporary files."""
@@ -334,12 +338,14 @@ def _reserve_port() -> socket.socket:
 def _working_copy(job: Job, place: Path) -> Path:
     """Copy the modules and the cfg to a new directory, because newer versions of TLC write beside the module."""
     modules = sorted(job.spec_dir.glob("*.tla"))
-    if not any(module.stem == job.module for module in modules):
+    if job.module not in (*job.generated, *(module.stem for module in modules)):
         raise UnusableError(f"no module {job.module}", str(job.spec_dir), "name a module that is there as a .tla file")
     work = place / "spec"
     work.mkdir()
     for module in modules:
-        shutil.copy(module, work)
+        shutil.copyfile(module, work / module.name)
+    for name, text in job.generated.items():
+        (work / f"{name}.tla").write_text(text, encoding="utf-8")
     (work / f"{job.module}.cfg").write_text(job.cfg, encoding="utf-8")
     return work
 

@@ -1,0 +1,72 @@
+"""What ``rallypoint tlc`` says about the faults that TLC has chosen."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from rallypoint.tla.tools.faults import FaultChoice, Tally, has_rounds, kinds_of
+from rallypoint.tla.tools.manifest import Config
+
+SEARCH_HEADS = ("nodes", "kinds of faults", "combinations")
+SIMULATION_HEADS = ("nodes", "behaviours", "completed a round", "faults")
+
+
+def any_faults(most: int) -> str:
+    return "any fault" if most == 1 else f"any {most} faults"
+
+
+def cells(config: Config, tally: Tally, choice: FaultChoice) -> dict[str, object]:
+    """Return the cells of a run's row, by the heads of their columns."""
+    if not tally.faults:
+        return {}
+    nodes, kinds = config.constants.get("N", ""), len(kinds_of(config))
+    if choice.depth:
+        rounds = {"completed a round": tally.rounds} if has_rounds(config) else {}
+        return {"nodes": nodes, "behaviours": len(tally.faults), "faults": sum(map(len, tally.faults)), **rounds}
+    return {"nodes": nodes, "kinds of faults": kinds, "combinations": len(tally.combinations(choice.most or 0))}
+
+
+def describe(config: Config, tally: Tally, choice: FaultChoice) -> Iterator[str]:
+    """Say in plain words which faults a run without a violation has covered."""
+    if not tally.faults or not (choice.depth or choice.most):
+        return
+    happened = Counter(kind for faults in tally.faults for kind in faults)
+    kinds = [kind for kind in kinds_of(config) if config.constants.get(kind.constant)]
+    if choice.most and not choice.depth:
+        yield f"{config.name}: TLC tried every order of the steps of {_size(config)},"
+        yield f"with {any_faults(choice.most)} of these kinds at any moment{', also repeated ones' * (choice.most > 1)}:"
+        yield from (f"  {kind.meaning}" for kind in kinds if happened[kind.name])
+        reached, possible = len(tally.combinations(choice.most)), math.comb(len(happened) + choice.most - 1, choice.most)
+        if reached < possible:
+            yield (
+                f"{reached} of their {possible} combinations happened. The specification allows none of the others "
+                "at this size: a restart, for example, needs a crash."
+                if "restarts" in happened
+                else f"{reached} of their {possible} combinations happened. The others cannot happen at this size."
+            )
+    else:
+        counts = ", ".join(f"{kind.constant} {happened[kind.name]:,}" for kind in kinds if happened[kind.name])
+        yield f"{config.name}: {_size(config)}; faults in all behaviours: {counts or 'none'}"
+    if idle := [f"{kind.meaning} ({kind.constant})" for kind in kinds if not happened[kind.name]]:
+        yield f"{config.name}: no step was of these kinds: {'; '.join(idle)}"
+
+
+def _size(config: Config) -> str:
+    constants = config.constants
+    if has_rounds(config):
+        return f"{constants.get('N')} nodes with --nnodes={constants.get('Min')}:{constants.get('Max')}"
+    return f"{constants.get('N')} clients"
+
+
+def as_json(config: Config, tally: Tally, *, is_sampled: bool) -> dict[str, Any]:
+    """Return the fields of a run's record."""
+    if not tally.faults:
+        return {}
+    if not is_sampled:
+        return {"combinations": sorted(set(tally.faults))}
+    happened = Counter(kind for faults in tally.faults for kind in faults)
+    rounds = tally.rounds if has_rounds(config) else None
+    return {"behaviours": len(tally.faults), "completed_a_round": rounds, "faults": dict(sorted(happened.items()))}

@@ -1,0 +1,76 @@
+------------------------------- MODULE Faults -------------------------------
+(**************************************************************************************************)
+(* Two ways to let TLC choose the faults of a protocol, instead of a person.                      *)
+(*                                                                                                *)
+(* Each fault of a protocol calls its operator Pay, which counts it against a budget. A cfg file  *)
+(* replaces that operator with one that also asks this module, so no action is listed here.       *)
+(*                                                                                                *)
+(*   - A search gives each kind the budget k, and stops all faults after the k-th. So one run     *)
+(*     visits every combination of k faults, and the states that they share only once.            *)
+(*   - A simulation makes the faults rare. Otherwise TLC chooses a fault as often as any other    *)
+(*     step, and most behaviours have used up their budgets before a round is complete.           *)
+(*                                                                                                *)
+(* `rallypoint tlc` writes the modules that use this one. MCEtcdSimulation is an example.         *)
+(**************************************************************************************************)
+EXTENDS Integers, Sequences, TLC
+
+CONSTANT Budgets        \* for each kind of fault, how often it may happen in one behaviour
+
+VARIABLE left           \* what is left of these budgets, and of those for a client's calls
+
+\* A client's calls are counted like faults, but are neither limited nor made rare here.
+IsFault(kind) == kind \in DOMAIN Budgets
+
+\* How often each kind of fault has happened.
+Used == [kind \in DOMAIN Budgets |-> Budgets[kind] - left[kind]]
+
+\* The protocols' own operator.
+Pay(kind) == left[kind] > 0 /\ left' = [left EXCEPT ![kind] = @ - 1]
+
+\* TLC's registers, in which each thread keeps notes that are no part of a state.
+Seen == 1
+Weights == 2
+Stage == 3
+
+-----------------------------------------------------------------------------
+(* A search *)
+
+\* A search assumes this formula, so that TLC evaluates it first.
+BeginSearch == TLCSet(Seen, {})
+
+\* This invariant is always true. It prints each combination of faults that the search reaches.
+ReportCombination ==
+    \/ left \in TLCGet(Seen)
+    \/ TLCSet(Seen, TLCGet(Seen) \cup {left}) /\ PrintT("faults " \o ToString(Used))
+
+-----------------------------------------------------------------------------
+(* A simulation *)
+
+\* Each behaviour draws weights of its own, so that some kinds meet often in it while others stay away (swarm testing).
+\* A kind is allowed after the step `after`, in one of `rarity` attempts, and `most` times unless its budget is lower.
+\* The arrival of a delayed write has a weight, too, because it would otherwise come within a few steps.
+Draw(depth) ==
+    [kind \in DOMAIN Budgets \cup {"arrival"} |->
+        [after |-> RandomElement(0 .. (depth \div RandomElement({1, 2, 16}))),
+         rarity |-> RandomElement({3, 15, 75}),
+         most |-> <<0, 0, 1, 2, depth>>[RandomElement(1 .. 5)]]]
+
+\* May a step of this kind happen now? The weights are drawn in a behaviour's second state. The thread that repeats the
+\* steps of a counterexample, in order to print it, has none.
+IsDue(kind) ==
+    /\ TLCGet("level") > 2
+    /\ kind \in DOMAIN TLCGet(Weights) =>
+          LET weight == TLCGet(Weights)[kind]
+          IN  /\ TLCGet("level") > weight.after
+              /\ IsFault(kind) => Budgets[kind] - left[kind] < weight.most
+              /\ RandomElement(1 .. weight.rarity) = 1
+
+\* This invariant is always true. It draws the weights, and prints one line for each behaviour of this length.
+ReportBehaviour(depth, hasRound) ==
+    /\ TLCGet("level") <= 2 =>
+          /\ TLCSet(Weights, IF TLCGet("level") = 2 THEN TLCEval(Draw(depth)) ELSE [none |-> 0])
+          /\ TLCSet(Stage, "no round")
+    /\ TLCGet(Stage) = "no round" /\ hasRound => TLCSet(Stage, "round")
+    /\ TLCGet(Stage) # "printed" /\ TLCGet("level") = depth =>
+          PrintT(TLCGet(Stage) \o ", faults " \o ToString(Used)) /\ TLCSet(Stage, "printed")
+=============================================================================

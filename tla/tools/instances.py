@@ -1,0 +1,69 @@
+"""The instances of the protocols on which TLC chooses the faults. ``rallypoint tlc`` knows them by their names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from rallypoint.tla.tools.faults import with_budgets
+from rallypoint.tla.tools.manifest import Config, Constant, select
+
+SIMULATED_BUDGET = 3
+"""How often each kind of fault may happen in a simulated behaviour."""
+SIMULATED_DEPTH = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Instance:
+    """A protocol with all its invariants, which come from the manifest's configuration ``like``.
+
+    A search has the constants ``small``. A simulation has ``large`` on top of them.
+    """
+
+    about: str
+    like: str
+    small: Mapping[str, Constant]
+    large: Mapping[str, Constant]
+
+
+_TWO: Mapping[str, Constant] = {"N": 2, "Min": 1, "Max": 2}
+_FIVE: Mapping[str, Constant] = {"N": 5, "Min": 2, "Max": 4}
+_CALLS = ["get", "wait", "check", "set", "add", "append", "compare_set", "delete_key"]
+
+INSTANCES: Mapping[str, Instance] = {
+    "etcd": Instance("The rendezvous on etcd v2", "crash", {**_TWO, "Addresses": True, "Bootstrap": True}, _FIVE),
+    "etcd3": Instance("The rendezvous on etcd v3", "v3-crash", {**_TWO, "Addresses": True}, _FIVE),
+    "dynamic": Instance("The dynamic rendezvous on a store outside the job", "dynamic-crash", _TWO, _FIVE),
+    "dynamic-host": Instance(
+        "The dynamic rendezvous on a store that a node serves", "dynamic-crash", {**_TWO, "Host": [0]}, _FIVE
+    ),
+    "register": Instance(
+        "The register of EtcdRendezvousBackend",
+        "register-lost-reply",
+        {"N": 2, "Sets": 3, "Gets": 0},
+        {"N": 4, "Sets": 20, "Gets": 5},
+    ),
+    "store": Instance(
+        "EtcdStore on etcd v2",
+        "store-late-write",
+        {"N": 2, "Calls": 2, "Names": ["add", "delete_key"]},
+        {"N": 3, "Calls": 20, "Names": _CALLS},
+    ),
+    "store-v3": Instance(
+        "EtcdStore on etcd v3",
+        "store-late-write",
+        {"N": 2, "Calls": 2, "Names": ["set", "add", "delete_key"], "V3": True},
+        {"N": 3, "Calls": 20, "Names": _CALLS},
+    ),
+}
+
+
+def instance(name: str, manifest: Sequence[Config], *, is_simulated: bool, folder: Path | None = None) -> Config:
+    """Return an instance as a configuration, for the modules in a user's folder or for our own."""
+    chosen = INSTANCES[name]
+    [like] = select(manifest, [chosen.like])
+    constants = {**like.constants, **chosen.small, **(chosen.large if is_simulated else {})}
+    about = f"{chosen.about}, with faults of all kinds."
+    config = replace(like, spec_dir=folder or like.spec_dir, name=name, about=about, constants=constants)
+    return with_budgets(config, SIMULATED_BUDGET)
