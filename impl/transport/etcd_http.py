@@ -47,6 +47,7 @@ INDEX_CLEARED = 401  # error code: the index is older than the 1000 events that 
 REFUSED = frozenset({100, 101, 102, 104, 105, 107, 108, *range(200, 211), INDEX_CLEARED})
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 _PLAIN_FIELD = re.compile(r"[\w+/=.,:;!~^*()\[\]{}<>]*", re.ASCII)  # base64, and the marks of the store
+_PLAIN_KEY = re.compile(r"[\w+/=.~-]*", re.ASCII)
 OTHER_CLUSTER = "this etcd is not the expected cluster"
 NO_V2 = "start etcd with --enable-v2 (3.5 or older), or use the backend rallypoint-etcd3"
 
@@ -208,7 +209,7 @@ class EtcdHttp(Endpoints):
     ) -> Answer | Refusal | None:
         """Send one request, and return its reply. Return None if a watch had no event in time, or was cut off."""
         end = self._attempt_deadline(deadline, len(fields.get("value", "")))
-        path, body = f"{self.access.version_prefix}/keys{quote(checked_key(key))}", b""
+        path, body = f"{self.access.version_prefix}/keys{_quote_key(checked_key(key))}", b""
         form = "&".join([f"{name}={_quote_field(value)}" for name, value in fields.items()])
         headers = self._authorization(password)
         if method == "PUT":
@@ -254,8 +255,7 @@ class EtcdHttp(Endpoints):
     def _check_expected(self, where: str, headers: Headers) -> None:
         """Raise UnusableError if this reply does not come from the expected cluster.
 
-        python-etcd also sets ``expected_cluster_id`` by itself. So, as there, the replacement of a cluster that has
-        served is reported only once.
+        As in python-etcd, the replacement of a cluster that has served is reported only once.
         """
         expected, found = self._expected_cluster, headers.get(CLUSTER_ID_HEADER)
         if expected and found and found != expected:
@@ -274,6 +274,11 @@ class EtcdHttp(Endpoints):
         if known not in {"", self._cluster}:
             self.index = 0
             raise EtcdUnavailable("etcd was replaced by another cluster", maybe_applied=True)
+
+
+def _quote_key(key: str) -> str:
+    """Return what ``quote`` does. That goes byte by byte through any key with the padding of base64."""
+    return key.replace("+", "%2B").replace("=", "%3D") if _PLAIN_KEY.fullmatch(key) else quote(key)
 
 
 def _quote_field(value: str) -> str:

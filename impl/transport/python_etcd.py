@@ -33,8 +33,8 @@ def access_of_client(client: Any) -> Access:
         username=client.username,
         password=client.password,
         version_prefix=quote(f"/{_text_setting(client, 'version_prefix', '/v2').strip('/')}", safe="/%").rstrip("/"),
-        expected_cluster_id=_text_setting(client, "expected_cluster_id", ""),
-        uses_other_members=getattr(client, "_allow_reconnect", False) and not getattr(client, "_use_proxies", False),
+        expected_cluster_id=_given_cluster_id(client),
+        uses_other_members=_uses_other_members(client),
     )
 
 
@@ -47,6 +47,22 @@ def warn_of_ignored_settings(client: Any) -> None:
         ignored += [f"its pool's {name}" for name in sorted(client.http.connection_pool_kw.keys() - KNOWN_POOL_OPTIONS)]
     if ignored:
         _warn_once(type(client).__name__, ", ".join(ignored))
+
+
+def _uses_other_members(client: Any) -> bool:
+    return bool(getattr(client, "_allow_reconnect", False)) and not getattr(client, "_use_proxies", False)
+
+
+def _given_cluster_id(client: Any) -> str:
+    """Return the ``expected_cluster_id`` of a client that has not been used, and else nothing.
+
+    python-etcd overwrites that attribute at each reply, so in a used client it only says which etcd has answered last.
+    The exception is the request for the members, which the constructor makes.
+    """
+    cluster_id = _text_setting(client, "expected_cluster_id", "")
+    if cluster_id and client.http.connection_from_url(client.base_uri).num_requests > _uses_other_members(client):
+        return ""
+    return cluster_id
 
 
 def _text_setting(client: Any, name: str, default: str) -> str:

@@ -21,8 +21,9 @@ from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.live.proxies.proxy import FaultProxy, is_write
 from rallypoint.model.errors import UnusableError
 
+Use = Callable[[etcd.Client, str], object]
 
-@pytest.mark.parametrize(
+each_class = pytest.mark.parametrize(
     "use",
     [
         lambda client, prefix: EtcdRendezvousBackend(client, "job", prefix).set_state(b"state", 1),
@@ -31,21 +32,35 @@ from rallypoint.model.errors import UnusableError
     ],
     ids=["backend", "store", "handler"],
 )
+with_and_without_members = pytest.mark.parametrize("allow_reconnect", [False, True])
+
+
+@each_class
+@with_and_without_members
 def test_a_cluster_with_another_id_than_the_expected_one_gets_no_write(
-    use: Callable[[etcd.Client, str], object], proxy: FaultProxy, etcd_server: EtcdServer, prefix: str
+    use: Use, allow_reconnect: bool, proxy: FaultProxy, etcd_server: EtcdServer, prefix: str
 ) -> None:
     with pytest.raises(Exception, match="not the expected cluster"):
-        use(etcd.Client(proxy.host, proxy.port, expected_cluster_id="abc"), prefix)
+        use(etcd.Client(proxy.host, proxy.port, expected_cluster_id="abc", allow_reconnect=allow_reconnect), prefix)
     assert not any(map(is_write, proxy.seen()))
     (client := etcd_server.get_client()).read("/")
     use(etcd.Client(proxy.host, proxy.port, expected_cluster_id=client.expected_cluster_id), prefix)
 
 
+@each_class
+@with_and_without_members
+def test_a_used_client_serves_for_a_new_etcd_at_its_address(
+    use: Use, allow_reconnect: bool, proxy: FaultProxy, prefix: str
+) -> None:
+    (client := etcd.Client(proxy.host, proxy.port, allow_reconnect=allow_reconnect)).read("/")
+    client.expected_cluster_id = "abc"  # This is what a reply of an earlier etcd has left.
+    use(client, prefix)
+
+
 def test_the_replacement_of_the_expected_cluster_is_reported_once(etcd_server: EtcdServer, prefix: str) -> None:
-    """python-etcd expects the cluster of its first reply, even if nobody has asked for that."""
     with EtcdServer() as old, FaultProxy(("127.0.0.1", old.get_port())) as proxy:
         (client := etcd.Client(proxy.host, proxy.port)).read("/")
-        http = EtcdHttp.of_client(client)
+        http = EtcdHttp.of_client(etcd.Client(proxy.host, proxy.port, expected_cluster_id=client.expected_cluster_id))
         http.call("PUT", prefix, {"value": "old"}, time.monotonic() + 10)
         proxy._upstream = ("127.0.0.1", etcd_server.get_port())
         http.close()
