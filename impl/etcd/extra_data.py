@@ -9,30 +9,47 @@ from typing import Any
 from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
 
 from rallypoint.impl.core.driver import ProtocolDriver
-from rallypoint.impl.core.retry import retry_while_unavailable
+from rallypoint.impl.core.retry import OutOfTimeError, retry_while_unavailable
+from rallypoint.impl.etcd.client import EtcdV2
+from rallypoint.impl.store.exactly_once import perform_write, retry_until_answered
+from rallypoint.impl.store.keyspace import HistoryLostError
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.register.operation import FOUND, WRITTEN, Client
 
 _UNREAD = "(not read yet)"
 """No value equals this, so a wait begins with a read. A watch from an earlier read would give an outdated value."""
 
 
 def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, deadline: float) -> None:
-    """Put ``value`` under ``key``, by compare-and-swap; done once it is there, whoever wrote it.
+    """Put ``value`` under ``key``, by compare-and-swap. The call is done once it is there, whoever has written it.
 
+    The swap compares the index and not the text, which can come back and so let a late request undo a later call.
     Raises RendezvousStateError if the node holds something else, EtcdUnavailable at the deadline.
     """
-    while True:
-        reply = driver.request(etcd.Get(node), deadline)
-        if reply == etcd.Done(None):
-            raise RendezvousStateError(f"extra data: {node} is a directory")
-        text = reply.value if isinstance(reply, etcd.Done) else None
-        data = _read(text)
-        if data.get(key) == value:
-            return
-        new = json.dumps({**data, key: value})
-        write = etcd.Create(node, new) if text is None else etcd.Cas(node, text, new)
-        if isinstance(driver.request(write, deadline), etcd.Done):
-            return
+    assert isinstance(driver.client, EtcdV2)
+    try:
+        while not _try_to_publish(driver.client.http, node, key, value, deadline):
+            pass
+    except OutOfTimeError as error:
+        raise EtcdUnavailable(str(error), maybe_applied=True) from error
+
+
+def _try_to_publish(http: EtcdHttp, node: str, key: str, value: str, deadline: float) -> bool:
+    reply = retry_until_answered(http, "GET", node, {}, deadline).reply
+    found = reply.node if isinstance(reply, Answer) else None
+    if found and found.is_dir:
+        raise RendezvousStateError(f"extra data: {node} is a directory")
+    data = _read(found.value if found else None)
+    if data.get(key) == value:
+        return True
+    text = json.dumps({**data, key: value})
+    client = Client("swap", value=text, given=found.modified) if found else Client("create", value=text)
+    try:
+        return perform_write(http, node, {}, client, reply.index, deadline)[0].result in (WRITTEN, FOUND)
+    except HistoryLostError:
+        return False
 
 
 def await_key(driver: ProtocolDriver[Any, Any], node: str, key: str, deadline: float) -> str:
