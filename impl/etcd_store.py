@@ -26,6 +26,7 @@ from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.latency import MAX_SLACK_S
 from rallypoint.impl.transport.pytorch_errors import UnencodableTextError, also, pytorch_errors
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.store.calls import INT64, Call
@@ -58,9 +59,14 @@ class _Wait:
         self._http = http
         self.seconds = seconds
         self.end = time.monotonic() + seconds
+        self.read_at = 0
+        """etcd's index when the latest key was found."""
 
     def deadline(self) -> float:
-        return max(self.end, time.monotonic() + MIN_REQUEST_TIMEOUT_S + self._http.slack)
+        """Return when the next requests must end. All of them together get the slack for a slow etcd only once."""
+        now = time.monotonic()
+        extended = min(now + self._http.slack, self.end + MAX_SLACK_S)
+        return max(self.end, max(now, extended) + MIN_REQUEST_TIMEOUT_S)
 
 
 def cas_delay() -> None:
@@ -191,7 +197,7 @@ class EtcdStore(Store):
         wanted = _as_key_list(keys)
         if not self._write_in_batches("delete", dict.fromkeys(map(_bytes, wanted))):
             for key in wanted:
-                self.delete_key(key)
+                self._run(key, Call("delete_many"))
 
     def num_keys(self) -> int:
         """Return the number of keys, without the queues. This reads the whole store."""
@@ -308,8 +314,6 @@ class EtcdStore(Store):
                 if missing := [index for index in missing if index not in values]:
                     last = missing.pop()
                     values[last] = self._await(wanted[last], wait)
-            if not values:
-                values = dict(enumerate(self._kv.read_leading([_bytes(key) for key in wanted], wait.deadline())))
             return [values[index] if index in values else self._await(key, wait) for index, key in enumerate(wanted)]
 
     def _read_values(self, keys: list[Text], deadline: Callable[[], float]) -> Iterable[bytes | None]:
@@ -327,9 +331,10 @@ class EtcdStore(Store):
             should_abort = self.should_abort()
             return wait.deadline()
 
-        value = self._kv.run(Call("get"), self._names(key), wait.deadline(), watch).result
-        assert isinstance(value, bytes)
-        return value
+        client = self._kv.run(Call("get"), self._names(key), wait.deadline(), watch, wait.read_at)
+        wait.read_at = client.old.read_at
+        assert isinstance(client.result, bytes)
+        return client.result
 
     def _wait_on(self, slot: Slot, wait: _Wait, key: Text) -> None:
         if time.monotonic() >= wait.end:

@@ -48,23 +48,28 @@ def no_late_effect(config: Config, state: State) -> bool:
 def result_is_true(config: Config, state: State) -> bool:
     """A call that returns has written if and only if it says so, and over the value that its result is computed from.
 
-    ``set`` returns nothing. It may also end because another client's write has superseded it.
+    ``set`` and ``delete_many`` return nothing. They may also end because another client's write has superseded them.
     """
     return all(
         [change.found for change in effects_of(state.store, number_of(client.mark))]
         == ([client.old.value] if client.outcome == WRITTEN else [])
         for client in _clients(state)
-        if client.outcome in (READ, WRITTEN) and client.call.name != "set"
+        if client.outcome in (READ, WRITTEN) and client.call.name not in ("set", "delete_many")
     )
 
 
 def doubt_has_cause(config: Config, state: State) -> bool:
-    """A call ends in doubt only if etcd has forgotten its history since the call's read, and never on v3."""
-    return all(
-        not config.rules.v3 and client.old.read_at < state.store.forgotten
-        for client in _clients(state)
-        if client.outcome == IN_DOUBT
-    )
+    """A call ends in doubt only on v2, and only for one of two reasons.
+
+    Either etcd has forgotten its history since the call's read, or this call and another have deleted without claims.
+    """
+    etcd = state.store
+
+    def has_cause(client: Client) -> bool:
+        has_rival = bool(etcd.concluded or etcd.intents - {client.mark})
+        return client.old.read_at < etcd.forgotten or (client.has_intent and has_rival)
+
+    return all(not config.rules.v3 and has_cause(client) for client in _clients(state) if client.outcome == IN_DOUBT)
 
 
 INVARIANTS: dict[str, Check] = {

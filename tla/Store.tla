@@ -10,6 +10,10 @@
 (*   - On v2, it writes a value that it has created once more (Confirm). Before a deletion, it    *)
 (*     announces that (Announce), and puts its own mark on the value (Claim).                     *)
 (*                                                                                                *)
+(* A client that writes often would always come between those requests. So a deleter that has     *)
+(* been refused Patience times records its intent (Declare), and then only reads and deletes. At  *)
+(* its end, it announces what it may have deleted (Conclude), and removes the record (Withdraw).  *)
+(*                                                                                                *)
 (* A write without a reply may have taken effect, or may still do so. The client follows the      *)
 (* rules of Register: it repeats a write over a value, and after a refusal it searches for its    *)
 (* mark (Find). A creation could still succeed after the key has come and gone, so the client     *)
@@ -19,19 +23,23 @@
 (*                                                                                                *)
 (* If etcd has forgotten the events that a search on v2 needs, the client reads the key. It goes  *)
 (* on if that has its mark, or is absent and no other client has announced that (ReadDeletions).  *)
-(* Otherwise the call raises an error.                                                            *)
+(* Otherwise the call raises an error. A deletion without a claim needs ReadDeletions even if the *)
+(* history has it, because that does not say who has deleted a value.                             *)
 (*                                                                                                *)
 (* The module implements AtomicStore, which says what callers can rely on. It abstracts from the  *)
 (* following:                                                                                     *)
 (*                                                                                                *)
 (*   - One step is one etcd request, and etcd is linearizable. A read without a reply is          *)
 (*     repeated, so it needs no step. A write that never arrives is a Delay without an Arrive.    *)
-(*   - A search is one step. The real one on v2 takes a read and some watches. A watch on v3      *)
-(*     begins at the present index, and is followed by a read.                                    *)
-(*   - Keys with the same hash share their announcement, which can only add to a doubt.           *)
+(*   - A Read happens when etcd has the index that its reply shows. In a wait for several keys,   *)
+(*     a member may reply from its own copy, if that index is at least the previous key's.        *)
+(*   - A search is one step. The real one on v2 takes a read and some watches, and on v3 the reply*)
+(*     before it has the answer. A watch on v3 begins now, and is followed by a read.             *)
+(*   - Keys with the same hash share their announcement and intents, which only adds to a doubt.  *)
 (*   - All clients follow these rules. PyTorch's store and rallypoint 0.5.0 return a void value   *)
-(*     (NeverVoid), and the deletions of 0.5.0 are neither announced nor claimed. delete_many     *)
-(*     makes no claim, and announces only the deletion of an unconfirmed value.                   *)
+(*     (NeverVoid), and the deletions of 0.5.0 are neither announced nor claimed.                 *)
+(*   - delete_many implements AtomicStore only while no other client writes the key. It is not    *)
+(*     among the default Names, and store-delete-many-overwritten shows what can happen.          *)
 (*   - Two deleters could overtake each other's claims forever. Here each does so at most once.   *)
 (*     Real ones pause for a random time before they start over.                                  *)
 (*   - Time is not modelled: a call may time out at any moment, and a crash is a GiveUp without a *)
@@ -49,6 +57,7 @@ CONSTANTS
     N,                  \* the number of clients. Each has a slot from 0 to N - 1
     V3,                 \* whether they use etcd's v3 API
     Rules,              \* the names of the rules that they follow. rallypoint 0.5.0 has only watch_from_read
+    Patience,           \* on v2, a deleter goes on without claims after so many refusals
     Names,              \* the names of the calls that they make
     Filled              \* whether the key holds the value 1 at first
 
@@ -82,6 +91,12 @@ ClaimDeletions == "claim_deletions" \in Rules
 \* On v2, a deleter first announces that the key may be deleted.
 AnnounceDeletions == "announce_deletions" \in Rules
 
+\* A deleter without a claim declares its intent.
+DeclareIntent == "declare_intent" \in Rules
+
+\* A deleter without a claim does not delete another call's claim.
+SpareClaims == "spare_claims" \in Rules
+
 \* On v2, a search needs only the event that replaced the value, and not all events since that was written.
 SearchAnyHistory == "search_any_history" \in Rules
 
@@ -96,6 +111,9 @@ None == -1
 AnyToken == -1
 Forgotten == -1
 
+\* This takes the place of the latest announcement while another call has an intent.
+Intended == -2
+
 \* What the calls mean. These operators of AtomicStore use none of its variables.
 Meaning == INSTANCE AtomicStore WITH
     Clients <- {}, Calls <- {}, First <- None, value <- None, calls <- <<>>, late <- {}, sets <- 0
@@ -108,7 +126,7 @@ Reg == INSTANCE Register WITH
 \* The calls that client i can make. Several of them lead to the same value, and 0 is the empty value.
 Call(name, argument, expected) == [name |-> name, argument |-> argument, expected |-> expected]
 Menu(i) ==
-    {Call(name, 0, 0) : name \in {"get", "wait", "check", "delete_key"}} \cup
+    {Call(name, 0, 0) : name \in {"get", "wait", "check", "delete_key", "delete_many"}} \cup
     {Call("set", i + 1, 0), Call("add", 1, 0), Call("append", 3, 0)} \cup
     {Call("compare_set", 1, 0), Call("compare_set", 2, 1)}
 
@@ -116,7 +134,8 @@ Menu(i) ==
 NumberOf(mark) == mark \div 10
 
 \* The key as a read finds it: the value, its token, etcd's index, and what the last write has left beside the value.
-NoEntry == [value |-> None, token |-> 0, read_at |-> 0, mark |-> 0, is_unconfirmed |-> FALSE, is_set |-> FALSE]
+NoEntry ==
+    [value |-> None, token |-> 0, read_at |-> 0, mark |-> 0, is_unconfirmed |-> FALSE, is_set |-> FALSE, is_claim |-> FALSE]
 
 -----------------------------------------------------------------------------
 (* What a client decides (model/store/operation.py) *)
@@ -133,7 +152,9 @@ Fresh ==
      token |-> 0,                   \* the condition of the next write
      write |-> [pc |-> "idle", unsure |-> FALSE],   \* the state of the latest write, as Register has it
      is_in_doubt |-> FALSE,         \* whether etcd has forgotten what became of that write
-     outcome |-> "",                \* how the call has ended, as TypeOK lists it
+     refusals |-> 0,                \* how often a claim or a deletion has been refused, up to Patience
+     has_intent |-> FALSE,          \* whether the call has declared its intent
+     outcome |-> "",                \* how the call ends, as TypeOK lists it
      result |-> None]               \* what it has returned
 
 \* The client goes on with another request.
@@ -142,9 +163,10 @@ At(x, pc) == [x EXCEPT !.pc = pc]
 \* The result of the call, which is computed from the value that it has read.
 Returned(x) == Meaning!Result(x.call, x.old.value)
 
-\* The call returns or raises an error.
+\* The call returns or raises an error. It withdraws its intent first, unless a deletion of its own may still arrive.
 Ended(x, outcome) ==
     [Fresh EXCEPT !.call = x.call, !.mark = x.mark, !.fence = x.fence, !.old = x.old, !.outcome = outcome,
+        !.pc = IF x.has_intent /\ outcome # "timed out" THEN "conclude" ELSE "idle", !.has_intent = x.has_intent,
         !.result = IF outcome \in {"read", "written"} THEN Returned(x) ELSE None]
 
 \* The call sends its write next. Only a write with a token is a swap, which may be repeated.
@@ -160,10 +182,11 @@ StartOver(x) ==
 \* A client begins a call, and keeps only its fence.
 Begun(x, call, mark) == StartOver([Fresh EXCEPT !.call = call, !.mark = mark, !.fence = x.fence])
 
-\* A write has got no reply. A confirmation is not needed, and a claim changes no value. Cancel and Announce are repeated.
+\* A write has got no reply. The last steps of a call are not needed, and a claim changes no value. Records are repeated.
 Lost(x) ==
     LET y == [x EXCEPT !.write = Reg!Lost(@)]
     IN  CASE x.pc = "confirm" -> Ended(x, "written")
+          [] x.pc \in {"conclude", "withdraw"} -> At(x, "idle")
           [] x.pc = "claim" -> StartOver(x)
           [] x.pc = "write" -> IF y.write.pc = "swap" THEN y ELSE At(y, IF CancelCreations THEN "cancel" ELSE "find")
           [] OTHER -> x
@@ -174,8 +197,11 @@ NeedsConfirmation(x) == x.token = 0 /\ CancelCreations /\ ~V3
 \* The call's write has taken effect at this index.
 Succeed(x, index) == IF NeedsConfirmation(x) THEN [x EXCEPT !.pc = "confirm", !.token = index] ELSE Ended(x, "written")
 
+\* A deleter on v2 counts its refusals.
+CountRefusal(x) == IF x.call.name = "delete_key" /\ ~V3 /\ x.refusals < Patience THEN [x EXCEPT !.refusals = @ + 1] ELSE x
+
 \* The call's write has not taken effect. A cancelled mark cannot be used again.
-Retry(x) == StartOver(IF x.write.unsure /\ x.token <= 0 THEN [x EXCEPT !.mark = @ + 1] ELSE x)
+Retry(x) == StartOver(CountRefusal(IF x.write.unsure /\ x.token <= 0 THEN [x EXCEPT !.mark = @ + 1] ELSE x))
 
 \* A write or a search has returned this index, or 0. After a refusal, Register says whether to search.
 FollowRegister(x, index) ==
@@ -197,8 +223,17 @@ ResolveDoubt(x) ==
 \* A deletion has been announced, or needs no announcement.
 OnAnnounce(x) == IF ClaimDeletions THEN [x EXCEPT !.pc = "claim", !.token = x.old.token] ELSE BeginWrite(x, x.old.token)
 
+\* The client chooses how to delete the value that it has read, on v2. delete_many is for keys that nobody writes any
+\* more, and has no result. So it leaves no record, unless another call may be searching for its effect.
+BeginDeletion(x) ==
+    IF x.call.name = "delete_many" /\ ~(x.old.is_unconfirmed \/ x.old.is_claim) THEN BeginWrite(x, x.old.token)
+    ELSE IF x.refusals < Patience \/ (x.old.is_claim /\ SpareClaims)
+    THEN (IF AnnounceDeletions THEN At(x, "announce") ELSE OnAnnounce(x))
+    ELSE IF DeclareIntent /\ ~x.has_intent THEN At(x, "declare")
+    ELSE BeginWrite(x, x.old.token)
+
 \* Does the call delete a key that holds the value v?
-IsDeletion(call, v) == call.name = "delete_key" /\ v # None
+IsDeletion(call, v) == call.name \in {"delete_key", "delete_many"} /\ v # None
 
 \* What the call writes over the value v, or None if it writes nothing.
 ValueToWrite(call, v) ==
@@ -212,7 +247,7 @@ Decide(x) ==
     IN  IF IsSuperseded(x) THEN Ended(x, "read")
         ELSE IF x.is_in_doubt THEN ResolveDoubt(x)
         ELSE IF Meaning!IsBlocked(x.call, v) THEN At(y, "watch")
-        ELSE IF IsDeletion(x.call, v) /\ ~V3 THEN (IF AnnounceDeletions THEN At(y, "announce") ELSE OnAnnounce(y))
+        ELSE IF IsDeletion(x.call, v) /\ ~V3 THEN BeginDeletion(y)
         ELSE IF y.new = None /\ ~IsDeletion(x.call, v) THEN Ended(y, "read")
         ELSE BeginWrite(y, y.old.token)
 
@@ -226,15 +261,18 @@ IsVoid(token, cancelledAt) == 0 < cancelledAt /\ cancelledAt < token
 OnVerify(x, cancelledAt) == Decide(IF IsVoid(x.seen.token, cancelledAt) THEN [x EXCEPT !.seen.value = None] ELSE x)
 
 \* The claim has this index, or was refused.
-OnClaim(x, index) == IF index > 0 THEN BeginWrite(x, index) ELSE StartOver(x)
+OnClaim(x, index) == IF index > 0 THEN BeginWrite(x, index) ELSE StartOver(CountRefusal(x))
 
-\* A search has returned this index, or 0, or Forgotten.
-OnFind(x, index) == IF index = Forgotten THEN [x EXCEPT !.pc = "read", !.is_in_doubt = TRUE] ELSE FollowRegister(x, index)
+\* A search has returned this index, or 0, or Forgotten. The deletion of a value without a claim may be another call's.
+OnFind(x, index) ==
+    IF index = Forgotten THEN [x EXCEPT !.pc = "read", !.is_in_doubt = TRUE]
+    ELSE IF index > 0 /\ x.has_intent /\ x.token = x.old.token THEN At(x, "deletions")
+    ELSE FollowRegister(x, index)
 
-\* The key is absent. If no other client can have deleted it, a creation has never arrived, and a deletion has.
+\* The key was absent. If no other call can have deleted it, a creation has never arrived, and a deletion has.
 OnDeletions(x, announced) ==
-    IF x.token > 0 THEN Ended(x, IF announced > x.token THEN "in doubt" ELSE "written")
-    ELSE IF announced > x.old.read_at THEN Ended(x, "in doubt") ELSE Retry(x)
+    IF announced = Intended \/ announced > (IF x.token > 0 THEN x.token ELSE x.old.read_at) THEN Ended(x, "in doubt")
+    ELSE IF x.token > 0 THEN Ended(x, "written") ELSE Retry(x)
 
 \* The index after which a client's watch reports events.
 WatchedFrom(x) == IF WatchFromRead THEN x.seen.read_at ELSE x.seen.read_at + 1
@@ -273,7 +311,8 @@ Changed(e, i, x, v, mark) ==
                    is_effect |-> x.pc = "write" /\ ~(unconfirmed /\ CancelledAt(e, mark) > 0), name |-> x.call.name]
         key == IF v = None THEN NoEntry
                ELSE [NoEntry EXCEPT !.value = v, !.token = index, !.mark = mark, !.is_unconfirmed = unconfirmed,
-                                    !.is_set = x.pc = "write" /\ x.call.name = "set" /\ x.token > 0]
+                                    !.is_set = x.pc = "write" /\ x.call.name = "set" /\ x.token > 0,
+                                    !.is_claim = x.pc = "claim"]
     IN  IF Fits(e, i, x) THEN WithFence([e EXCEPT !.key = key, !.last = index, !.changes = Append(@, change)], i, mark)
         ELSE e
 
@@ -291,6 +330,9 @@ Handled(e, i, x) ==
       [] x.pc = "confirm" -> Changed(e, i, x, x.new, 0)
       [] x.pc = "cancel" -> Cancelled(e, i, x)
       [] x.pc = "announce" -> [e EXCEPT !.last = @ + 1, !.announced = e.last + 1]
+      [] x.pc = "conclude" -> [e EXCEPT !.last = @ + 1, !.concluded = e.last + 1]
+      [] x.pc = "declare" -> [e EXCEPT !.last = @ + 1, !.intents = @ \cup {x.mark}]
+      [] x.pc = "withdraw" -> [e EXCEPT !.last = @ + 1, !.intents = @ \ {x.mark}]
 
 \* The index in the reply to a write of the key, or 0 for a refusal.
 AnswerTo(i) == IF Fits(etcd, i, c[i]) THEN etcd.last + 1 ELSE 0
@@ -367,14 +409,26 @@ Cancel(i) == c[i].pc = "cancel" /\ Sends(i) /\ Become(i, At(Fenced(i), "find"))
 \* The client searches for its write, which cannot take effect any more.
 Find(i) == c[i].pc = "find" /\ Asks(i, OnFind(c[i], FoundAt(i, c[i])))
 
-\* The client reads the latest announcement.
-ReadDeletions(i) == c[i].pc = "deletions" /\ Asks(i, OnDeletions(c[i], etcd.announced))
+\* The client reads the intents of other calls, and the latest announcement. If the history has shown that the value
+\* itself was deleted, no deleter with a claim can have done that.
+ReadDeletions(i) ==
+    LET latest == IF c[i].is_in_doubt /\ etcd.announced > etcd.concluded THEN etcd.announced ELSE etcd.concluded
+    IN  c[i].pc = "deletions" /\ Asks(i, OnDeletions(c[i], IF etcd.intents \subseteq {c[i].mark} THEN latest ELSE Intended))
+
+\* The client records its intent to delete the key without a claim or an announcement, and reads again.
+Declare(i) == c[i].pc = "declare" /\ Sends(i) /\ Become(i, [c[i] EXCEPT !.pc = "read", !.has_intent = TRUE])
+
+\* The client announces what it may have deleted, so that its intent is no longer needed.
+Conclude(i) == c[i].pc = "conclude" /\ Sends(i) /\ Become(i, At(c[i], "withdraw"))
+
+\* The client removes the record of its intent.
+Withdraw(i) == c[i].pc = "withdraw" /\ Sends(i) /\ Become(i, At(c[i], "idle"))
 
 -----------------------------------------------------------------------------
 (* Faults *)
 
 \* The next request of client i is a write.
-Writing(i) == c[i].pc \in {"announce", "claim", "write", "confirm", "cancel"}
+Writing(i) == c[i].pc \in {"announce", "claim", "write", "confirm", "cancel", "declare", "conclude", "withdraw"}
 
 \* etcd applies or refuses a write, but the client gets no reply.
 LoseReply(i) ==
@@ -426,6 +480,8 @@ Init ==
                forgotten |-> 0,                     \* the events up to this index are gone from the history
                cancelled |-> {},                    \* on v2, the mark and the index of each cancellation
                announced |-> 0,                     \* on v2, the index of the latest announcement
+               concluded |-> 0,                     \* on v2, that of the latest one by a deleter without a claim
+               intents |-> {},                      \* on v2, the marks of the calls that have an intent
                began |-> [i \in Slots |-> 0],       \* for the refinement, SetsDone at the start of each latest call
                fences |-> [i \in Slots |-> <<0, 0>>]]   \* on v3, the index of each fence, and the mark that it holds
     /\ c = [i \in Slots |-> Fresh]
@@ -447,6 +503,9 @@ Next ==
     \/ \E i \in Slots : Cancel(i)
     \/ \E i \in Slots : Find(i)
     \/ \E i \in Slots : ReadDeletions(i)
+    \/ \E i \in Slots : Declare(i)
+    \/ \E i \in Slots : Conclude(i)
+    \/ \E i \in Slots : Withdraw(i)
     \/ \E i \in Slots : LoseReply(i)
     \/ \E i \in Slots : Delay(i)
     \/ \E i \in Slots : GiveUp(i)
@@ -458,7 +517,7 @@ Spec == Init /\ [][Next]_vars
 
 \* etcd answers a request of client i.
 Progress(i) ==
-    \/ Read(i) \/ Verify(i) \/ Watch(i) \/ Announce(i) \/ Claim(i)
+    \/ Read(i) \/ Verify(i) \/ Watch(i) \/ Announce(i) \/ Claim(i) \/ Declare(i) \/ Conclude(i) \/ Withdraw(i)
     \/ Write(i) \/ Confirm(i) \/ Cancel(i) \/ Find(i) \/ ReadDeletions(i)
 
 \* The behaviours in which etcd answers each client. Calls and faults need never happen.
@@ -473,7 +532,8 @@ TypeOK ==
     /\ \A k, m \in DOMAIN etcd.changes : k < m => etcd.changes[k].at < etcd.changes[m].at
     /\ \A i \in Slots :
         IF c[i].pc = "idle" THEN c[i].outcome \in {"", "read", "written", "in doubt", "timed out"}
-        ELSE c[i].pc \in {"read", "verify", "watch", "announce", "claim", "write", "confirm", "cancel", "find", "deletions"}
+        ELSE c[i].pc \in {"read", "verify", "watch", "announce", "claim", "write", "confirm", "cancel", "find", "deletions",
+                          "declare", "conclude", "withdraw"}
 
 \* No call takes effect twice.
 AtMostOnce == \A number \in 1 .. Calls : Cardinality(EffectsOf(etcd, number)) <= 1
@@ -487,16 +547,22 @@ NoLateEffect ==
             \/ \E i \in Slots : c[i].pc # "idle" /\ NumberOf(c[i].mark) = number
 
 \* A call that returns has written if and only if it says so, and over the value that its result is computed from.
-\* set returns nothing. It may also end because another client's write has superseded it.
+\* set and delete_many return nothing. They may also end because another client's write has superseded them.
 ResultIsTrue ==
     \A i \in Slots :
-        c[i].outcome \in {"read", "written"} /\ c[i].call.name # "set" =>
+        c[i].outcome \in {"read", "written"} /\ c[i].call.name \notin {"set", "delete_many"} =>
             LET effects == EffectsOf(etcd, NumberOf(c[i].mark))
             IN  /\ Cardinality(effects) = IF c[i].outcome = "written" THEN 1 ELSE 0
                 /\ \A change \in effects : change.found = c[i].old.value
 
-\* A call ends in doubt only if etcd has forgotten its history since the call's read, and never on v3.
-DoubtHasCause == \A i \in Slots : c[i].outcome = "in doubt" => ~V3 /\ c[i].old.read_at < etcd.forgotten
+\* A call ends in doubt only on v2, and only for one of two reasons. Either etcd has forgotten its history since the
+\* call's read, or this call and another have deleted without claims.
+DoubtHasCause ==
+    \A i \in Slots :
+        c[i].outcome = "in doubt" =>
+            /\ ~V3
+            /\ \/ c[i].old.read_at < etcd.forgotten
+               \/ c[i].has_intent /\ (etcd.concluded > 0 \/ ~(etcd.intents \subseteq {c[i].mark}))
 
 -----------------------------------------------------------------------------
 (* The refinement of AtomicStore. A call that writes takes effect when etcd applies its write, whether or not the *)

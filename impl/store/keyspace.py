@@ -67,10 +67,11 @@ class Slot:
     mark: int = 0
     is_unconfirmed: bool = False
     is_set: bool = False
+    is_claim: bool = False
 
     def entry(self) -> Entry:
         """Return the read as the model takes it."""
-        return Entry(self.value, self.modified, self.index, self.mark, self.is_unconfirmed, self.is_set)
+        return Entry(self.value, self.modified, self.index, self.mark, self.is_unconfirmed, self.is_set, self.is_claim)
 
 
 Watcher: TypeAlias = Callable[[Slot], float]
@@ -83,6 +84,8 @@ class Requests(ABC):
     rules: Rules
     fence = 0
     """The index of the writer's fence before the call."""
+    floor = 0
+    """An index that etcd has had since the call began, or 0. The first read need not be newer than that."""
 
     def __init__(self, names: tuple[str, ...]) -> None:
         self.slot = Slot(names, names[0], None, 0, 0)
@@ -113,7 +116,7 @@ def run_call(call: Call, requests: Requests, deadline: float, watch: Watcher | N
             else:
                 answer = requests.send(request, deadline)
         except EtcdUnavailable as error:
-            if error.maybe_applied or client.pc == "confirm":  # A call has succeeded without its confirmation, too.
+            if error.maybe_applied or client.pc in store.OPTIONAL:
                 client = store.lost(rules, client)
             if client.pc != IDLE:
                 contention = "other clients keep changing the key; " * (longest_pause == MAX_CONTENTION_PAUSE_S)
@@ -121,10 +124,13 @@ def run_call(call: Call, requests: Requests, deadline: float, watch: Watcher | N
             continue
         client = store.step(rules, client, answer)
         if isinstance(request, store.Write) and client.pc == "read":
-            sleep_within(random.uniform(0, longest_pause), deadline)
+            is_hurried = client.has_intent and request.value is None  # It needs many attempts to find a gap.
+            sleep_within(random.uniform(0, FIRST_CONTENTION_PAUSE_S if is_hurried else longest_pause), deadline)
             longest_pause = min(MAX_CONTENTION_PAUSE_S, 2 * longest_pause)
     if client.outcome == IN_DOUBT:
-        raise HistoryLostError(f"a reply was lost, and etcd's history of {requests.slot.name} is gone")
+        raise HistoryLostError(
+            f"a reply was lost, and etcd's history does not tell who has changed {requests.slot.name}"
+        )
     return client
 
 
@@ -146,9 +152,15 @@ class KeySpace(ABC, Generic[_Http]):
     def _requests(self, call: Call, names: tuple[str, ...]) -> AbstractContextManager[Requests]:
         """Return what sends the requests of this call."""
 
-    def run(self, call: Call, names: tuple[str, ...], deadline: float, watch: Watcher | None = None) -> Client:
-        """Make a call on the key with these names. ``watch`` is needed by a call that waits."""
+    def run(
+        self, call: Call, names: tuple[str, ...], deadline: float, watch: Watcher | None = None, floor: int = 0
+    ) -> Client:
+        """Make a call on the key with these names. ``watch`` is needed by a call that waits.
+
+        In a call for several keys, ``floor`` is the index at which the previous one was read.
+        """
         with self._requests(call, names) as requests:
+            requests.floor = floor
             return run_call(call, requests, deadline, watch)
 
     def read(self, names: tuple[str, ...], deadline: float) -> Slot:
@@ -161,10 +173,6 @@ class KeySpace(ABC, Generic[_Http]):
     def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
         """Read all these keys with one request. Return None if they have to be read one by one."""
         return None
-
-    def read_leading(self, keys: Sequence[bytes], deadline: float) -> list[bytes]:
-        """Return the values of as many of the first keys as exist and can be read faster than one by one."""
-        return []
 
     def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
         """Write these keys in their order with few requests, each by its own ``deadline()``. None deletes a key.

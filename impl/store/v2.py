@@ -9,10 +9,11 @@ Names. Where base64(key) holds a slash, upstream's name is a path of several seg
 not have, are at ``PREFIX/~q~...``.
 
 Values. A write appends its mark, as 16 characters outside the base64 alphabet, which readers of base64 skip, upstream's
-among them. A 17th says that the value is an unconfirmed creation, or comes from ``set``. A confirmation has no mark.
+among them. A 17th says that the write is an unconfirmed creation, a ``set`` or a claim. A confirmation has no mark.
 
 Records. ``PREFIX/~c~MARK`` cancels a creation. ``PREFIX/_deleted-HASH`` announces the deletions of the keys with this
-hash, and etcd leaves it out of listings. Both stay as long as the prefix.
+hash, and ``PREFIX/_deleting-HASH/concluded`` those without a claim. All three stay as long as the prefix. An intent is
+``PREFIX/_deleting-HASH/MARK``. etcd leaves the names that begin with ``_`` out of listings.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import binascii
 import time
 import zlib
 from base64 import b64decode, b64encode, urlsafe_b64encode
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeAlias, TypeGuard
 
@@ -33,7 +34,7 @@ from rallypoint.impl.store.exactly_once import (
     replacing_event,
     retry_until_answered,
 )
-from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, HistoryLostError, KeySpace, Requests, Slot, run_call
+from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, HistoryLostError, KeySpace, Requests, Slot
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
 from rallypoint.model.errors import UnusableError
@@ -49,8 +50,10 @@ _NO_MARKS = str.maketrans("", "", MARKS)
 QUEUE = "~q~"
 CANCELLATION = "~c~"
 ANNOUNCEMENT = "_deleted-"
+INTENTS = "_deleting-"
+CONCLUSION = "concluded"
 ANNOUNCEMENTS = 1024  # A store has at most this many, however many keys it deletes.
-UNCONFIRMED, SET = "0", "1"  # the digits that can follow a mark
+UNCONFIRMED, SET, CLAIM = "0", "1", "2"  # the digits that can follow a mark
 CHANGED = frozenset({NOT_FOUND, COMPARE_FAILED, NOT_A_FILE, NOT_A_DIRECTORY, ALREADY_EXISTS})
 TOO_LARGE = 210
 
@@ -78,28 +81,6 @@ class KeyValue(KeySpace[EtcdHttp]):
 
     def _requests(self, call: Call, names: tuple[str, ...]) -> AbstractContextManager[Requests]:
         return nullcontext(_Requests(self, call, names))
-
-    def read_leading(self, keys: Sequence[bytes], deadline: float) -> list[bytes]:
-        """Only the first read goes through etcd's log. A later one is current if it has at least that one's index."""
-        values: list[bytes] = []
-        floor = 0
-        for names in map(self.names, keys if len(keys) > 1 else ()):
-            params = {"quorum": "false"} if floor else {}
-            reply = retry_until_answered(self.http, "GET", names[0], params, deadline).reply
-            if not _is_file(reply) or reply.index < floor or _mark_of(reply.node)[1] == UNCONFIRMED:
-                break
-            floor = floor or reply.index
-            values.append(_value_of(reply.node))
-        return values
-
-    def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
-        """Delete keys with fewer requests than ``delete_key`` needs. There are no transactions for other writes."""
-        if any(value is not None for value in values.values()):
-            return False
-        call = Call("delete_key")
-        for key in values:
-            run_call(call, _CleanupRequests(self, call, self.names(key)), deadline())
-        return True
 
     def read_stored(self, names: tuple[str, ...], decode: _Decode, deadline: float) -> Slot:
         """Read the key as etcd has it, with one attempt at each of its possible names."""
@@ -195,10 +176,15 @@ class _Requests(Requests):
         super().__init__(names)
         self._space, self._http = space, space.http
         self._decode = _any_value if call.name == "set" else _value_of
-        self._announcement = f"{space.root}/{ANNOUNCEMENT}{zlib.crc32(names[0].encode()) % ANNOUNCEMENTS}"
 
     def read(self, deadline: float) -> Slot:
-        return self._space.read_stored(self.slot.names, self._decode, deadline)
+        """A member's own copy is as good as a read through etcd's log, if it has reached the floor."""
+        names, floor, self.floor = self.slot.names, self.floor, 0
+        if floor and len(names) == 1:
+            reply = self._http.call("GET", names[0], {"quorum": "false"}, deadline)
+            if _is_file(reply) and reply.index >= floor:
+                return _slot(names, names[0], reply, reply.index, self._decode)
+        return self._space.read_stored(names, self._decode, deadline)
 
     def send(self, request: store.Request, deadline: float) -> store.Answer:
         match request:
@@ -211,15 +197,36 @@ class _Requests(Requests):
             case store.ReadCancellation():
                 return store.Answer(self._written_at(self._space.cancellation(request.mark), deadline))
             case store.Announce():
-                self._put(self._announcement, "", {}, deadline)
+                self._put(self._record(ANNOUNCEMENT), "", {}, deadline)
+            case store.Conclude():
+                self._put(self._record(INTENTS, CONCLUSION), "", {}, deadline)
+            case store.Intend(mark, True):
+                self._put(self._intent(mark), "", {}, deadline)
+            case store.Intend(mark, False):
+                self._http.call("DELETE", self._intent(mark), {}, deadline)
             case store.ReadAnnouncement():
-                return store.Answer(self._written_at(self._announcement, deadline))
+                return store.Answer(self._announced_at(request, deadline))
         return store.Answer()
+
+    def _record(self, kind: str, *below: str) -> str:
+        key_hash = zlib.crc32(self.slot.names[0].encode()) % ANNOUNCEMENTS
+        return "/".join((self._space.root, f"{kind}{key_hash}", *below))
+
+    def _intent(self, mark: int) -> str:
+        return self._record(INTENTS, f"{mark:016x}")
+
+    def _announced_at(self, request: store.ReadAnnouncement, deadline: float) -> int:
+        listing = self._http.call("GET", self._record(INTENTS), {}, deadline)
+        records = {it.key: it.modified for it in listing.node.children} if isinstance(listing, Answer) else {}
+        concluded_at = records.pop(self._record(INTENTS, CONCLUSION), 0)
+        if records.keys() - {self._intent(request.mark)}:
+            return store.INTENDED
+        return max(concluded_at, self._written_at(self._record(ANNOUNCEMENT), deadline) if request.with_claims else 0)
 
     def _text(self, write: store.Write) -> str:
         """Return what etcd stores for a write that is no deletion."""
         text = b64encode(write.value or b"").decode()
-        kind = UNCONFIRMED if write.is_unconfirmed else SET if write.is_set else ""
+        kind = UNCONFIRMED if write.is_unconfirmed else SET if write.is_set else CLAIM if write.is_claim else ""
         return text + f"{write.mark:016x}{kind}".translate(_TO_MARKS) if write.mark else text
 
     def _write(self, write: store.Write, deadline: float) -> int:
@@ -274,23 +281,11 @@ class _Requests(Requests):
                 return 0
             if self._has_text(event, write):
                 return last
-        if self._written_at(self._announcement, deadline) <= last:
+        announced_at = self._announced_at(store.ReadAnnouncement(write.mark), deadline)
+        if announced_at != store.INTENDED and announced_at <= last:
             return 0
         events = events_below(self._http, self._space.root, range(last + 1, indices.stop), deadline)
         return next((event.node.modified for event in events if self._has_text(event, write)), 0)
-
-
-class _CleanupRequests(_Requests):
-    """The requests of a deletion that has no result, and so needs no claim.
-
-    It leaves a record only if the creator of the value may be searching for it.
-    """
-
-    rules = store.Rules(claim_deletions=False)
-
-    def send(self, request: store.Request, deadline: float) -> store.Answer:
-        is_needless = isinstance(request, store.Announce) and not self.slot.is_unconfirmed
-        return store.Answer() if is_needless else super().send(request, deadline)
 
 
 def _names(key: bytes) -> tuple[str, ...]:
@@ -330,7 +325,7 @@ def _slot(names: tuple[str, ...], name: str, reply: Answer | Refusal, index: int
     node, (mark, kind) = reply.node, _mark_of(reply.node)
     # The set of PyTorch and of earlier releases replaces the node. If anything else has done so, it was deleted before.
     is_set = kind == SET or (not mark and node.created == node.modified)
-    return Slot(names, name, decode(node), node.modified, reply.index, mark, kind == UNCONFIRMED, is_set)
+    return Slot(names, name, decode(node), node.modified, reply.index, mark, kind == UNCONFIRMED, is_set, kind == CLAIM)
 
 
 def _mark_of(node: Node) -> tuple[int, str]:

@@ -162,6 +162,7 @@ class _Requests(Requests):
     def __init__(self, space: KeyValue3, names: tuple[str, ...], fence_name: str, fence: int) -> None:
         super().__init__(names)
         self._space, self._fence_name, self.fence = space, fence_name, fence
+        self._fence_mark = b""
         self.batch: Sequence[_Write] = ()
         """If there are any, these writes are sent in place of the call's own."""
 
@@ -171,9 +172,8 @@ class _Requests(Requests):
         return Slot(self.slot.names, self.slot.name, value, modified, answer.revision)
 
     def send(self, request: store.Request, deadline: float) -> store.Answer:
-        if isinstance(request, store.Find):
-            found = self._space.ask("/kv/range", {"key": as_base64(self._fence_name)}, deadline).found
-            return store.Answer(next((it.modified for it in found if it.value == b"%x" % request.write.mark), 0))
+        if isinstance(request, store.Find):  # It follows a refusal or a cancellation, whose reply has told the fence.
+            return store.Answer(self.fence if self._fence_mark == b"%x" % request.write.mark else 0)
         if isinstance(request, store.Cancel):
             return self._transact([], [], request.fence, 0, deadline)
         assert isinstance(request, store.Write)
@@ -191,7 +191,10 @@ class _Requests(Requests):
             "failure": [{"request_range": {"key": as_base64(self._fence_name)}}],
         }
         answer = self._space.ask("/kv/txn", fields, deadline)
-        self.fence = answer.revision if answer.held else next((one.modified for one in answer.parts[0].found), 0)
+        if answer.held:
+            self.fence, self._fence_mark = answer.revision, b"%x" % mark
+        else:
+            self.fence, self._fence_mark = next(((it.modified, it.value) for it in answer.parts[0].found), (0, b""))
         return store.Answer(answer.revision if answer.held else 0, fence=self.fence)
 
     def _operation(self, name: str, value: bytes | None) -> Fields:

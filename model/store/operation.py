@@ -13,6 +13,8 @@ from the next, so a creation without a reply is *cancelled*:
 
 Each write has a *mark*, by which its author finds it after a lost reply. On v2, a deletion can carry none. So a deleter
 first *claims* the value with its mark, and *announces* the deletion in a record, which outlasts etcd's history.
+A client that writes often would always come between these requests. So after ``patience`` refusals, a deleter declares
+its *intent* in a record, and then only reads and deletes. While that record exists, any deletion may be this call's.
 
 ``start`` begins a call. A driver sends the request that ``want`` returns, and passes the answer to ``step``, until the
 client is idle again. It calls ``lost`` if a write gets no reply, and gives up by raising an error.
@@ -37,6 +39,8 @@ class Rules:
 
     v3: bool = False
     """Whether etcd's v3 API is used."""
+    patience: int = 2
+    """On v2, a deleter goes on without claims after so many refusals."""
     conditional_set: bool = True
     """On v2, ``set`` replaces only the value that it has read, so that it cannot replace a later one."""
     cancel_creations: bool = True
@@ -45,6 +49,10 @@ class Rules:
     """On v2, a deleter claims the value first, so that it cannot take another client's deletion for its own."""
     announce_deletions: bool = True
     """On v2, a deleter announces itself, so that nobody repeats a creation whose history etcd has forgotten."""
+    declare_intent: bool = True
+    """A deleter without a claim declares its intent, so that nobody concludes anything from a missing announcement."""
+    spare_claims: bool = True
+    """A deleter without a claim does not delete another call's claim, which would take that deletion for its own."""
     search_any_history: bool = True
     """On v2, a search needs only the event that replaced the value, and not all events since that was written."""
     watch_from_read: bool = True
@@ -65,6 +73,8 @@ class Entry(NamedTuple):
     """Whether the last write is a creation on v2, which may have been cancelled."""
     is_set: bool = False
     """Whether the last write is a ``set`` over a value, on v2."""
+    is_claim: bool = False
+    """Whether the last write is the claim of a deleter."""
 
 
 # --- requests -----------------------------------------------------------------------------------------------------
@@ -91,6 +101,7 @@ class Write(NamedTuple):
     """On v3, the index at which the writer's fence must have been written last."""
     is_unconfirmed: bool = False
     is_set: bool = False
+    is_claim: bool = False
 
 
 class Cancel(NamedTuple):
@@ -118,11 +129,28 @@ class Announce(NamedTuple):
     """Record that the key is about to be deleted."""
 
 
+class Intend(NamedTuple):
+    """Record whether the call with this mark may delete the key without an announcement."""
+
+    mark: int
+    is_declared: bool
+
+
+class Conclude(NamedTuple):
+    """Announce that the key may just have been deleted without a claim."""
+
+
 class ReadAnnouncement(NamedTuple):
-    """Return the index of the latest announcement."""
+    """Return the index of the latest announcement, or ``INTENDED`` if a call with another mark has an intent."""
+
+    mark: int
+    with_claims: bool = True
+    """Whether an ``Announce`` counts. A ``Conclude`` always does."""
 
 
-Request: TypeAlias = Read | Watch | Write | Cancel | ReadCancellation | Find | Announce | ReadAnnouncement
+Request: TypeAlias = (
+    Read | Watch | Write | Cancel | ReadCancellation | Find | Announce | Intend | Conclude | ReadAnnouncement
+)
 
 
 class Answer(NamedTuple):
@@ -137,19 +165,22 @@ class Answer(NamedTuple):
 
 
 FORGOTTEN = -1  # etcd no longer has the events that would tell.
+INTENDED = -2  # Another call may have deleted the key at any index.
 
 # --- the client -----------------------------------------------------------------------------------------------------
 
 ClientState: TypeAlias = Literal[
-    "idle", "read", "verify", "watch", "announce", "claim", "write", "confirm", "cancel", "find", "deletions"
-]
+    "idle", "read", "verify", "watch", "announce", "claim", "write", "confirm", "cancel", "find", "deletions",
+    "declare", "conclude", "withdraw",
+]  # fmt: skip
 """Every state except "idle" has a row in ``TABLE``."""
 
 IDLE: Final = "idle"
+OPTIONAL = ("confirm", "conclude", "withdraw")  # A call does not repeat these requests, and ends well without them.
 
 READ = "read"  # The call returns without having written.
 WRITTEN = "written"  # The call returns, and its write has taken effect.
-IN_DOUBT = "in doubt"  # The call raises an error, because etcd has forgotten whether its write took effect.
+IN_DOUBT = "in doubt"  # The call raises an error, because etcd cannot tell whether its write took effect.
 TIMED_OUT = "timed out"  # The call raises an error, because its time is over.
 OUTCOMES = (READ, WRITTEN, IN_DOUBT, TIMED_OUT)
 
@@ -176,8 +207,12 @@ class Client(NamedTuple):
     """The register's state for the call's latest write. It is idle until the call has tried one."""
     is_in_doubt: bool = False
     """Whether etcd has forgotten what became of that write."""
+    refusals: int = 0
+    """How often a claim or a deletion of the call has been refused, up to ``patience``."""
+    has_intent: bool = False
+    """Whether the call has declared its intent."""
     outcome: str = ""
-    """How the call has ended: one of ``OUTCOMES``. It is empty until then."""
+    """How the call ends: one of ``OUTCOMES``. It is empty until that is known."""
     result: bytes | bool | None = None
     """What the call returns, once it has ended with ``READ`` or ``WRITTEN``."""
 
@@ -195,6 +230,8 @@ def lost(rules: Rules, client: Client) -> Client:
     """Handle a write that got no reply. It may have taken effect, or may still do so."""
     if client.pc == "confirm":  # Without a confirmation, a read only takes longer.
         return _ended(client, WRITTEN)
+    if client.pc in OPTIONAL:  # An intent that stays can only add to a doubt.
+        return client._replace(pc=IDLE)
     if client.pc == "claim":  # A claim changes no value, so it does not matter what became of it.
         return _start_over(rules, client)
     if client.pc != "write":
@@ -214,8 +251,11 @@ def give_up(client: Client) -> Client:
 
 
 def _ended(client: Client, outcome: str) -> Client:
-    result = calls.returned(client.call, client.old.value, client.new) if outcome in (READ, WRITTEN) else None
-    return Client(IDLE, client.call, client.mark, client.fence, old=client.old, outcome=outcome, result=result)
+    """End the call. It withdraws its intent first, unless a deletion of its own may still arrive."""
+    call, old, has_intent = client.call, client.old, client.has_intent
+    pc: ClientState = "conclude" if has_intent and outcome != TIMED_OUT else IDLE
+    result = calls.returned(call, old.value, client.new) if outcome in (READ, WRITTEN) else None
+    return Client(pc, call, client.mark, client.fence, old=old, has_intent=has_intent, outcome=outcome, result=result)
 
 
 def _start_over(rules: Rules, client: Client) -> Client:
@@ -254,10 +294,30 @@ def _decide(rules: Rules, client: Client) -> Client:
     if calls.is_blocked(call, value):
         return client._replace(pc="watch")
     if calls.is_deletion(call, value) and not rules.v3:
-        return client._replace(pc="announce") if rules.announce_deletions else _on_announce(rules, client, Answer())
+        return _begin_deletion(rules, client)
     if client.new is None and not calls.is_deletion(call, value):
         return _ended(client, READ)
     return _begin_write(client, client.old.token)
+
+
+def _begin_deletion(rules: Rules, client: Client) -> Client:
+    """Choose how to delete the value that has been read, on v2.
+
+    ``delete_many`` is for keys that nobody writes any more, and has no result. So it leaves no record, unless the last
+    write shows that another call may be searching for its effect.
+    """
+    if client.call.name == "delete_many" and not (client.old.is_unconfirmed or client.old.is_claim):
+        return _begin_write(client, client.old.token)
+    if client.refusals < rules.patience or (client.old.is_claim and rules.spare_claims):
+        return client._replace(pc="announce") if rules.announce_deletions else _on_announce(rules, client, Answer())
+    if rules.declare_intent and not client.has_intent:
+        return client._replace(pc="declare")
+    return _begin_write(client, client.old.token)
+
+
+def _count_refusal(rules: Rules, client: Client) -> Client:
+    is_counted = client.call.name == "delete_key" and not rules.v3 and client.refusals < rules.patience
+    return client._replace(refusals=client.refusals + is_counted)
 
 
 def _resolve_doubt(rules: Rules, client: Client) -> Client:
@@ -281,7 +341,7 @@ def _succeed(rules: Rules, client: Client, index: int) -> Client:
 def _retry(rules: Rules, client: Client) -> Client:
     """Start over after a write that has not taken effect. A cancelled mark cannot be used again."""
     was_cancelled = client.write.unsure and not client.token
-    return _start_over(rules, client._replace(mark=client.mark + was_cancelled))
+    return _start_over(rules, _count_refusal(rules, client)._replace(mark=client.mark + was_cancelled))
 
 
 def _follow_register(rules: Rules, client: Client, index: int) -> Client:
@@ -323,7 +383,20 @@ def _on_announce(rules: Rules, client: Client, answer: Answer) -> Client:
 
 
 def _on_claim(rules: Rules, client: Client, answer: Answer) -> Client:
-    return _begin_write(client, answer.at) if answer.at else _start_over(rules, client)
+    return _begin_write(client, answer.at) if answer.at else _start_over(rules, _count_refusal(rules, client))
+
+
+def _on_declare(rules: Rules, client: Client, answer: Answer) -> Client:
+    return client._replace(pc="read", has_intent=True)
+
+
+def _on_conclude(rules: Rules, client: Client, answer: Answer) -> Client:
+    """This announcement comes after the call's deletion, so the intent is no longer needed."""
+    return client._replace(pc="withdraw")
+
+
+def _on_withdraw(rules: Rules, client: Client, answer: Answer) -> Client:
+    return client._replace(pc=IDLE)
 
 
 def _on_write(rules: Rules, client: Client, answer: Answer) -> Client:
@@ -342,12 +415,14 @@ def _on_cancel(rules: Rules, client: Client, answer: Answer) -> Client:
 def _on_find(rules: Rules, client: Client, answer: Answer) -> Client:
     if answer.at == FORGOTTEN:
         return client._replace(pc="read", is_in_doubt=True)
+    if answer.at and client.has_intent and client.token == client.old.token:  # It may be another call's deletion.
+        return client._replace(pc="deletions")
     return _follow_register(rules, client, answer.at)
 
 
 def _on_deletions(rules: Rules, client: Client, answer: Answer) -> Client:
-    """The key is absent. If no other client can have deleted it, a creation has never arrived, and a deletion has."""
-    if answer.at > (client.token or client.old.read_at):
+    """The key was absent. If no other call can have deleted it, a creation has never arrived, and a deletion has."""
+    if answer.at == INTENDED or answer.at > (client.token or client.old.read_at):
         return _ended(client, IN_DOUBT)
     return _ended(client, WRITTEN) if client.token else _retry(rules, client)
 
@@ -386,7 +461,15 @@ def _want_announce(rules: Rules, client: Client) -> Announce:
 
 
 def _want_claim(rules: Rules, client: Client) -> Write:
-    return Write(client.old.value, client.token, client.mark, client.fence)
+    return Write(client.old.value, client.token, client.mark, client.fence, is_claim=True)
+
+
+def _want_intent(rules: Rules, client: Client) -> Intend:
+    return Intend(client.mark, client.pc == "declare")
+
+
+def _want_conclude(rules: Rules, client: Client) -> Conclude:
+    return Conclude()
 
 
 def _want_write(rules: Rules, client: Client) -> Write:
@@ -407,7 +490,8 @@ def _want_find(rules: Rules, client: Client) -> Find:
 
 
 def _want_deletions(rules: Rules, client: Client) -> ReadAnnouncement:
-    return ReadAnnouncement()
+    """If the history has shown that the value itself was deleted, no deleter with a claim can have done that."""
+    return ReadAnnouncement(client.mark, with_claims=client.is_in_doubt)
 
 
 TABLE: dict[ClientState, Row] = {
@@ -423,6 +507,9 @@ TABLE: dict[ClientState, Row] = {
     "deletions": Row(
         "ReadDeletions", _want_deletions, _on_deletions, "looking whether another client may have deleted the key"
     ),
+    "declare": Row("Declare", _want_intent, _on_declare, "declaring its intent to delete without a claim"),
+    "conclude": Row("Conclude", _want_conclude, _on_conclude, "announcing what it may have deleted"),
+    "withdraw": Row("Withdraw", _want_intent, _on_withdraw, "withdrawing its intent"),
 }
 """The state machine: one row for each state in which the client has a request to send."""
 

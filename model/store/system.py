@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rallypoint.model.relation import Event, Move
 from rallypoint.model.store import operation as store
 from rallypoint.model.store.calls import Call
-from rallypoint.model.store.operation import FORGOTTEN, IDLE, Answer, Client, Entry, Request, Rules
+from rallypoint.model.store.operation import FORGOTTEN, IDLE, INTENDED, Answer, Client, Entry, Request, Rules
 
 MENU = (
-    *(Call(name) for name in ("get", "wait", "check", "delete_key")),
+    *(Call(name) for name in ("get", "wait", "check", "delete_key", "delete_many")),
     *(Call("add", b"1"), Call("append", b"3")),
     *(Call("compare_set", b"1", b""), Call("compare_set", b"2", b"1")),
 )
@@ -95,6 +95,10 @@ class Etcd(NamedTuple):
     """On v2, the mark and the index of each cancellation."""
     announced: int
     """On v2, the index of the latest announcement."""
+    concluded: int
+    """On v2, the index of the latest announcement of a deleter without a claim."""
+    intents: frozenset[int]
+    """On v2, the marks of the calls that have declared their intent, and have not withdrawn it."""
     fences: tuple[tuple[int, int], ...]
     """On v3, the index of each client's fence, and the mark that it holds."""
     began: tuple[int, ...]
@@ -133,9 +137,8 @@ def initial(config: Config) -> State:
     """Return the state in which all clients are idle."""
     key = Entry(b"1", 1) if config.filled else Entry()
     budget, fences, began = config.budget, ((0, 0),) * config.workers, (0,) * config.workers
-    etcd = Etcd(
-        key, key.token, (), 0, frozenset(), 0, fences, began, frozenset(), frozenset(), budget.calls, budget.delays
-    )
+    empty: frozenset[Any] = frozenset()
+    etcd = Etcd(key, key.token, (), 0, empty, 0, 0, empty, fences, began, empty, empty, budget.calls, budget.delays)
     return State(etcd, tuple(Worker(slot, Client()) for slot in range(config.workers)), budget)
 
 
@@ -172,7 +175,8 @@ def _written(rules: Rules, etcd: Etcd, slot: int, write: store.Write, sender: Cl
     index, deletes = etcd.last + 1, write.value is None
     is_effect = sender.pc == "write" and not (write.is_unconfirmed and cancelled_at(etcd, write.mark))
     change = Change(index, etcd.key.token, write.mark, deletes, is_effect, value_in(etcd), sender.call.name)
-    key = Entry() if deletes else Entry(write.value, index, 0, write.mark, write.is_unconfirmed, write.is_set)
+    kind = write.is_unconfirmed, write.is_set, write.is_claim
+    key = Entry() if deletes else Entry(write.value, index, 0, write.mark, *kind)
     etcd = etcd._replace(key=key, last=index, changes=(*etcd.changes, change))
     return _with_fence(etcd, slot, write.mark) if rules.v3 else etcd
 
@@ -215,8 +219,14 @@ def handle(rules: Rules, etcd: Etcd, slot: int, sender: Client) -> tuple[Etcd, A
             return after, Answer(fence=after.fences[slot][0])
         case store.Announce():
             return etcd._replace(last=etcd.last + 1, announced=etcd.last + 1), Answer()
+        case store.Conclude():
+            return etcd._replace(last=etcd.last + 1, concluded=etcd.last + 1), Answer()
+        case store.Intend():
+            intents = etcd.intents | {request.mark} if request.is_declared else etcd.intents - {request.mark}
+            return etcd._replace(last=etcd.last + 1, intents=intents), Answer()
         case store.ReadAnnouncement():
-            return etcd, Answer(etcd.announced)
+            latest = max(etcd.concluded, etcd.announced if request.with_claims else 0)
+            return etcd, Answer(INTENDED if etcd.intents - {request.mark} else latest)
         case store.ReadCancellation():
             return etcd, Answer(cancelled_at(etcd, request.mark))
         case store.Find():
@@ -265,7 +275,7 @@ def _requests(rules: Rules, etcd: Etcd, slot: int, client: Client) -> Iterator[M
     after, answer = handle(rules, etcd, slot, client)
     if is_answered(etcd, client, request):
         yield Move(store.TABLE[client.pc].action, after, store.step(rules, client, answer), None, request, answer)
-    if isinstance(request, store.Write | store.Cancel | store.Announce):
+    if isinstance(request, store.Write | store.Cancel | store.Announce | store.Intend | store.Conclude):
         unsure = store.lost(rules, client)
         yield Move("LoseReply", after, unsure, "lost_replies", request, answer)
         delayed = etcd._replace(flying=etcd.flying | {Late(etcd.delays, slot, client)}, delays=etcd.delays - 1)

@@ -12,12 +12,14 @@ import pytest
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as PyTorchStore
 
+from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import AgentKeyValue
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import FORM, EtcdHttp
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
+from rallypoint.model.store.operation import Rules
 
 each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
 
@@ -83,6 +85,26 @@ def test_a_late_write_undoes_no_later_call(api, first, later, network, server, p
     assert other.read_many(["k"]) == [later]
     assert other.list_keys() == (["k"] if later else [])
     assert other.add("k", 5) == int(later or 0) + 5
+
+
+def test_a_late_write_of_extra_data_undoes_no_later_call(network, prefix):
+    rendezvous = EtcdRendezvous(etcd.Client("127.0.0.1", network.port), prefix, "job", 1, 1, 60, 0)
+    rendezvous.store_extra_data(1, "k", "first")
+    network.fault = Fault.DROP_REQUEST
+    rendezvous.store_extra_data(1, "k", "second")
+    rendezvous.store_extra_data(1, "k", "first")
+    network.deliver_lost_request()
+    assert rendezvous.load_extra_data(1, "k") == "first"
+
+
+def test_extra_data_is_not_written_again_after_a_lost_reply(network, server, prefix):
+    ports = network.port, server.get_port()
+    one, other = (EtcdRendezvous(etcd.Client("127.0.0.1", port), prefix, "job", 1, 1, 60, 0) for port in ports)
+    one.store_extra_data(1, "k", "first")
+    network.fault = Fault.DROP_REPLY
+    network.meanwhile = lambda: other.store_extra_data(1, "k", "after " + other.load_extra_data(1, "k"))
+    one.store_extra_data(1, "k", "second")
+    assert other.load_extra_data(1, "k") == "after second"
 
 
 def test_a_read_of_many_keys_ignores_a_late_creation(network, server, prefix):
@@ -162,6 +184,41 @@ def test_a_set_ends_although_a_faster_client_sets_the_key_all_the_time(rival, ne
     store.set_timeout(timedelta(seconds=10))
     store.set("k", "mine")
     assert len(network.seen()) <= 5
+
+
+def refuse_claims(network, rival):
+    """Let the rival add to the key before each request that would claim it."""
+
+    def decide(exchange, client):
+        if exchange.method == "PUT" and "prevIndex" in exchange.form:
+            rival.add("k", 1)
+        return Network._decide(network, exchange, client)
+
+    network._decide = decide
+
+
+@pytest.mark.parametrize("fault", [None, Fault.DROP_REQUEST, Fault.DROP_REPLY])
+def test_a_deletion_without_a_claim_survives_a_lost_message(fault, network, server, prefix):
+    store, rival = open_stores("v2", network, server, prefix)
+    refuse_claims(network, rival)
+    network.picks = lambda exchange: exchange.method == "DELETE"
+    for _ in range(2):  # The second call would be in doubt if the first had left its intent.
+        rival.set("k", "0")
+        network.fault = fault
+        assert store.delete_key("k") is True
+        assert rival.list_keys() == []
+
+
+def test_of_two_deletions_without_claims_only_one_returns_true(network, server, prefix, monkeypatch):
+    monkeypatch.setattr("rallypoint.impl.store.v2._Requests.rules", Rules(patience=0))
+    store, rival = open_stores("v2", network, server, prefix)
+    rival.set("k", "0")
+    results = []
+    network.picks = lambda exchange: exchange.method == "DELETE"
+    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: results.append(rival.delete_key("k"))
+    with pytest.raises(DistStoreError, match="may or may not"):
+        store.delete_key("k")
+    assert results == [True]
 
 
 def test_set_repairs_a_corrupt_value(network, server, prefix):

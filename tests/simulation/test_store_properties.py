@@ -34,7 +34,7 @@ def test_each_batch_of_writes_takes_effect_once(lost_replies):
         lose_replies(cluster, lost_replies)
         cluster.call(lambda: open_store(cluster).multi_set(keys, keys))
         assert cluster.etcd.v3.store.revision - before == 3
-        assert cluster.requests <= 3 + 2 * len(lost_replies)  # A loss costs a repetition and a read of the mark.
+        assert cluster.requests == 3 + len(lost_replies)
         assert cluster.call(lambda: open_store(cluster).multi_get(keys)) == [key.encode() for key in keys]
 
 

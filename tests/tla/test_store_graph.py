@@ -59,6 +59,7 @@ def test_each_configuration_that_holds_checks_the_refinement_or_liveness():
 
 def test_every_action_happens():
     budget = Budget(calls=2, delays=1, lost_replies=1, forgettings=1, give_ups=1)
-    actions = Explorer(Config(Rules(), 1, budget, ("set", "wait", "delete_key"))).explore().actions
+    configs = (Config(Rules(patience=patience), 1, budget, ("set", "wait", "delete_key")) for patience in (0, 2))
+    actions = {action for config in configs for action in Explorer(config).explore().actions}
     faults = {"LoseReply", "Delay", "GiveUp", "Arrive", "Forget"}
-    assert set(actions) == {"Start", *(row.action for row in TABLE.values()), *faults}
+    assert actions == {"Start", *(row.action for row in TABLE.values()), *faults}

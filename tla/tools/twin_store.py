@@ -59,7 +59,10 @@ def tla_state(config: Config, state: State) -> tla.State:
         "changes": [{**change._asdict(), "found": _value(change.found)} for change in etcd.changes],
         "fences": dict(enumerate(etcd.fences)),
         "began": dict(enumerate(etcd.began)),
-        **{name: getattr(etcd, name) for name in ("last", "forgotten", "cancelled", "announced")},
+        **{
+            name: getattr(etcd, name)
+            for name in ("last", "forgotten", "cancelled", "announced", "concluded", "intents")
+        },
     }
     return tla.State(
         {

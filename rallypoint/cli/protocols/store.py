@@ -15,11 +15,14 @@ _PLAIN = {
     store.ReadCancellation: "read the cancellation",
     store.Find: "find the write",
     store.Announce: "announce a deletion",
-    store.ReadAnnouncement: "read the announcement",
+    store.Conclude: "announce a past deletion",
+    store.ReadAnnouncement: "read the intents and the announcement",
 }
 
 
 def request_text(request: Request | None) -> str:
+    if isinstance(request, store.Intend):
+        return "declare an intent" if request.is_declared else "withdraw the intent"
     if not isinstance(request, store.Write):
         return "" if request is None else _PLAIN[type(request)]
     condition = "" if request.token is None else f" if at index {request.token}" if request.token else " if absent"
@@ -31,6 +34,8 @@ def reply_text(answer: Answer | None) -> str:
         return ""
     if answer.entry.token:
         return _entry_text(answer.entry)
+    if answer.at == store.INTENDED:
+        return "another intent"
     return "forgotten" if answer.at == FORGOTTEN else f"index {answer.at}" if answer.at else "-"
 
 

@@ -1,0 +1,89 @@
+"""Calls of ``EtcdStore`` end in time beside a faster client and across outages, on the simulated clock."""
+
+import itertools
+import math
+from contextlib import closing
+
+import pytest
+from store_oracles import PYTORCH, StoreOracle
+
+from rallypoint.testing.calls.machine import MAX_SLACK_S
+from rallypoint.testing.calls.wire import Call
+
+pytestmark = pytest.mark.ci
+ROUND_TRIP_S, WRITE_INTERVAL_S = 0.02, 0.035
+
+
+class Clients(StoreOracle):
+    api = "v2"
+
+    def __init__(self, seed=0):
+        super().__init__()
+        self.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=5, seed=seed)
+        self.testbed._world.stall_chance = 0
+
+    def perform(self, call, store):
+        return call.arguments[0](store) if call.method == "program" else super().perform(call, store)
+
+    def run_program(self, client, program):
+        self._start(call := Call(client, "program", (program,)))
+        return call
+
+    def move_away(self, client):
+        """Let each request of this client take a round trip."""
+        network, note_sender = self.testbed._network, self.testbed._network.before_send
+
+        def delay(connection):
+            note_sender(connection)
+            connection.next_delay = ROUND_TRIP_S * (connection.process is self.testbed._processes.get(client))
+
+        network.before_send = delay
+
+
+def delete_beside_a_writer(clients, rival, method):
+    """Return the call of a distant client that deletes a key to which a near one writes all the time."""
+    time = clients.testbed.module("time")
+
+    def keep_writing(store):
+        for number in itertools.count():
+            getattr(store, method)("k", 1 if method == "add" else str(number))
+            time.sleep(WRITE_INTERVAL_S - time.monotonic() % WRITE_INTERVAL_S + 1e-6)
+
+    clients.move_away("A")
+    clients.run_program(rival, keep_writing)
+    clients.testbed.run_until(lambda: False, 0.5)
+    call = clients.run_program("A", lambda store: store.delete_key("k"))
+    clients.testbed.run_until(lambda: call.has_ended, 60)
+    return call
+
+
+@pytest.mark.parametrize("rival", ["C", PYTORCH], ids=["ours", "PyTorch's"])
+@pytest.mark.parametrize("method", ["set", "add"])
+def test_a_distant_client_deletes_a_key_that_changes_every_35_ms(rival, method):
+    for number in range(5):
+        clients = Clients(number)
+        with closing(clients.testbed):
+            call = delete_beside_a_writer(clients, rival, method)
+            assert (call.result, call.error) == (True, None)
+
+
+def test_with_claims_alone_that_call_times_out(monkeypatch):
+    clients = Clients()
+    with closing(clients.testbed) as testbed:
+        rules = testbed.module("rallypoint.model.store.operation").Rules(patience=math.inf)
+        monkeypatch.setattr(testbed.module("rallypoint.impl.store.v2")._Requests, "rules", rules)
+        assert "not done in time" in str(delete_beside_a_writer(clients, PYTORCH, "set").error)
+
+
+def test_a_wait_gets_the_slack_for_a_slow_etcd_once_and_not_for_each_key():
+    clients = Clients()
+    clients.call("B", "set", "a", b"1")
+    clients.member_stalls(member=0, how="hangs", seconds=4)
+    clients.call("A", "get", "a")
+    clients.time_passes(seconds=2)
+    faults = ["next: member hangs for 7 seconds", *["next: passes"] * 3, "next: member hangs for 40 seconds"]
+    clients.call("A", "wait", ["a", "b"], 0.1, faults=faults)
+    clients.time_passes(seconds=400)
+    [wait] = (call for call in clients.calls if call.method == "wait")
+    clients.teardown()
+    assert wait.end - wait.start == pytest.approx(0.1 + MAX_SLACK_S, abs=0.5)
