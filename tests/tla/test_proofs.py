@@ -25,7 +25,7 @@ from rallypoint.tla.tools.prover.actions import Walk
 from rallypoint.tla.tools.prover.obligations import ATTEMPTS, INIT, PROMISES, cases
 from rallypoint.tla.tools.prover.operators import either, equal
 from rallypoint.tla.tools.prover.sets import listed
-from rallypoint.tla.tools.prover.solver import Attempt, ask
+from rallypoint.tla.tools.prover.solver import Attempt, ask, find_example
 from rallypoint.tla.tools.prover.terms import Sort, literal, variable
 from rallypoint.tla.tools.prover.values import Function
 
@@ -153,7 +153,7 @@ def test_each_action_has_a_witness(name: str) -> None:
     witnessed = set()
     for case in cases(load(name), Walk(limit=2)):
         formulas = [*case.given, *case.before.values(), *case.goals.values()]
-        if case.action not in witnessed and ask(formulas, examples.ATTEMPTS).satisfiable:
+        if case.action not in witnessed and find_example(formulas, examples.ATTEMPTS) is not None:
             witnessed.add(case.action)
     assert witnessed == {case.action for case in cases(load(name), Walk())} - IMPOSSIBLE.get(name, set())
 

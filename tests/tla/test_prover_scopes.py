@@ -24,16 +24,13 @@ Invariant == Types
 Proved == Claim
 ====
 """
-NESTED = "f == [i \\in 1 .. 3 |-> i]\nClaim == "
 CASES = {
-    f"{NESTED}[f EXCEPT ![1] = f][1][2] = 1": "a function inside itself",
-    f"{NESTED}LET g == IF x = 0 THEN f ELSE [j \\in 1 .. 3 |-> f] IN g = f \\/ g[1][2] = 1": "a function inside itself",
     "Claim == [<<1>> EXCEPT ![1] = LET G(b) == @ + b IN [<<2>> EXCEPT ![1] = G(0)][1]][1] = 2": "@ in a LET",
     "A == INSTANCE Other\nClaim == x = x": "an INSTANCE that defines Next, too",
 }
 
 
-@pytest.mark.parametrize("claim", CASES, ids=["except", "if", "at", "instance"])
+@pytest.mark.parametrize("claim", CASES, ids=["at", "instance"])
 def test_a_name_that_could_be_bound_wrongly_is_refused(claim, tmp_path, capsys):
     shutil.copy(SPEC_DIR / "ProofTypes.tla", tmp_path)
     (tmp_path / "Other.tla").write_text("---- MODULE Other ----\nVARIABLE x\nNext == x' = x\n====\n")

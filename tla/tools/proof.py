@@ -18,15 +18,18 @@ from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.prover.actions import Walk, assigned_variable
 from rallypoint.tla.tools.prover.examples import find_counterexample
-from rallypoint.tla.tools.prover.obligations import ATTEMPTS, INIT, PROMISES, Case, cases
+from rallypoint.tla.tools.prover.obligations import ATTEMPTS, GIVEN, INIT, PROMISES, Case, cases
 from rallypoint.tla.tools.prover.solver import Answer
 from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module
 from rallypoint.tla.tools.prover.terms import Term
+from rallypoint.tla.tools.prover.vacuity import SIZES, find_unsatisfied
 
 PROOFS = {"meeting": "Meeting", "etcd": "Rendezvous", "etcd3": "Rendezvous3", "dynamic": "Dynamic", "job": "Job"}
 """The module that each proof is about."""
 QUICK_ATTEMPTS = 3
 """After so many attempts at a proof, a counterexample is searched for before z3 gets more resources."""
+SATISFIABLE = "satisfiable"
+"""This stands for the conjunct in the obligation that ``Given`` or ``Init`` can be satisfied."""
 
 Solver: TypeAlias = Callable[[Iterable[Term]], Answer]
 
@@ -44,6 +47,8 @@ class Obligation:
 
     @property
     def summary(self) -> str:
+        if self.conjunct == SATISFIABLE and self.action in (GIVEN, INIT):
+            return self._summary_of_vacuity()
         subject, verb = {INIT: ("Init", "establish"), PROMISES: ("the invariant", "imply")}.get(
             self.action, (self.action, "keep")
         )
@@ -52,6 +57,15 @@ class Obligation:
         if self.second_verdict == VIOLATED:
             return f"does {subject} {verb} {self.conjunct}? z3 has found a proof, but cvc5 has found a counterexample"
         return f"{subject} does {'not ' if self.verdict == VIOLATED else ''}{verb} {self.conjunct}"
+
+    def _summary_of_vacuity(self) -> str:
+        wanted = "constants that satisfy Given and each ASSUME" if self.action == GIVEN else "states that satisfy Init"
+        if self.verdict == VIOLATED:
+            return f"there are no {wanted}, so a proof would say nothing; remove the contradiction"
+        return (
+            f"are there {wanted}? z3 has confirmed none, so a proof might say nothing; remove any contradiction,"
+            f" or let Small(n) give the constants values that fit, for some n from {SIZES[0]} to {SIZES[-1]}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +87,14 @@ def promises(module: Module) -> list[str]:
 def prove(module: Module, only: str | None = None, second_solver: Solver | None = None) -> Iterator[Obligation]:
     """Yield each obligation of the proof, or of one action, as soon as it is decided.
 
-    A ``second_solver`` gets each question with which z3 has proved an obligation.
+    A ``second_solver`` gets each question with which z3 has proved an obligation. If the module may have no
+    initial state, the first obligation says so.
     """
+    if only in (None, INIT) and (unsatisfied := find_unsatisfied(module)):
+        formula, verdict = unsatisfied
+        yield Obligation(formula, SATISFIABLE, verdict)
+        if verdict == VIOLATED:
+            return
     refute = cache(partial(find_counterexample, module, shrinks=True))
     for case in cases(module, Walk(only=only)):
         for conjunct in case.goals:

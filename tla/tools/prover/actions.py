@@ -106,15 +106,16 @@ def assigned_variable(expression: Expression) -> str | None:
 
 
 def _branches(step: Step, expression: Expression, scope: Scope) -> Iterator[tuple[Step, _Todo]]:
-    """In an action, TLC takes the first true arm of a CASE, too."""
+    """A CASE may take any of its true arms, although TLC takes the first."""
+    other = step
     for condition, result in arms(expression):
         if condition is None:
-            yield step, ((result, scope),)
+            yield other, ((result, scope),)
             return
         test = scope.holds(condition)
         yield step.requiring(test), ((result, scope),)
-        step = step.requiring(negate(test))
-    if FALSE not in step.guards:
+        other = other.requiring(negate(test))
+    if FALSE not in other.guards:
         raise UnsupportedError("a CASE without OTHER as an action")
 
 

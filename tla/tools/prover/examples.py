@@ -7,14 +7,14 @@ state before the step satisfies the invariant. It need not be reachable: then th
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from rallypoint.tla.tools.prover.actions import Walk
 from rallypoint.tla.tools.prover.expressions import State
 from rallypoint.tla.tools.prover.obligations import Case, cases
 from rallypoint.tla.tools.prover.operators import MAX_LISTED_INTERVAL, apply, contains
-from rallypoint.tla.tools.prover.solver import Attempt, ask
+from rallypoint.tla.tools.prover.solver import Attempt, find_example
 from rallypoint.tla.tools.prover.syntax import Expression, Module
 from rallypoint.tla.tools.prover.terms import FALSE, Known, Sort, Term, all_of, at_most, literal
 from rallypoint.tla.tools.prover.values import Cases, Function, Set, Value
@@ -56,21 +56,26 @@ def find_counterexample(
 
 def describe(case: Case, formulas: Sequence[Term], shrinks: bool) -> str | None:
     """Return the states of a solution of the formulas: the first one in full, and then what the step changes."""
-    wanted: dict[Term, None] = {}
-    for state in case.states:
-        _state_lines(state, wanted.setdefault)
-    terms = [term for term in wanted if term.sort is not Sort.ANY and not term.height]
-    answer = ask(formulas, ATTEMPTS, terms, _prefer_small_numbers(terms) if shrinks else ())
-    if not answer.satisfiable:
+    terms = printed_terms(*map(_variables, case.states))
+    found = find_example(formulas, ATTEMPTS, terms, _prefer_small_numbers(terms) if shrinks else ())
+    if found is None:
         return None
-    read = answer.values.get
+    read = found.get
     first, *after = case.states
-    lines = ["before the step:" if after else "in the state:", *_fill_lines(_state_lines(first, read))]
+    lines = ["before the step:" if after else "in the state:", *_fill_lines(_state_lines(_variables(first), read))]
     for second in after:
         old, new = (dict(_leaves("", _variables(state), read)) for state in (first, second))
         changes = {path: text for path, text in new.items() if old.get(path) != text}
         lines += ["the step changes:", *_fill_lines(changes)]
     return "\n".join(lines)
+
+
+def printed_terms(*states: Mapping[str, Value]) -> list[Term]:
+    """Return the terms whose values describe these states."""
+    wanted: dict[Term, None] = {}
+    for state in states:
+        _state_lines(state, wanted.setdefault)
+    return [term for term in wanted if term.sort is not Sort.ANY and not term.height]
 
 
 def _prefer_small_numbers(terms: Sequence[Term]) -> list[Term]:
@@ -96,8 +101,8 @@ def _variables(state: State) -> dict[str, Value]:
     return {**state.values, **{definition.name: value for definition, value in state.hidden.items()}}
 
 
-def _state_lines(state: State, read: _Reader) -> dict[str, str]:
-    return dict(line for name, value in _variables(state).items() for line in _lines(name, value, read))
+def _state_lines(state: Mapping[str, Value], read: _Reader) -> dict[str, str]:
+    return dict(line for name, value in state.items() for line in _lines(name, value, read))
 
 
 def _leaves(path: str, value: Value, read: _Reader) -> Iterator[tuple[str, str]]:

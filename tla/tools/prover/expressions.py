@@ -9,7 +9,7 @@ from functools import partial
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.prover import functions, operators, sets, spaces, terms
 from rallypoint.tla.tools.prover.operators import contains, either, equal, on_numbers, truth
-from rallypoint.tla.tools.prover.syntax import Definition, Expression, Kind, Module, unsupported
+from rallypoint.tla.tools.prover.syntax import OTHER, Definition, Expression, Kind, Module, unsupported
 from rallypoint.tla.tools.prover.terms import FALSE, ONE, TRUE, ZERO, Known, Sort, Term, literal, negate
 from rallypoint.tla.tools.prover.values import UnsupportedError, Value, undefined, unknown
 
@@ -71,6 +71,12 @@ _STRICT: Mapping[str, Callable[..., Value]] = {
     "SUBSET": spaces.subsets,
     "FiniteSubsets": partial(spaces.subsets, finite=True),
 }
+_BINDING_ONE = ("$SubsetOf", "$BoundedChoose", "$SetOfAll", "$FcnConstructor")
+OPERATORS = frozenset({
+    *_STRICT, *_BINDING_ONE, "$FcnApply", "\\land", "\\lor", "=>", "$IfThenElse", "$Case", "$RcdConstructor",
+    "$SetOfRcds", "$Except", "'", "UNION", "SelectSeq", "$BoundedExists", "$BoundedForall",
+})  # fmt: skip
+"""All built-in operators that are translated. A test demands that the comparison with TLC generates each of them."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -156,6 +162,8 @@ class Scope:
     def _evaluate(self, expression: Expression) -> Value:
         kind, name = expression.kind, expression.name
         if kind is Kind.BUILT_IN:
+            if name not in OPERATORS:
+                raise UnsupportedError(name.lstrip("$"))
             if name in _STRICT:
                 return _STRICT[name](*map(self.evaluate, expression.operands))
             return self._special(expression)
@@ -197,8 +205,10 @@ class Scope:
             return negate(self._conjunction([(operand, False) for operand in operands]))
         if name == "=>":
             return negate(self._conjunction([(operands[0], True), (operands[1], False)]))
-        if name in ("$IfThenElse", "$Case"):
-            return self._first_arm(arms(expression))
+        if name == "$IfThenElse":
+            return self._if(*operands)
+        if name == "$Case":
+            return self._case(arms(expression))
         if name in ("$RcdConstructor", "$SetOfRcds"):
             fields = {pair.operands[0].name: self.evaluate(pair.operands[1]) for pair in operands}
             return fields if name == "$RcdConstructor" else spaces.records(fields)
@@ -219,9 +229,9 @@ class Scope:
             return functions.select(self.evaluate(operands[0]), passes, expression)
         if name in ("$BoundedExists", "$BoundedForall"):
             return self._quantify(operators.some if name == "$BoundedExists" else operators.each, expression, 0)
-        if len(expression.bound) == 1:
-            return self._comprehension(expression)
-        raise UnsupportedError(f"{name.lstrip('$')}{' with several bound variables' if expression.bound else ''}")
+        if len(expression.bound) > 1:
+            raise UnsupportedError(f"{name.lstrip('$')} with several bound variables")
+        return self._comprehension(expression)
 
     def _conjunction(self, parts: Sequence[tuple[Expression, bool]]) -> Term:
         """Return the conjunction of the parts or their negations. Each is evaluated assuming those before it."""
@@ -233,18 +243,30 @@ class Scope:
                 break
         return terms.all_of(claims)
 
-    def _first_arm(self, rest: Sequence[tuple[Expression | None, Expression]]) -> Value:
-        """CASE takes its first true arm, as TLC does. Without one, its value is undefined."""
-        if not rest:
-            return undefined()
-        condition, result = rest[0]
-        test = TRUE if condition is None else self.holds(condition)
-        if test is TRUE:
-            return self.evaluate(result)
-        otherwise = self.assuming(negate(test))._first_arm(rest[1:])
-        if test is FALSE:
-            return otherwise
-        return either(test if self.state.limit else named(test), self.assuming(test).evaluate(result), otherwise)
+    def _if(self, condition: Expression, then: Expression, otherwise: Expression) -> Value:
+        test = self.holds(condition)
+        if test.op == "literal":
+            return self.evaluate(then if test is TRUE else otherwise)
+        second = self.assuming(negate(test)).evaluate(otherwise)
+        return self._either(test, self.assuming(test).evaluate(then), second)
+
+    def _case(self, all_arms: Sequence[tuple[Expression | None, Expression]]) -> Value:
+        """CASE has the value of one of its true arms, and TLA+ does not say of which. Without any, it is undefined."""
+        tested = [(self.holds(condition), result) for condition, result in all_arms if condition]
+        possible = [(test, self.assuming(test).evaluate(result)) for test, result in tested if test is not FALSE]
+        is_other = self.known.simplify(terms.all_of(negate(test) for test, _ in possible))
+        condition, last = all_arms[-1]
+        value: Value = undefined(*(test for test, _ in possible))
+        if condition is None and is_other is not FALSE:
+            value = self.assuming(is_other).evaluate(last)
+        for k, (test, result) in reversed(list(enumerate(possible))):
+            rivals = [later for later, _ in possible[k + 1 :] if not terms.excludes(test, later)]
+            is_preferred = terms.implies(terms.any_of(rivals), unknown(Sort.BOOL, *possible)) if rivals else TRUE
+            value = self._either(terms.all_of([test, is_preferred]), result, value)
+        return value
+
+    def _either(self, test: Term, then: Value, otherwise: Value) -> Value:
+        return either(test if self.state.limit else named(test), then, otherwise)
 
     def _except(self, path: Sequence[Expression], new: Expression, old: Value) -> Value:
         if not path:
@@ -280,17 +302,15 @@ class Scope:
         if expression.name == "$SetOfAll":
             # The bound on an image's size is stated everywhere, so its body must not rest on what is known only here.
             return sets.image(source, partial(value, replace(self, known=operators.NOTHING_KNOWN)))
-        if expression.name == "$FcnConstructor":
-            return functions.function(source, partial(value, self))
-        raise UnsupportedError(expression.name.lstrip("$"))
+        return functions.function(source, partial(value, self))
 
 
 def arms(expression: Expression) -> list[tuple[Expression | None, Expression]]:
-    """Return the conditions and the results of an IF or a CASE. ELSE has no condition, and that of OTHER is TRUE."""
+    """Return the conditions and the results of an IF or a CASE. ELSE and OTHER have no condition."""
     operands = expression.operands
     if expression.name == "$IfThenElse":
         return [(operands[0], operands[1]), (None, operands[2])]
-    return [(arm.operands[0], arm.operands[1]) for arm in operands]
+    return [(None if test.is_a(OTHER) else test, result) for test, result in (arm.operands for arm in operands)]
 
 
 def named(claim: Term) -> Term:

@@ -15,7 +15,6 @@ from rallypoint.tla.tools.prover.operators import (
     entries,
     equal,
     interval,
-    on_numbers,
     places,
     size,
     some,
@@ -41,7 +40,16 @@ from rallypoint.tla.tools.prover.terms import (
     state_fact,
     variable,
 )
-from rallypoint.tla.tools.prover.values import Function, Set, UnsupportedError, Value, shape, undefined, unknown
+from rallypoint.tla.tools.prover.values import (
+    Function,
+    Set,
+    UnsupportedError,
+    Value,
+    is_number,
+    shape,
+    undefined,
+    unknown,
+)
 
 
 def function(keys: Value, body: Callable[[Value, Term], Value]) -> Value:
@@ -93,6 +101,7 @@ def replace(value: Value, key: Value, new: Callable[[Value], Value], known: Know
     def in_plain(old: Value, at: Value) -> Value:
         there = new(apply(old, at, known))
         if isinstance(old, Function):
+            old = old.apart_from(there)
             return Function(old.key, old.domain, either(equal(old.key, at), there, old.value))
         if not isinstance(old, tuple | dict):
             return undefined(old, at, there)
@@ -138,10 +147,12 @@ def concatenate(one: Value, other: Value) -> Value:
 def subsequence(value: Value, first: Value, last: Value) -> Value:
     """``SubSeq(value, first, last)``. An item from outside of the sequence is undefined."""
 
-    def cut(low: Term, high: Term) -> Value:
+    def cut(low: Value, high: Value) -> Value:
+        if not (is_number(low) and is_number(high)):
+            return undefined(value, low, high)
         return _sequence(size(interval(low, high)), lambda k: apply(value, plus(k, minus(low, ONE))))
 
-    return on_numbers(cut, first, last)
+    return by_cases(cut, first, last)
 
 
 def tail(value: Value) -> Value:

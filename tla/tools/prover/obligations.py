@@ -13,6 +13,7 @@ A proof module extends a specification with ``Init`` and ``Next``, and defines:
   hides D only in the state before a step. In ``ReliesOn``, an earlier conjunct of the same lemma is primed.
 * ``OtherActions``, if the proof is to cover more steps than those of ``Next``.
 * ``Small(n)``: values for the constants that make an instance of size n, in which counterexamples are searched.
+  One such instance must satisfy ``Given`` and ``Init``: see ``vacuity``.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module, unsuppo
 from rallypoint.tla.tools.prover.terms import TRUE, Term, literal, negate
 from rallypoint.tla.tools.prover.values import UnsupportedError, Value
 
-INIT, PROMISES = "Init", "Proved"
+GIVEN, INIT, PROMISES = "Given", "Init", "Proved"
 ATTEMPTS = (
     Attempt(10**6, {"case_split": 3, "mbqi": False}),
     Attempt(10**6, {"case_split": 1, "mbqi": False}),
@@ -76,9 +77,12 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
     constants = State(module, {}, walk.limit)
     if walk.limit:
         small = module.definition("Small")
-        constants = _declare(small.body, Scope(constants).bind(small.parameters[0], literal(walk.limit)), walk.limit)
-    given = module.definition("Given").body
-    constants = _declare(given, Scope(constants), walk.limit)
+        constants = declare(small.body, Scope(constants).bind(small.parameters[0], literal(walk.limit)), walk.limit)
+    given = module.definition(GIVEN).body
+    constants = declare(given, Scope(constants), walk.limit)
+    if names := ", ".join(sorted(constants.values.keys() & module.variables())):
+        todo = "give a variable its type in the first conjunct of Invariant, and its value in Init"
+        raise UnusableError(f"Given or Small takes the variable {names} for a constant", given.place, todo)
     assumed: tuple[Term, ...] = (Scope(constants).holds(given),)
     relies_on = _reliances(module)
     constants, of_constants = yield from _lemmas("ConstantLemmas", Case(PROMISES, assumed, {}, {}, (constants,)), walk)
@@ -88,9 +92,9 @@ def cases(module: Module, walk: Walk) -> Iterator[Case]:
 
     if walk.only in (None, INIT):
         init = module.definition(INIT).body
-        first = _declare(init, Scope(constants), walk.limit)
+        first = declare(init, Scope(constants), walk.limit)
         yield Case(INIT, (*assumed, Scope(first).holds(init)), {}, _claims(invariant, Scope(first)), (first,))
-    before = _declare(next(iter(invariant.values())), Scope(constants), walk.limit)
+    before = declare(next(iter(invariant.values())), Scope(constants), walk.limit)
     start = Case(PROMISES, assumed, _claims(invariant, Scope(before)), {}, (before,), relies_on)
     before, lemmas = yield from _lemmas("StateLemmas", start, walk)
     if walk.only in (None, PROMISES):
@@ -159,16 +163,22 @@ def _always_action(formula: Expression) -> Expression | None:
     return formula.operands[0].operands[0] if is_boxed else None
 
 
-def _declare(conjunction: Expression, scope: Scope, limit: int | None) -> State:
-    """Extend the state by each new name that has a conjunct ``name = value`` or ``name \\in set``."""
-    state = scope.state
+def declarations(conjunction: Expression, state: State) -> dict[str, Expression]:
+    """Return the first conjunct ``name = value`` or ``name \\in set`` of each name that the state lacks."""
+    found: dict[str, Expression] = {}
     for part in conjunction.conjuncts():
         if part.is_a("=", "\\in") and part.operands[0].kind is Kind.DECLARED:
-            name, of = part.operands[0].name, part.operands[1]
-            if name not in state.values:
-                value: Value = Scope(state, names=scope.names).evaluate(of)
-                value = value if part.name == "=" else _pick(value, limit, part)
-                state = State(state.module, {**state.values, name: value}, limit, state.hidden)
+            found.setdefault(part.operands[0].name, part)
+    return {name: part for name, part in found.items() if name not in state.values}
+
+
+def declare(conjunction: Expression, scope: Scope, limit: int | None) -> State:
+    """Extend the state by the names that the conjunction declares."""
+    state = scope.state
+    for name, part in declarations(conjunction, state).items():
+        value: Value = Scope(state, names=scope.names).evaluate(part.operands[1])
+        value = value if part.name == "=" else _pick(value, limit, part)
+        state = State(state.module, {**state.values, name: value}, limit, state.hidden)
     return state
 
 

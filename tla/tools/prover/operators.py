@@ -77,6 +77,7 @@ def either(test: Term, then: Value, otherwise: Value) -> Value:
     if isinstance(then, Set) and isinstance(otherwise, Set):
         return _either_set(test, then, otherwise)
     if isinstance(then, Function) and isinstance(otherwise, Function):
+        then = then.apart_from(otherwise.value)
         value = either(test, then.value, value_at(otherwise, then.key))
         if then.length and otherwise.length:
             return Function(then.key, places(ite(test, then.length, otherwise.length)), value)
@@ -130,7 +131,10 @@ def by_cases(operator: Callable[..., Value], *operands: Value) -> Value:
 
 
 def on_numbers(operator: Callable[..., Value], *operands: Value) -> Value:
-    """Apply the operator where all operands are numbers. Elsewhere the result is undefined."""
+    """Apply the operator where all operands are numbers. Elsewhere the result is undefined.
+
+    An undefined result depends on the operands alone, so the operator must not use any other value.
+    """
 
     def apply(*plain: Value) -> Value:
         return operator(*plain) if all(shape(one) is Sort.INT for one in plain) else undefined(*plain)

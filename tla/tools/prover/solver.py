@@ -26,9 +26,13 @@ MAX_DROPPED_PREFERENCES = 30
 KEPT_BYTES = 32 << 20
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # These are parameters of glibc's mallopt.
 
+_BOXES = {"ofInt": "Int", "ofBool": "Bool", "ofText": "Text"}
+"""The functions that turn a number, a Boolean or a string into a value of the sort ANY."""
 _PRELUDE = """(declare-sort Text 0)
-(declare-datatypes ((Value 0)) (((ofInt (asInt Int)) (ofBool (asBool Bool)) (ofText (asText Text))
-  (empty) (tuple (first Value) (rest Value)) (other (serial Int)))))"""
+(declare-datatypes ((Value 0)) (({boxes} (empty) (tuple (first Value) (rest Value)) (other (serial Int)))))"""
+_CONSTRUCTOR = "({box} (as{sort} {sort}))"
+_INJECTION = """(declare-fun {box} ({sort}) Value) (declare-fun as{sort} (Value) {sort})
+(assert (forall ((x {sort})) (! (= (as{sort} ({box} x)) x) :pattern (({box} x)))))"""
 
 
 @dataclass(frozen=True)
@@ -47,14 +51,28 @@ class Answer:
     values: Mapping[Term, bool | int | str] = field(default_factory=dict)
 
 
-def ask(
-    formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[Term] = (), preferred: Sequence[Term] = ()
-) -> Answer:
+def ask(formulas: Iterable[Term], attempts: Sequence[Attempt]) -> Answer:
     """Try each attempt until one decides. All facts about the symbols in the formulas are assumed.
 
-    ``preferred`` are claims about the wanted terms, the most important first. They only choose among the solutions.
+    As in TLA+, it is open whether a number equals a string, a Boolean or a tuple.
     """
-    script = _write(formulas, wanted, preferred)
+    return _solve(_write(_Script(), formulas), attempts)
+
+
+def find_example(
+    formulas: Iterable[Term], attempts: Sequence[Attempt], wanted: Sequence[Term] = (), preferred: Sequence[Term] = ()
+) -> Mapping[Term, bool | int | str] | None:
+    """Search for a solution in which values of different types differ. That there is none proves nothing.
+
+    Return the values of those wanted terms that a literal can express. ``preferred`` are claims about them, the most
+    important first. They only choose among the solutions.
+    """
+    script = _write(_Script(types_differ=True), formulas, wanted, preferred)
+    answer = _solve(script, attempts, wanted, len(preferred))
+    return answer.values if answer.satisfiable else None
+
+
+def _solve(script: _Script, attempts: Sequence[Attempt], wanted: Sequence[Term] = (), preferences: int = 0) -> Answer:
     text = "\n".join(script.lines)
     _keep_freed_memory()
     for seed, attempt in enumerate(attempts):
@@ -65,17 +83,18 @@ def ask(
         if result == z3.unsat:
             return Answer(False)
         if result == z3.sat:
-            return Answer(True, dict(_read_model(_choose_model(solver, len(preferred)), wanted, script.texts)))
+            return Answer(True, dict(_read_model(_choose_model(solver, preferences), wanted, script.texts)))
     return Answer(None)
 
 
 def to_smt_lib(formulas: Iterable[Term]) -> str:
     """Return the text that ``ask`` gives to z3 for these formulas."""
-    return "\n".join(_write(formulas, (), ()).lines)
+    return "\n".join(_write(_Script(), formulas).lines)
 
 
-def _write(formulas: Iterable[Term], wanted: Sequence[Term], preferred: Sequence[Term]) -> _Script:
-    script = _Script()
+def _write(
+    script: _Script, formulas: Iterable[Term], wanted: Sequence[Term] = (), preferred: Sequence[Term] = ()
+) -> _Script:
     for formula in _with_facts([*formulas], wanted):
         script.lines.append(f"(assert {script.name(formula)})")
     for k, term in enumerate(wanted):
@@ -136,8 +155,10 @@ def _with_facts(formulas: Sequence[Term], wanted: Sequence[Term]) -> list[Term]:
 class _Script:
     """Each closed term is defined once. A term with bound variables is named by a ``let`` inside its quantifier."""
 
-    def __init__(self) -> None:
-        self.lines = [_PRELUDE]
+    def __init__(self, *, types_differ: bool = False) -> None:
+        constructors = (_CONSTRUCTOR.format(box=box, sort=sort) for box, sort in _BOXES.items() if types_differ)
+        self.lines = [_PRELUDE.format(boxes=" ".join(constructors))]
+        self._undeclared = {} if types_differ else dict(_BOXES)
         self.texts: dict[str, str] = {}
         self._symbols: dict[Symbol, str] = {}
         self._closed: dict[Term, str] = {}
@@ -163,6 +184,8 @@ class _Script:
             return self._quantifier(term)
         if head == "construct":
             head = term.data
+            if head in self._undeclared:
+                self.lines.append(_INJECTION.format(box=head, sort=self._undeclared.pop(head)))
         elif head == "apply":
             if term.data not in self._symbols:
                 self._symbols[term.data] = f"f{len(self._symbols)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
@@ -18,7 +19,11 @@ from rallypoint.tla.tools.toolchain import archive_options, find_jar, find_java
 PARSER_TIMEOUT_S = 300
 STANDARD_MODULES = frozenset({"Naturals", "Integers", "Sequences", "FiniteSets", "TLC", "Bags", "Reals", "ProofTypes"})
 """Their operators are built in, or unsupported. Many of their bodies are only placeholders."""
-_SYNONYMS = {"$ConjList": "\\land", "$DisjList": "\\lor", "$RcdSelect": "$FcnApply"}
+NODES = frozenset({"NumeralNode", "StringNode", "AtNode", "LetInNode", "OpApplNode", "OpArgNode"})
+"""The kinds of expressions in SANY's output that are supported."""
+OTHER = "$Other"
+_KIND_OF_VARIABLES = "3"
+SYNONYMS = {"$ConjList": "\\land", "$DisjList": "\\lor", "$RcdSelect": "$FcnApply"}
 
 
 class Kind(Enum):
@@ -136,6 +141,17 @@ class Module:
             raise unsupported(f"an INSTANCE that defines {name}, too", self.path.name)
         return self._definition(self._keys[name][0])
 
+    def variables(self) -> set[str]:
+        declared = (node for node in self._nodes.values() if node.tag == "OpDeclNode")
+        return {node.findtext("uniquename", "") for node in declared if node.findtext("kind") == _KIND_OF_VARIABLES}
+
+    def assumptions(self) -> Iterator[Expression]:
+        """Yield the formula of each ASSUME whose syntax is supported."""
+        for node in self._nodes.values():
+            if node.tag == "AssumeNode":
+                with suppress(UnusableError):
+                    yield self._read(node.findall("body/*")[0])
+
     def is_global(self, definition: Definition) -> bool:
         return definition.key in self._keys.get(definition.name, ())
 
@@ -167,10 +183,12 @@ class Module:
         ends = ("line/begin", "column/begin", "line/end", "column/end")
         span = tuple(int(node.findtext(f"location/{end}", "0")) for end in ends)
         place = f"{file}.tla, line {span[0]}"
+        if node.tag not in NODES:
+            raise unsupported("INSTANCE" if node.tag == "SubstInNode" else node.tag, place)
         if node.tag == "NumeralNode":
             return Expression(Kind.NUMBER, node.findtext("IntValue", ""), file, span)
         if _is_other(node):
-            return Expression(Kind.BUILT_IN, "TRUE", file, span)
+            return Expression(Kind.BUILT_IN, OTHER, file, span)
         if node.tag == "StringNode":
             return Expression(Kind.STRING, node.findtext("StringValue", ""), file, span)
         if node.tag == "AtNode":
@@ -180,8 +198,6 @@ class Module:
             if any(one.parameters and "@" in one.body.local_names for one in definitions):
                 raise unsupported("@ in a LET definition with parameters", place)
             return Expression(Kind.LET, "LET", file, span, (self._read(node.findall("body/*")[0]),), (), definitions)
-        if node.tag not in ("OpApplNode", "OpArgNode"):
-            raise unsupported("INSTANCE" if node.tag == "SubstInNode" else node.tag, place)
         if node.find("boundSymbols/unbound") is not None or node.find("boundSymbols/bound/tuple") is not None:
             raise unsupported("a bound variable without a set, or a tuple of bound variables", place)
         key = node.findtext("operator/*/UID" if node.tag == "OpApplNode" else "argument/*/UID", "")
@@ -202,12 +218,12 @@ class Module:
             for *names, of in node.iterfind("boundSymbols/bound")
             for one in names
         )
-        return Expression(Kind.BUILT_IN, _SYNONYMS.get(name, name), file, span, operands, bound)
+        return Expression(Kind.BUILT_IN, SYNONYMS.get(name, name), file, span, operands, bound)
 
 
 def _is_other(node: Element) -> bool:
     """Is this the OTHER of a CASE? SANY writes it as a string without a location, newer versions inside a child."""
-    return node.tag == "StringNode" and "".join(node.itertext()).strip() == "$Other" and node.find("location") is None
+    return node.tag == "StringNode" and "".join(node.itertext()).strip() == OTHER and node.find("location") is None
 
 
 def parse(path: Path) -> Element:

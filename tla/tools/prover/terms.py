@@ -110,7 +110,7 @@ def in_order(variables: Iterable[Term]) -> list[Term]:
 
 
 def construct(constructor: str, *parts: Term) -> Term:
-    """Apply a constructor of the sort ANY, which ``solver`` declares as an algebraic data type."""
+    """Apply a constructor of the sort ANY. ``solver`` declares them, and each is injective."""
     return _make("construct", Sort.ANY, parts, constructor)
 
 
@@ -299,3 +299,10 @@ class Known:
         if not depth or term.op not in ("not", "and", "or", "="):
             return term
         return _rebuild(term, tuple(self.simplify(arg, depth - 1) for arg in term.args))
+
+
+def excludes(one: Term, other: Term) -> bool:
+    """Return whether the form of two claims shows that they are never both true."""
+    if one.op == "or":
+        return all(excludes(part, other) for part in one.args)
+    return one is FALSE or Known().assuming(one).simplify(other) is FALSE

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar, Union, cast
+from typing import TypeAlias, TypeGuard, TypeVar, Union, cast
 
 from rallypoint.tla.tools.prover.terms import TRUE, Sort, Symbol, Term, construct, in_order, substitution, variable
 
@@ -64,12 +64,19 @@ class Function:
     value: Value
 
     def __post_init__(self) -> None:
-        if _binds(self.value, self.key):  # The inner function would capture the outer one's key.
+        if _binds(self.value, self.key):  # The inner function would capture the outer one's key: see ``apart_from``.
             raise UnsupportedError("a function inside itself")
 
     @property
     def length(self) -> Term | None:
         return self.domain.last
+
+    def apart_from(self, value: Value) -> Function:
+        """Return the same function with a key that no function in the value has, so that none can capture it."""
+        if not _binds(value, self.key):
+            return self
+        key = variable(self.key.sort)
+        return Function(key, self.domain, map_terms(substitution([self.key], [key]), self.value))
 
 
 @dataclass(frozen=True)
@@ -162,6 +169,10 @@ def unknown(sort: Sort, *operands: Value) -> Term:
 
 def undefined(*operands: Value) -> Term:
     return unknown(Sort.ANY, *operands)
+
+
+def is_number(value: Value) -> TypeGuard[Term]:
+    return shape(value) is Sort.INT
 
 
 def is_flat(value: Value) -> bool:
