@@ -29,9 +29,9 @@ from rallypoint.tla.tools.trace_dynamic import DYNAMIC
 
 WROTE, SAW, GATHERED, FOUND = range(4)
 """The order of the records with the same index. Each kind can be caused by the one before it."""
-UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds")
+UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds", "StopHasCause")
 """The invariants that a trace cannot check. A real address does not say who created it, any program may call
-``set_closed``, and each node has its own bounds."""
+``set_closed``, each node has its own bounds, and a trace does not count timeouts and crashes."""
 
 
 def _lives(histories: Sequence[History]) -> dict[int, int]:

@@ -61,7 +61,8 @@ class _InferredEtcd(InferredStore):
         history = system.remember(self.rules, self.state.history, before, self.store)
         self.state = self.state._replace(store=self.store, workers=tuple(self.workers), history=history)
         if not self.rules.reread:
-            yield from (name for name, holds in INVARIANTS.items() if not holds(self.config, self.state))
+            broken = (name for name, holds in INVARIANTS.items() if not holds(self.config, self.state))
+            yield from (name for name in broken if name != "StopHasCause")  # A trace counts no timeouts and crashes.
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
         return etcd.apply(store, record.request)
