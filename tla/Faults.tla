@@ -51,8 +51,8 @@ ReportCombination ==
 \* The arrival of a delayed write has a weight, too, because it would otherwise come within a few steps.
 Draw(depth) ==
     [kind \in DOMAIN Budgets \cup {"arrival"} |->
-        [after |-> RandomElement(0 .. (depth \div RandomElement({1, 2, 16}))),
-         rarity |-> RandomElement({3, 15, 75}),
+        [after |-> RandomElement(0 .. (depth \div RandomElement({1, 2, 8}))),
+         rarity |-> RandomElement({1, 4, 16}),
          most |-> <<0, 0, 1, 2, depth>>[RandomElement(1 .. 5)]]]
 
 \* May a step of this kind happen now? The weights are drawn in a behaviour's second state. The thread that repeats the

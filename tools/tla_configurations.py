@@ -10,6 +10,8 @@ import re
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.editor import files
+from rallypoint.tla.tools.faults import FaultChoice
+from rallypoint.tla.tools.instances import SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, load_manifest, select
 
 READY = (
@@ -85,6 +87,7 @@ def generated() -> dict[str, str]:
     texts = {"configurations.md": f"{INTRODUCTION}\n{configurations()}\n"}
     for config in select(_load(), READY):
         texts.update(files(config))
+    texts.update(FaultChoice(depth=SIMULATED_DEPTH).files(instance("etcd", _load(), is_simulated=True)))
     return texts
 
 

@@ -24,7 +24,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools import lazy_functions
 from rallypoint.tla.tools.editor import select_in, specifications
 from rallypoint.tla.tools.faults import FaultChoice, Tally, is_weighted, with_budgets
-from rallypoint.tla.tools.instances import INSTANCES, SIMULATED_DEPTH, instance
+from rallypoint.tla.tools.instances import INSTANCES, PROTOCOLS, SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
 from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
 from rallypoint.tla.tools.tlc import Job, Simulation, run_all
@@ -151,8 +151,8 @@ def command(
     prints counterexamples for the configurations that you name, and for those with an unexpected result. CONFIG is a
     name from --list, or an MC module such as MCMeeting.
 
-    With --faults or a simulation, CONFIG can also be a protocol: etcd, etcd3, dynamic, dynamic-host, register, store or
-    store-v3. A search has two nodes, and a simulation has up to five, with rare faults of all kinds.
+    With --faults or a simulation, CONFIG can also be a protocol: etcd, etcd-mixed, etcd3, dynamic, dynamic-host,
+    register, store or store-v3. A search has two nodes. A simulation has up to five, with rare faults of all kinds.
 
     To try a change, copy the files with --write, edit them, and check them with --spec-dir. That uses a configuration's
     MC files if the folder has them, and compares only the verdict. --write replaces MC files, but no other module.
@@ -164,7 +164,7 @@ def command(
     """
     simulation = Simulation(simulate or TLC_MOST, depth, seed) if simulate or seconds else None
     mode = Mode(workers or _cores(), distributed or 0, simulation, changes, faults, seconds)
-    listed = _select(names or (tuple(INSTANCES) if faults else ()), spec_dir, mode)
+    listed = _select(names or (PROTOCOLS if faults else ()), spec_dir, mode)
     console = wide_console()
     if only_list:
         console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_list_row, listed)))
@@ -177,17 +177,7 @@ def command(
         chosen = [replace(changed(config, changes), time="long", counts=Counts()) for config in chosen]
     if folder is not None:
         return _write(chosen if names else [], folder, mode.choice)
-    if not simulation and (weighted := [config.name for config in chosen if is_weighted(config)]):
-        raise UnusableError("its steps are random, so it cannot be searched", weighted[0], "add --simulate 1000")
-    if distributed and simulation:
-        raise UnusableError(
-            "--distributed with --simulate", "TLC's server searches all states", "choose one of the two"
-        )
-    if distributed and faults:
-        raise UnusableError("--distributed with --faults", "TLC's server counts no combinations", "use --workers")
-    if distributed and (temporal := [config.name for config in chosen if config.properties]):
-        where = f"temporal properties of {', '.join(temporal)}"
-        raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
+    _check_mode(mode, chosen)
     if distributed:
         chosen = [replace(config, refines="") for config in chosen]
     java, jar = find_java(), find_jar()
@@ -236,6 +226,23 @@ def _select(names: Sequence[str], spec_dir: Path | None, mode: Mode) -> list[Con
     configs = [instance(name, manifest, is_simulated=bool(mode.simulation), folder=spec_dir) for name in protocols]
     configs += select_in(spec_dir, manifest, others) if others or not names else []
     return [with_budgets(config, mode.faults) for config in configs] if mode.faults else configs
+
+
+def _check_mode(mode: Mode, configs: Sequence[Config]) -> None:
+    """Raise UnusableError if TLC cannot run these configurations in this way."""
+    if not mode.simulation and (weighted := [config.name for config in configs if is_weighted(config)]):
+        raise UnusableError("its steps are random, so it cannot be searched", weighted[0], "add --simulate 1000")
+    if not mode.processes:
+        return
+    if mode.simulation:
+        raise UnusableError(
+            "--distributed with --simulate", "TLC's server searches all states", "choose one of the two"
+        )
+    if mode.faults:
+        raise UnusableError("--distributed with --faults", "TLC's server counts no combinations", "use --workers")
+    if temporal := [config.name for config in configs if config.properties]:
+        where = f"temporal properties of {', '.join(temporal)}"
+        raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
 
 
 def _write(configs: Sequence[Config], folder: Path, choice: FaultChoice) -> int:

@@ -36,22 +36,18 @@ def describe(config: Config, tally: Tally, choice: FaultChoice) -> Iterator[str]
     happened = Counter(kind for faults in tally.faults for kind in faults)
     kinds = [kind for kind in kinds_of(config) if config.constants.get(kind.constant)]
     if choice.most and not choice.depth:
-        yield f"{config.name}: TLC tried every order of the steps of {_size(config)},"
-        yield f"with {any_faults(choice.most)} of these kinds at any moment{', also repeated ones' * (choice.most > 1)}:"
+        faults = f"{any_faults(choice.most)} of this list at any moment"
+        yield f"{config.name}: TLC tried every order of the steps of {_size(config)}, with {faults}:"
         yield from (f"  {kind.meaning}" for kind in kinds if happened[kind.name])
-        reached, possible = len(tally.combinations(choice.most)), math.comb(len(happened) + choice.most - 1, choice.most)
-        if reached < possible:
-            yield (
-                f"{reached} of their {possible} combinations happened. The specification allows none of the others "
-                "at this size: a restart, for example, needs a crash."
-                if "restarts" in happened
-                else f"{reached} of their {possible} combinations happened. The others cannot happen at this size."
-            )
+        reached = len(tally.combinations(choice.most))
+        possible = math.comb(len(happened) + choice.most - 1, choice.most)
+        others = " The others cannot happen at this size, or need another fault first." * (reached < possible)
+        yield f"{config.name}: {reached} of the {possible} combinations happened, counting repetitions.{others}"
     else:
         counts = ", ".join(f"{kind.constant} {happened[kind.name]:,}" for kind in kinds if happened[kind.name])
         yield f"{config.name}: {_size(config)}; faults in all behaviours: {counts or 'none'}"
     if idle := [f"{kind.meaning} ({kind.constant})" for kind in kinds if not happened[kind.name]]:
-        yield f"{config.name}: no step was of these kinds: {'; '.join(idle)}"
+        yield f"{config.name}: these never happened, or changed no state: {'; '.join(idle)}"
 
 
 def _size(config: Config) -> str:

@@ -22,9 +22,9 @@ CONFIGS = {module_name(config): config for config in load_manifest()}
 FIRST = sorted(file.stem for file in SPEC_DIR.glob("MC*.cfg"))
 
 
-def tlc(folder: Path, module: str) -> str:
+def tlc(folder: Path, module: str, *options: str) -> str:
     java, jar = str(find_java().path), str(find_jar().path)
-    command = [java, "-XX:TieredStopAtLevel=1", "-cp", jar, "tlc2.TLC", f"{module}.tla"]
+    command = [java, "-XX:TieredStopAtLevel=1", "-cp", jar, "tlc2.TLC", *options, f"{module}.tla"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False).stdout
 
 
@@ -40,7 +40,7 @@ def test_the_readme_lists_the_introductory_configurations() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("module", slow_except(FIRST, "MCCrash"))
+@pytest.mark.parametrize("module", slow_except([name for name in FIRST if name != "MCEtcdSimulation"], "MCCrash"))
 def test_a_configuration_runs_in_plain_tlc(module: str, folder: Path) -> None:
     said = tlc(folder, module)
     if module == "MCMeeting":
@@ -53,6 +53,13 @@ def test_a_configuration_runs_in_plain_tlc(module: str, folder: Path) -> None:
     else:
         assert "No error has been found" in said, said
         assert f"{config.counts.states} distinct states found" in said
+
+
+@pytest.mark.ci
+def test_the_simulation_runs_in_plain_tlc(folder: Path) -> None:
+    said = tlc(folder, "MCEtcdSimulation", "-simulate", "num=5", "-depth", "200", "-seed", "1")
+    assert "Error" not in said, said
+    assert len(re.findall(r'^"(?:no )?round, faults ', said, re.M)) == 5
 
 
 @pytest.mark.ci

@@ -25,7 +25,7 @@ SAMPLE = ("lost-reply", "early-wake-upstream", "dead-participant", "meeting-agai
 SAMPLE += ("v3-closed-ends", "v3-meeting-again-live")
 """These cover each state machine and all three formulas."""
 
-LARGEST = 50_000  # For spaces with more states, `rallypoint tlc --long` compares the counts and the depth.
+LARGEST = 50_000  # For spaces with more states, test_long_configurations.py compares the counts and the depth.
 ENDLESS = {"lost-announcement-upstream", "outage-upstream", "outage-lease-upstream", "closing-upstream"}
 """These spaces are infinite, because two of PyTorch's nodes take turns or are counted again forever."""
 
@@ -120,6 +120,6 @@ def test_tlc_and_the_model_have_the_same_graph_everywhere(config: Config) -> Non
 
 @pytest.mark.slow
 def test_tlc_has_all_verdicts_of_the_manifest_for_v3() -> None:
-    configs = [config for config in CONFIGS.values() if config.module in twin_etcd3.MODULES]
+    configs = [it for it in CONFIGS.values() if it.module in twin_etcd3.MODULES and it.time != "long"]
     for index, result in run_all([config.job() for config in configs], parallel=2):
         assert configs[index].surprises(result) == [], configs[index].name
