@@ -28,9 +28,8 @@ def publish(driver: ProtocolDriver[Any, Any], node: str, key: str, value: str, d
     The swap compares the index and not the text, which can come back and so let a late request undo a later call.
     Raises RendezvousStateError if the node holds something else, EtcdUnavailable at the deadline.
     """
-    assert isinstance(driver.client, EtcdV2)
     try:
-        while not _try_to_publish(driver.client.http, node, key, value, deadline):
+        while not _try_to_publish(_http_of(driver), node, key, value, deadline):
             pass
     except OutOfTimeError as error:
         raise EtcdUnavailable(str(error), maybe_applied=True) from error
@@ -54,15 +53,22 @@ def _try_to_publish(http: EtcdHttp, node: str, key: str, value: str, deadline: f
 
 def await_key(driver: ProtocolDriver[Any, Any], node: str, key: str, deadline: float) -> str:
     """The value under ``key`` once it is there (L-T). Raises as ``publish``, and RendezvousTimeoutError."""
+    client = EtcdV2(_http_of(driver), "")
     text: str | None = _UNREAD
     while True:
-        reply = retry_while_unavailable(partial(driver.client.perform, etcd.Await(node, text), deadline), deadline)
+        reply = retry_while_unavailable(partial(client.perform, etcd.Await(node, text), deadline), deadline)
         if not isinstance(reply, etcd.Snapshot):
             raise RendezvousTimeoutError(f"extra data {key!r} was not published in time")
         text = reply.value
         if key in (data := _read(text)):
             value: str = data[key]
             return value
+
+
+def _http_of(driver: ProtocolDriver[Any, Any]) -> EtcdHttp:
+    """Return the connection below the driver. A trace leaves out the extra data, which are no part of the protocol."""
+    assert isinstance(driver.client, EtcdV2)
+    return driver.client.http
 
 
 def _read(text: str | None) -> dict[str, Any]:
