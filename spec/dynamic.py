@@ -15,13 +15,14 @@ from itertools import combinations
 from rallypoint.model.dynamic import agent, fair, system
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.participant import MEMBER, REJOIN, NodeState, Worker
+from rallypoint.model.dynamic.participant import LEAVING, MEMBER, REJOIN, NodeState, Worker
 from rallypoint.model.dynamic.store import GONE
 from rallypoint.model.dynamic.system import Config, State
 from rallypoint.model.explorer import Check
 from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
+from rallypoint.spec.members import have_different_bounds, stops_have_causes
 
 
 def judged(state: State) -> list[Worker]:
@@ -138,6 +139,16 @@ def failure_is_told(config: Config, state: State) -> bool:
     return all(system.told(config, state, worker) for worker in judged(state) if worker.pc == MEMBER)
 
 
+def stop_has_cause(config: Config, state: State) -> bool:
+    """A node stops trying only after its crash or its timeout, because the run is ended, or for other settings."""
+    ours = [worker for worker in state.workers if not docs.is_pytorch_node(worker.id)]
+    stopped = (worker for worker in ours if worker.pc in (*machine.ENDED, *LEAVING) and worker.pc != MEMBER)
+    stops = [{"withdraw": str(worker.then), "close": "closed"}.get(worker.pc, worker.pc) for worker in stopped]
+    is_ending = state.left.finishes < config.budget.finishes or state.left.failures < config.budget.failures
+    is_mismatch = "mismatch" in stops and (len(ours) < len(state.workers) or have_different_bounds(config, state))
+    return stops_have_causes(config, state, stops, is_ending=is_ending, is_mismatch=is_mismatch)
+
+
 INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "RankUnique": rank_unique,
@@ -151,6 +162,7 @@ INVARIANTS: dict[str, Check] = {
     "ClosedIsFinal": closed_is_final,
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
+    "StopHasCause": stop_has_cause,
 }
 
 # --------------------------------------------------------------------------------------------------------- liveness

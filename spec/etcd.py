@@ -15,7 +15,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.participant import READY, NodeState, seen_document
+from rallypoint.model.etcd.participant import READY, NodeState, has_other_bounds, seen_document
 from rallypoint.model.etcd.system import Config, State
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
@@ -31,6 +31,7 @@ from rallypoint.spec.members import (
     one_live_version,
     rank_unique,
     ranks_dense,
+    stops_have_causes,
     world_agree,
     world_bounds,
 )
@@ -186,6 +187,19 @@ def failure_is_told(config: Config, state: State) -> bool:
     return all(system.told(config, state, worker) for worker in _promised(config, state))
 
 
+def stop_has_cause(config: Config, state: State) -> bool:
+    """A node stops trying only after its crash or its timeout, because the run is ended, or for other settings."""
+    ends = {"withdraw": "timed_out", **dict.fromkeys(CLOSING, "closed")}
+    stops = [ends.get(worker.pc, worker.pc) for worker in state.workers if not live(worker)]
+    is_mismatch = all(
+        worker.seen is not None and has_other_bounds(system.rules_of(config, worker), seen_document(worker))
+        for worker in state.workers
+        if worker.pc == "mismatch"
+    )
+    is_ending = state.left.closes < config.budget.closes
+    return stops_have_causes(config, state, stops, is_ending=is_ending, is_mismatch=is_mismatch)
+
+
 INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "RankUnique": rank_unique,
@@ -204,7 +218,11 @@ INVARIANTS: dict[str, Check] = {
     "NoFatalRace": no_fatal_race,
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
+    "StopHasCause": stop_has_cause,
 }
+
+ONLY_OF_PYTORCH = ("NoFatalRace",)
+"""The invariants that cannot be false in ``Rendezvous.tla``. The manifest's defaults leave them out."""
 
 
 # ---------------------------------------------------------------------------------------------------------- liveness

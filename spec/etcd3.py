@@ -14,7 +14,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import system
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.participant import StoredDocument
+from rallypoint.model.etcd3.participant import CLOSING, StoredDocument
 from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
@@ -23,12 +23,14 @@ from rallypoint.model.job import FAILED
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
     have_address_of_rank0,
+    have_different_bounds,
     members_of,
     never_at,
     never_two_versions,
     one_live_version,
     rank_unique,
     ranks_dense,
+    stops_have_causes,
     world_agree,
     world_bounds,
 )
@@ -117,6 +119,15 @@ def failure_is_told(config: Config, state: State) -> bool:
     return all(system.told(config, state, worker) for worker in at_work)
 
 
+def _waiters(config: Config, state: State) -> list[Worker]:
+    """Return the nodes that wait for the document's round, if that is final."""
+    found = _document(config, state)
+    if found is None or found.document.status != docs.FINAL:
+        return []
+    version = machine.round_number(config.rules, found.entry)
+    return [worker for worker in state.workers if worker.pc == "wait" and worker.version == version]
+
+
 def count_matches_waiters(config: Config, state: State) -> bool:
     """Once rank 0 has nothing left to write, the document counts the waiting nodes, or none if the round is full.
 
@@ -125,17 +136,16 @@ def count_matches_waiters(config: Config, state: State) -> bool:
     found = _document(config, state)
     if found is None or found.document.status != docs.FINAL or _closed(config, state):
         return True
-    entry, document = found
+    document = found.document
     leader = next((worker for worker in members_of(state) if worker.id == document.leader), None)
     if leader is None or machine.upkeep(config.rules, leader, state.store.keys.nodes) is not None:
         return True
     if len(document.members) >= config.rules.max_workers:
         return document.waiting == 0
-    version = machine.round_number(config.rules, entry)
     member_leases = {worker.lease for worker in state.workers if worker.id in document.members}
     node_leases = {lease for lease in state.store.keys.leases if not lease.endswith(machine.CLOSING_LEASE_SUFFIX)}
     other_leases = node_leases - member_leases
-    waiting_leases = {worker.lease for worker in state.workers if worker.pc == "wait" and worker.version == version}
+    waiting_leases = {worker.lease for worker in _waiters(config, state) if _registered(config, state, worker)}
     return len(other_leases & waiting_leases) <= document.waiting <= len(other_leases)
 
 
@@ -150,6 +160,15 @@ def final_stays(config: Config, state: State) -> bool:
     """A round that has members stays final until it is deleted."""
     found = _document(config, state)
     return found is None or found.document.status == docs.FINAL or not _current_members(config, state)
+
+
+def stop_has_cause(config: Config, state: State) -> bool:
+    """A node stops trying only after its crash or its timeout, because the run is ended, or for other settings."""
+    ends = (worker.then if worker.pc == "leave" else worker.pc for worker in state.workers if not _live(worker))
+    stops = ["closed" if end in CLOSING else str(end) for end in ends]
+    is_ending = state.left.closes < config.budget.closes
+    is_mismatch = "mismatch" in stops and have_different_bounds(config, state)
+    return stops_have_causes(config, state, stops, is_ending=is_ending, is_mismatch=is_mismatch)
 
 
 INVARIANTS: dict[str, Check] = {
@@ -168,6 +187,7 @@ INVARIANTS: dict[str, Check] = {
     "LeaseKept": lease_kept,
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
+    "StopHasCause": stop_has_cause,
 }
 
 # --------------------------------------------------------------------------------------------------------- liveness
@@ -205,13 +225,18 @@ def min_are_members(config: Config, state: State) -> bool:
 
 
 def somebody_untold(config: Config, state: State) -> bool:
-    """Some member's round has lost a member, and it is not told to join again."""
+    """Some member's round has lost a member or has room for a waiting node, and it is not told to join again."""
+    if _closed(config, state):
+        return False
     members = members_of(state)
     round_sizes = Counter(worker.version for worker in members)
-    return not _closed(config, state) and any(
-        round_sizes[worker.version] < (worker.world or 0) and not system.told(config, state, worker)
-        for worker in members
-    )
+    for worker in members:
+        has_lost_member = round_sizes[worker.version] < (worker.world or 0)
+        has_waiter = any(other.pc == "wait" and other.version == worker.version for other in state.workers)
+        can_grow = has_waiter and (worker.world or 0) < system.rules_of(config, worker).max_workers
+        if (has_lost_member or can_grow) and not system.told(config, state, worker):
+            return True
+    return False
 
 
 def dead_entry(config: Config, state: State) -> bool:
@@ -271,11 +296,18 @@ def _alone(config: Config, state: State, worker: Worker) -> bool:
     return worker.version is not None and _closed(config, state) and _document(config, state) is None
 
 
+def _never_uncounted(config: Config, state: State) -> bool:
+    """No node waits behind a final round with its lease but without its key."""
+    leased = (worker for worker in _waiters(config, state) if worker.lease in state.store.keys.leases)
+    return all(_registered(config, state, worker) for worker in leased)
+
+
 NEVER: dict[str, Check] = {
     "NeverFinal": _never_document(lambda document: document.status == docs.FINAL),
     "NeverLastCall": never_at("freeze", _before_all_are_in),
     "NeverWaiting": never_at("wait", _behind),
     "NeverCounted": _never_document(lambda document: document.waiting > 0),
+    "NeverUncounted": _never_uncounted,
     "NeverThawed": never_at("thaw"),
     "NeverVoid": lambda config, state: _document(config, state) is not None or not members_of(state),
     "NeverTwoVersions": never_two_versions,

@@ -1,8 +1,8 @@
-"""The properties of members that both etcd protocols share."""
+"""The properties of members and stopped nodes that several protocols share."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import combinations, product
 from typing import Any
 
@@ -51,6 +51,28 @@ def one_live_version(config: Any, state: Any) -> bool:
     members = members_of(state)
     newest = max((worker.version or 0 for worker in members), default=0)
     return all(worker.version == newest or relation(config).told(config, state, worker) for worker in members)
+
+
+def stops_have_causes(config: Any, state: Any, stops: Sequence[str], *, is_ending: bool, is_mismatch: bool) -> bool:
+    """Return whether there is a cause for each of the ``stops``, which name the states in which nodes end.
+
+    Each crash and each timeout stops only one node. ``is_ending`` says whether a node has chosen to end the run, and
+    ``is_mismatch`` whether the nodes' settings differ.
+    """
+    has_cause = {
+        "crashed": stops.count("crashed") <= config.budget.crashes - state.left.crashes,
+        "timed_out": stops.count("timed_out") <= config.budget.deadlines - state.left.deadlines,
+        "closed": is_ending,
+        "overruled": is_ending,
+        "mismatch": is_mismatch,
+    }
+    return all(has_cause.get(stop, False) for stop in stops)
+
+
+def have_different_bounds(config: Any, state: Any) -> bool:
+    """Return whether two nodes were started with different ``--nnodes``."""
+    rules = [relation(config).rules_of(config, worker) for worker in state.workers]
+    return len({(each.min_workers, each.max_workers) for each in rules}) > 1
 
 
 def never_two_versions(config: Any, state: Any) -> bool:

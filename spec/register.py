@@ -57,6 +57,12 @@ def creation_returns_state(config: Config, state: State) -> bool:
     )
 
 
+def stop_has_cause(config: Config, state: State) -> bool:
+    """A call ends without a result only if it has timed out."""
+    unknown = sum(client.result == register.UNKNOWN for _, client in state.workers)
+    return unknown <= config.budget.give_ups - state.left.give_ups
+
+
 INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "NoLostUpdate": no_lost_update,
@@ -64,6 +70,7 @@ INVARIANTS: dict[str, Check] = {
     "OwnWriteIsSuccess": own_write_is_success,
     "VanishedIsTold": vanished_is_told,
     "CreationReturnsState": creation_returns_state,
+    "StopHasCause": stop_has_cause,
 }
 
 
@@ -95,4 +102,11 @@ NEVER: dict[str, Check] = {
     "NeverLate": never_late,
 }
 
-LIVENESS: dict[str, Liveness] = {}
+
+def some_call_runs(config: Config, state: State) -> bool:
+    """Some call has not returned yet."""
+    return any(client.pc != register.IDLE for _, client in state.workers)
+
+
+LIVENESS = {"EventuallyReturns": Liveness("EventuallyReturns", some_call_runs)}
+"""Once the faults stop, each call returns."""

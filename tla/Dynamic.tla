@@ -936,6 +936,24 @@ ClosedIsFinal == ~hist.reopened
 \* The run is closed only after some workers have finished or failed. A timeout does not close it.
 OnlyMembersDecide == store.document.closed => left.finishes < Finishes \/ left.failures < Failures
 
+\* The pc of node x, or the one at which it will be once it has withdrawn.
+Destination(x) == IF x.pc = "withdraw" THEN x.then ELSE x.pc
+
+\* The number of our nodes with this destination.
+CountAt(pc) == Cardinality({i \in Slots \ Theirs : Destination(w[i]) = pc})
+
+\* Has something happened that lets node x stop at this pc? Each crash and each timeout stops only one node. The
+\* settings of PyTorch's nodes are unknown, so they may not fit.
+MayStop(x, pc) ==
+    CASE pc = "crashed" -> CountAt(pc) <= Crashes - left.crashes
+      [] pc = "timed_out" -> CountAt(pc) <= Deadlines - left.deadlines
+      [] pc \in {"close", "closed", "overruled"} -> left.finishes + left.failures < Finishes + Failures
+      [] pc = "mismatch" -> \E k \in Slots : k \in Theirs \/ MinOf(w[k].id) # MinOf(x.id) \/ MaxOf(w[k].id) # MaxOf(x.id)
+      [] OTHER -> FALSE
+
+\* One of our nodes stops trying only for such a cause. Without this invariant, giving up would satisfy NobodyWaits.
+StopHasCause == \A i \in Slots \ Theirs : w[i].pc \in Ended \/ IsLeaving(w[i]) => MayStop(w[i], Destination(w[i]))
+
 \* When the job has failed, each member whose workers still run is told so.
 FailureIsTold == store.document.outcome = "failed" => \A i \in Members : w[i].pc = "member" => Told(w[i])
 
@@ -1043,7 +1061,7 @@ NobodyWaits == []<>~SomebodyWaits
 BarrierEnds == []<>~BarrierStands
 
 \* The nodes do not make one round after another without a reason.
-RestartsEnd == []<>~TooManyRounds
+RestartsEnd == store.document.round > 0 ~> ~TooManyRounds
 
 -----------------------------------------------------------------------------
 (* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)

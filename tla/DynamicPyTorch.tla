@@ -122,5 +122,5 @@ MixedCalm(i, ttls) ==
 \* A healthy agent has ended by an exception.
 SomebodyFails == \E i \in Theirs : "failed" \in {w[i].pc, w[i].outcome}
 
-NobodyFails == []<>~SomebodyFails
+NobodyFails == (\E i \in Theirs : ~IsOff(i)) ~> ~SomebodyFails
 =============================================================================

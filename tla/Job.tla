@@ -1274,14 +1274,17 @@ GrowthSparesSaves ==
 FatalExitIsFinal ==
     \A i \in Slots : w[i].failure = "fatal" =>
         /\ w[i].pc \notin {"queuing", "joining"}
-        /\ w[i].pc \in {"exited", "departed"} /\ w[i].given.round = Record.round => Record.phase = "failed"
+        /\ w[i].given.round = Record.round /\ Record.phase # "failed" => w[i].pc \notin {"exited", "departed"}
 
-\* A node for which a running job has room becomes a member, even if a save never ends.
-KeepsNewcomerOut ==
+\* The job has room for all nodes that can act, but one of them is not a member.
+HasNewcomer ==
     LET able == {i \in Slots : w[i].pc \in Alive}
     IN  /\ Cardinality(able) >= Min /\ RoundSize(Cardinality(able)) = Cardinality(able) /\ ~(able \subseteq Members)
-        /\ Record.phase \in {"running", "regrouping", "interrupted"} /\ left.rounds > 0
-NewcomerGetsIn == KeepsNewcomerOut ~> ~KeepsNewcomerOut
+        /\ left.rounds > 0
+KeepsNewcomerOut == HasNewcomer /\ Record.phase \in {"running", "regrouping", "interrupted"}
+
+\* Such a node becomes a member, even if a save never ends.  That regrouping ends is part of JobMovesOn.
+NewcomerGetsIn == HasNewcomer /\ Record.phase \in {"running", "interrupted"} ~> ~KeepsNewcomerOut
 
 \* While Min nodes can act, a job does not stay between rounds forever: it resumes, starts a round, or ends.
 AwaitsDecision ==

@@ -28,8 +28,7 @@
 (*   - A client keeps only a state's token. The real one takes the value from the same reply.     *)
 (*   - A caller passes no token, one that cannot be an index, or the latest that it has received. *)
 (*     It makes one call at a time, and a crash is a GiveUp without a further call.               *)
-(*   - Time is not modelled: a call may time out, and the state may vanish, at any moment. There  *)
-(*     is no liveness property.                                                                   *)
+(*   - Time is not modelled: a call may time out, and the state may vanish, at any moment.        *)
 (*   - Unless LateCreates is set, the state does not vanish while a creation is delayed or is     *)
 (*     being repeated. etcd cannot tell one absence of a key from the next, so such a creation    *)
 (*     can take effect twice, or after its call has reported a failure.                           *)
@@ -295,6 +294,12 @@ Next ==
 \* The behaviours of the register, without any fairness.
 Spec == Init /\ [][Next]_vars
 
+\* The requests of client i that get a reply.
+Progress(i) == Get(i) \/ Look(i) \/ Create(i) \/ Swap(i) \/ Settle(i) \/ Find(i) \/ Current(i)
+
+\* Each client keeps going. No call and no fault has to happen, and their budgets make the faults stop.
+Fair == Spec /\ \A i \in Slots : WF_vars(Progress(i))
+
 -----------------------------------------------------------------------------
 (* What must hold (spec/register.py) *)
 
@@ -332,6 +337,17 @@ VanishedIsTold == \A i \in Slots : c[i].result # "error"
 
 \* A write without a token never returns None: it creates the state, or returns the one that exists.
 CreationReturnsState == \A i \in Slots : ~(c[i].result = "absent" /\ c[i].value # None /\ c[i].given = NoToken)
+
+\* A call ends without a result only if it has timed out. Without this, giving up would satisfy EventuallyReturns.
+StopHasCause ==
+    \A i \in Slots :
+        c[i].result = "unknown" => Cardinality({k \in Slots : c[k].result = "unknown"}) <= GiveUps - left.give_ups
+
+\* Some call has not returned yet.
+SomeCallRuns == \E i \in Slots : c[i].pc \in {"get", "look", "create", "swap", "settle", "find", "current"}
+
+\* Once the faults stop, each call returns.
+EventuallyReturns == SomeCallRuns ~> \A i \in Slots : c[i].pc = "idle"
 
 -----------------------------------------------------------------------------
 (* The refinement of AtomicRegister. A write takes effect when etcd applies it, whether or not its client learns of *)

@@ -1093,7 +1093,7 @@ OneSlotEach ==
 \* Without a lost lease or lost keys, each member's keep-alive exists.
 LeaseKept == NoKeyWasLost => \A i \in Members : KeepAliveKey(w[i], w[i].version) \in store.keys
 
-\* No node ends with an exception.
+\* No node ends with an exception. No action of this module raises one, so only RendezvousPyTorch checks this.
 NoFatalRace == \A i \in Slots : w[i].pc # "fatal"
 
 \* A timeout does not close the run, and no member closes a version that the others have formed without it.
@@ -1165,6 +1165,20 @@ Trying(x) == x.pc \notin Ended \cup {"withdraw", "close_read", "close", "close_c
 \* The node is on its way into a version, or is a member.
 Live(x) == Trying(x) \/ x.pc = "member"
 
+\* The number of nodes at these values of pc.
+CountAt(pcs) == Cardinality({i \in Slots : w[i].pc \in pcs})
+
+\* Has something happened that lets node x stop at its pc? Each crash and each timeout stops only one node.
+MayStop(x) ==
+    CASE x.pc = "crashed" -> CountAt({"crashed"}) <= Crashes - left.crashes
+      [] x.pc \in {"withdraw", "timed_out"} -> CountAt({"withdraw", "timed_out"}) <= Deadlines - left.deadlines
+      [] x.pc \in {"close_read", "close", "close_create", "closed", "overruled"} -> left.closes < Closes
+      [] x.pc = "mismatch" -> HasOtherBounds(x, x.seen)
+      [] OTHER -> FALSE
+
+\* A node stops trying only for such a cause. Without this invariant, giving up would satisfy EventuallyFinal.
+StopHasCause == \A i \in Slots : ~Live(w[i]) => MayStop(w[i])
+
 \* The node can be counted on. A member that has been told to rejoin cannot, because its agent may be slow to ask.
 Present(x) == Trying(x) \/ (x.pc = "member" /\ MembershipStatus(x) = 0)
 
@@ -1182,17 +1196,17 @@ MinAreMembers ==
 \* If enough nodes keep trying, they form a group.
 EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 
-\* Some member's version is over, lacks a member or has room for a waiter, and that member would not be told to rejoin.
-SomebodyUntold ==
-    /\ ~IsClosed
-    /\ \E i \in Members :
-          /\ MembershipStatus(w[i]) = 0
-          /\ \/ w[i].version < hist.published /\ w[i].version # store.doc.version
-             \/ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
-             \/ w[i].world < MaxOf(w[i]) /\ \E k \in Slots : w[k].pc = "monitor" /\ w[k].version = w[i].version
+\* The version of member x is over, lacks a member, or has room for a waiter.
+ShouldRejoin(x) ==
+    \/ x.version < hist.published /\ x.version # store.doc.version
+    \/ Cardinality({k \in Members : w[k].version = x.version}) < x.world
+    \/ x.world < MaxOf(x) /\ \E k \in Slots : w[k].pc = "monitor" /\ w[k].version = x.version
 
-\* Such a member is eventually told to rejoin.
-EventuallyTold == SomebodyUntold ~> ~SomebodyUntold
+\* Some member of an open run should rejoin, and would not be told so.
+SomebodyUntold == ~IsClosed /\ \E i \in Members : MembershipStatus(w[i]) = 0 /\ ShouldRejoin(w[i])
+
+\* A member that should rejoin is eventually told so.
+EventuallyTold == (~IsClosed /\ \E i \in Members : ShouldRejoin(w[i])) ~> ~SomebodyUntold
 
 \* The document has a place that belongs to no live node, or counts more waiters than there are.
 DeadInDocument(d) ==

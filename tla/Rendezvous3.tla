@@ -756,14 +756,17 @@ VersionNeverReused == ~hist.reused
 \* No version becomes final while the run is closed.
 ClosedIsFinal == ~hist.reopened
 
+\* The nodes that wait in or behind the document's version.
+Waiters == {i \in Slots : w[i].pc = "wait" /\ w[i].version = Number(store.doc)}
+
 \* Once the leader has nothing more to write, the published number of waiting nodes is right. It is 0 in a full version.
-\* Otherwise it counts each live node that waits, and at most each lease that is not a member's.
+\* Otherwise it counts each node that waits and has its key, and at most each lease that is not a member's.
 CountMatchesWaiters ==
     \A i \in Members :
         /\ store.doc.status = "final" /\ store.closed = None /\ store.doc.leader = w[i].id /\ Upkeep(w[i]) = {} =>
             LET leases == {lease \in store.leases : ~IsMark(lease)}
                 inside == {w[k].lease : k \in {m \in Slots : w[m].id \in Elements(store.doc.members)}}
-                waiting == {w[k].lease : k \in {m \in Slots : w[m].pc = "wait" /\ w[m].version = Number(store.doc)}}
+                waiting == {w[k].lease : k \in {m \in Waiters : w[m].id \in Elements(store.workers)}}
             IN  IF Len(store.doc.members) >= Max THEN store.doc.waiting = 0
                 ELSE store.doc.waiting \in
                         Cardinality((waiting \cap leases) \ inside) .. Cardinality(leases \ inside)
@@ -849,6 +852,23 @@ Trying(x) == x.pc \notin Ended /\ (x.pc \in Between => x.then = "grant")
 \* The node is on its way into a version, or is a member.
 Live(x) == Trying(x) \/ x.pc = "member"
 
+\* The pc of node x, or the one at which it will be once it has revoked its lease.
+Destination(x) == IF x.pc = "leave" THEN x.then ELSE x.pc
+
+\* The number of nodes with this destination.
+CountAt(pc) == Cardinality({i \in Slots : Destination(w[i]) = pc})
+
+\* Has something happened that lets node x stop at this pc? Each crash and each timeout stops only one node.
+MayStop(x, pc) ==
+    CASE pc = "crashed" -> CountAt(pc) <= Crashes - left.crashes
+      [] pc = "timed_out" -> CountAt(pc) <= Deadlines - left.deadlines
+      [] pc \in {"close_read", "close_grant", "close", "closed", "overruled"} -> left.closes < Closes
+      [] pc = "mismatch" -> \E k \in Slots : ~Agree(x.id, w[k].id)
+      [] OTHER -> FALSE
+
+\* A node stops trying only for such a cause. Without this invariant, giving up would satisfy EventuallyFinal.
+StopHasCause == \A i \in Slots : ~Live(w[i]) => MayStop(w[i], Destination(w[i]))
+
 \* The node can be counted on. A member that has been told to rejoin cannot, because its agent may be slow to ask.
 Present(x) == Trying(x) \/ (x.pc = "member" /\ MembershipStatus(x) = 0)
 
@@ -866,14 +886,15 @@ MinAreMembers ==
 \* If enough nodes keep trying, they form a group.
 EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 
-\* Some member lacks a peer, and would not be told to rejoin.
-SomebodyUntold ==
-    /\ ~IsClosed
-    /\ \E i \in Members :
-          /\ MembershipStatus(w[i]) = 0
-          /\ Cardinality({k \in Members : w[k].version = w[i].version}) < w[i].world
+\* The version of member x lacks a member, or has room for a node that waits.
+ShouldRejoin(x) ==
+    \/ Cardinality({k \in Members : w[k].version = x.version}) < x.world
+    \/ x.world < MaxOf(x.id) /\ \E k \in Slots : w[k].pc = "wait" /\ w[k].version = x.version
 
-\* A member that lacks a peer is eventually told to rejoin.
+\* Some member of an open run should rejoin, and would not be told so.
+SomebodyUntold == ~IsClosed /\ \E i \in Members : MembershipStatus(w[i]) = 0 /\ ShouldRejoin(w[i])
+
+\* A member that should rejoin is eventually told so.
 EventuallyTold == SomebodyUntold ~> ~SomebodyUntold
 
 \* The run is open, and there is a lease, a leader or a place on the list that belongs to no live node.
@@ -903,6 +924,10 @@ NeverWaiting == \A i \in Slots : w[i].pc = "wait" => w[i].seen.doc.status # "fin
 
 \* Violated when the leader publishes that a node waits.
 NeverCounted == store.doc.waiting = 0
+
+\* Violated when a node waits behind a final version with its lease but without its key, so that it is not counted.
+NeverUncounted ==
+    store.doc.status = "final" => \A i \in Waiters : w[i].lease \in store.leases => w[i].id \in Elements(store.workers)
 
 \* Violated when a frozen version loses a node.
 NeverThawed == \A i \in Slots : w[i].pc # "thaw"

@@ -180,5 +180,7 @@ def test_each_defect_of_pytorch_has_a_hardened_configuration_that_holds(config: 
     ]
     assert same, "no configuration with the same constants under HARDENED"
     assert {other.expected.verdict for other in same} == {"holds"}
-    assert any(config.expected.property in (*other.invariants, *other.properties) for other in same)
+    # Our nodes have no step that raises an exception, and StopHasCause would forbid one.
+    promised = "StopHasCause" if config.expected.property == "NoFatalRace" else config.expected.property
+    assert any(promised in (*other.invariants, *other.properties) for other in same)
     assert config.name.removesuffix("-upstream") in {other.name for other in same} | {"outage-lease"}

@@ -137,4 +137,4 @@ def test_every_action_happens() -> None:
 
 def test_the_manifest_distinguishes_pytorchs_rules_from_the_hardened_ones() -> None:
     shown = {config.expected.property for config in VIOLATED if config.constants["Rules"] == []}
-    assert shown == INVARIANTS.keys() - {"TypeOK"}
+    assert shown == INVARIANTS.keys() - {"TypeOK", "StopHasCause"}

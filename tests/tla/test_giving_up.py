@@ -1,0 +1,63 @@
+"""A protocol in which a node gives up, or in which a call never ends, violates a property."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+
+import pytest
+from samples import slow_except
+
+from rallypoint.model.explorer import Explorer
+from rallypoint.spec.protocols import of_module
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools import tlc
+from rallypoint.tla.tools.manifest import load_manifest, select
+
+pytestmark = pytest.mark.ci
+
+MISTAKES = {
+    # Each configuration has an operator, the definition that replaces it, and the property that must then be violated.
+    "lost-reply": ("Overtaken", 'Wrong(x) == Idle(x, "timed_out")', "StopHasCause"),
+    "expiry": ("Overtaken", 'Wrong(x) == Idle(x, "fatal")', "StopHasCause"),
+    "v3-lost-lease": (
+        "SeeLeaseLost",
+        'Wrong(i) == LeaseLost(w[i]) /\\ Become(i, Leaving(w[i], "timed_out")) /\\ Quietly /\\ UNCHANGED left',
+        "StopHasCause",
+    ),
+    "dynamic-meeting-again": ("MeetingAgain", 'Wrong(x) == Withdrawing(x, NoView, "overruled")', "StopHasCause"),
+    "register-vanished": ("Lost", 'Wrong(x) == Ended(x, "unknown", x.token)', "StopHasCause"),
+    "register-live": ("Refused", "Wrong(x) == x", "EventuallyReturns"),
+}
+
+
+@pytest.mark.parametrize("name", slow_except(MISTAKES, "lost-reply", "register-live"))
+def test_tlc_objects_to_the_mistake(name, tmp_path):
+    [config] = select(load_manifest(), [name])
+    operator, definition, violated = MISTAKES[name]
+    for file in SPEC_DIR.glob("*.tla"):
+        shutil.copy(file, tmp_path)
+    text = f"---- MODULE Mistaken ----\nEXTENDS {config.module}\n{definition}\n====\n"
+    (tmp_path / "Mistaken.tla").write_text(text, encoding="utf-8")
+    wrong = replace(config, spec_dir=tmp_path, module="Mistaken", replaced={operator: "Wrong"}, refines="")
+    assert wrong.violated(tlc.run(replace(wrong.job(), coverage=False))) == violated
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("crash", "given-up", "closed-for-long"),
+        *("v3-crash", "v3-given-up", "v3-closed-ends"),
+        *("dynamic-host-dies", "dynamic-closing", "register-delayed"),
+    ],
+)
+def test_the_model_objects_to_the_same_stops_without_their_causes(name):
+    [config] = select(load_manifest(), [name])
+    protocol = of_module(config.module)
+    holds = protocol.properties.INVARIANTS["StopHasCause"]
+
+    def holds_without_faults(space, state):
+        return holds(space, state._replace(left=space.budget))
+
+    found = Explorer(protocol.twin.model_config(config)).explore({"": holds_without_faults}, stop_at_first=True)
+    assert found.violations
