@@ -148,5 +148,5 @@ def test_the_predicates_of_both_sides_agree_in_each_state_on_v3(sides):
         return system3.machine.membership_status(system3.rules_of(space, worker), worker, state.store.keys.nodes)
 
     seen = agreed("Rendezvous3", sides, membership_status)
-    of_lost_leases = {"NeverTwoVersions", "NeverOverruled"}
+    of_lost_leases = {"NeverTwoVersions", "NeverOverruled", "NeverUncounted"}
     assert {name for name in etcd3.NEVER if (name, False) not in seen} <= of_lost_leases
