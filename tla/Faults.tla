@@ -29,7 +29,7 @@ Pay(kind) == left[kind] > 0 /\ left' = [left EXCEPT ![kind] = @ - 1]
 
 \* TLC's registers, in which each thread keeps notes that are no part of a state.
 Seen == 1
-Weights == 2
+Rarities == 2
 Stage == 3
 
 -----------------------------------------------------------------------------
@@ -46,29 +46,28 @@ ReportCombination ==
 -----------------------------------------------------------------------------
 (* A simulation *)
 
-\* Each behaviour draws weights of its own, so that some kinds meet often in it while others stay away (swarm testing).
-\* A kind is allowed after the step `after`, in one of `rarity` attempts, and `most` times unless its budget is lower.
-\* The arrival of a delayed write has a weight, too, because it would otherwise come within a few steps.
-Draw(depth) ==
-    [kind \in DOMAIN Budgets \cup {"arrival"} |->
-        [after |-> RandomElement(0 .. (depth \div RandomElement({1, 2, 8}))),
-         rarity |-> RandomElement({1, 4, 16}),
-         most |-> <<0, 0, 1, 2, depth>>[RandomElement(1 .. 5)]]]
+\* These kinds end no node and no round, so they can be frequent. Any other kind, also a new one, is rare. The arrival of
+\* a delayed write has a weight, too, because it would otherwise come within a few steps.
+Mild ==
+    {"lost_replies", "delays", "late_grants", "arrival", "early_wakes", "compactions", "restarts", "rejoins",
+     "vanishings", "forgettings", "give_ups"}
 
-\* May a step of this kind happen now? The weights are drawn in a behaviour's second state. The thread that repeats the
+\* A kind with the rarity n is allowed in one of n attempts, and never if n is 0. Each behaviour draws its own rarities,
+\* so that some kinds meet often in it while others stay away (swarm testing).
+Draw ==
+    [kind \in DOMAIN Budgets \cup {"arrival"} |->
+        RandomElement(IF kind \in Mild THEN {3, 9, 27} ELSE {60, 180, 0})]
+
+\* May a step of this kind happen now? The rarities are drawn in a behaviour's second state. The thread that repeats the
 \* steps of a counterexample, in order to print it, has none.
 IsDue(kind) ==
     /\ TLCGet("level") > 2
-    /\ kind \in DOMAIN TLCGet(Weights) =>
-          LET weight == TLCGet(Weights)[kind]
-          IN  /\ TLCGet("level") > weight.after
-              /\ IsFault(kind) => Budgets[kind] - left[kind] < weight.most
-              /\ RandomElement(1 .. weight.rarity) = 1
+    /\ kind \in DOMAIN TLCGet(Rarities) => LET n == TLCGet(Rarities)[kind] IN n > 0 /\ RandomElement(1 .. n) = 1
 
-\* This invariant is always true. It draws the weights, and prints one line for each behaviour of this length.
+\* This invariant is always true. It draws the rarities, and prints one line for each behaviour of this length.
 ReportBehaviour(depth, hasRound) ==
     /\ TLCGet("level") <= 2 =>
-          /\ TLCSet(Weights, IF TLCGet("level") = 2 THEN TLCEval(Draw(depth)) ELSE [none |-> 0])
+          /\ TLCSet(Rarities, IF TLCGet("level") = 2 THEN TLCEval(Draw) ELSE [none |-> 0])
           /\ TLCSet(Stage, "no round")
     /\ TLCGet(Stage) = "no round" /\ hasRound => TLCSet(Stage, "round")
     /\ TLCGet(Stage) # "printed" /\ TLCGet("level") = depth =>

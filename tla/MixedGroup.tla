@@ -46,6 +46,9 @@ OursCloseByDecision ==
             /\ left.closes < Closes
             /\ w[i].outcome # "" /\ w[i].seen.status = "final" => w[i].seen.version = w[i].version
 
+\* StopHasCause breaks because PyTorch's node raises, or closes the run without a decision. Ours then finds it closed.
+OursStopForCause == \A i \in OurSlots : ~Live(w[i]) => MayStop(w[i]) \/ w[i].pc = "closed"
+
 \* ClosedIsFinal lets only a closed document with a TTL disappear. PyTorch's has none (L-E), but is lost with the run.
 ClosedUnlessLost == NoRunWasLost => ClosedIsFinal
 =============================================================================

@@ -32,6 +32,7 @@ from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
 from rallypoint.live.processes.network import isolated
 from rallypoint.model.job.limits import DEFAULT_LIMITS
+from rallypoint.tla.tools.instances import INSTANCES
 from rallypoint.tla.tools.manifest import load_manifest
 from tools.diagrams import mermaid
 
@@ -91,7 +92,7 @@ def _rallypoint(arguments: Sequence[str]) -> None:
         context = command.make_context(name, given, resilient_parsing=given == [])
     if name in {"explore", "tlc"}:
         wanted = context.params.get("names") or context.params.get("configs") or ()
-        assert [one for one in wanted if one.islower() and one not in CONFIGS] == []
+        assert [one for one in wanted if one.islower() and one not in {*CONFIGS, *INSTANCES}] == []
     if name == "defects":
         assert [one for one in context.params["ids"] if one != "ID" and one not in _KNOWN_DEFECTS] == []
 

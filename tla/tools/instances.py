@@ -9,7 +9,7 @@ from pathlib import Path
 from rallypoint.tla.tools.faults import with_budgets
 from rallypoint.tla.tools.manifest import Config, Constant, select
 
-SIMULATED_BUDGET = 3
+SIMULATED_BUDGET = 10
 """How often each kind of fault may happen in a simulated behaviour."""
 SIMULATED_DEPTH = 200
 
@@ -50,6 +50,7 @@ INSTANCES: Mapping[str, Instance] = {
             "LeaseKept": "OursKeepLeases",
             "OnlyMembersDecide": "OursCloseByDecision",
             "ClosedIsFinal": "ClosedUnlessLost",
+            "StopHasCause": "OursStopForCause",
             "NoFatalRace": "",
         },
     ),
