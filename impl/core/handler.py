@@ -23,7 +23,7 @@ from torch.distributed.elastic.rendezvous import (
 
 from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, outcome_proved_by
 from rallypoint.impl.core.options import DEFAULTS, Options, list_agent_options
-from rallypoint.impl.core.outage import OutageTolerance
+from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
 from rallypoint.impl.core.policy import JoinPolicy
 from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.core.run import SUCCEEDED, MembershipStatus
@@ -186,7 +186,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         Without our agent the job has no record, so a standby believes its success only if it finds this key.
         """
-        if self._round_store is not None and not self.rendezvous.is_closed():
+        run = self.rendezvous
+        if self._round_store is not None and not retry_during_outage(run.is_closed, run.closing_timeout, run.where):
             try:
                 self._round_store.add(EXIT_COUNT_KEY, 0)
             except DistError as error:

@@ -10,7 +10,7 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Generic, Protocol, TypeAlias
 
 from torch.distributed.distributed_c10d import Store
@@ -108,6 +108,11 @@ class Rendezvous(ABC, Generic[W]):
     def timeout(self) -> float:
         """How long joining, or an outage of the store, may take."""
         return self._timeout
+
+    @property
+    def closing_timeout(self) -> float:
+        """For how long this node tries to close the run."""
+        return self._request_timeout
 
     @property
     def heartbeat_timeout(self) -> float:
@@ -251,7 +256,8 @@ class Rendezvous(ABC, Generic[W]):
         elif ended.pc != "closed":
             raise RendezvousConnectionError(f"run {self._run_id!r}: could not be closed in {self._request_timeout:g} s")
         elif self.is_member:
-            self.is_closed()  # The member notices it, and stops its heartbeat.
+            with suppress(RendezvousConnectionError):  # The run is closed, whether or not this is answered.
+                self.is_closed()  # The member notices it, and stops its heartbeat.
         return ended.pc == "closed"
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, LEAVE_TIMEOUT_S, Rendezvous
-from rallypoint.impl.core.retry import wait_for_store
+from rallypoint.impl.core.retry import retry_while_unavailable, wait_for_store
 from rallypoint.impl.etcd3.bell import WatchBell
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id, put_fields
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
@@ -308,7 +308,7 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
         key, prefix = machine.closed_key(self.rules), machine.run_prefix(self.rules)
         deadline = self._deadline_after(POLL_TIMEOUT_S)
         with self._translated_errors():
-            if key not in self._client.list_keys(key, deadline):
+            if key not in retry_while_unavailable(lambda: self._client.list_keys(key, deadline), deadline):
                 return False
             view = self._client.view(prefix, deadline)
             if not machine.is_closed(self.rules, view):
