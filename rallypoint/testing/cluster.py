@@ -64,6 +64,18 @@ class EtcdRoute(_Kind):
         return self in (EtcdRoute.BUFFERED, EtcdRoute.NO_WATCHES, EtcdRoute.NO_EVENTS)
 
 
+class HostKind(_Kind):
+    """What a node finds when it asks for its host's name, its process id and the time."""
+
+    ORDINARY = "ordinary"
+    ALIKE = "alike"
+    """As in containers of one image, all have the same name and process id. They also seed ``random`` alike."""
+    FALLING_PIDS = "falling pids"
+    """A later node has a lower process id, which on the dynamic protocol gives it a lower rank."""
+    SKEWED_CLOCKS = "skewed clocks"
+    """The wall clocks differ by up to two hours."""
+
+
 @dataclass(frozen=True)
 class JobSpec(_PrintedBriefly):
     """The options that all nodes of a job pass to torchrun."""
@@ -89,7 +101,9 @@ class JobSpec(_PrintedBriefly):
     route: EtcdRoute = EtcdRoute.DIRECT
     """Only a simulated cluster with etcd has other routes."""
     endpoints: int = 1
-    """For simulated bare handlers: whether each node knows 1 or 2 endpoints of etcd."""
+    """For simulated bare handlers: whether each node is given 1 or 2 endpoints of etcd."""
+    hosts: HostKind = HostKind.ORDINARY
+    """For simulated bare handlers: how the machines of our nodes differ from each other."""
 
 
 @dataclass(frozen=True)
@@ -199,6 +213,8 @@ class FaultKind(_Kind):
     """
     HANG_STORE = "hang store"
     """All endpoints of that node hang in this way."""
+    LAG_ENDPOINT = "lag endpoint"
+    """The member in use passes that node's requests on, but answers only reads that need no quorum, from old keys."""
 
     @property
     def is_of_store(self) -> bool:
@@ -209,6 +225,7 @@ class FaultKind(_Kind):
 HANDLER_ONLY_FAULTS = frozenset(
     {FaultKind.LOSE_REQUEST, FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN}
     | {FaultKind.STORE_KILL_LEADER, FaultKind.STORE_CLEAR_HISTORY, FaultKind.HANG_ENDPOINT, FaultKind.HANG_STORE}
+    | {FaultKind.LAG_ENDPOINT}
 )
 
 

@@ -169,6 +169,7 @@ class Act(str, Enum):
     LEAVE = "leave"
     ADD = "count_in_store"
     PUBLISH = "store_extra_data"
+    LOAD = "load_extra_data"
     RENEW = "renew"
     """It makes no call, and only keeps its lease."""
     CLOSE = "set_closed"
@@ -176,6 +177,34 @@ class Act(str, Enum):
     SUCCEEDED = "succeeded"
     """``end_job`` with this outcome."""
     FAILED = "failed"
+
+
+@dataclass(frozen=True)
+class Begin:
+    """Let a bare handler begin a call, and go on until that ends, waits, or has a request that is held.
+
+    ``faults`` has texts of ``handlers/faults.py``, joined by commas. The first one lets ``skipped`` requests of its
+    kind pass, and each other one strikes the next request of its kind.
+    """
+
+    node: str
+    call: Act
+    faults: str = ""
+    skipped: int = 0
+    losses: str = "reset"
+    """What a simulated node sees of a lost message: "reset", "error", "bad gateway" or "silence"."""
+    entry: str = "a=1"
+    """The key and the value of the extra data that the call is about."""
+
+
+@dataclass(frozen=True)
+class Proceed:
+    """Count one step for the requests that are held, and release those that are due."""
+
+
+@dataclass(frozen=True)
+class Conclude:
+    """Release all requests that are held, let the calls end except for the joins, and check their results."""
 
 
 @dataclass(frozen=True)
@@ -222,7 +251,8 @@ class StandStill:
 
 TimedStep: TypeAlias = Meet | Absence | Outage | StandStill
 CallingStep: TypeAlias = Call | Ask | Leave | AwaitTimeout | Idle | End | Overtake
-HandlerStep: TypeAlias = CallingStep | TimedStep | Advance | Recover | Race | Reuse | Delay | Deliver
+RacingStep: TypeAlias = Begin | Proceed | Conclude
+HandlerStep: TypeAlias = CallingStep | RacingStep | TimedStep | Advance | Recover | Race | Reuse | Delay | Deliver
 Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep
 
 

@@ -8,9 +8,20 @@ from typing import Any, get_args
 
 from rallypoint.impl.core.options import BACKENDS, parse_options
 from rallypoint.model.job.rules import Rules
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, KillPoint, NodeKind
+from rallypoint.testing.calls.wire import Symptom
+from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
+from rallypoint.testing.handlers.faults import FAULTS, split_faults
 from rallypoint.testing.old_schedules import convert_old_schedule
-from rallypoint.testing.schedule import FORMAT_VERSION, HandlerStep, Schedule, Start, Step, check_choice, from_json
+from rallypoint.testing.schedule import (
+    FORMAT_VERSION,
+    Begin,
+    HandlerStep,
+    Schedule,
+    Start,
+    Step,
+    check_choice,
+    from_json,
+)
 
 MAX_NODES = 64
 MAX_WORKERS = 16
@@ -86,8 +97,8 @@ def _validate_options(schedule: Schedule) -> None:
 
 
 def _validate_handlers(schedule: Schedule) -> None:
-    if schedule.is_simulated and (schedule.job.backend == "rallypoint-c10d" or schedule.job.store_members != 1):
-        raise ValueError('cluster: bare handlers need a "real" one, unless their store is an etcd of one member')
+    if schedule.is_simulated and schedule.job.backend == "rallypoint-c10d":
+        raise ValueError('cluster: bare handlers need a "real" one, unless their store is etcd')
     if not 1 <= schedule.job.min_nodes <= min(schedule.job.max_nodes, MAX_NODES):
         raise ValueError(f"job.min_nodes: the minimum of a job is 1 to {MAX_NODES}, and not above its maximum")
     if not 1 <= schedule.job.workers <= MAX_WORKERS:
@@ -97,6 +108,10 @@ def _validate_handlers(schedule: Schedule) -> None:
     if schedule.job.endpoints not in (1, 2):
         raise ValueError("job.endpoints: a node has 1 or 2 endpoints")
     for index, step in enumerate(schedule.steps):
+        if isinstance(step, Begin):
+            check_choice(step.losses, [symptom.value for symptom in Symptom], f"steps[{index}].begin.losses")
+            for text in split_faults(step.faults):
+                check_choice(text, FAULTS, f"steps[{index}].begin.faults")
         if isinstance(step, Fault):
             path = f"steps[{index}].fault"
             check_choice(step.within or KillPoint.BEFORE, [point.value for point in KillPoint], f"{path}.within")
@@ -111,6 +126,8 @@ def _validate_agents(schedule: Schedule) -> None:
         raise ValueError("job: bug and store_members are only for bare handlers")
     if schedule.job.endpoints != 1:
         raise ValueError("job.endpoints: this is only for bare handlers")
+    if schedule.job.hosts is not HostKind.ORDINARY:
+        raise ValueError("job.hosts: this is only for bare handlers")
     if schedule.job.workers != 1:
         raise ValueError('job.workers: this is only for bare handlers; give each "start" a spec with its workers')
     starts = {index: step for index, step in enumerate(schedule.steps) if isinstance(step, Start)}

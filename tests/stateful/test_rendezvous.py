@@ -1,15 +1,19 @@
-"""Ranks are unique, world sizes agree and the live code follows the model, on a real etcd and on the simulator.
+"""Ranks are unique, world sizes agree, the live code follows the model, and store and backend are linearizable.
 
     python -m pytest tests/stateful/test_rendezvous.py -n 8 --hypothesis-show-statistics
 
-Read the rules and the invariants in rallypoint/testing/handlers/machine.py. They are in the package because
-``rallypoint check`` and other people's tests run them, too. docs/verification/state_machine.md lists the options.
+Everything runs on a real etcd and on the simulator. Read the handlers' rules and invariants in
+rallypoint/testing/handlers/machine.py. They are in the package because ``rallypoint check`` and other people's tests
+run them, too. tests/support/call_machines.py has the rules of the store and the backend, and
+docs/verification/state_machine.md lists the options.
 """
 
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from call_machines import BackendMachine, V2StoreMachine, V3StoreMachine
 from samples import sized, slow_except
 from store_machine import DynamicStoreMachine, Etcd2StoreMachine, Etcd3StoreMachine
 
@@ -93,3 +97,47 @@ def test_rendezvous(run, request, record_property, tell):
 @pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine])
 def test_stores_of_handlers(kind, own_etcd):
     kind.run(own_etcd)
+
+
+@pytest.mark.covers("S-B")
+@pytest.mark.parametrize("kind", [V2StoreMachine, V3StoreMachine, BackendMachine])
+def test_simulated_histories(kind, pytestconfig):
+    examples = pytestconfig.option.simulated or sized(ci=100 if IN_CI else 200, slow=1000)
+    kind.run(examples, pytestconfig.option.hypothesis_seed or 0)
+
+
+def use_store(state):
+    state.get(client="C", key="b", faults=[])
+    state.set(client="A", key="a", value=b"1", faults=["write: late by 30 requests"])
+    state.member_stalls(member=0, how="hangs", seconds=7)
+    for client in "A", "B", "C":
+        state.add(client=client, key="a", amount=1, faults=["write: reply lost", "next: held for 1 step"])
+        state.set(client=client, key="b", value=client.encode(), faults=[])
+        state.compare_set(client=client, key="c", expected=b"", desired=client.encode(), faults=[])
+    state.key_is_deleted(key="c")
+
+
+def use_backend(state):
+    state.set_state(client="A", state=b"first", faults=["write: late by 30 requests"])
+    state.member_stalls(member=0, how="hangs", seconds=7)
+    for client in "A", "B", "C":
+        state.set_state(client=client, state=client.encode(), faults=["write: reply lost", "next: held for 1 step"])
+        state.set_state(client=client, state=client.encode() * 2, faults=[])
+        state.get_state(client=client, faults=[])
+
+
+def test_a_real_etcd_whose_leader_is_paused():
+    """Client A begins at the leader. The stories mostly wait, so they run side by side."""
+
+    def run(machine, story):
+        state = machine()
+        try:
+            state.etcd_starts(
+                members=3, is_old=False, has_leftovers=True, losses="reset", timeout=60, seed=0, real=True
+            )
+            story(state)
+        finally:
+            state.teardown()
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(run, [V2StoreMachine, V3StoreMachine, BackendMachine], [use_store, use_store, use_backend]))

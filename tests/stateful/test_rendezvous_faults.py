@@ -53,9 +53,9 @@ def plain_registration(request):
     return etcd.Put(request.key, request.value, request.ttl) if is_registration else request
 
 
-def plain_extra_data(request):
-    is_extra = isinstance(request, etcd.Create | etcd.Cas) and request.key.endswith("/extra_data")
-    return etcd.Put(request.key, request.value) if is_extra else request
+def plain_extra_data(call, http, method, key, params, deadline):
+    is_extra = method == "PUT" and key.endswith("/extra_data")
+    return call(http, method, key, {"value": params["value"]} if is_extra else params, deadline)
 
 
 def scaled_ttl(marker, factor):
@@ -155,7 +155,12 @@ def closed(state):
 CASES = {
     "registration overwrites": (EtcdMachine, writes_arrive_late, sends_instead(plain_registration), "EventuallyFinal"),
     "no second endpoint": (Etcd3Machine, endpoint_hangs, ONE_ENDPOINT, "Told"),
-    "extra data overwritten": (EtcdMachine, both_publish, sends_instead(plain_extra_data), "Group"),
+    "extra data overwritten": (
+        EtcdMachine,
+        both_publish,
+        ("transport.etcd_http:EtcdHttp", "call", plain_extra_data),
+        "Group",
+    ),
     "closing gives up": (
         EtcdMachine,
         newcomer_overtakes_closing,

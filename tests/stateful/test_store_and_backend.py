@@ -1,149 +1,15 @@
-"""``EtcdStore`` and ``EtcdRendezvousBackend`` are linearizable, whatever happens to their requests.
+"""The state machines of the store and the backend can fail. To repeat a failure, paste its story into a test here."""
 
-    python -m pytest tests/stateful/test_store_and_backend.py
-
-Each rule here starts one public call, with any faults at any of its requests. While a request is held, the next rules
-run. rallypoint/testing/calls/machine.py has the rules for etcd and the checks, and tests/support/store_specification.py
-says what the calls mean. To repeat a failure, paste its story into a test in this file.
-"""
-
-import os
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import rule
-from samples import sized
-from store_oracles import PYTORCH, BackendOracle, StoreOracle
+from call_machines import V2StoreMachine
 
-from rallypoint.testing.calls.machine import ANY_CLIENT, ANY_FAULTS, NEW_CLIENT, READ_FAULTS, NotLinearizableError
+from rallypoint.testing.calls.machine import NotLinearizableError
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.wire import Symptom
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
-
-# On the v2 API, a key's name is its base64, whose slashes make directories: "ab?" is YWI/, and "ab?c" is YWI/Yw==.
-PLAIN_KEYS = ["a", "b", "c"]
-ALL_KEYS = [*PLAIN_KEYS, "ab?", "ab?c", "", "é %2F\n"]
-BUSY_KEY = st.shared(st.sampled_from(["a"] * 8 + ALL_KEYS[3:]), key="the key that most calls of an example use")
-KEYS = st.builds(
-    lambda busy, other: busy if other is None else other, BUSY_KEY, st.sampled_from([None] * 40 + ALL_KEYS)
-)
-KEY_LISTS = st.lists(KEYS, max_size=3, unique=True) | st.permutations(ALL_KEYS)  # Many keys can share one request.
-VALUES = st.sampled_from([b"1", b"2", b"1", b"2", b"", b"\x00\xfb,\n"])
-STATES = st.sampled_from([b"x", b"y", b"z", b"", b"\x00\xfb\xff\n"])
-
-
-class StoreMachine(StoreOracle):
-    @rule(client=ANY_CLIENT, key=KEYS, value=VALUES, faults=ANY_FAULTS)
-    def set(self, client, key, value, faults):
-        self.call(client, "set", key, value, faults=faults)
-
-    @rule(client=ANY_CLIENT, key=KEYS, amount=st.sampled_from([1, 1, 1, 0, -1]), faults=ANY_FAULTS)
-    def add(self, client, key, amount, faults):
-        self.call(client, "add", key, amount, faults=faults)
-
-    @rule(client=ANY_CLIENT, key=KEYS, value=VALUES, faults=ANY_FAULTS)
-    def append(self, client, key, value, faults):
-        self.call(client, "append", key, value, faults=faults)
-
-    @rule(client=ANY_CLIENT, key=KEYS, desired=VALUES, faults=ANY_FAULTS)
-    def compare_set_current_value(self, client, key, desired, faults):
-        self.call(client, "compare_set", key, self.seen.get(key) or b"", desired, faults=faults)
-
-    @rule(client=ANY_CLIENT, key=KEYS, expected=st.just(b"") | VALUES, desired=VALUES, faults=ANY_FAULTS)
-    def compare_set(self, client, key, expected, desired, faults):
-        self.call(client, "compare_set", key, expected, desired, faults=faults)
-
-    @rule(client=ANY_CLIENT, key=KEYS, faults=ANY_FAULTS)
-    def delete_key(self, client, key, faults):
-        self.call(client, "delete_key", key, faults=faults)
-
-    @rule(key=BUSY_KEY)
-    def key_is_deleted(self, key):
-        """Without this rule, far more calls would find a key than create one."""
-        self.call(NEW_CLIENT, "delete_key", key)
-
-    @rule(client=ANY_CLIENT, keys=KEY_LISTS, value=st.none() | VALUES, faults=ANY_FAULTS)
-    def write_many(self, client, keys, value, faults):
-        if value is None:
-            self.call(client, "delete_many", keys, faults=faults)
-        else:
-            self.call(client, "multi_set", keys, [value + b"0" * n for n in range(len(keys))], faults=faults)
-
-    @rule(client=ANY_CLIENT, key=KEYS, faults=READ_FAULTS)
-    def get(self, client, key, faults):
-        self.call(client, "get", key, faults=faults)
-
-    @rule(client=ANY_CLIENT, keys=KEY_LISTS, seconds=st.sampled_from([None, 0.1, 10, 1000]), faults=READ_FAULTS)
-    def wait(self, client, keys, seconds, faults):
-        self.call(client, "wait", keys, seconds, faults=faults)
-
-    @rule(
-        client=ANY_CLIENT,
-        method=st.sampled_from(["check", "read_many", "multi_get", "list_keys", "num_keys"]),
-        keys=KEY_LISTS,
-        faults=READ_FAULTS,
-    )
-    def read_many(self, client, method, keys, faults):
-        self.call(client, method, *([] if method.endswith("_keys") else [keys]), faults=faults)
-
-    @rule(client=ANY_CLIENT, action=st.sampled_from([b"1", b"2", b"", "pop", "pop or wait", "len"]), faults=ANY_FAULTS)
-    def use_queue(self, client, action, faults):
-        """An ``action`` of bytes is pushed. The queue has the name of a key, with which it must not be confused."""
-        calls = {"pop": ("queue_pop", False), "pop or wait": ("queue_pop", True), "len": ("queue_len",)}
-        method, *arguments = calls.get(action, ("queue_push", action))
-        self.call(client, method, "a", *arguments, faults=faults)
-
-
-class V2StoreMachine(StoreMachine):
-    api = "v2"
-
-    @rule(method=st.sampled_from(["set", "add", "get", "check"]), key=st.sampled_from(["a", "a", *PLAIN_KEYS]))
-    def pytorch_calls(self, method, key):
-        arguments = {"set": (key, b"1"), "add": (key, 1), "get": (key,), "check": ([key],)}[method]
-        self.call(PYTORCH, method, *arguments)
-
-
-class V3StoreMachine(StoreMachine):
-    api = "v3"
-
-
-class BackendMachine(BackendOracle):
-    @rule(client=ANY_CLIENT, faults=READ_FAULTS)
-    def get_state(self, client, faults):
-        self.call(client, "get_state", faults=faults)
-
-    @rule(client=ANY_CLIENT, state=STATES, faults=ANY_FAULTS)
-    def set_state(self, client, state, faults):
-        self.call(client, "set_state", state, self.seen[-1], faults=faults)
-
-    @rule(
-        client=ANY_CLIENT,
-        state=STATES,
-        token=st.sampled_from(["previous", "oldest", None, 0, "?", 2**62]),
-        faults=ANY_FAULTS,
-    )
-    def set_state_with_another_token(self, client, state, token, faults):
-        earlier = {"previous": self.seen[-2:][0], "oldest": self.seen[:2][-1]}
-        self.call(client, "set_state", state, earlier.get(token, token), faults=faults)
-
-    @rule(state=st.sampled_from([b"x", b"y"]))
-    def pytorch_sets_state(self, state):
-        self.call(PYTORCH, "set_state", state, self.seen[-1])
-
-    @rule()
-    def state_vanishes(self):
-        """Its TTL has run out, or an operator has deleted it."""
-        self.call("operator", "delete_state")
-
-
-@pytest.mark.covers("S-B")
-@pytest.mark.parametrize("machine", [V2StoreMachine, V3StoreMachine, BackendMachine])
-def test_simulated_histories(machine, pytestconfig):
-    examples = pytestconfig.option.simulated or sized(ci=100 if os.environ.get("CI") else 200, slow=1000)
-    machine.run(examples, pytestconfig.option.hypothesis_seed or 0)
 
 
 def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
@@ -157,40 +23,3 @@ def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
     assert len(story.splitlines()) < 10
     with pytest.raises(NotLinearizableError):
         exec(story)
-
-
-def use_store(state):
-    state.get(client="C", key="b", faults=[])
-    state.set(client="A", key="a", value=b"1", faults=["write: late by 30 requests"])
-    state.member_stalls(member=0, how="hangs", seconds=7)
-    for client in "A", "B", "C":
-        state.add(client=client, key="a", amount=1, faults=["write: reply lost", "next: held for 1 step"])
-        state.set(client=client, key="b", value=client.encode(), faults=[])
-        state.compare_set(client=client, key="c", expected=b"", desired=client.encode(), faults=[])
-    state.key_is_deleted(key="c")
-
-
-def use_backend(state):
-    state.set_state(client="A", state=b"first", faults=["write: late by 30 requests"])
-    state.member_stalls(member=0, how="hangs", seconds=7)
-    for client in "A", "B", "C":
-        state.set_state(client=client, state=client.encode(), faults=["write: reply lost", "next: held for 1 step"])
-        state.set_state(client=client, state=client.encode() * 2, faults=[])
-        state.get_state(client=client, faults=[])
-
-
-def test_a_real_etcd_whose_leader_is_paused():
-    """Client A begins at the leader. The stories mostly wait, so they run side by side."""
-
-    def run(machine, story):
-        state = machine()
-        try:
-            state.etcd_starts(
-                members=3, is_old=False, has_leftovers=True, losses="reset", timeout=60, seed=0, real=True
-            )
-            story(state)
-        finally:
-            state.teardown()
-
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(run, [V2StoreMachine, V3StoreMachine, BackendMachine], [use_store, use_store, use_backend]))

@@ -1,7 +1,7 @@
 """The store that a handler returns behaves like a dictionary, on a real etcd and although messages are lost.
 
 Two nodes form a round. Node A reaches etcd through a network that loses messages, and node B reaches it directly.
-Each call must return what ``DictStore`` does. tests/stateful/test_store_and_backend.py has the races and late requests.
+Each call must return what ``DictStore`` does. call_machines.py has the races and late requests.
 """
 
 import time

@@ -50,9 +50,9 @@ class _WiredProxy(proxy.FaultProxy):
             return None
         if fate is Fate.REPLY_LOST and request.kind == "write":
             testbed.send(request)
-        if testbed.wire.symptom is Symptom.SILENCE:
+        if (symptom := testbed.wire.symptom) is Symptom.SILENCE:
             wait([client], PATIENCE_S)
-        return request.timeout_reply() if testbed.wire.symptom is Symptom.ERROR else proxy.Fault.DROP_REQUEST
+        return request.timeout_reply(symptom) if symptom.is_reply else proxy.Fault.DROP_REQUEST
 
 
 class RealTestbed(Testbed):

@@ -48,8 +48,8 @@ class _WiredMember(EtcdMember):
         if fate is Fate.HELD or self._wire.symptom is Symptom.SILENCE:
             self._blocked.add(connection)
             self.world.is_interrupted = True
-        elif self._wire.symptom is Symptom.ERROR:
-            self.reply(connection, request.timeout_reply())
+        elif self._wire.symptom.is_reply:
+            self.reply(connection, request.timeout_reply(self._wire.symptom))
         else:
             connection.reset()
 

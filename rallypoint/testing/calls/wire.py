@@ -37,6 +37,8 @@ class Fate(Enum):
     """Its sender takes it for lost, and yet it arrives."""
     MEMBER_HANGS = "member hangs"
     """The member begins to hang just as the request reaches it."""
+    MEMBER_LAGS = "member lags"
+    """From this request on, the member passes requests on, but applies none."""
     HISTORY_FORGOTTEN = "history forgotten"
     """Others write so often just before the request that etcd forgets all earlier events."""
 
@@ -47,6 +49,11 @@ class Symptom(Enum):
     RESET = "reset"
     SILENCE = "silence"
     ERROR = "error"
+    BAD_GATEWAY = "bad gateway"
+
+    @property
+    def is_reply(self) -> bool:
+        return self in (Symptom.ERROR, Symptom.BAD_GATEWAY)
 
 
 class Stall(Enum):
@@ -66,7 +73,7 @@ class Fault(NamedTuple):
 
     def __str__(self) -> str:
         units = {Fate.HELD: " for {} step", Fate.LATE: " by {} request", Fate.MEMBER_HANGS: " for {} second"}
-        amount = units.get(self.fate, "").format(self.amount) + "s" * (self.amount > 1)
+        amount = units[self.fate].format(self.amount) + "s" * (self.amount > 1) if self.amount else ""
         return f"{self.target}: {self.fate.value}{amount}"
 
 
@@ -94,10 +101,12 @@ class Request(NamedTuple):
             return "watch"
         return "read" if self.method == "GET" or self.target == "/v3/kv/range" else "write"
 
-    def timeout_reply(self) -> bytes:
-        """Return what etcd answers if it has not committed this request in time. It may still commit it."""
+    def timeout_reply(self, symptom: Symptom = Symptom.ERROR) -> bytes:
+        """Return what etcd or a proxy answers if this request is not committed in time. It may still be committed."""
         reason = "etcdserver: request timed out"
-        if self.target.startswith("/v3/"):
+        if symptom is Symptom.BAD_GATEWAY:
+            status, body = 502, "Bad Gateway"
+        elif self.target.startswith("/v3/"):
             status, body = 503, f'{{"error":"{reason}","code":14,"message":"{reason}"}}'
         else:
             status, body = 500, f'{{"errorCode":300,"message":"Raft Internal Error","cause":"{reason}","index":0}}'

@@ -7,6 +7,7 @@ the result that it really had.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -35,10 +36,13 @@ def find_deviation(calls: Sequence[BackendCall]) -> str:
     """The model's store at each token."""
     winners: set[BackendCall] = set()
     latest = None
+    writers: defaultdict[bytes | None, list[BackendCall]] = defaultdict(list)
+    for call in calls:
+        writers[call.state].append(call)
     for token, state in sorted({(call.result[1], call.result[0]) for call in calls if call.result}):
         before = stores[latest]._replace(keys=replace(stores[latest].keys, index=token - 1))
-        for call in calls:
-            if call.state == state and (not call.has_returned or call.result == (state, token, True)):
+        for call in writers[state]:
+            if not call.has_returned or call.result == (state, token, True):
                 after, result = _call_model(before, call)
                 if result == (state, token, True):
                     stores[token] = after
@@ -46,7 +50,7 @@ def find_deviation(calls: Sequence[BackendCall]) -> str:
         if token not in stores:
             return f"expected the state with token {latest} to last, as no call may replace it, but it became {token}"
         latest = token
-    for call in calls:
+    for call in dict.fromkeys(calls):
         if call.has_returned and call not in winners:
             _, expected = _call_model(stores[call.result[1] if call.result else None], call)
             if call.result != expected:

@@ -31,9 +31,10 @@ from rallypoint.testing.cluster import (
     Worker,
 )
 from rallypoint.testing.handlers.backend_calls import BackendCall
+from rallypoint.testing.handlers.faults import LOSSES, STALLS, Plan
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.monitor import FINAL, CallError, Snapshot
-from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, Invocation
+from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, Invocation, Strike
 from rallypoint.testing.handlers.process import HandlerConfig
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.subclasses import Subclass
@@ -49,7 +50,9 @@ NODE_FAULTS = (
     *(FaultKind.LOSE_REPLY, FaultKind.LOSE_REQUEST, FaultKind.DELAY_REPLY),
 )
 CUTS = (FaultKind.CUT_STORE, FaultKind.HANG_STORE)
-HANGS = (FaultKind.HANG_ENDPOINT, FaultKind.HANG_STORE)
+ENDPOINT_STALLS = (FaultKind.HANG_ENDPOINT, FaultKind.LAG_ENDPOINT)
+HANGS = (*ENDPOINT_STALLS, FaultKind.HANG_STORE)
+RETRY_LAG_S = 1.0  # A node has repeated a request that has failed within this time.
 HANG_LAG_S = 15.0  # A silent watch can delay a node by 10 s, and then a request can wait for 5 s.
 
 
@@ -86,8 +89,7 @@ class HandlerCluster(Cluster):
 
     @property
     def supported_faults(self) -> frozenset[FaultKind]:
-        special = HANGS if self.is_simulated else self.protocol.expiries
-        return frozenset((*NODE_FAULTS, *special, *self._server.faults))
+        return frozenset((*NODE_FAULTS, *HANGS * self.is_simulated, *self.protocol.expiries, *self._server.faults))
 
     @property
     def store_node(self) -> None:
@@ -125,7 +127,12 @@ class HandlerCluster(Cluster):
 
     def answer_lag_s(self, node: HandlerNode) -> float:
         """Return how far the node's answers may be behind the store."""
-        return self.protocol.answer_lag_s + HANG_LAG_S * node.has_hanging_endpoint
+        return self.protocol.answer_lag_s + self.trouble_s(node)
+
+    def trouble_s(self, node: HandlerNode) -> float:
+        """Return by how much faults may still delay what the node learns."""
+        is_stalled = node.has_hanging_endpoint or node.gate.overtaken or self.job.route.hinders_watches
+        return HANG_LAG_S if is_stalled else max(0.0, node.troubled_until - self.now)
 
     def workers(self) -> Sequence[Worker]:
         return ()
@@ -196,9 +203,9 @@ class HandlerCluster(Cluster):
             case FaultKind.HANG_STORE:
                 node.is_cut_off = True
                 self._hang(node)
-            case FaultKind.HANG_ENDPOINT if self.job.endpoints > 1:
+            case FaultKind.HANG_ENDPOINT | FaultKind.LAG_ENDPOINT if node.gate.can_fail_over and not node.is_cut_off:
                 node.has_hanging_endpoint = True
-                self._hang(node)
+                self._hang(node, lags=fault.kind is FaultKind.LAG_ENDPOINT)
             case FaultKind.RESET:
                 self._disconnect(node, node.gate.cut, "cuts")
             case FaultKind.LOSE_REQUEST if node.held is not None:
@@ -211,12 +218,24 @@ class HandlerCluster(Cluster):
             case FaultKind.EXPIRE_LEASE if node.lease:
                 self.counts["expiries"] += self.protocol.expire(fault.kind, node.lease)
 
-    def _hang(self, node: HandlerNode) -> None:
+    def _hang(self, node: HandlerNode, *, lags: bool = False) -> None:
         node.cuts += 1
-        node.gate.hang(everywhere=node.is_cut_off)
+        node.gate.hang(everywhere=node.is_cut_off, lags=lags)
         self.slack_s = node.slack_s = MAX_SLACK_S
         self.counts["hangs"] += 1
         self.counts["cuts"] += node.is_cut_off
+
+    def _note_strike(self, node: HandlerNode, strike: Strike) -> None:
+        node.strikes.append((self.now, strike))
+        self.counts[f"faults: {strike.fault.fate.value}"] += 1
+        self.counts["faults of requests"] += 1
+        if strike.fault.fate in (*LOSSES, *STALLS):
+            node.cuts += 1
+            node.long_poll = None if strike.fault.target == "watch" else node.long_poll
+            node.has_hanging_endpoint |= strike.fault.fate in STALLS
+            node.troubled_until = max(node.troubled_until, self.now + (HANG_LAG_S if strike.is_slow else RETRY_LAG_S))
+        if strike.is_slow:
+            self.slack_s = node.slack_s = MAX_SLACK_S
 
     def deliver_late_requests(self, node: HandlerNode, *, only_due: bool) -> None:
         if arrived := node.gate.deliver(only_due=only_due):
@@ -259,7 +278,7 @@ class HandlerCluster(Cluster):
         if kind is FaultKind.PAUSE and node.is_paused:
             node.is_paused = False
             self._hosts.signal(node, signal.SIGCONT)
-        elif node.has_hanging_endpoint if kind is FaultKind.HANG_ENDPOINT else kind in CUTS and node.is_cut_off:
+        elif node.has_hanging_endpoint if kind in ENDPOINT_STALLS else kind in CUTS and node.is_cut_off:
             node.is_cut_off = node.has_hanging_endpoint = False
             node.gate.admit()
         else:
@@ -293,7 +312,7 @@ class HandlerCluster(Cluster):
         node.begin_call(Method.JOIN, *arguments)
 
     def begin_to_ask(self, node: HandlerNode, method: str, *arguments: Any) -> None:
-        node.answer, node.is_asked = CallError("no answer", ""), True
+        node.answer, node.asked = CallError("no answer", ""), method.value if isinstance(method, Method) else method
         node.release_request()
         node.send(Invocation(method, arguments, in_other_thread=True))
 
@@ -383,7 +402,7 @@ class HandlerCluster(Cluster):
             self.wait_until(lambda: self._is_blocked(node), BLOCK_TIMEOUT_S)
 
     def _is_blocked(self, node: HandlerNode) -> bool:
-        never_blocks = node.runs_freely or not node.can_reach_store or node.gate.overtaken is not None
+        never_blocks = node.runs_freely or not node.can_reach_store or bool(node.gate.overtaken)
         return never_blocks or not node.call or node.held is not None or self.protocol.is_waiting(node)
 
     def advance(self, seconds: float) -> None:
@@ -415,6 +434,8 @@ class HandlerCluster(Cluster):
                 case AppliedWrite():
                     self.counts["replies lost"] += event.lost_at is not None
                     self.protocol.note_write(node, event)
+                case Strike():
+                    self._note_strike(node, event)
                 case proxy.Exchange():
                     node.held, node.long_poll = None, event
                 case HeldRequest() if node.call == Method.JOIN and not (node.runs_freely or node.is_asked):
@@ -427,6 +448,8 @@ class HandlerCluster(Cluster):
         match event:
             case "request":
                 node.request = value
+            case "identity":
+                node.identity = value
             case "renewed":
                 node.has_renewed = True
             case "backend call":
@@ -436,11 +459,13 @@ class HandlerCluster(Cluster):
                 node.was_killed = True
                 self.counts["kills"] += 1
             case "answer":
-                node.answer, node.is_asked = value, False
+                node.answer, node.asked = value, ""
             case "result":
                 self._on_result(node, value)
                 node.forget_request()
-                node.call, node.ended_at = "", self.now
+                if node.gate.plan.call == node.call:
+                    node.gate.plan = Plan()
+                node.call, node.outcome, node.ended_at = "", value, self.now
 
     def _on_result(self, node: HandlerNode, result: Any) -> None:
         if result:
@@ -465,7 +490,7 @@ class HandlerCluster(Cluster):
 
     def _on_join(self, node: HandlerNode, number: int, rank: int, world_size: int, address: str) -> None:
         join = Met(0, self.protocol.unique_round(node, number), rank, world_size, address)
-        self._reported_numbers[join.version] = number
+        self._reported_numbers[join.version], node.rounds[number] = number, join.version
         self.monitor.check_join(node, join)
         self.monitor.check_circumstances_of_join(node, join, self.now)
         node.member, node.has_renewed = join, False

@@ -32,6 +32,7 @@ from rallypoint.testing.schedule import Method
 
 ROUNDS_PER_STATE = 1000  # Rounds count from 0 again when the state is lost, so each loss adds this offset.
 STATE_TTL_S = 7200  # the manual's default of the option ``ttl``
+CLOSE_TIMEOUT_S = 30  # and of ``close_timeout``
 PYTORCH_POLL_S = 0.1  # in place of 1
 PYTORCH_ADDRESS_TIMEOUT_S = 6  # in place of 60 or 300
 
@@ -118,7 +119,7 @@ class Dynamic(Protocol):
     operations_beyond_deadline = 2  # These are a heartbeat that is under way, and the call's own operation.
     heartbeats_race = True
     poll_interval_s = 1.0
-    answer_lag_s = 2.0  # A handler answers from what it has read a second ago.
+    answer_lag_s = closing_lag_s = 2.0  # A handler answers from what it has read a second ago.
     pytorch_fails_on_rejoin = True
     needs_own_network = True
     monitor_type = DynamicMonitor
@@ -137,7 +138,7 @@ class Dynamic(Protocol):
         return float(self.conf["keep_alive_interval"]) * int(self.conf["keep_alive_max_attempt"])
 
     def closing_limit_s(self, options: Mapping[str, str]) -> float:
-        return float(options["close_timeout"])
+        return float(options.get("close_timeout", CLOSE_TIMEOUT_S))
 
     def names_absent_nodes(self) -> bool:
         return bool(self._read_state().beating)
@@ -181,7 +182,7 @@ class Dynamic(Protocol):
             state = _parse_state(form["value"])
             if state.complete:
                 self.monitor.note_complete_round(self._round_offset + state.round, state)
-            names = state.beating
+            names = [name for name in state.beating if node.identity in ("", name)]
             node.lease = max((name for name in names if wire.node_of(name).pid == node.pid), default=node.lease)
             self._last_heartbeats[node.lease] = self._clock()
         elif key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
@@ -272,6 +273,6 @@ class DynamicOnEtcd(Dynamic):
 
     def expire(self, kind: FaultKind, lease: str) -> bool:
         if exists := self.server.get(self._state_key) is not None:
-            self.server.call("DELETE", self._state_key, {})
+            self.server.delete(self._state_key)
             self._note_lost_state()
         return exists

@@ -19,6 +19,7 @@ from rallypoint.live.traces.files import Source
 from rallypoint.live.traces.record import History, Record
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
+from rallypoint.model.etcd.store import WRITES
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
@@ -254,7 +255,7 @@ class Etcd(Protocol):
             return False
         if key == self._root:
             self.monitor.note_lost_state()
-        self._changes.append((key, self.server.call("DELETE", key, {"recursive": "true"}).index))
+        self._changes.append((key, self.server.delete(key)))
         return True
 
     def complete_trace(self, source: Source) -> History:
@@ -265,7 +266,8 @@ class Etcd(Protocol):
             for position, (item, line) in enumerate(zip(history, source.lines, strict=True)):
                 if line > lost_at and isinstance(item, Record) and item.reply is None:
                     request = [getattr(item.request, name, None) for name in ("key", "value", "prev")]
-                    if request == [write.exchange.key, form.get("value"), form.get("prevValue")]:
+                    is_same = request == [write.exchange.key, form.get("value"), form.get("prevValue")]
+                    if is_same and isinstance(item.request, WRITES):
                         history[position] = replace(item, index=index)
                         break
         return history

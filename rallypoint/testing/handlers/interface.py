@@ -150,11 +150,13 @@ class Interface:
 
     def check_addition(self, node: HandlerNode, number: int, total: int) -> None:
         """Check the result of an ``add`` in the store of this round. That may expire once the round is over."""
+        number = node.rounds.get(number, number)
         before, added_at = self._additions.get(number, (0, self._cluster.now))
         self._additions[number] = total, self._cluster.now
         may_have_expired = number != self._monitor.snapshot.round and self._cluster.now - added_at > OLD_STORE_LASTS_S
         problem = f"expected the store of round {number} to count {before + 1} calls of add, but it counts {total}"
-        self._monitor.expect("Group", total == before + 1 or (may_have_expired and total == 1), problem, node)
+        is_right = total > before if self._monitor.has_uncounted_addition else total == before + 1
+        self._monitor.expect("Group", is_right or (may_have_expired and total == 1), problem, node)
 
     def _leave(self, node: HandlerNode) -> None:
         """Let the node leave, and check that the others need not wait for its lease."""

@@ -3,6 +3,8 @@
 Each limit is checked from both sides: nothing may give up before it, and nothing may go on for much longer. The limits
 come from the options and from the manual. A node adds its slack to them, which grows with its slowest recent reply.
 
+None of this is checked behind a proxy that hinders watches, which a node may need 10 s to notice.
+
 * ``join_timeout``: a member outlasts it, and so does a standby of ``rallypoint-etcd-v2``. Any other join ends after it.
   ``num_nodes_waiting`` and ``is_closed`` raise once an outage has lasted as long, and each outage counts anew.
 * ``last_call_timeout``: a round that is not full waits for all of it.
@@ -22,10 +24,12 @@ from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.cluster import HANG_LAG_S, HandlerCluster
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, CallError
 from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.schedule import Absence, Act, Meet, Method, Outage, StandStill, TimedStep
 from rallypoint.testing.simulation.kernel import STALL_S
 
 LATE_EXPIRY_S = 0.8  # etcd may remove a key this long after its TTL.
+ELECTION_S = 1.0  # A new leader adds this to each lease.
 JUST_BEFORE_S = 0.1
 RETRY_S = 0.5  # A node whose request has failed tries again within this time.
 FORMING_S = 1.0  # Nodes that run freely complete a round within this time, once they may.
@@ -37,6 +41,10 @@ SAFE_HEARTBEAT_TIMEOUT_S = 9.0
 """From this heartbeat timeout on, a member has the time to turn from a hanging endpoint to another one."""
 
 
+def outage_that_members_survive_s(protocol: Protocol) -> float:
+    return protocol.ttl_s * (1 / 2 if protocol.heartbeats_race else 2 / 3) - JUST_BEFORE_S
+
+
 class Limits:
     def __init__(self, cluster: HandlerCluster) -> None:
         self._cluster = cluster
@@ -46,7 +54,7 @@ class Limits:
     def perform(self, step: TimedStep) -> None:
         cluster = self._cluster
         ready = {node.name: node for node in cluster.living if node.is_ready}
-        if cluster.check_store().status == CLOSED:
+        if cluster.check_store().status == CLOSED or cluster.job.route.hinders_watches:
             return
         match step:
             case Meet(gap_s):
@@ -67,7 +75,7 @@ class Limits:
             return
         for node in cluster.living:
             cluster.kill(node)
-        gone_at = cluster.now + ttl_s + LATE_EXPIRY_S
+        gone_at = cluster.now + ttl_s + LATE_EXPIRY_S + ELECTION_S * monitor.store_restarted
         if cluster.is_simulated and self._advance_to((monitor.closing_since or 0) + ttl_s - JUST_BEFORE_S):
             problem = f"the run should stay closed for {ttl_s:g} s, but its id is free earlier"
             monitor.expect("ClosedIsFinal", cluster.check_store().status == CLOSED, problem, monitor.last_writer)
@@ -135,8 +143,7 @@ class Limits:
         if self._protocol.stretches_ttl and node.slack_s:  # After a slow heartbeat, a node sends the next one later.
             cluster.advance(ttl_s)
         cluster.counts["absences"] += 1
-        safe_s = (ttl_s / 2 if self._protocol.heartbeats_race else 2 * ttl_s / 3) - JUST_BEFORE_S
-        began_at = cluster.now
+        safe_s, began_at = outage_that_members_survive_s(self._protocol), cluster.now
         cluster.inject(Fault(step.kind, node.name))
         if has_other_endpoint or step.is_brief:
             away_s = 2 * ttl_s if has_other_endpoint else safe_s - RETRY_S * (step.kind is not FaultKind.PAUSE)

@@ -11,13 +11,15 @@ paste into a test.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, consumes, initialize, invariant, multiple, precondition, rule
 
-from rallypoint.testing.cluster import Fault, FaultKind, NodeKind
+from rallypoint.testing.cluster import EtcdRoute, Fault, FaultKind, HostKind, NodeKind
 from rallypoint.testing.handlers.machine_base import MachineBase, Then, by_cluster, has_effect
+from rallypoint.testing.handlers.moves import Move, races
 from rallypoint.testing.schedule import (
     Absence,
     Act,
@@ -25,6 +27,7 @@ from rallypoint.testing.schedule import (
     Ask,
     AwaitTimeout,
     Call,
+    Conclude,
     Delay,
     Deliver,
     End,
@@ -34,7 +37,6 @@ from rallypoint.testing.schedule import (
     Meet,
     Method,
     Outage,
-    Recover,
     Reuse,
     StandStill,
     Until,
@@ -59,14 +61,21 @@ HEARTBEAT = by_cluster(st.sampled_from(["short", "short", "default"]), real=st.j
 """The heartbeat timeout is that of the machine's ``conf``, or the manual's default."""
 CUT = by_cluster(st.sampled_from(["cut store", "hang store"]), real=st.just("cut store"))
 """etcd refuses connections, or it accepts them and answers nothing."""
-CALLS = ["count_in_store", "num_nodes_waiting", "is_closed", "leave", "store_extra_data", "renew"]
-CLOSING_CALLS = ["set_closed", "shutdown", "succeeded", "failed"]
-"""The last two are ``end_job`` with that outcome."""
-REQUEST = st.sampled_from([1, 2, 2, 3, 4, 5])
-MOSTLY_ROUND = st.sampled_from([ROUND, ROUND, ROUND, 2, 5])
-WRITES_OF_A_JOIN = 8
-LAG = st.sampled_from([2, 1, 2, 5, 1000])
-"""With the last value, a write stays in the network until ``old_writes_arrive``, or until the example ends."""
+MEMBERS = by_cluster(st.sampled_from([1, 3]), real=st.just(1))
+HOSTS = by_cluster(st.sampled_from([kind.value for kind in HostKind]), real=st.just("ordinary"))
+ROUTE = by_cluster(st.sampled_from(["direct"] * 12 + ["buffered", "no watches", "no events"]), real=st.just("direct"))
+"""What a proxy in front of etcd does to watches. ``EtcdRoute`` explains the values."""
+IS_OLD = by_cluster(st.booleans(), real=st.just(False))
+"""An old etcd has forgotten its history."""
+EARLIER_JOBS = ["none", "killed", "killed while joining", "killed long ago", "closed", "state lost"]
+EARLIER_JOB = by_cluster(st.sampled_from(["none"] * 4 + EARLIER_JOBS), real=st.just("none"))
+"""How the job has ended that has had this run id before."""
+TURNS = by_cluster(st.sampled_from(["oldest first", "newest first", "shuffled"]), real=st.just("oldest first"))
+MOVES = st.runner().flatmap(lambda self: races(self.left_out_of_races()))
+LOSSES = by_cluster(
+    st.sampled_from(["reset", "reset", "error", "bad gateway", "silence", "silence"]), real=st.just("reset")
+)
+"""What a node sees in place of a reply."""
 ABSENCES = ["pause", "cut store", "hang store", "hang endpoint"]
 GUEST_LIMITS_S = {"join_timeout": 12, "close_timeout": 7, "read_timeout": 4}
 STAY = st.runner().flatmap(lambda self: st.sampled_from([14, 14, 14, 650] if self.cluster.protocol.ttl_s > 5 else [14]))
@@ -93,6 +102,12 @@ class RendezvousMachine(MachineBase):
         timing=TIMING,
         endpoints=ENDPOINTS,
         heartbeat=HEARTBEAT,
+        members=MEMBERS,
+        hosts=HOSTS,
+        route=ROUTE,
+        is_old=IS_OLD,
+        earlier_job=EARLIER_JOB,
+        turns=TURNS,
     )
     def run_begins(
         self,
@@ -104,14 +119,31 @@ class RendezvousMachine(MachineBase):
         timing: int = 0,
         endpoints: int = 1,
         heartbeat: str = "short",
+        members: int = 1,
+        hosts: str = "ordinary",
+        route: str = "direct",
+        is_old: bool = False,
+        earlier_job: str = "none",
+        turns: str = "oldest first",
     ) -> Any:
         """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict."""
-        self._open_cluster(cluster, nnodes, workers, timing, endpoints, heartbeat)
+        world = {"endpoints": endpoints, "store_members": members, "hosts": HostKind(hosts), "route": EtcdRoute(route)}
+        self._open_cluster(cluster, nnodes, workers, timing, heartbeat, **world)
+        self.run.order_turns(turns)
+        self._run_earlier_job(earlier_job)
+        if is_old:
+            self.run.perform(Fault(FaultKind.STORE_CLEAR_HISTORY))
         for count in (self.cluster.job.min_nodes, late_nodes):
             for _ in range(min(count, self.free_places)):
                 self._add_node()
             self._go_on(then)
         return multiple(*self.living)
+
+    @rule(target=nodes, moves=MOVES, losses=LOSSES, then=THEN)
+    @has_effect("faults of requests")
+    def calls_race_under_faults(self, moves: Sequence[Move], losses: str = "reset", then: Then = ROUND) -> Any:
+        """Any nodes make any calls, with any faults at any request. ``moves.py`` explains the notation."""
+        return multiple(*self._race(moves, losses, then))
 
     # --- what the nodes do --------------------------------------------------------------------------------------
 
@@ -256,69 +288,12 @@ class RendezvousMachine(MachineBase):
         self.run.perform(Call(node, Method.JOIN))
         self._go_on(then)
 
-    @rule(node=st.none() | nodes, joiner=nodes, attempts=st.sampled_from([3, 3, 1]), lag=LAG, then=MOSTLY_ROUND)
-    @has_effect("late requests")
-    def writes_arrive_after_their_retries(
-        self, node: str | None, joiner: str, attempts: int, lag: int, then: Then
-    ) -> None:
-        """So many attempts of each write of the node, or of all, seem to fail. They arrive ``lag`` writes later."""
-        for name in [node] if node else self.living:
-            self.run.perform(Delay(name, WRITES_OF_A_JOIN, lag, attempts))
-        self.run.perform(Call(joiner, Method.JOIN))
-        self._go_on(then)
-
     @rule(then=THEN)
     @has_effect("late requests", only_simulated=True)
     def old_writes_arrive(self, then: Then) -> None:
         """etcd performs all writes whose senders have given up, also those of earlier rounds and of dead nodes."""
         self.run.perform(Deliver())
         self._go_on(then)
-
-    @precondition(lambda self: self.cluster.job.endpoints > 1)
-    @rule(node=nodes | st.none(), meanwhile=THEN, then=THEN)
-    @has_effect("hangs", only_simulated=True)
-    def endpoint_hangs(self, node: str | None, meanwhile: Then, then: Then) -> None:
-        """The endpoint in use hangs for the node, or for all. A node joins again, and the other endpoint must do."""
-        struck = [node] if node else self.living
-        for name in struck:
-            self.run.perform(Fault(FaultKind.HANG_ENDPOINT, name))
-        self.run.perform(Call(struck[0], Method.JOIN))
-        self._go_on(meanwhile)
-        for name in struck:
-            self.run.perform(Recover(name, FaultKind.HANG_ENDPOINT))
-        self._go_on(then)
-
-    @rule(
-        node=nodes,
-        call=st.sampled_from(CALLS),
-        request=REQUEST,
-        rival=nodes | st.none(),
-        rival_call=st.sampled_from(["the same", "next_rendezvous", "leave"]),
-        then=THEN,
-    )
-    @has_effect("races")
-    def call_loses_a_race(
-        self, node: str, call: str, request: int, rival: str | None, rival_call: str, then: Then
-    ) -> None:
-        """Just before that request of the node's call, a rival or a newcomer makes a whole call."""
-        self._overtake(node, call, request, rival, call if rival_call == "the same" else rival_call)
-        self._go_on(then)
-
-    @rule(
-        node=nodes,
-        call=st.sampled_from(CLOSING_CALLS * 3 + CALLS),
-        request=REQUEST,
-        rival=nodes | st.none(),
-        rival_call=st.sampled_from(["next_rendezvous"] * 4 + ["leave"] + CLOSING_CALLS),
-    )
-    @has_effect("races", only_simulated=True)
-    def run_is_closed_in_a_race(self, node: str, call: str, request: int, rival: str | None, rival_call: str) -> None:
-        """As above, but either of the two may try to close the run."""
-        self._overtake(node, call, request, rival, rival_call)
-        if {call, rival_call} & set(CLOSING_CALLS):
-            self.uses_left.clear()
-        for name in self.living:
-            self.run.perform(Ask(name))
 
     # --- time limits --------------------------------------------------------------------------------------------
 
@@ -375,6 +350,33 @@ class RendezvousMachine(MachineBase):
         if self.cluster.monitor.closed_rounds:
             self.uses_left.clear()
 
+    # --- races that stories of earlier releases name. Setting one to None keeps its kind of fault out of all races. ---
+
+    def call_loses_a_race(
+        self, node: str, call: str, request: int, rival: str | None, rival_call: str, then: Then
+    ) -> None:
+        rival_call = "store_extra_data b=1" if call == "store_extra_data" and rival_call == "the same" else rival_call
+        moves = [(node, call, request - 1, ["next: held for 1 step"]), (rival or "new", rival_call, 0, [])]
+        self._race(moves, "reset", then)
+
+    def run_is_closed_in_a_race(self, node: str, call: str, request: int, rival: str | None, rival_call: str) -> None:
+        RendezvousMachine.call_loses_a_race(self, node, call, request, rival, rival_call, 0)
+        for name in self.living:
+            self.run.perform(Ask(name))
+
+    def writes_arrive_after_their_retries(
+        self, node: str | None, joiner: str, attempts: int, lag: int, then: Then
+    ) -> None:
+        for name in [node] if node else self.living:
+            self.run.perform(Delay(name, 8, lag, attempts))
+        self._race([(joiner, "next_rendezvous", 0, [])], "reset", then)
+
+    def endpoint_hangs(self, node: str | None, meanwhile: Then, then: Then) -> None:
+        for name in [node] if node else self.living:
+            self.run.perform(Fault(FaultKind.HANG_ENDPOINT, name))
+        self._race([(node or 0, "next_rendezvous", 0, [])], "reset", meanwhile)
+        self._go_on(then)
+
     # --- what must hold -----------------------------------------------------------------------------------------
 
     @invariant()
@@ -415,6 +417,7 @@ class RendezvousMachine(MachineBase):
     def check_at_end(self) -> None:
         """Whatever has happened, the nodes complete a round. In a closed run, all calls end, and its id gets free."""
         self.run.perform(Deliver())
+        self.run.perform(Conclude())
         self._go_on(ROUND)
         if self.cluster.is_simulated:
             self.run.perform(Reuse())
@@ -467,8 +470,7 @@ class PyTorchEtcdMachine(RendezvousMachine):
     kind = NodeKind.PYTORCH_HANDLER
     conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0", "keep_alive_ttl": "2", "closed_ttl": "3600"}
     join_times_out = pytorch_node_joins = None  # type: ignore[assignment]
-    writes_arrive_after_their_retries = old_writes_arrive = endpoint_hangs = None  # type: ignore[assignment]
-    call_loses_a_race = run_is_closed_in_a_race = member_is_away = all_nodes_stand_still = None  # type: ignore[assignment]
+    calls_race_under_faults = old_writes_arrive = member_is_away = all_nodes_stand_still = None  # type: ignore[assignment]
     guests_outlast_their_timeouts = guest_calls_during_an_outage = None  # type: ignore[assignment]
 
 

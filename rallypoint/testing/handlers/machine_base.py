@@ -6,7 +6,7 @@ import inspect
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from difflib import get_close_matches
@@ -21,20 +21,55 @@ from hypothesis.strategies._internal.featureflags import FeatureFlags
 
 from rallypoint.impl.core.options import OPTION_TABLE
 from rallypoint.model.errors import UnusableError
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind, NodeSpec
+from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, NodeKind, NodeSpec
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S
-from rallypoint.testing.handlers.monitor import AssignedRank
+from rallypoint.testing.handlers.monitor import ABSENT, AssignedRank
+from rallypoint.testing.handlers.moves import (
+    EXTRA_DATA,
+    LEFT_OUT,
+    MEMBER_EVENTS,
+    NEW_NODE,
+    NODE_EVENTS,
+    ONLY_SIMULATED,
+    PYTORCH_NODE,
+    SAME_CALL,
+    SAME_NODE,
+    STORE_EVENTS,
+    TURNS,
+    WAITS,
+    Move,
+)
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import HandlerRun
 from rallypoint.testing.handlers.subclasses import Subclass, locate_subclass
 from rallypoint.testing.handlers.target import HandlerTarget, Session, SimulatedSession
 from rallypoint.testing.results import Result
-from rallypoint.testing.schedule import Act, Call, Leave, Method, Overtake, Recover, Start, Wait
+from rallypoint.testing.schedule import (
+    Act,
+    Begin,
+    Call,
+    Conclude,
+    End,
+    Ending,
+    Leave,
+    Method,
+    Proceed,
+    Recover,
+    Reuse,
+    Start,
+    Wait,
+)
 
 Then: TypeAlias = str | int
 """What the nodes do after a rule: "complete a round", or take so many turns. "take turns" means one."""
 USES = {"simulated": 3, "real": 1}
 """How often an example may use each rule. A real one is expensive, so it has as many steps as there are rules."""
+RACE = "calls_race_under_faults"
+"""In a simulated example, this rule follows each other one."""
+RELEASED_RACES = ("call_loses_a_race", "run_is_closed_in_a_race", "writes_arrive_after_their_retries", "endpoint_hangs")
+"""That rule has replaced these. A machine that sets them all to None has no races."""
+LONG_AGO_S = 700
+"""After this time, the store of a round has expired."""
 EFFECT = " has taken effect"
 LAST_REAL_RULES = ("pytorch_node_joins", "run_is_closed")
 """After these, the model can check less, or little can happen."""
@@ -53,7 +88,7 @@ def has_effect(count: str, *, only_simulated: bool = False) -> Callable[[Callabl
         def counted(machine: MachineBase, *arguments: Any, **keywords: Any) -> Any:
             counts, has_peers = machine.cluster.counts, len(machine.living) > 1
             before = counts[count]
-            machine.uses_left -= Counter([name])
+            machine.note_use(name)
             result = function(machine, *arguments, **keywords)
             if has_peers and counts[count] > before:
                 machine.count(name + EFFECT)
@@ -93,6 +128,7 @@ class MachineBase(RuleBasedStateMachine):
         self._outcomes = Counter({name + EFFECT: 0 for name in self.uses_left})
         self._started: Counter[str] = Counter()
         self._counted_groups = 0
+        self._last_rule = ""
         self.on_failure: Callable[[AssertionError | UnusableError], object] = lambda _: None
         self._callers_error = sys.exc_info()[1]
         self._resources = ExitStack()
@@ -102,6 +138,8 @@ class MachineBase(RuleBasedStateMachine):
     def rules_on(cls, cluster: str) -> set[str]:
         """Return the names of the rules that count their effect, and that the examples on this cluster use."""
         names = {name for name in dir(cls) if name != "TestCase" and hasattr(getattr(cls, name), "effect")}
+        if all(getattr(cls, name, None) is None for name in RELEASED_RACES):
+            names.discard(RACE)
         return {name for name in names if cluster != "real" or not getattr(cls, name).only_simulated}
 
     @classmethod
@@ -132,7 +170,14 @@ class MachineBase(RuleBasedStateMachine):
             raise UnusableError("the machine calls next_rendezvous with a timeout", join.__qualname__, todo)
         return None if cls.handler_class is None else locate_subclass(cls.handler_class, cls.backend, cls.kind)
 
+    def note_use(self, name: str) -> None:
+        self._last_rule = name
+        if name != RACE or not self.cluster.is_simulated:
+            self.uses_left -= Counter([name])
+
     def may_use(self, name: str) -> bool:
+        if self.cluster.is_simulated and RACE in self.uses_left and len(self.uses_left) > 1:
+            return name in self.uses_left and (name == RACE) != (self._last_rule == RACE)
         if name in LAST_REAL_RULES and not self.cluster.is_simulated:
             return name in self.uses_left and self.uses_left.keys() <= set(
                 LAST_REAL_RULES[LAST_REAL_RULES.index(name) :]
@@ -183,14 +228,9 @@ class MachineBase(RuleBasedStateMachine):
         raise NotImplementedError
 
     def _open_cluster(
-        self,
-        cluster: str,
-        nnodes: tuple[int, int],
-        workers: int,
-        timing: int,
-        endpoints: int = 1,
-        heartbeat: str = "short",
+        self, cluster: str, nnodes: tuple[int, int], workers: int, timing: int, heartbeat: str, **world: Any
     ) -> None:
+        """``world`` has fields of ``JobSpec`` that only the simulator obeys."""
         subclass = self.check_attributes(cluster)
         if cluster != self.session.kind:
             self.session = self._resources.enter_context(HandlerTarget(self.backend).open_session())
@@ -201,7 +241,7 @@ class MachineBase(RuleBasedStateMachine):
         if cluster == "simulated":
             is_default = heartbeat == "default" and self.kind is NodeKind.HANDLER
             conf = {**self.conf, **(PROTOCOLS[self.backend].default_heartbeat if is_default else {})}
-            job = replace(job, conf=conf, endpoints=endpoints)
+            job = replace(job, conf=conf, **world)
         self.cluster = self._resources.enter_context(closing(self.session.create_cluster(job, subclass)))
         self.cluster.monitor.tolerated_defects = self.known_defects
         self.run = HandlerRun(self.cluster)
@@ -242,19 +282,105 @@ class MachineBase(RuleBasedStateMachine):
             self.run.leave(name)
         self._go_on("complete a round")
 
-    def _overtake(self, node: str, call: str, request: int, rival: str | None, rival_call: str) -> None:
-        """Let a rival overtake the node. An idle node stands in for a busy one, and a new node for a missing rival."""
-        if not any(node.is_ready for node in self.cluster.living if node.name in self.living):
-            self._go_on("complete a round")
-        idle = [each.name for each in self.cluster.living if each.is_ready and each.name in self.living]
-        node = node if node in idle or not idle else idle[0]
-        rivals = sorted((name for name in idle if rival and name != node), key=lambda name: name != rival)
-        rival = rivals[0] if rivals else self._start("X")
-        if not rivals and self.kind is not NodeKind.HANDLER and rival_call == Act.JOIN:
-            rival_call = Act.IS_CLOSED  # PyTorch's handler could not leave again.
-        self.run.perform(Overtake(node, Act(call), request, rival, Act(rival_call)))
-        if not rivals:
-            self.run.leave(rival)
+    def _run_earlier_job(self, ending: str) -> None:
+        """Let other nodes use the run id first, so that etcd has what they leave behind."""
+        if ending == "none" or (self.node_is_killed is None and ending != "closed"):  # type: ignore[attr-defined]
+            return
+        names = [self._start("E") for _ in range(self.cluster.job.min_nodes)]
+        self._go_on("complete a round")
+        if ending == "closed":
+            self.run.perform(End(names[0], Ending.SET_CLOSED))
+            self.run.perform(Reuse())
+            return
+        if ending == "killed while joining":
+            self.run.perform(Call(names[0], Method.JOIN))
+            self._go_on(3)
+        for name in names:
+            self.run.perform(Fault(FaultKind.KILL, name))
+        if ending == "killed long ago":
+            self.run.perform(Wait(self.cluster.protocol.ttl_s + LONG_AGO_S))
+        elif ending == "state lost":
+            self.run.perform(Fault(FaultKind.STORE_EXPIRE_STATE))
+
+    def left_out_of_races(self) -> frozenset[object]:
+        left_out = {it for name, choices in LEFT_OUT.items() if getattr(self, name) is None for it in choices}
+        left_out |= set(() if self.cluster.is_simulated else ONLY_SIMULATED)
+        left_out |= set(() if self.cluster.protocol.has_extra_data else EXTRA_DATA)
+        left_out |= {PYTORCH_NODE} if self.cluster.job.hosts is HostKind.SKEWED_CLOCKS else set()
+        return frozenset(left_out)
+
+    def _race(self, moves: Sequence[Move], losses: str, then: Then) -> list[str]:
+        """Make the moves, and let the nodes go on. Return the names of the nodes that have come and stay."""
+        cluster, earlier, node, call = self.cluster, list(self.living), "", Act.JOIN.value
+        for who, what, *faults in moves:
+            call = call if what == SAME_CALL or not faults else what
+            node = node if who == SAME_NODE and node else self._choose_node(who, call if faults else "")
+            if cluster.monitor.violation:
+                break
+            if faults:
+                self._begin_call(node, call, *faults, losses=losses)
+            else:
+                self._let_happen(node, what)
+            self.run.perform(Proceed())
+        self.run.perform(Conclude())
+        if cluster.monitor.closing_since is not None:
+            self.uses_left.clear()  # No other rule follows.
+        while self.run.outsiders:
+            self.run.leave(self.run.outsiders.pop())
+        self.living = [name for name in self.living if cluster.nodes[name].is_alive]
+        while len(self.living) < cluster.job.min_nodes and not cluster.monitor.violation:
+            self._add_node()
+        if then == "complete a round" and any(node.kind is not self.kind for node in cluster.living):
+            self.run.complete_mixed_round()
+        self._go_on(then)
+        for each in cluster.living:
+            if each.has_hanging_endpoint:
+                self.run.perform(Recover(each.name, FaultKind.HANG_ENDPOINT))
+        return [name for name in self.living if name not in earlier]
+
+    def _choose_node(self, who: int | str, call: str) -> str:
+        """Return a node for this call. A new one stays only if it joins, and an idle one stands in for a busy one.
+
+        PyTorch's node never creates the state anew, because it would keep the keys of earlier rounds (defect S-C).
+        """
+        if who == PYTORCH_NODE and not (self.cluster.counts["groups"] and self.cluster.check_store().status == ABSENT):
+            self.run.compare_with_model()  # From now on, the traces lack that node's writes.
+            return self._start("P", NodeKind.PYTORCH_HANDLER)
+        if who == NEW_NODE and call == Act.JOIN and self.free_places:
+            return self._add_node()
+        if who == NEW_NODE and call != Act.JOIN:
+            self.run.outsiders.append(self._start("X"))
+            return self.run.outsiders[-1]
+        first = who % len(self.living) if isinstance(who, int) else self.living.index(who) if who in self.living else 0
+        names = self.living[first:] + self.living[:first]
+        needs_idle_node = call not in ("", Act.LEAVE, Act.RENEW, Act.COUNT_WAITING, Act.IS_CLOSED)
+        return next((name for name in names if self.cluster.nodes[name].is_ready or not needs_idle_node), names[0])
+
+    def _begin_call(self, name: str, call: str, skipped: int, faults: Sequence[str], *, losses: str) -> None:
+        """A join needs the other nodes to get to the request at which it is held, so they take turns until then."""
+        node, (act, _, entry) = self.cluster.nodes[name], call.partition(" ")
+        if act == Act.JOIN and name in self.run.outsiders:
+            act = Act.IS_CLOSED
+        if node.kind is not self.kind:  # Under other faults, PyTorch's handler shows its known defects.
+            act, faults = Act.JOIN, ["next: held for 1 step"]
+        self.run.perform(Begin(name, Act(act), ", ".join(faults), skipped * bool(faults), losses, entry or "a=1"))
+        if act == Act.JOIN:
+            self.run.take_turns_while(lambda: bool(node.call and node.gate.plan.has_hold and not node.gate.overtaken))
+
+    def _let_happen(self, node: str, event: str) -> None:
+        if event == TURNS:
+            self._go_on(2)
+        elif event in WAITS:
+            self.run.perform(Wait(WAITS[event]))
+        elif event in STORE_EVENTS:
+            is_mixed = any(each.kind is not self.kind for each in self.cluster.living)
+            if not (is_mixed and STORE_EVENTS[event] is FaultKind.STORE_EXPIRE_STATE):
+                self.run.perform(Fault(STORE_EVENTS[event]))
+        elif event in NODE_EVENTS:
+            self.run.perform(Fault(NODE_EVENTS[event], node))
+        else:
+            for name in self.living:
+                self.run.perform(Fault(MEMBER_EVENTS[event], name))
 
     def _lose_for_a_while(self, nodes: list[str], fault: FaultKind, meanwhile: Then, then: Then) -> None:
         if fault not in self.cluster.supported_faults:  # A printed example has moved to the real cluster.
@@ -272,7 +398,7 @@ class MachineBase(RuleBasedStateMachine):
 
     def _go_on_without(self, node: str, then: Then) -> Any:
         """If too few nodes are left for a round, start a replacement as a job manager would, and return it."""
-        self.living.remove(node)
+        self.living = [name for name in self.living if name != node]
         replacements = [self._add_node()] if len(self.living) < self.cluster.job.min_nodes else []
         self._go_on(then)
         return multiple(*replacements)

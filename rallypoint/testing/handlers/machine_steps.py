@@ -15,7 +15,7 @@ from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_base import LAST_REAL_RULES, USES
 from rallypoint.testing.handlers.target import Session
 
-SIMULATED_STEPS = 20
+SIMULATED_STEPS = 30
 FILLER = RendezvousMachine.example_is_over.__name__
 
 

@@ -18,6 +18,7 @@ from rallypoint.testing.schedule import Method
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
 LOCAL_ADDR = "127.0.0.1"
 EARLY_EXPIRY_S = 0.5
+CONNECTION_ERRORS = ("RendezvousConnectionError", "StoreTimeoutError")
 HARMLESS = ("Told", "CountMatchesWaiters")
 """If a tolerated defect breaks one of these, the run is still intact, and the test goes on."""
 
@@ -130,6 +131,8 @@ class Monitor:
         self.join_times: list[float] = []
         self.tolerated_defects: Collection[str] = ()
         self.store_restarted = False
+        self.has_uncounted_addition = False
+        """Whether an ``add`` has raised or its node has died, so that nobody knows if it has taken effect."""
         self._state_was_lost = False
         self._closed_ttl_s = closed_ttl_s
 
@@ -258,6 +261,8 @@ class Monitor:
             problem = f"expected {node.call} of node {node.name} {expected}, but it {describe_outcome(outcome)}"
             self.expect(invariant, holds, problem, node, **facts)
 
+        if now >= node.gives_up_at and (outcome is False or error.name in CONNECTION_ERRORS):
+            return
         if node.call in (Method.CLOSE, Method.SHUTDOWN):
             expect(
                 "ClosingCloses", outcome in (None, True), "to succeed", state_is_absent=self.snapshot.status == ABSENT
@@ -284,10 +289,10 @@ class Monitor:
     def check_group(self, members: Sequence[HandlerNode], round_number: int) -> bool:
         """Return whether all members have gathered what they should."""
         for node in members:
-            if isinstance(node.result, dict):
+            if isinstance(node.result, dict) and node.member:
                 _, ranks, world_sizes = map(list, zip(*node.result["rows"], strict=True))
                 source = f"the worker of node {node.name} has gathered"
-                self._gathered.append(RoundView(source, round_number, ranks, world_sizes, self.job.workers))
+                self._gathered.append(RoundView(source, node.member.version, ranks, world_sizes, self.job.workers))
         size, world = len(members), len(members) * self.job.workers
         expected = {"rows": [[round_number, rank, world] for rank in range(world)], "sum": size * (size + 1) // 2}
         wrong = "; ".join(_describe_gather(node) for node in members if node.result != expected)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import re
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -14,13 +16,17 @@ from urllib.parse import quote, urlencode
 from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
 from rallypoint.live.proxies.proxy import MEMBER_LISTS, Exchange, Fault, Predicate, is_write
 from rallypoint.live.traces.record import Met
+from rallypoint.testing.calls.wire import Fate, Symptom
+from rallypoint.testing.calls.wire import Fault as RequestFault
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
+from rallypoint.testing.handlers.faults import LOSSES, Plan
 from rallypoint.testing.schedule import Method
 
 TraceLengths: TypeAlias = dict[Path, int]
 """The number of lines of each trace file. It places an event among the requests of a node."""
 LATE_REPLY_TIMEOUT_S = 20.0
+_SUCCEEDED = re.compile(rb'"succeeded": ?true')
 
 
 class AppliedWrite(NamedTuple):
@@ -34,16 +40,25 @@ class AppliedWrite(NamedTuple):
     """Whether its sender had given up on it."""
 
 
-GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange
-"""A request that is held, a write that has taken effect, or a long poll that has begun."""
+class Strike(NamedTuple):
+    """A fault has struck a request."""
+
+    fault: RequestFault
+    is_slow: bool
+    """Whether the node finds out only when the request times out."""
+
+
+GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange | Strike
+"""A request that is held, a write that has taken effect, a long poll that has begun, or a fault."""
 
 
 class Keeper:
     """Decides when a node's requests reach the store, and reports what passes its gate.
 
-    It holds those requests of ``next_rendezvous`` whose order matters. On demand, it also holds one request of any
-    other call, and keeps writes back until their sender has repeated them.
+    It holds those requests of ``next_rendezvous`` whose order matters, and it injects the faults of its ``plan``.
     """
+
+    endpoint: str
 
     def __init__(
         self, node: HandlerNode, report: Callable[[HandlerNode, GateEvent], None], is_ordered: Predicate
@@ -51,53 +66,52 @@ class Keeper:
         self._node = node
         self._report = report
         self.is_ordered = is_ordered
-        self.overtaken: HeldRequest | None = None
-        """The request that waits until a rival has made its call."""
-        self._requests_until_hold = 0
+        self.plan = Plan()
+        self.overtaken: dict[HeldRequest, int] = {}
+        """The requests that wait while other calls go on, and for how many more steps."""
         self._late: dict[HeldRequest, float] = {}  # Each write is due when so many others have been performed.
-        self._performed_writes = self._writes_to_delay = self._lag = self._attempts = self._failed_attempts = 0
+        self._delivering = threading.RLock()
+        self._performed_writes = 0
 
-    def hold_request(self, nth: int) -> None:
-        self._requests_until_hold = nth
-
-    def release_overtaken(self) -> None:
-        held, self.overtaken, self._requests_until_hold = self.overtaken, None, 0
-        if held is not None:
-            held.release()
-
-    def delay_writes(self, writes: int, lag: int, attempts: int) -> None:
-        self._writes_to_delay, self._lag, self._attempts, self._failed_attempts = writes, lag, attempts, 0
+    def release_overtaken(self, steps: float) -> bool:
+        """Let so many steps pass, and return whether a request has been released. The next fault may strike it."""
+        is_any_due = False
+        for held, steps_left in list(self.overtaken.items()):
+            if steps > steps_left:
+                del self.overtaken[held]
+                self.decide(held)
+                is_any_due = True
+            else:
+                self.overtaken[held] -= 1
+        return is_any_due
 
     def deliver(self, *, only_due: bool) -> int:
-        """Let the store perform the writes whose sender has given up on them, and return their number."""
-        limit = self._performed_writes if only_due else math.inf
-        arriving = [held for held, due in list(self._late.items()) if due <= limit and self._is_abandoned(held)]
-        for held in arriving:
-            del self._late[held]
-            self._arrive_late(held)
-        return len(arriving)
+        """Let the store perform the writes whose sender has given up on them, and return their number.
 
-    def decide(self, held: HeldRequest, endpoint: str) -> None:
-        if held.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
-            held.answer("200 OK", f"http://{endpoint}")
-        elif held.exchange.path in MEMBER_LISTS or held.exchange.path == "/health":
+        A write that the store refuses leaves no trace, so it might as well be still on its way. With ``only_due`` it
+        stays, and so it arrives at a moment at which it matters, if there is one.
+        """
+        limit, count = self._performed_writes if only_due else math.inf, 0
+        with self._delivering:
+            for held in [held for held, due in list(self._late.items()) if due <= limit and self._is_abandoned(held)]:
+                if self._arrive_late(held) or not only_due:
+                    del self._late[held]
+                    count += 1
+        return count
+
+    def decide(self, held: HeldRequest) -> None:
+        node, exchange = self._node, held.exchange
+        if exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
+            held.answer("200 OK", f"http://{self.endpoint}")
+        elif exchange.path in MEMBER_LISTS or exchange.path == "/health":
             held.answer("404 Not Found", "")
-        elif is_watch(held.exchange):
-            self._report(self._node, held.exchange)
-        elif self._requests_until_hold:
-            self._requests_until_hold -= 1
-            if not self._requests_until_hold:
-                self.overtaken = held
-                return
-        elif self._must_delay(held.exchange):
-            self._late[held] = self._performed_writes + self._lag + self._failed_attempts - 1
-            self._node.cuts += 1
-            held.refuse()
-        elif self._node.call == Method.JOIN and not self._node.is_asked and self.is_ordered(held.exchange):
-            self._report(self._node, held)
-            if not self._node.runs_freely:
-                return
-        held.release()
+        elif (fault := self.plan.take_fault(exchange, node.asked or node.call)).fate is Fate.PASSES:
+            self._admit(held)
+        elif fault.fate is Fate.HELD:
+            self.overtaken[held] = fault.amount
+            self._report(node, Strike(fault, is_slow=False))
+        else:
+            self._strike(held, fault)
 
     def report_reply(self, exchange: Exchange, status: int, reply: bytes) -> None:
         if exchange.fault is Fault.DROP_REPLY:
@@ -107,24 +121,43 @@ class Keeper:
             lost_at = self._node.trace_lengths() if exchange.fault is Fault.DROP_REPLY else None
             self._report(self._node, AppliedWrite(exchange, reply, lost_at))
 
-    def _must_delay(self, exchange: Exchange) -> bool:
-        """Return whether this attempt stays in the network.
+    def _admit(self, held: HeldRequest) -> None:
+        node, exchange = self._node, held.exchange
+        if is_watch(exchange):
+            self._report(node, exchange)
+        elif node.call == Method.JOIN and not (node.asked or is_renewal(exchange)) and self.is_ordered(exchange):
+            self._report(node, held)
+            if not node.runs_freely:
+                return
+        held.release()
 
-        What a node writes between its calls does not count, and neither does a group, whose round would end.
-        """
-        node = self._node
-        if not (self._writes_to_delay and is_write(exchange)) or is_renewal(exchange) or node.call.startswith("gather"):
-            return False
-        if not (node.is_asked or (self.is_ordered(exchange) if node.call == Method.JOIN else node.call)):
-            return False
-        self._failed_attempts = (self._failed_attempts + 1) % (self._attempts + 1)
-        self._writes_to_delay -= self._failed_attempts == 0
-        return self._failed_attempts > 0
+    def _strike(self, held: HeldRequest, fault: RequestFault) -> None:
+        """Lose a request or its reply. Only the simulator has the other faults."""
+        if fault.fate not in LOSSES:
+            self._admit(held)
+            return
+        self._report(self._node, Strike(fault, self.plan.symptom is Symptom.SILENCE))
+        if fault.fate is Fate.REPLY_LOST:
+            self._lose_reply(held)
+            return
+        self._late.pop(held, None)
+        if fault.fate is Fate.LATE and is_write(held.exchange):
+            self._late[held] = self._performed_writes + fault.amount
+        self._lose_request(held)
 
-    def _arrive_late(self, held: HeldRequest) -> None:
+    def _lose_request(self, held: HeldRequest) -> None:
+        held.refuse()
+
+    def _lose_reply(self, held: HeldRequest) -> None:
+        held.release(drop_reply=True)
+
+    def _arrive_late(self, held: HeldRequest) -> bool:
+        """Return whether the store has accepted the request."""
         status, reply = self._perform_without_sender(held)
-        if is_write(held.exchange) and status < 300 and not is_renewal(held.exchange):
+        is_accepted = status < 300 and (held.exchange.path != "/v3/kv/txn" or bool(_SUCCEEDED.search(reply)))
+        if is_accepted and is_write(held.exchange) and not is_renewal(held.exchange):
             self._report(self._node, AppliedWrite(held.exchange, reply, is_late=True))
+        return is_accepted
 
     def _is_abandoned(self, held: HeldRequest) -> bool:
         return True
@@ -145,7 +178,7 @@ class NodeGate(Keeper, Gate):
         is_ordered: Predicate,
     ) -> None:
         Keeper.__init__(self, node, report, is_ordered)
-        Gate.__init__(self, store, lambda held: self.decide(held, self.endpoint))
+        Gate.__init__(self, store, self.decide)
 
     def redirect(self, store: tuple[str, int]) -> None:
         self._upstream = store
@@ -196,7 +229,9 @@ class HandlerNode:
     lost_replies: list[str] = field(default_factory=list)  # the purposes of those writes in this call
     join_began_at: float | None = None  # for its latest call of ``next_rendezvous``
     join_deadline: float = math.inf  # if that call or this node has a timeout of its own
-    is_asked: bool = False  # whether a method is running in its other thread
+    gives_up_at: float = math.inf  # From then on, its call may fail because it has not reached the store.
+    outcome: Any = None  # what the last call has returned or raised
+    asked: str = ""  # the method that is running in its other thread
     answer: Any = None  # what that method has returned
 
     runs_freely: bool = False  # whether the gate holds nothing
@@ -208,6 +243,7 @@ class HandlerNode:
     released_at: float = 0.0
 
     member: Met | None = None  # until it joins again or leaves
+    rounds: dict[int, int] = field(default_factory=dict)  # the unique number of each round that it has reported
     lease: str = ""  # its latest keep-alive, or its place in the queue
     has_renewed: bool = False  # since it became a member
     abandoned_lease: str = ""  # from when it leaves until it joins again
@@ -218,6 +254,13 @@ class HandlerNode:
     has_hanging_endpoint: bool = False  # while its other one works
     slack_s: float = 0.0  # what it may add to its short deadlines, because its store has seemed slow
     ended_at: float = 0.0  # when its last call has ended
+    identity: str = ""  # in its latest attempt to join
+    strikes: list[tuple[float, Strike]] = field(default_factory=list)  # the faults of its gate's plans, and their times
+    troubled_until: float = 0.0  # Until then, it may still be getting over such a fault.
+
+    @property
+    def is_asked(self) -> bool:
+        return bool(self.asked)
 
     @property
     def is_ours(self) -> bool:
@@ -257,7 +300,7 @@ class HandlerNode:
         assert not self.call
         self.call = method.value if isinstance(method, Method) else method
         self.calls += 1
-        self.result = None
+        self.result, self.gives_up_at = None, math.inf
         self.lost_replies = []
         if method in (Method.JOIN, Method.LEAVE, Method.SHUTDOWN):
             self.member = None

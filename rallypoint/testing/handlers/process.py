@@ -25,7 +25,7 @@ import torch.distributed as dist
 import urllib3
 from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousParameters
+from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousParameters, RendezvousTimeoutError
 
 from rallypoint.impl.core import trace
 from rallypoint.live.mutants.faults import inject_fault
@@ -43,7 +43,8 @@ from rallypoint.testing.schedule import Ending
 
 GATHER_TIMEOUT_S = {"cpu": 8.0, "npu": 12.0}
 BROKEN_GATHER_TIMEOUT_S = 1.0
-EXTRA_DATA_ROUND = 0  # No real round has this number, so the traces have all writes of its extra data.
+LOAD_TIMEOUT_S = 3.0
+EXTRA_DATA_ROUND = 0  # No real round has this number, so no node deletes its extra data.
 
 
 def gather_timeout(device: str) -> float:
@@ -102,6 +103,7 @@ def observe_handlers(trace_type: type, module: Importer, current: Callable[[], H
     """Tell the ``current`` process of each request, round and renewal of our handlers."""
     _observe(trace_type, "record_request", lambda _, traced, request: current().on_request(traced, request))
     _observe(trace_type, "record_reply", lambda _, traced, *reply: current().on_request(traced, None))
+    _observe(trace_type, "record_attempt", lambda _, traced, worker: current().on_attempt(worker.id))
     _observe(trace_type, "record_joined", lambda _, traced, number, *rest: current().on_round(number))
     _observe(module("rallypoint.impl.core.driver").ProtocolDriver, "renew", lambda *call: current().on_renewal(*call))
 
@@ -189,6 +191,10 @@ class HandlerProcess:
     def on_renewal(self, is_alive: bool, driver: object, lease: Any, deadline: float) -> None:
         if is_alive and getattr(lease, "guard", None) is None:  # A lease with a guard is that of the shared state.
             self._report("renewed", None)
+
+    def on_attempt(self, identity: str) -> None:
+        if self._is_joining:
+            self._report("identity", identity)
 
     def on_round(self, number: str | int) -> None:
         self._round = int(number)
@@ -292,11 +298,14 @@ class HandlerProcess:
         number, store = self._last_store
         return number, store.add("counter", 1)
 
-    def store_extra_data(self, key: str) -> None:
-        self._handler._rdzv_impl.store_extra_data(EXTRA_DATA_ROUND, key, f"value of {key}")
+    def store_extra_data(self, key: str, value: str) -> None:
+        self._handler._rdzv_impl.store_extra_data(EXTRA_DATA_ROUND, key, value)
 
-    def has_extra_data(self, key: str) -> bool:
-        return bool(self._handler._rdzv_impl.load_extra_data(EXTRA_DATA_ROUND, key, 1) == f"value of {key}")
+    def load_extra_data(self, key: str) -> str | None:
+        """Return None if the key has not come in time."""
+        with suppress(RendezvousTimeoutError):
+            return str(self._handler._rdzv_impl.load_extra_data(EXTRA_DATA_ROUND, key, LOAD_TIMEOUT_S))
+        return None
 
     def await_missing_key(self, seconds: float) -> None:
         self._info.store.wait(["missing"], timedelta(seconds=seconds))

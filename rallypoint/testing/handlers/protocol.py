@@ -42,6 +42,8 @@ class Protocol(ABC):
     """How late a node that has waited for long learns that its round is complete."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
+    closing_lag_s: ClassVar[float] = 0.0
+    """The same for ``is_closed``, if etcd answers."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()
     """The faults that ``expire`` accepts."""
     stretches_ttl: ClassVar[bool] = False
@@ -75,7 +77,7 @@ class Protocol(ABC):
 
     def closing_limit_s(self, options: Mapping[str, str]) -> float:
         """Return for how long a node with these options tries to close the run."""
-        return min(CLOSING_LIMIT_S, float(options["join_timeout"]))
+        return min(CLOSING_LIMIT_S, float(options.get("join_timeout", math.inf)))
 
     def forming_round_expiry(self) -> tuple[float, float] | None:
         """Return when the state of the round that is forming was written and its TTL, or None if it has none."""

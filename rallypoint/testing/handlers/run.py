@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
+from random import Random
 
 from rallypoint.live.proxies.proxy import is_write
 from rallypoint.live.traces.recorded import RecordedRun
 from rallypoint.live.traces.replay import RejectedError, replay, replay_each_worker
+from rallypoint.testing.calls.wire import Fate
+from rallypoint.testing.calls.wire import Fault as RequestFault
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.handlers.backend_calls import find_deviation
 from rallypoint.testing.handlers.cluster import HANG_LAG_S, HandlerCluster
+from rallypoint.testing.handlers.faults import Plan
 from rallypoint.testing.handlers.interface import Interface
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S, Limits
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
@@ -28,7 +32,9 @@ from rallypoint.testing.schedule import (
     Advance,
     Ask,
     AwaitTimeout,
+    Begin,
     Call,
+    Conclude,
     Delay,
     Deliver,
     End,
@@ -38,6 +44,7 @@ from rallypoint.testing.schedule import (
     Method,
     Outage,
     Overtake,
+    Proceed,
     Race,
     Recover,
     Reuse,
@@ -75,6 +82,9 @@ class HandlerRun(JobRun):
         self._interface = Interface(cluster)
         self._limits = Limits(cluster)
         self._races = Races(cluster, self._interface.check_addition, partial(self._call, method=Method.JOIN))
+        self.outsiders: list[str] = []
+        """The nodes that do not join when it is their turn."""
+        self._in_turn: Callable[[list[HandlerNode]], Iterable[HandlerNode]] = list
         self.monitor.invariants = only or HANDLER_INVARIANTS
         self.history.ledger = self.monitor.observations.ledger
 
@@ -164,16 +174,22 @@ class HandlerRun(JobRun):
         self.perform(Fault(FaultKind.KILL, name))
         cluster.counts["kills"] -= has_left and not node.is_alive
 
+    def order_turns(self, order: str) -> None:
+        """Choose "oldest first", "newest first" or "shuffled"."""
+        random = Random(self.cluster.job.seed)
+        orders = {"oldest first": list, "newest first": reversed, "shuffled": lambda it: random.sample(it, len(it))}
+        self._in_turn = orders[order]  # type: ignore[assignment]
+
     def take_turns(self) -> bool:
         """Let each node join if its agent would, and go on until its next write. Return whether any has a request left.
 
         So all nodes decide on the same state before the first of them writes, which makes their writes conflict.
         """
-        for node in self.cluster.living:
+        for node in self._in_turn(self.cluster.living):
             if node.is_ready and node.member:
                 self.perform(Call(node.name, Method.COUNT_WAITING))
             has_reason_to_join = (node.member is None or node.result) and self.monitor.snapshot.status != CLOSED
-            if node.is_ready and (has_reason_to_join or not node.calls):
+            if node.is_ready and (has_reason_to_join or not node.calls) and node.name not in self.outsiders:
                 self.perform(Call(node.name, Method.JOIN))
             if node.held:
                 self.perform(Advance(node.name, Until.WRITE))
@@ -181,8 +197,11 @@ class HandlerRun(JobRun):
 
     def take_turns_until(self, status: str) -> None:
         """Let the nodes take turns until the run has this status, or until they have nothing more to do."""
+        self.take_turns_while(lambda: self.monitor.snapshot.status != status)
+
+    def take_turns_while(self, condition: Callable[[], bool]) -> None:
         for _ in range(MAX_TURNS):
-            if self.monitor.snapshot.status == status:
+            if not condition():
                 return
             if not self.take_turns():
                 if self._size_of_group():
@@ -243,7 +262,7 @@ class HandlerRun(JobRun):
                 self._interface.idle(step)
             case Advance(name, until) if name in nodes and nodes[name].can_reach_store:
                 self._advance(nodes[name], until)
-                self.cluster.deliver_late_requests(nodes[name], only_due=True)
+                self._deliver(only_due=True)
             case Recover(name, kind) if name in nodes:
                 self.cluster.recover(nodes[name], kind)
             case Race():
@@ -251,18 +270,32 @@ class HandlerRun(JobRun):
             case Reuse():
                 self._reuse_run_id()
             case Delay(name, writes, lag, attempts) if name in nodes and "etcd" in self.cluster.job.backend:
-                nodes[name].gate.delay_writes(writes, lag, attempts)
+                late = [RequestFault("write", Fate.LATE, lag + attempt) for attempt in range(attempts)]
+                nodes[name].gate.plan = Plan(Method.JOIN, [*late, RequestFault("write", Fate.PASSES)] * writes)
                 self.cluster.counts["delays"] += 1
             case Deliver():
-                for node in self.cluster.nodes.values():
-                    self.cluster.deliver_late_requests(node, only_due=False)
-            case Overtake(name, rival=rival) if name != rival and {name, rival} <= nodes.keys():
-                self._races.overtake(step, nodes[name], nodes[rival])
+                self._deliver(only_due=False)
+            case Begin(name) if name in nodes:
+                self._races.begin(step, nodes[name])
+            case Proceed():
+                self._races.proceed()
+                self._deliver(only_due=True)
+            case Conclude():
+                self._races.conclude()
+            case Overtake(name, call, request, rival, rival_call):
+                held = Begin(name, call, "next: held for 1 step", max(0, request - 1))
+                for part in (held, Begin(rival, rival_call), Conclude()):
+                    self._control(part)
             case Meet() | Absence() | Outage() | StandStill() if self.cluster.is_simulated:
                 self._limits.perform(step)
 
+    def _deliver(self, *, only_due: bool) -> None:
+        for node in self.cluster.nodes.values():
+            self.cluster.deliver_late_requests(node, only_due=only_due)
+
     def _observe(self) -> None:
         self.cluster.catch_up()
+        self._races.collect_results()
         self.cluster.gather_in_new_rounds()
 
     def _start(self, name: str, spec: NodeSpec) -> None:
@@ -274,6 +307,7 @@ class HandlerRun(JobRun):
         has_target = fault.kind.is_of_store or any(node.name == fault.node for node in self.cluster.living)
         if has_target and fault.kind in self.cluster.supported_faults:
             self.history.incidents.append(Incident(self.cluster.now, fault))
+            self._races.note_fault(fault)
             self.cluster.inject(fault)
 
     def _wait(self, seconds: float) -> None:
@@ -376,6 +410,9 @@ class HandlerRun(JobRun):
         cluster, monitor = self.cluster, self.monitor
         if cluster.job.kind is NodeKind.PYTORCH_HANDLER:
             return
+        self._races.conclude()
+        for node in cluster.living:
+            node.gate.plan = Plan()
         self._ask_whether_closed()
         for node in cluster.living:
             if node.kind is NodeKind.PYTORCH_HANDLER:
@@ -414,7 +451,7 @@ class HandlerRun(JobRun):
 
     def _check_members_learn_of_deaths(self, since: dict[tuple[HandlerNode, int], float], asked_at: float) -> None:
         for node in self.cluster.living:
-            limit_s = self.cluster.loss_s + NOTIFICATION_TIMEOUT_S + HANG_LAG_S * node.has_hanging_endpoint
+            limit_s = self.cluster.loss_s + NOTIFICATION_TIMEOUT_S + HANG_LAG_S * bool(self.cluster.trouble_s(node))
             if node.member is None or node.result != 0:
                 continue
             if not all(other.is_alive for other in self.monitor.joiners_of(node.member.version)):

@@ -35,6 +35,9 @@ class _Etcd:
         answer = self.call("GET", key, {})
         return answer.node if isinstance(answer, Answer) else None
 
+    def delete(self, key: str) -> int:
+        return int(self.call("DELETE", key, {"recursive": "true"}).index)
+
     def call(self, *request: Any) -> Any:
         """Repeat a request until it is answered, so it may take effect twice."""
         deadline = time.monotonic() + ANSWER_TIMEOUT_S

@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import cache, partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 from rallypoint.impl.core.trace import TraceFormat
-from rallypoint.testing.cluster import JobSpec, NodeKind
+from rallypoint.testing.cluster import HostKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, gather_timeout, observe_handlers
@@ -23,6 +24,9 @@ from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_process
 from rallypoint.testing.simulation.network import Network, NetworkProcess
 from rallypoint.testing.simulation.requests import MemoryTrace
+
+HIGHEST_PID = 999
+MAX_SKEW_S = 3600
 
 
 class _SimulatedHandler(HandlerProcess):
@@ -69,7 +73,7 @@ def _load_program(bug: str, subclass: Subclass | None) -> HandlerProgram:
         def __init__(self, rules: Any, form: TraceFormat, root: str = "") -> None:
             node = _current_node()
             super().__init__(
-                node, node.traces.setdefault(Path(f"{node.pid}-{len(node.traces)}"), []), rules, form, root
+                node, node.traces.setdefault(Path(f"{node.name}-{len(node.traces)}"), []), rules, form, root
             )
 
     program = HandlerProgram(subclass.modules if subclass else ())
@@ -89,13 +93,14 @@ class SimulatedHosts(Hosts):
 
     def __init__(self, job: JobSpec, subclass: Subclass | None = None) -> None:
         self._program = _load_program(job.bug, subclass)
-        self._ports = PORTS[: job.endpoints]
+        self._job = job
         self._world = World(job.seed)
         self._network = Network(self._world)
         self._network.names["etcd"] = STORE_ADDRESS
         self._processes: dict[HandlerNode, _NodeProcess] = {}
         self._reports: deque[tuple[HandlerNode, str, Any]] = deque()
         super().__init__(GatedEtcd(self._network, self._advance))
+        self.server.route = job.route
 
     @property
     def now(self) -> float:
@@ -105,8 +110,9 @@ class SimulatedHosts(Hosts):
         number = len(self._network.names)
         address = self._network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
         process = self._processes[node] = _NodeProcess(self._network, node.name, address)
-        gate = SimulatedGate(process, node, self._notify, partial(protocol.is_ordered, node))
-        ports = PORTS[:1] if node.kind is NodeKind.PYTORCH_HANDLER else self._ports
+        self._set_up_host(process, node)
+        gate = SimulatedGate(self.server, self._job, process, node, self._notify, partial(protocol.is_ordered, node))
+        ports = PORTS[: 1 if node.kind is NodeKind.PYTORCH_HANDLER else self._job.endpoints]
         config = configure(",".join(f"{STORE_ADDRESS}:{port}" for port in ports))
         process.environment, process.traces = dict(config.environment), {}
         process.handler = _SimulatedHandler(config, partial(self._report, node), self._program.module)
@@ -144,6 +150,16 @@ class SimulatedHosts(Hosts):
 
     def close(self) -> None:
         self._world.close()
+
+    def _set_up_host(self, process: _NodeProcess, node: HandlerNode) -> None:
+        """PyTorch's handlers cannot tell nodes apart that are alike, and need clocks that agree (defect C-N)."""
+        match self._job.hosts:
+            case HostKind.ALIKE if node.is_ours:
+                process.hostname, process.pid, process.random = "container", 1, Random(0)
+            case HostKind.FALLING_PIDS:
+                process.pid = HIGHEST_PID - len(self._processes)
+            case HostKind.SKEWED_CLOCKS if node.is_ours:
+                process.wall_clock_offset = self._world.random.uniform(-MAX_SKEW_S, MAX_SKEW_S)
 
     def _advance(self, seconds: float) -> None:
         end = self.now + seconds

@@ -89,6 +89,26 @@ class EtcdServer(EtcdProcess):
             self.v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
 
 
+def is_local_read(method: str, target: str, body: str) -> bool:
+    """Return whether a member answers this request from its own keys, without asking the others."""
+    if target == "/v3/kv/range":
+        return bool(json.loads(body).get("serializable"))
+    return method == "GET" and target.startswith("/v2/keys") and not re.search("(quorum|wait)=true", target)
+
+
+class OldKeys:
+    """The keys of ``etcd`` at the moment at which a ``member`` has begun to lag."""
+
+    def __init__(self, etcd: EtcdServer, member: EtcdProcess) -> None:
+        self._v2, self._v3 = etcd.v2.snapshot(member), etcd.v3.snapshot(member)
+
+    def serve(self, connection: Socket, method: str, target: str, body: str) -> None:
+        if method == "GET":
+            self._v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
+        else:
+            self._v3.serve(connection, "kv/range", body)
+
+
 class EtcdMember(EtcdServer):
     """A member of a cluster, whose ``majority`` has the keys and never fails.
 
@@ -104,7 +124,7 @@ class EtcdMember(EtcdServer):
         self.v2, self.v3 = majority.v2, majority.v3
         majority.members[process] = self
         self._hangs = False
-        self._old_keys: tuple[V2Api, V3Api] | None = None
+        self._old_keys: OldKeys | None = None
         self._backlog: list[Callable[[], None]] = []
 
     @property
@@ -115,7 +135,7 @@ class EtcdMember(EtcdServer):
         self._hangs = True
 
     def lag(self) -> None:
-        self._old_keys = self.v2.snapshot(self), self.v3.snapshot(self)
+        self._old_keys = OldKeys(self, self)
 
     def recover(self) -> None:
         if self._stops:
@@ -133,10 +153,8 @@ class EtcdMember(EtcdServer):
     def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
         if self._hangs:
             self._backlog.append(partial(EtcdMember.perform, self, connection, method, target, body))
-        elif self._old_keys and method == "GET" and not re.search("(quorum|wait)=true", target):
-            self._old_keys[0].serve(connection, method, target.removeprefix("/v2/keys"), body)
-        elif self._old_keys and target == "/v3/kv/range" and json.loads(body).get("serializable"):
-            self._old_keys[1].serve(connection, "kv/range", body)
+        elif self._old_keys and is_local_read(method, target, body):
+            self._old_keys.serve(connection, method, target, body)
         else:
             super().perform(connection, method, target, body)
 

@@ -68,6 +68,14 @@ class V2Api:
         self._history.extend(_Event(number, "", None) for number in range(first, first + count))
         self._reads.clear()
 
+    def ttl_of(self, key: str) -> int | None:
+        return math.ceil(self._ends_at[key] - self._server.world.now) if key in self._ends_at else None
+
+    def delete(self, key: str) -> int:
+        """Delete a key as an operator would, and return the index of that."""
+        self._write("DELETE", key, {})
+        return self.store.index
+
     def snapshot(self, server: EtcdProcess) -> V2Api:
         """Return a copy of the present keys, from which ``server`` can answer reads."""
         twin = copy(self)
@@ -134,7 +142,7 @@ class V2Api:
             "createdIndex": self._created.get(key, modified),
         }
         if key in self._ends_at:
-            fields["ttl"] = math.ceil(self._ends_at[key] - self._server.world.now)
+            fields["ttl"] = self.ttl_of(key)
         if node is not None and node.is_dir:
             parent = key.rstrip("/")
             children = [name for name, _ in self.store.nodes if depth and name.rpartition("/")[0] == parent]

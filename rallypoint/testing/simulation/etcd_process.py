@@ -10,6 +10,7 @@ from rallypoint.testing.cluster import EtcdRoute
 from rallypoint.testing.simulation.network import Server, Socket
 
 EXPIRY_PERIOD_S = 0.5
+CLUSTER_ID = "1"
 
 
 class EtcdProcess(Server):

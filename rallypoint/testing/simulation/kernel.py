@@ -137,6 +137,9 @@ class Process:
         self.address = address
         self.pid = next(world.pids)
         self.clock_offset = world.random.uniform(100, 1e6)
+        self.wall_clock_offset = 0.0
+        self.random = world.random
+        """The source of Python's module ``random``."""
         self.exit_code: int | None = None
         self.is_dead = False
         self.pauses = 0
@@ -353,7 +356,8 @@ def monotonic() -> float:
 
 
 def wall_time() -> float:
-    return EPOCH + current_task().world.now
+    task = current_task()
+    return EPOCH + task.world.now + task.process.wall_clock_offset
 
 
 def sleep(seconds: float) -> None:

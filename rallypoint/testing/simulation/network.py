@@ -129,6 +129,8 @@ class NetworkProcess(Process):
     def __init__(self, network: Network, name: str, address: str) -> None:
         super().__init__(network.world, name, address)
         self.network = network
+        self.hostname = ""
+        """If it is not empty, it replaces the name that the network has for the address."""
         self.request_times: list[float] = []
         self.connect_times: list[float] = []
         """When it has tried to open a connection."""
@@ -496,7 +498,8 @@ def getaddrinfo(host: str, port: int | None, *_: object, **__: object) -> list[t
 
 def gethostname() -> str:
     process = current_network_process()
-    return next(name for name, address in process.network.names.items() if address == process.address)
+    names = (name for name, address in process.network.names.items() if address == process.address)
+    return process.hostname or next(names)
 
 
 class RouteProbe:

@@ -187,6 +187,13 @@ def _seeded(method: str) -> Callable[..., Any]:
     return draw
 
 
+def _pseudorandom(method: str) -> Callable[..., Any]:
+    def draw(*arguments: object) -> Any:
+        return getattr(current_process().random, method)(*arguments)
+
+    return draw
+
+
 def _real(module: str, names: str) -> dict[str, Any]:
     return {name: getattr(importlib.import_module(module), name) for name in names.split()}
 
@@ -215,7 +222,10 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "urandom": _seeded("randbytes"),
         "register_at_fork": _do_nothing,
     },
-    "random": {name: _seeded(name) for name in ("random", "uniform", "randrange", "randint", "choice", "shuffle")},
+    "random": {
+        name: _pseudorandom(name)
+        for name in ("random", "uniform", "randrange", "randint", "choice", "shuffle", "getrandbits", "randbytes")
+    },
     "resource": {"getrlimit": linux.getrlimit, "prlimit": linux.prlimit, "setrlimit": _do_nothing},
     "secrets": {"token_hex": lambda size: _random().randbytes(size).hex(), "randbits": _seeded("getrandbits")},
     "select": {"poll": workers.Poll, "select": linux.select},

@@ -1,0 +1,108 @@
+"""What hypothesis draws for a race: a few moves, each of which is a call with its faults or an event of the world.
+
+``(1, "set_closed", 2, ["next: reply lost", "write: held for 1 step"])`` lets the second living node call
+``set_closed``. Two requests pass, the third loses its reply, and the next write waits until the next move is over.
+``(0, "dies")`` is an event. In place of a position, ``"same"`` names the node of the previous move, and ``"new"`` and
+``"pytorch"`` start a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, TypeAlias
+
+from hypothesis import strategies as st
+
+from rallypoint.testing.calls.wire import Fate, Fault
+from rallypoint.testing.cluster import FaultKind
+from rallypoint.testing.handlers.faults import FAULTS
+from rallypoint.testing.schedule import Act
+
+Move: TypeAlias = Sequence[Any]
+SAME_NODE, NEW_NODE, PYTORCH_NODE = "same", "new", "pytorch"
+SAME_CALL = "the same"
+TURNS = "all take turns"
+CLOSINGS = ("set_closed", "shutdown", "succeeded", "failed")
+"""The last two are ``end_job`` with that outcome."""
+EXTRA_DATA = [f"store_extra_data {entry}" for entry in ("a=1", "a=2", "b=1")] + ["load_extra_data a"]
+CALLS: Mapping[str, int] = {
+    "count_in_store": 6,
+    Act.JOIN.value: 16,
+    SAME_CALL: 8,
+    "leave": 5,
+    "renew": 6,
+    "num_nodes_waiting": 4,
+    "is_closed": 3,
+    **dict.fromkeys(EXTRA_DATA, 2),
+}
+"""How often each is drawn. To ``renew`` is to make no call, so that the faults strike the heartbeats."""
+NODE_EVENTS = {"dies": FaultKind.KILL, "loses its lease": FaultKind.EXPIRE_LEASE}
+MEMBER_EVENTS = {"a member hangs": FaultKind.HANG_ENDPOINT, "a member lags": FaultKind.LAG_ENDPOINT}
+STORE_EVENTS = {
+    "etcd restarts": FaultKind.STORE_RESTART,
+    "etcd forgets its history": FaultKind.STORE_CLEAR_HISTORY,
+    "the state expires": FaultKind.STORE_EXPIRE_STATE,
+}
+WAITS = {f"{seconds} s pass": seconds for seconds in (1, 3, 12, 40)}
+EVENTS = [*[TURNS, "dies"] * 4, *NODE_EVENTS, *MEMBER_EVENTS, *STORE_EVENTS, *WAITS]
+TARGETS = {
+    Act.JOIN.value: ("next", "write", "watch"),
+    "load_extra_data a": ("next", "watch"),
+    **dict.fromkeys(("renew", "num_nodes_waiting", "is_closed"), ("next",)),
+}
+"""The kinds of requests that a call has, if not reads and writes. A fault for another kind would wait forever."""
+SKIPPED_IN_JOIN = st.sampled_from([0, 0, 0, 1, 1, 1, 2, 2, 3, 3, 4, 5, 6, 8, 11, 15])
+SKIPPED = st.sampled_from([0, 0, 0, 0, 0, 1, 1, 2, 3])
+
+LEFT_OUT: Mapping[str, tuple[object, ...]] = {
+    "call_loses_a_race": (Fate.HELD,),
+    "reply_is_lost": (Fate.REPLY_LOST,),
+    "connections_break": (Fate.LOST,),
+    "writes_arrive_after_their_retries": (Fate.LATE,),
+    "endpoint_hangs": (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, *MEMBER_EVENTS),
+    "run_is_closed_in_a_race": CLOSINGS,
+    "node_leaves": ("leave",),
+    "node_is_killed": ("dies",),
+    "node_is_paused_beyond_its_lease": ("loses its lease", "the state expires", *WAITS),
+    "etcd_restarts": ("etcd restarts",),
+    "pytorch_node_joins": (PYTORCH_NODE,),
+}
+"""What no race has if a machine sets this name to None."""
+ONLY_SIMULATED = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, Fate.HISTORY_FORGOTTEN, PYTORCH_NODE, *CLOSINGS, *EVENTS)
+
+
+def _weight(fault: Fault) -> int:
+    """Return how often a fault is drawn, among the others of its target."""
+    if fault.fate is Fate.HELD:
+        return 12 if fault.amount == 1 else 3
+    return {Fate.REPLY_LOST: 8, Fate.LOST: 4}.get(fault.fate, 2)
+
+
+@cache
+def races(left_out: frozenset[object]) -> st.SearchStrategy[list[Move]]:
+    """Draw the moves of one race. In one race out of eight, nodes also try to close the run."""
+
+    def keep(choices: Sequence[Any]) -> list[Any]:
+        return [choice for choice in choices if choice not in left_out]
+
+    def call_of(name: str, least_faults: int) -> st.SearchStrategy[Move]:
+        faults = (it for it in FAULTS.values() if it.target in TARGETS.get(name, ("next", "write")))
+        texts = [str(fault) for fault in faults if fault.fate not in left_out for _ in range(_weight(fault))]
+        drawn = st.lists(st.sampled_from(texts), min_size=least_faults, max_size=4)
+        return st.tuples(nodes, st.just(name), SKIPPED_IN_JOIN if name == Act.JOIN else SKIPPED, drawn)
+
+    def race_of(names: Sequence[str]) -> st.SearchStrategy[list[Move]]:
+        first = _one_of([call_of(name, 1) for name in keep(names)])
+        later = _one_of([call_of(name, 0) for name in keep(names)] + events)
+        return st.builds(lambda move, others: [move, *others], first, st.lists(later, max_size=4))
+
+    nodes = st.sampled_from(keep([0, 1, 2, 3] * 3 + [NEW_NODE] * 3 + [SAME_NODE, PYTORCH_NODE]))
+    events = [st.tuples(st.sampled_from([SAME_NODE, SAME_NODE, 0, 1]), st.just(event)) for event in keep(EVENTS)]
+    calls = [name for name, weight in CALLS.items() for _ in range(weight)]
+    return _one_of([race_of(calls)] * 7 + [race_of([*calls, *CLOSINGS * 12])])
+
+
+def _one_of(strategies: Sequence[st.SearchStrategy[Any]]) -> st.SearchStrategy[Any]:
+    """Unlike ``st.one_of``, this draws a strategy more often if it is listed more often."""
+    return st.sampled_from(strategies).flatmap(lambda strategy: strategy)
