@@ -165,7 +165,7 @@ def describe_sample(code: LiveCode, verdicts: Sequence[Mapping[str, Any]]) -> It
     cpu_s = sum(it["cpu_s"] for it in verdicts) / size
     yield (
         f"The simulated examples fail for {failed} of {size} mutants ({failed / size:.0%}), "
-        f"drawn from {len(code.probes):,}. A mutant took {cpu_s:.0f} CPU seconds on average."
+        f"out of {len(code.probes):,}. A mutant took {cpu_s:.0f} CPU seconds on average."
     )
 
 

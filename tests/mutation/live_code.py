@@ -2,7 +2,7 @@
 
 The population is every mutation of ``mutate.py`` in the functions of ``FILES``, except within a message: the arguments
 of a log call or a warning, a formatted text in a ``raise``, and the condition of an ``if`` that only logs. Whether the
-test executes a line plays no part.
+test executes a line does not matter.
 
 Mutants and probes are compiled in when a file is imported, also by the simulator. No file is changed.
 """

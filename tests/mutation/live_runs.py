@@ -1,6 +1,6 @@
 """Runs the simulated examples of the stateful test: all of them with probes, or some of them with a mutant.
 
-An example is drawn again from the state that hypothesis's random generator had before it, so it needs none of the
+An example is generated again from the state that hypothesis's random generator had before it, so it needs none of the
 earlier ones. Each function here patches its process for good, and is meant for ``run_in_forks``.
 """
 
