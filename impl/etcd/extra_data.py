@@ -11,12 +11,11 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError, Rendezvou
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import OutOfTimeError, retry_while_unavailable
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.store.exactly_once import perform_write, retry_until_answered
+from rallypoint.impl.store.exactly_once import retry_until_answered, write_once
 from rallypoint.impl.store.keyspace import HistoryLostError
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.model.etcd import store as etcd
-from rallypoint.model.register.operation import FOUND, WRITTEN, Client
 
 _UNREAD = "(not read yet)"
 """No value equals this, so a wait begins with a read. A watch from an earlier read would give an outdated value."""
@@ -43,10 +42,8 @@ def _try_to_publish(http: EtcdHttp, node: str, key: str, value: str, deadline: f
     data = _read(found.value if found else None)
     if data.get(key) == value:
         return True
-    text = json.dumps({**data, key: value})
-    client = Client("swap", value=text, given=found.modified) if found else Client("create", value=text)
     try:
-        return perform_write(http, node, {}, client, reply.index, deadline)[0].result in (WRITTEN, FOUND)
+        return write_once(http, node, json.dumps({**data, key: value}), reply, deadline)
     except HistoryLostError:
         return False
 

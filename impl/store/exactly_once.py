@@ -82,6 +82,13 @@ def perform_write(
     return client, replies[-1]
 
 
+def write_once(http: EtcdHttp, key: str, value: str, read: Answer | Refusal, deadline: float) -> bool:
+    """Write the value if the key is still as it was ``read``, and return whether it is. Raises as ``perform_write``."""
+    token = read.node.modified if isinstance(read, Answer) else None
+    client = Client("swap" if token else "create", value=value, given=token)
+    return perform_write(http, key, {}, client, read.index, deadline)[0].result in (register.WRITTEN, register.FOUND)
+
+
 def step_client(client: Client, reply: Answer | Refusal | None) -> Client:
     """Pass etcd's reply to a client of the register's model. None means that nothing was found."""
     if isinstance(reply, Answer):
