@@ -58,7 +58,7 @@ LAWS = [
     "<<Cardinality({x \\in T : Cardinality({v \\in S : v < x}) < 2})>>",
     "<<Cardinality({x \\in T : Cardinality({v \\in T : v < x}) < Cardinality(S)})>>",
     "<<IF IsNumbering([x \\in S |-> x - 1]) THEN 1 ELSE 0, IF IsNumbering([x \\in T |-> x % 2]) THEN 1 ELSE 0>>",
-    "<<Cardinality(S \\X T)>>",
+    "<<Cardinality(S \\X T), Cardinality(S \\cup T), Cardinality(T \\ S), Cardinality({x % 2 : x \\in T})>>",
 ]
 
 
@@ -71,9 +71,14 @@ def test_the_laws_of_sums_and_numberings_admit_what_TLC_evaluates(tmp_path: Path
     assert (found.wrong, found.unsupported) == ([], 0)
 
 
+@pytest.mark.slow
+def test_a_wrong_law_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sets, "plus", lambda one, other: ZERO)
+    assert compare(tmp_path, [problem(LAWS[-1], S=frozenset({1}), T=frozenset({2}))], [None]).wrong
+
+
 PLANTED_BUGS = {
-    "a union is too small": (sets, "plus", lambda one, other: ZERO, "Cardinality"),
-    "SubSeq forgets its sequence": (functions, "undefined", lambda _, *rest: values.undefined(*rest), "SubSeq"),
+    "SubSeq forgets its sequence": (functions, "undefined", lambda *parts: values.undefined(*parts[-2:]), "SubSeq"),
     "a function captures the key of another": (values.Function, "apart_from", lambda self, value: self, "EXCEPT ![k"),
 }
 """Each has an attribute, its replacement, and a text that selects the actions on which the bug can show."""

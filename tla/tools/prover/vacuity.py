@@ -27,7 +27,7 @@ ATTEMPTS = (Attempt(10**6),)
 
 @dataclass(frozen=True)
 class _Question:
-    """Can the ``chosen`` names have values of their ``types`` that meet the ``conditions``?
+    """Can the ``chosen`` names have values of their ``types`` that satisfy the ``conditions``?
 
     ``types`` has only the memberships in sets of records, functions or sets. The other names are defined by equations.
     """
