@@ -19,6 +19,7 @@ from rallypoint.live.proxies.gate import HeldRequest
 from rallypoint.live.traces.record import Met
 from rallypoint.npu.pool import start_allowance
 from rallypoint.npu.worker import DeviceError
+from rallypoint.testing.calls.wire import Fate
 from rallypoint.testing.cluster import (
     Cluster,
     Fault,
@@ -39,7 +40,7 @@ from rallypoint.testing.handlers.process import HandlerConfig
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.handlers.traces import Recording, read_at_one_moment
-from rallypoint.testing.schedule import Method
+from rallypoint.testing.schedule import Act, Method
 
 BLOCK_TIMEOUT_S = 3.0  # PyTorch's handlers sleep for a second now and then.
 NEEDLESS_WAIT_S = 0.02  # A wait for something that has already happened ends within this time.
@@ -176,7 +177,7 @@ class HandlerCluster(Cluster):
         """Inject a fault into the store or a node. A pause, a cut and a hang last until ``recover``."""
         if fault.kind is FaultKind.STORE_CLEAR_HISTORY:
             self._server.clear_history()
-            self.counts["cleared"] += 1
+            self._note_forgotten_history()
         elif fault.kind in (FaultKind.STORE_RESTART, FaultKind.STORE_KILL_LEADER):
             self._restart_store(fault.kind)
         elif fault.kind.is_of_store:
@@ -234,8 +235,18 @@ class HandlerCluster(Cluster):
             node.long_poll = None if strike.fault.target == "watch" else node.long_poll
             node.has_hanging_endpoint |= strike.fault.fate in STALLS
             node.troubled_until = max(node.troubled_until, self.now + (HANG_LAG_S if strike.is_slow else RETRY_LAG_S))
+        elif strike.fault.fate is Fate.HISTORY_FORGOTTEN:
+            self._note_forgotten_history()
         if strike.is_slow:
             self.slack_s = node.slack_s = MAX_SLACK_S
+
+    def _note_forgotten_history(self) -> None:
+        """A write of the store or the backend that has got no reply may now raise, as the manual says."""
+        self.counts["cleared"] += 1
+        for node in self.living:
+            is_unanswered = node.cuts > node.cuts_before_call or node.gate.overtaken
+            if is_unanswered and (node.call == Act.ADD or not node.is_ours):
+                node.gives_up_at = self.now
 
     def deliver_late_requests(self, node: HandlerNode, *, only_due: bool) -> None:
         if arrived := node.gate.deliver(only_due=only_due):

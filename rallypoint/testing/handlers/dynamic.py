@@ -23,7 +23,7 @@ from rallypoint.live.proxies.tcpstore import StoreProxy
 from rallypoint.live.traces.record import Met
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
-from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
+from rallypoint.testing.cluster import FaultKind, HostKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
@@ -142,6 +142,9 @@ class Dynamic(Protocol):
 
     def names_absent_nodes(self) -> bool:
         return bool(self._read_state().beating)
+
+    def takes_others_for_absent(self) -> bool:
+        return self.monitor.job.hosts is HostKind.SKEWED_CLOCKS
 
     def note_expired_run(self) -> None:
         self._note_lost_state()

@@ -89,7 +89,8 @@ class Limits:
 
     def _meet(self, nodes: list[HandlerNode], gap_s: float) -> None:
         cluster, job = self._cluster, self._cluster.job
-        is_first_meeting = not (any(node.calls for node in nodes) or self._protocol.names_absent_nodes())
+        awaits_heartbeats = self._protocol.names_absent_nodes() or self._protocol.takes_others_for_absent()
+        is_first_meeting = not (any(node.calls for node in nodes) or awaits_heartbeats)
         if not nodes or any(node.call or node.member for node in cluster.living if node not in nodes):
             return
         for node in nodes:

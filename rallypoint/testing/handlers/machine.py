@@ -63,7 +63,11 @@ CUT = by_cluster(st.sampled_from(["cut store", "hang store"]), real=st.just("cut
 """etcd refuses connections, or it accepts them and answers nothing."""
 MEMBERS = by_cluster(st.sampled_from([1, 3]), real=st.just(1))
 HOSTS = by_cluster(st.sampled_from([kind.value for kind in HostKind]), real=st.just("ordinary"))
-ROUTE = by_cluster(st.sampled_from(["direct"] * 12 + ["buffered", "no watches", "no events"]), real=st.just("direct"))
+ROUTES = ["direct"] * 12 + ["buffered", "no watches", "no events"]
+ROUTE = by_cluster(
+    st.runner().flatmap(lambda self: st.sampled_from(ROUTES if self.kind is NodeKind.HANDLER else ROUTES[:1])),
+    real=st.just("direct"),
+)
 """What a proxy in front of etcd does to watches. ``EtcdRoute`` explains the values."""
 IS_OLD = by_cluster(st.booleans(), real=st.just(False))
 """An old etcd has forgotten its history."""
@@ -423,7 +427,8 @@ class RendezvousMachine(MachineBase):
             self.run.perform(Reuse())
         if not self.passed_over:
             self.run.play_to_end()
-            was_compared = self.cluster.counts["requests replayed"] or self.kind is NodeKind.PYTORCH_HANDLER
+            compared = self.cluster.counts["requests replayed"] + self.cluster.counts["requests replayed alone"]
+            was_compared = compared or self.kind is NodeKind.PYTORCH_HANDLER
             assert was_compared, "expected requests to compare with the model, but the nodes have recorded none"
 
 

@@ -242,9 +242,13 @@ class MachineBase(RuleBasedStateMachine):
             is_default = heartbeat == "default" and self.kind is NodeKind.HANDLER
             conf = {**self.conf, **(PROTOCOLS[self.backend].default_heartbeat if is_default else {})}
             job = replace(job, conf=conf, **world)
+            if job.route.hinders_watches:  # A node that polls could miss a shorter last call again and again.
+                job = replace(job, conf={**conf, "last_call_timeout": "1"})
         self.cluster = self._resources.enter_context(closing(self.session.create_cluster(job, subclass)))
         self.cluster.monitor.tolerated_defects = self.known_defects
         self.run = HandlerRun(self.cluster)
+        if not self._suits_pytorch():
+            del self.uses_left["pytorch_node_joins"]
 
     def _start(self, prefix: str, kind: NodeKind | None = None, conf: str = "") -> str:
         name = f"{prefix}{self._started[prefix]}"
@@ -306,8 +310,13 @@ class MachineBase(RuleBasedStateMachine):
         left_out = {it for name, choices in LEFT_OUT.items() if getattr(self, name) is None for it in choices}
         left_out |= set(() if self.cluster.is_simulated else ONLY_SIMULATED)
         left_out |= set(() if self.cluster.protocol.has_extra_data else EXTRA_DATA)
-        left_out |= {PYTORCH_NODE} if self.cluster.job.hosts is HostKind.SKEWED_CLOCKS else set()
+        left_out |= set(LEFT_OUT["endpoint_hangs"] if self.cluster.job.route.hinders_watches else ())
+        left_out |= set(() if self._suits_pytorch() else (PYTORCH_NODE,))
         return frozenset(left_out)
+
+    def _suits_pytorch(self) -> bool:
+        """PyTorch's handlers need watches that work, and clocks that agree."""
+        return not self.cluster.job.route.hinders_watches and self.cluster.job.hosts is not HostKind.SKEWED_CLOCKS
 
     def _race(self, moves: Sequence[Move], losses: str, then: Then) -> list[str]:
         """Make the moves, and let the nodes go on. Return the names of the nodes that have come and stay."""

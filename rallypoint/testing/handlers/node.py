@@ -221,6 +221,7 @@ class HandlerNode:
     is_cut_off: bool = False
     was_away: bool = False  # paused, cut off or held for long, since it last began to join
     cuts: int = 0
+    cuts_before_call: int = 0
     dropped_replies: int = 0  # to writes, whether the store has performed or refused them
 
     call: str = ""  # the method that is running
@@ -300,7 +301,7 @@ class HandlerNode:
         assert not self.call
         self.call = method.value if isinstance(method, Method) else method
         self.calls += 1
-        self.result, self.gives_up_at = None, math.inf
+        self.result, self.gives_up_at, self.cuts_before_call = None, math.inf, self.cuts
         self.lost_replies = []
         if method in (Method.JOIN, Method.LEAVE, Method.SHUTDOWN):
             self.member = None

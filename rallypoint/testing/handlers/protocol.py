@@ -87,6 +87,10 @@ class Protocol(ABC):
         """Return whether new nodes must first find out that earlier ones are gone. Ask this while no node joins."""
         return False
 
+    def takes_others_for_absent(self) -> bool:
+        """Return whether a new node may do so until their next heartbeats, because its clock is ahead."""
+        return False
+
     def read_extra_data(self, round_number: int) -> Mapping[str, str]:
         return {}
 

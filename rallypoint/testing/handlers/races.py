@@ -349,7 +349,7 @@ def _explain_extra_data(call: _Call) -> Iterator[Operation]:
         yield Operation(call.start, call.end if call.has_returned else None, write, text=text, key=call.key)
     elif call.has_returned and call.outcome is not None:
         yield _read(call.key, call.outcome, call.start, call.end, text)
-    elif call.has_returned and not any(time >= call.start and it.is_slow for time, it in call.node.strikes):
+    elif call.has_returned and not any(time >= call.start for time, _ in call.node.strikes):
         yield _read(call.key, None, call.end - QUICK_S, call.end, text)
 
 

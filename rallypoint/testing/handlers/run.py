@@ -157,7 +157,7 @@ class HandlerRun(JobRun):
 
     def _replay(self, recorded: RecordedRun, *, is_mixed: bool) -> None:
         if is_mixed:
-            replay_each_worker(recorded.rules, recorded.histories)
+            self.cluster.counts["requests replayed alone"] = len(replay_each_worker(recorded.rules, recorded.histories))
         else:
             size, counts = replay(recorded.rules, recorded.histories), self.cluster.counts
             counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries
