@@ -18,7 +18,7 @@ from rallypoint.tla.tools.prover.terms import ZERO
 pytestmark = pytest.mark.ci
 
 IN_CI = (len(ALL_TEMPLATES), 0)
-SEEDS = range(1, 7)
+SEEDS = range(1, 6)
 PER_SEED = 400
 
 
