@@ -26,8 +26,10 @@ RanksAgreeInNewVersions == NumbersAreNew => RankUnique /\ WorldAgree /\ AddressO
 OursAreTold ==
     NumbersAreNew => \A i \in Promised, j \in Members : w[i].version < w[j].version => MembershipStatus(w[i]) > 0
 
-\* FinalAllConfirmed breaks because PyTorch's node can confirm twice (L-K). Ours is no member of such a version.
-OursJoinConfirmed == (\E i \in Promised : IsExpected(w[i], store.doc, "final") /\ ~IsSetBack(w[i])) => FinalAllConfirmed
+\* FinalAllConfirmed breaks because PyTorch's node can confirm twice (L-K). Ours becomes a member only if each
+\* participant has confirmed at least once.
+OursJoinConfirmed ==
+    \A i \in Promised : IsExpected(w[i], store.doc, "final") /\ ~IsSetBack(w[i]) => IsFullyConfirmed(store.doc)
 
 \* CountMatchesWaiters breaks because PyTorch's waiter is counted again, or after it has gone (L-B, L-C, L-M). The
 \* number is never too low for our waiters.

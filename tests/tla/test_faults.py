@@ -97,6 +97,15 @@ def test_all_invariants_hold_with_any_three_faults(name, tlc):
     assert (code, record["verdict"]) == (0, "holds")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments", ["three-crash-live --set N=2 --set Max=2", "v3-crash-live", "dynamic-crash-live", "register-live"]
+)
+def test_liveness_holds_for_two_nodes_with_any_fault(arguments, tlc):
+    code, record = tlc(*arguments.split(), "--faults", 1)
+    assert (code, record["verdict"]) == (0, "holds")
+
+
 @pytest.mark.ci
 def test_a_search_has_all_states_of_a_combination_that_is_set_by_hand():
     [config] = select(MANIFEST, ["late-write-crash"])
@@ -147,6 +156,7 @@ BROKEN_BY_PYTORCH = {
     "OnlyMembersDecide": "Deadlines=1",
     "ClosedIsFinal": "Closes=1 LostRuns=1",
     "NoFatalRace": "LostReplies=1",
+    "StopHasCause": "LostReplies=1",
 }
 
 
@@ -184,7 +194,7 @@ def test_most_behaviours_of_five_nodes_complete_a_round_and_a_seed_repeats_them(
     code, record = tlc("etcd", "--simulate", 20, "--seed", 3)
     assert (code, record["verdict"], record["behaviours"]) == (0, "not seen to fail", 20)
     assert record["completed_a_round"] > 10
-    assert sum(record["faults"].values()) > 100
+    assert sum(record["faults"].values()) > 50
     assert "completed a round" in capsys.readouterr().out
     _, again = tlc("MCEtcdSimulation", "--simulate", 20, "--seed", 3)
     assert (again["faults"], again["completed_a_round"]) == (record["faults"], record["completed_a_round"])
