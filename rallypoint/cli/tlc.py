@@ -260,11 +260,11 @@ def _write(configs: Sequence[Config], folder: Path, choice: FaultChoice) -> int:
     for config in configs:
         for name, text in choice.files(config).items():
             write_text(folder / name, text, "the configuration")
-        module = choice.module_name(config)
-        again = module + " --simulate 1000" * bool(choice.depth) if choice.applies_to(config) else config.name
-        click.echo(f"{config.name}: open {folder / module}.tla in your editor, or run one of")
+        root = choice.module_name(config)
+        again = root + " --simulate 1000" * bool(choice.depth) if choice.applies_to(config) else config.name
+        click.echo(f"{config.name}: open {folder / root}.tla in your editor, or run one of")
         click.echo(f"  rallypoint tlc {again} --spec-dir {place}")
-        click.echo(f"  cd {place} && {_plain_tlc()} {' '.join((*choice.tlc_options(config), module))}.tla")
+        click.echo(f"  cd {place} && {_plain_tlc()} {' '.join((*choice.tlc_options(config), root))}.tla")
     return 0
 
 
