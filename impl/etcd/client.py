@@ -254,11 +254,15 @@ class EtcdV2:
         return (None if isinstance(answer, Refusal) else answer.node.value), answer.index
 
     def _watch(self, request: model.Await, index: int, deadline: float) -> None:
-        """Block until something relevant may have changed, the watch is cut, or the time is up."""
+        """Block until something relevant may have changed, the watch is cut, or the time is up.
+
+        It takes only half of the time that is left, so that a read can still find what a silent watch has missed.
+        """
         wanted = [self._absolute_key(name) for name in (request.key, *request.alive, request.until) if name is not None]
         come = None if request.crowd is None else self._absolute_key(request.crowd.prefix)
         place = commonpath([name.rpartition("/")[0] for name in (*wanted, come) if name is not None])
-        slice_end = min(deadline, time.monotonic() + self.http.attempt_timeout)
+        now = time.monotonic()
+        slice_end = min(deadline, now + min(self.http.attempt_timeout, max(FIRST, (deadline - now) / 2)))
         while time.monotonic() < slice_end:
             event = self._await_event(place, index, slice_end, recursive=True)
             if event is None:
