@@ -10,7 +10,7 @@ from rallypoint.impl.core.options import BACKENDS, parse_options
 from rallypoint.model.job.rules import Rules
 from rallypoint.testing.calls.wire import Symptom
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
-from rallypoint.testing.handlers.faults import FAULTS, split_faults
+from rallypoint.testing.handlers.faults import AGAIN, FAULTS, split_faults
 from rallypoint.testing.old_schedules import convert_old_schedule
 from rallypoint.testing.schedule import (
     FORMAT_VERSION,
@@ -111,7 +111,7 @@ def _validate_handlers(schedule: Schedule) -> None:
         if isinstance(step, Begin):
             check_choice(step.losses, [symptom.value for symptom in Symptom], f"steps[{index}].begin.losses")
             for text in split_faults(step.faults):
-                check_choice(text, FAULTS, f"steps[{index}].begin.faults")
+                check_choice(text, [*FAULTS, AGAIN], f"steps[{index}].begin.faults")
         if isinstance(step, Fault):
             path = f"steps[{index}].fault"
             check_choice(step.within or KillPoint.BEFORE, [point.value for point in KillPoint], f"{path}.within")

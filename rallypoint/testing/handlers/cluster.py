@@ -181,7 +181,9 @@ class HandlerCluster(Cluster):
         elif fault.kind in (FaultKind.STORE_RESTART, FaultKind.STORE_KILL_LEADER):
             self._restart_store(fault.kind)
         elif fault.kind.is_of_store:
-            self.counts["expiries"] += self.protocol.expire(fault.kind, "")
+            has_expired = self.protocol.expire(fault.kind, "")
+            self.counts["expiries"] += has_expired
+            self.monitor.are_counters_unknown |= has_expired and bool(self.living)
         else:
             self._strike_node(self.nodes[fault.node], fault)
 
@@ -241,11 +243,11 @@ class HandlerCluster(Cluster):
             self.slack_s = node.slack_s = MAX_SLACK_S
 
     def _note_forgotten_history(self) -> None:
-        """A write of the store or the backend that has got no reply may now raise, as the manual says."""
+        """A write to a round's store that has got no reply may now raise, as the manual says."""
         self.counts["cleared"] += 1
         for node in self.living:
             is_unanswered = node.cuts > node.cuts_before_call or node.gate.overtaken
-            if is_unanswered and (node.call == Act.ADD or not node.is_ours):
+            if is_unanswered and node.call == Act.ADD:
                 node.gives_up_at = self.now
 
     def deliver_late_requests(self, node: HandlerNode, *, only_due: bool) -> None:

@@ -25,10 +25,21 @@ FAULTS = {
 
 A watch whose reply is lost begins, but its first event does not arrive. A member stalls until it is told to recover.
 """
+AGAIN = "and so on"
+"""After these words, one request passes, and then the earlier faults strike again, ``REPETITIONS`` times in all."""
+REPETITIONS = 8
 
 
 def split_faults(text: str) -> list[str]:
     return [part.strip() for part in text.split(",") if part.strip()]
+
+
+def parse_faults(text: str, skipped: int) -> list[Fault]:
+    """Return the faults of a step ``Begin``, one for each request."""
+    texts = split_faults(text)
+    faults = [FAULTS[text] for text in texts if text != AGAIN]
+    passes = [Fault(first.target, Fate.PASSES) for first in faults[:1]]
+    return passes * skipped + ((faults + passes) * REPETITIONS if AGAIN in texts else faults)
 
 
 def kind_of(exchange: Exchange) -> str:

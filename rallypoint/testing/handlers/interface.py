@@ -155,7 +155,7 @@ class Interface:
         self._additions[number] = total, self._cluster.now
         may_have_expired = number != self._monitor.snapshot.round and self._cluster.now - added_at > OLD_STORE_LASTS_S
         problem = f"expected the store of round {number} to count {before + 1} calls of add, but it counts {total}"
-        is_right = total > before if self._monitor.has_uncounted_addition else total == before + 1
+        is_right = total == before + 1 or self._monitor.are_counters_unknown
         self._monitor.expect("Group", is_right or (may_have_expired and total == 1), problem, node)
 
     def _leave(self, node: HandlerNode) -> None:

@@ -28,6 +28,7 @@ from rallypoint.testing.handlers.moves import (
     EXTRA_DATA,
     LEFT_OUT,
     MEMBER_EVENTS,
+    NEEDS_WATCHES,
     NEW_NODE,
     NODE_EVENTS,
     ONLY_SIMULATED,
@@ -46,6 +47,7 @@ from rallypoint.testing.handlers.target import HandlerTarget, Session, Simulated
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import (
     Act,
+    Ask,
     Begin,
     Call,
     Conclude,
@@ -292,6 +294,7 @@ class MachineBase(RuleBasedStateMachine):
             return
         names = [self._start("E") for _ in range(self.cluster.job.min_nodes)]
         self._go_on("complete a round")
+        self.run.perform(Ask(names[0]))  # This writes to the round's store.
         if ending == "closed":
             self.run.perform(End(names[0], Ending.SET_CLOSED))
             self.run.perform(Reuse())
@@ -310,7 +313,7 @@ class MachineBase(RuleBasedStateMachine):
         left_out = {it for name, choices in LEFT_OUT.items() if getattr(self, name) is None for it in choices}
         left_out |= set(() if self.cluster.is_simulated else ONLY_SIMULATED)
         left_out |= set(() if self.cluster.protocol.has_extra_data else EXTRA_DATA)
-        left_out |= set(LEFT_OUT["endpoint_hangs"] if self.cluster.job.route.hinders_watches else ())
+        left_out |= set(NEEDS_WATCHES if self.cluster.job.route.hinders_watches else ())
         left_out |= set(() if self._suits_pytorch() else (PYTORCH_NODE,))
         return frozenset(left_out)
 

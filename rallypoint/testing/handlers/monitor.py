@@ -131,8 +131,8 @@ class Monitor:
         self.join_times: list[float] = []
         self.tolerated_defects: Collection[str] = ()
         self.store_restarted = False
-        self.has_uncounted_addition = False
-        """Whether an ``add`` has raised or its node has died, so that nobody knows if it has taken effect."""
+        self.are_counters_unknown = False
+        """Whether an ``add`` has been left in doubt, or a lost state has let two rounds share their keys."""
         self._state_was_lost = False
         self._closed_ttl_s = closed_ttl_s
 

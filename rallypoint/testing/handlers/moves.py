@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from rallypoint.testing.calls.wire import Fate, Fault
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.handlers.faults import FAULTS
+from rallypoint.testing.handlers.faults import AGAIN, FAULTS, LOSSES
 from rallypoint.testing.schedule import Act
 
 Move: TypeAlias = Sequence[Any]
@@ -63,12 +63,14 @@ LEFT_OUT: Mapping[str, tuple[object, ...]] = {
     "endpoint_hangs": (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, *MEMBER_EVENTS),
     "run_is_closed_in_a_race": CLOSINGS,
     "node_leaves": ("leave",),
-    "node_is_killed": ("dies",),
+    "node_is_killed": ("dies", Fate.HISTORY_FORGOTTEN, "etcd forgets its history"),  # The latter can fail a call.
     "node_is_paused_beyond_its_lease": ("loses its lease", "the state expires", *WAITS),
     "etcd_restarts": ("etcd restarts",),
     "pytorch_node_joins": (PYTORCH_NODE,),
 }
 """What no race has if a machine sets this name to None."""
+NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store")
+"""Without watches, a node turns to a stalled member again and again, and a lost reply can leave an ``add`` in doubt."""
 ONLY_SIMULATED = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, Fate.HISTORY_FORGOTTEN, PYTORCH_NODE, *CLOSINGS, *EVENTS)
 
 
@@ -90,7 +92,12 @@ def races(left_out: frozenset[object]) -> st.SearchStrategy[list[Move]]:
         faults = (it for it in FAULTS.values() if it.target in TARGETS.get(name, ("next", "write")))
         texts = [str(fault) for fault in faults if fault.fate not in left_out for _ in range(_weight(fault))]
         drawn = st.lists(st.sampled_from(texts), min_size=least_faults, max_size=4)
-        return st.tuples(nodes, st.just(name), SKIPPED_IN_JOIN if name == Act.JOIN else SKIPPED, drawn)
+        if name != Act.JOIN:
+            return st.tuples(nodes, st.just(name), SKIPPED, drawn)
+        losses = [text for text in texts if FAULTS[text].fate in LOSSES and FAULTS[text].target == "write"] or texts
+        chronic = st.lists(st.sampled_from(losses), min_size=1, max_size=2).map(lambda faults: [*faults, AGAIN])
+        few_faults = st.tuples(nodes, st.just(name), SKIPPED_IN_JOIN, drawn)
+        return _one_of([few_faults, few_faults, st.tuples(nodes, st.just(name), st.just(0), chronic)])
 
     def race_of(names: Sequence[str]) -> st.SearchStrategy[list[Move]]:
         first = _one_of([call_of(name, 1) for name in keep(names)])

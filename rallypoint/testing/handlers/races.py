@@ -15,7 +15,7 @@ from typing import Any
 from rallypoint.testing.calls.wire import ATTEMPT_S, Fate, Symptom
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.cluster import CALL_TIMEOUT_S, HANG_LAG_S, HandlerCluster
-from rallypoint.testing.handlers.faults import FAULTS, LOSSES, Plan, split_faults
+from rallypoint.testing.handlers.faults import LOSSES, Plan, parse_faults
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S, RETRY_S, outage_that_members_survive_s
 from rallypoint.testing.handlers.monitor import CLOSED, CallError, Snapshot, describe_outcome
 from rallypoint.testing.handlers.node import HandlerNode
@@ -90,11 +90,9 @@ class Races:
             return
         if not (node.is_ours or node.call):  # As PyTorch's does, ``create_backend`` asks each endpoint only once.
             cluster.ask(node, "describe")
-        faults = [FAULTS[text] for text in split_faults(step.faults)]
-        faults[:0] = [first._replace(fate=Fate.PASSES) for first in faults[:1]] * step.skipped
         is_interruption = act is Act.LEAVE and node.call == Method.JOIN
         method = "" if act is Act.RENEW else node.call if is_interruption else _method_of(act)
-        if faults:
+        if faults := parse_faults(step.faults, step.skipped):
             node.gate.plan = Plan(method, faults, Symptom(step.losses if cluster.is_simulated else "reset"))
         must_rejoin = bool(node.member and self._monitor.expected_answer(node, Method.COUNT_WAITING, before))
         key, _, value = step.entry.partition("=")
@@ -138,6 +136,8 @@ class Races:
 
     def collect_results(self) -> None:
         """Note the calls that have ended, before their nodes begin other ones."""
+        if any(node.call == Method.JOIN for node in self._members):
+            self._members = []
         for call in self._calls:
             node = call.node
             if call.after is None and node.is_alive and call.act not in ENDLESS and not self._is_running(call):
@@ -289,7 +289,7 @@ class Races:
             for call in sorted((call for call in adders if call.outcome), key=lambda call: call.outcome):
                 self._check_addition(call.node, *call.outcome)
         else:
-            self._monitor.has_uncounted_addition = True
+            self._monitor.are_counters_unknown = True
 
     def _check_extra_data(self) -> None:
         """Read all keys once more, and check the whole history of the run's extra data."""
