@@ -25,6 +25,7 @@ from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, Node
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S
 from rallypoint.testing.handlers.monitor import ABSENT, AssignedRank
 from rallypoint.testing.handlers.moves import (
+    ALL_NODES,
     EXTRA_DATA,
     LEFT_OUT,
     MEMBER_EVENTS,
@@ -329,10 +330,10 @@ class MachineBase(RuleBasedStateMachine):
             node = node if who == SAME_NODE and node else self._choose_node(who, call if faults else "")
             if cluster.monitor.violation:
                 break
-            if faults:
-                self._begin_call(node, call, *faults, losses=losses)
-            else:
+            if not faults:
                 self._let_happen(node, what)
+            for name in (self.living if who == ALL_NODES else [node]) if faults else ():
+                self._begin_call(name, call, *faults, losses=losses)
             self.run.perform(Proceed())
         self.run.perform(Conclude())
         if cluster.monitor.closing_since is not None:

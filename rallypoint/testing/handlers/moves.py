@@ -2,8 +2,8 @@
 
 ``(1, "set_closed", 2, ["next: reply lost", "write: held for 1 step"])`` lets the second living node call
 ``set_closed``. Two requests pass, the third loses its reply, and the next write waits until the next move is over.
-``(0, "dies")`` is an event. In place of a position, ``"same"`` names the node of the previous move, and ``"new"`` and
-``"pytorch"`` start a node.
+``(0, "dies")`` is an event. In place of a position, ``"all"`` names every node, ``"same"`` that of the previous move,
+and ``"new"`` and ``"pytorch"`` start a node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rallypoint.testing.handlers.faults import AGAIN, FAULTS, LOSSES
 from rallypoint.testing.schedule import Act
 
 Move: TypeAlias = Sequence[Any]
-SAME_NODE, NEW_NODE, PYTORCH_NODE = "same", "new", "pytorch"
+ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE = "all", "same", "new", "pytorch"
 SAME_CALL = "the same"
 TURNS = "all take turns"
 CLOSINGS = ("set_closed", "shutdown", "succeeded", "failed")
@@ -104,7 +104,7 @@ def races(left_out: frozenset[object]) -> st.SearchStrategy[list[Move]]:
         later = _one_of([call_of(name, 0) for name in keep(names)] + events)
         return st.builds(lambda move, others: [move, *others], first, st.lists(later, max_size=4))
 
-    nodes = st.sampled_from(keep([0, 1, 2, 3] * 3 + [NEW_NODE] * 3 + [SAME_NODE, PYTORCH_NODE]))
+    nodes = st.sampled_from(keep([0, 1, 2, 3] * 3 + [NEW_NODE, ALL_NODES] * 3 + [SAME_NODE, PYTORCH_NODE]))
     events = [st.tuples(st.sampled_from([SAME_NODE, SAME_NODE, 0, 1]), st.just(event)) for event in keep(EVENTS)]
     calls = [name for name, weight in CALLS.items() for _ in range(weight)]
     return _one_of([race_of(calls)] * 7 + [race_of([*calls, *CLOSINGS * 12])])

@@ -273,6 +273,8 @@ class SimulatedGate(Keeper):
             reply = self._etcd.perform_now(connection, held.request)
             if is_write(held.exchange):
                 self.report_reply(replace(held.exchange, fault=decision), _status_of(reply), reply)
+                if self.plan.call:  # A late write does most harm right after the one that has overtaken it.
+                    self.deliver(only_due=True)
 
     def _is_abandoned(self, held: HeldRequest) -> bool:
         return isinstance(held, _HeldRequest) and (held.is_abandoned or held in self._answered)
