@@ -193,11 +193,12 @@ class EtcdStore(Store):
         return bool(self._run(key, Call("delete_key")))
 
     def delete_many(self, keys: Iterable[Text]) -> None:
-        """Delete those of the keys that are there. This is for keys that no other client writes any more."""
-        wanted = _as_key_list(keys)
-        if not self._write_in_batches("delete", dict.fromkeys(map(_bytes, wanted))):
-            for key in wanted:
-                self._run(key, Call("delete_many"))
+        """Delete those of the keys that are there."""
+        self._delete_each(keys, Call("delete_key"))
+
+    def discard_many(self, keys: Iterable[Text]) -> None:
+        """Do the same with fewer requests, for rallypoint's own clean-up of keys that nobody writes any more."""
+        self._delete_each(keys, Call("discard_many"))
 
     def num_keys(self) -> int:
         """Return the number of keys, without the queues. This reads the whole store."""
@@ -315,6 +316,12 @@ class EtcdStore(Store):
                     last = missing.pop()
                     values[last] = self._await(wanted[last], wait)
             return [values[index] if index in values else self._await(key, wait) for index, key in enumerate(wanted)]
+
+    def _delete_each(self, keys: Iterable[Text], call: Call) -> None:
+        wanted = _as_key_list(keys)
+        if not self._write_in_batches("delete", dict.fromkeys(map(_bytes, wanted))):
+            for key in wanted:
+                self._run(key, call)
 
     def _read_values(self, keys: list[Text], deadline: Callable[[], float]) -> Iterable[bytes | None]:
         values = self._kv.read_at_once([_bytes(key) for key in keys], deadline())

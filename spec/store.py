@@ -48,13 +48,13 @@ def no_late_effect(config: Config, state: State) -> bool:
 def result_is_true(config: Config, state: State) -> bool:
     """A call that returns has written if and only if it says so, and over the value that its result is computed from.
 
-    ``set`` and ``delete_many`` return nothing. They may also end because another client's write has superseded them.
+    ``set`` and ``discard_many`` return nothing. They may also end because another client's write has superseded them.
     """
     return all(
         [change.found for change in effects_of(state.store, number_of(client.mark))]
         == ([client.old.value] if client.outcome == WRITTEN else [])
         for client in _clients(state)
-        if client.outcome in (READ, WRITTEN) and client.call.name not in ("set", "delete_many")
+        if client.outcome in (READ, WRITTEN) and client.call.name not in ("set", "discard_many")
     )
 
 

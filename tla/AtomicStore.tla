@@ -38,7 +38,7 @@ After(call, v) ==
       [] call.name = "add" -> OrEmpty(v) + call.argument
       [] call.name = "append" -> 10 * OrEmpty(v) + call.argument
       [] call.name = "compare_set" -> IF OrEmpty(v) = call.expected THEN call.argument ELSE v
-      [] call.name \in {"delete_key", "delete_many"} -> Absent
+      [] call.name \in {"delete_key", "discard_many"} -> Absent
       [] OTHER -> v
 
 \* What that call returns. True is 1, and false is 0.

@@ -38,8 +38,8 @@
 (*   - Keys with the same hash share their announcement and intents, which only adds to a doubt.  *)
 (*   - All clients follow these rules. PyTorch's store and rallypoint 0.5.0 return a void value   *)
 (*     (NeverVoid), and the deletions of 0.5.0 are neither announced nor claimed.                 *)
-(*   - delete_many implements AtomicStore only while no other client writes the key. It is not    *)
-(*     among the default Names, and store-delete-many-overwritten shows what can happen.          *)
+(*   - discard_many implements AtomicStore only while no other client writes the key. It is not   *)
+(*     among the default Names, and store-discard-overwritten shows what can happen.              *)
 (*   - Two deleters could overtake each other's claims forever. Here each does so at most once.   *)
 (*     Real ones pause for a random time before they start over.                                  *)
 (*   - Time is not modelled: a call may time out at any moment, and a crash is a GiveUp without a *)
@@ -126,7 +126,7 @@ Reg == INSTANCE Register WITH
 \* The calls that client i can make. Several of them lead to the same value, and 0 is the empty value.
 Call(name, argument, expected) == [name |-> name, argument |-> argument, expected |-> expected]
 Menu(i) ==
-    {Call(name, 0, 0) : name \in {"get", "wait", "check", "delete_key", "delete_many"}} \cup
+    {Call(name, 0, 0) : name \in {"get", "wait", "check", "delete_key", "discard_many"}} \cup
     {Call("set", i + 1, 0), Call("add", 1, 0), Call("append", 3, 0)} \cup
     {Call("compare_set", 1, 0), Call("compare_set", 2, 1)}
 
@@ -223,17 +223,17 @@ ResolveDoubt(x) ==
 \* A deletion has been announced, or needs no announcement.
 OnAnnounce(x) == IF ClaimDeletions THEN [x EXCEPT !.pc = "claim", !.token = x.old.token] ELSE BeginWrite(x, x.old.token)
 
-\* The client chooses how to delete the value that it has read, on v2. delete_many is for keys that nobody writes any
+\* The client chooses how to delete the value that it has read, on v2. discard_many is for keys that nobody writes any
 \* more, and has no result. So it leaves no record, unless another call may be searching for its effect.
 BeginDeletion(x) ==
-    IF x.call.name = "delete_many" /\ ~(x.old.is_unconfirmed \/ x.old.is_claim) THEN BeginWrite(x, x.old.token)
+    IF x.call.name = "discard_many" /\ ~(x.old.is_unconfirmed \/ x.old.is_claim) THEN BeginWrite(x, x.old.token)
     ELSE IF x.refusals < Patience \/ (x.old.is_claim /\ SpareClaims)
     THEN (IF AnnounceDeletions THEN At(x, "announce") ELSE OnAnnounce(x))
     ELSE IF DeclareIntent /\ ~x.has_intent THEN At(x, "declare")
     ELSE BeginWrite(x, x.old.token)
 
 \* Does the call delete a key that holds the value v?
-IsDeletion(call, v) == call.name \in {"delete_key", "delete_many"} /\ v # None
+IsDeletion(call, v) == call.name \in {"delete_key", "discard_many"} /\ v # None
 
 \* What the call writes over the value v, or None if it writes nothing.
 ValueToWrite(call, v) ==
@@ -547,10 +547,10 @@ NoLateEffect ==
             \/ \E i \in Slots : c[i].pc # "idle" /\ NumberOf(c[i].mark) = number
 
 \* A call that returns has written if and only if it says so, and over the value that its result is computed from.
-\* set and delete_many return nothing. They may also end because another client's write has superseded them.
+\* set and discard_many return nothing. They may also end because another client's write has superseded them.
 ResultIsTrue ==
     \A i \in Slots :
-        c[i].outcome \in {"read", "written"} /\ c[i].call.name \notin {"set", "delete_many"} =>
+        c[i].outcome \in {"read", "written"} /\ c[i].call.name \notin {"set", "discard_many"} =>
             LET effects == EffectsOf(etcd, NumberOf(c[i].mark))
             IN  /\ Cardinality(effects) = IF c[i].outcome = "written" THEN 1 ELSE 0
                 /\ \A change \in effects : change.found = c[i].old.value

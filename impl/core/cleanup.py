@@ -8,8 +8,8 @@ from typing import Any
 
 def discard_keys(store: Any, keys: Sequence[str]) -> None:
     """Delete the keys without asking which of them existed. On etcd, that takes fewer requests than ``delete_key``."""
-    if hasattr(store, "delete_many"):
-        store.delete_many(keys)
+    if hasattr(store, "discard_many"):
+        store.discard_many(keys)
     else:
         for key in keys:
             store.delete_key(key)

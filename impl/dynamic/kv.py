@@ -32,8 +32,8 @@ class JobKeys(PrefixStore):
         super().__init__(prefix, store)
         if isinstance(store, TcpStore):
             self.read_many = lambda keys: store.read_many(f"{prefix}/{key}" for key in keys)
-        elif hasattr(store, "delete_many"):
-            self.delete_many = lambda keys: discard_keys(store, [f"{prefix}/{key}" for key in keys])
+        elif hasattr(store, "discard_many"):
+            self.discard_many = lambda keys: discard_keys(store, [f"{prefix}/{key}" for key in keys])
 
 
 class RoundStore(PrefixStore):

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple, TypeAlias
 INT64 = 1 << 63
 
 Name: TypeAlias = Literal[
-    "get", "wait", "check", "set", "add", "append", "compare_set", "delete_key", "delete_many", "update"
+    "get", "wait", "check", "set", "add", "append", "compare_set", "delete_key", "discard_many", "update"
 ]
 
 
@@ -34,7 +34,7 @@ def is_blocked(call: Call, value: bytes | None) -> bool:
 
 def is_deletion(call: Call, value: bytes | None) -> bool:
     """Does the call delete a key that holds this value?"""
-    return call.name in ("delete_key", "delete_many") and value is not None
+    return call.name in ("delete_key", "discard_many") and value is not None
 
 
 def value_to_write(call: Call, value: bytes | None) -> bytes | None:
@@ -58,7 +58,7 @@ def returned(call: Call, value: bytes | None, written: bytes | None) -> bytes | 
     """Return the result of a call that has found this value, and has written that one or nothing."""
     if call.name in ("check", "delete_key"):
         return value is not None
-    if call.name in ("wait", "set", "append", "delete_many"):
+    if call.name in ("wait", "set", "append", "discard_many"):
         return None
     held = value if written is None else written
     return call.expected if held is None and call.name == "compare_set" else held

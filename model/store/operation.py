@@ -303,10 +303,10 @@ def _decide(rules: Rules, client: Client) -> Client:
 def _begin_deletion(rules: Rules, client: Client) -> Client:
     """Choose how to delete the value that has been read, on v2.
 
-    ``delete_many`` is for keys that nobody writes any more, and has no result. So it leaves no record, unless the last
+    ``discard_many`` is for keys that nobody writes any more, and has no result. So it leaves no record, unless the last
     write shows that another call may be searching for its effect.
     """
-    if client.call.name == "delete_many" and not (client.old.is_unconfirmed or client.old.is_claim):
+    if client.call.name == "discard_many" and not (client.old.is_unconfirmed or client.old.is_claim):
         return _begin_write(client, client.old.token)
     if client.refusals < rules.patience or (client.old.is_claim and rules.spare_claims):
         return client._replace(pc="announce") if rules.announce_deletions else _on_announce(rules, client, Answer())

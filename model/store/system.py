@@ -17,7 +17,7 @@ from rallypoint.model.store.calls import Call
 from rallypoint.model.store.operation import FORGOTTEN, IDLE, INTENDED, Answer, Client, Entry, Request, Rules
 
 MENU = (
-    *(Call(name) for name in ("get", "wait", "check", "delete_key", "delete_many")),
+    *(Call(name) for name in ("get", "wait", "check", "delete_key", "discard_many")),
     *(Call("add", b"1"), Call("append", b"3")),
     *(Call("compare_set", b"1", b""), Call("compare_set", b"2", b"1")),
 )

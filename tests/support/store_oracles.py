@@ -54,7 +54,7 @@ def split(call):
     match method:
         case "multi_set":
             return [("set", pair, None) for pair in zip(*arguments, strict=True)]
-        case "delete_many":
+        case "delete_many" | "discard_many":
             return [("discard", (key,), None) for key in arguments[0]]
         case "multi_get" | "read_many" if not call.error:
             part = "get" if method == "multi_get" else "read"
@@ -65,7 +65,7 @@ def split(call):
 
 
 def split_writes(call):
-    return split(call) if call.method in (*WRITES, "multi_set", "delete_many") else []
+    return split(call) if call.method in (*WRITES, "multi_set", "delete_many", "discard_many") else []
 
 
 def find_key(method, arguments, _):
@@ -153,26 +153,15 @@ class StoreOracle(CallMachine):
 
     def clean_up(self):
         if any(call.late for call in self.calls):
-            self.ask("delete_many", [key for key, value in self.seen.items() if value is not None])
+            self.ask("discard_many", [key for key, value in self.seen.items() if value is not None])
 
     def explain(self, call):
         earlier, effect = None, partial(self.apply_in_pytorch, call) if call.client.startswith(PYTORCH) else apply
         for part in split(call):
             if part[0] in WRITES:
                 yield (earlier := call.as_operation(partial(effect, *part), after=earlier, key=find_key(*part)))
-                if self.may_repeat(call, find_key(*part)):
-                    yield Operation(call.start, None, partial(apply, *part[:2], ANY_RESULT), key=find_key(*part))
             else:
                 yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
-
-    def may_repeat(self, call, key):
-        """The exception: a creation loses its reply and its history, is overwritten, and ``delete_many`` follows."""
-        if len(call.foreign_events) < HISTORY_EVENTS or not any(map(is_creation, call.unanswered)):
-            return False
-        rivals = [
-            it for it in find_rivals(call, self.calls) if any(find_key(*part) == key for part in split_writes(it))
-        ]
-        return len(rivals) > 1 and any(it.method == "delete_many" for it in rivals)
 
     def apply_in_pytorch(self, call, method, arguments, result, state):
         """The exception: in an absent key, PyTorch's store can see a creation that arrives after it was cancelled."""
@@ -204,7 +193,7 @@ class StoreOracle(CallMachine):
     def timeouts_of(self, call):
         if call.method == "wait":
             return (call.arguments[1] or self.timeout,) * 2
-        keys = len(call.arguments[0]) if call.method in ("multi_set", "delete_many", "read_many") else 1
+        keys = len(call.arguments[0]) if call.method in ("multi_set", "delete_many", "discard_many", "read_many") else 1
         return self.timeout, self.timeout * max(1, keys)
 
     def may_raise(self, call):
