@@ -1,5 +1,6 @@
 """Examples of the state machine that are too rare for its default run."""
 
+import warnings
 from contextlib import closing
 from dataclasses import replace
 
@@ -12,9 +13,10 @@ from rallypoint.live.traces.replay import replay
 from rallypoint.live.traces.timeline import timeline
 from rallypoint.model.dynamic.store import Find
 from rallypoint.model.etcd import requests
-from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
+from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait, run_machine
 from rallypoint.testing.handlers.dynamic import Dynamic
 from rallypoint.testing.handlers.machine import ROUND
+from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Advance, Ask, Call, Idle, Method, Race, Recover, Settle, Until
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD
@@ -153,3 +155,56 @@ def test_a_second_thread_may_ask_just_as_its_node_joins_again_beside_a_node_of_p
         state.run.perform(step)
     assert not state.run.compare_with_model()
     state.teardown()
+
+
+@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine, EtcdV2Machine])
+@pytest.mark.parametrize("losses", ["reset", "silence"])
+@pytest.mark.parametrize("call", ["set_closed", "succeeded"])
+def test_closing_a_run_outlasts_the_loss_of_any_one_of_its_requests(machine, call, losses):
+    for skipped in range(12):
+        state = machine()
+        state.run_begins((2, 2), 0, ROUND, "simulated", heartbeat="default")
+        state.calls_race_under_faults([(0, call, skipped, ["next: lost"])], losses, 0)
+        state.zero_promises_are_broken()
+        assert state.cluster.check_store().status == "closed"
+        state.close()
+
+
+@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine])
+def test_one_lost_request_does_not_hide_that_the_run_is_closed(machine):
+    state = machine()
+    state.run_begins((2, 2), 0, ROUND, "simulated")
+    state.calls_race_under_faults([(0, "set_closed", 0, []), (1, "is_closed", 0, ["next: lost"])], then=0)
+    assert state.cluster.nodes["N1"].outcome is True
+    state.teardown()
+
+
+def test_a_short_last_call_admits_the_nodes_that_a_silent_watch_has_not_reported():
+    state = EtcdMachine()
+    state.run_begins((1, 3), 3, 0, "simulated", timing=178, endpoints=2, route="no events")
+    state.teardown()
+    assert state.session.results[0].counts["a round of size 3"]
+
+
+def test_the_races_of_earlier_releases_can_still_be_pasted():
+    state = EtcdMachine()
+    first, second = state.run_begins((2, 3), 0, ROUND, "simulated", endpoints=2)
+    state.writes_arrive_after_their_retries(node=None, joiner=first, attempts=3, lag=2, then=ROUND)
+    state.endpoint_hangs(node=None, meanwhile=ROUND, then=ROUND)
+    state.call_loses_a_race(first, "count_in_store", request=2, rival=second, rival_call="the same", then=ROUND)
+    state.run_is_closed_in_a_race(node=first, call="set_closed", request=2, rival=None, rival_call="next_rendezvous")
+    state.teardown()
+    counts = state.session.results[0].counts
+    assert (counts["hangs"], counts["faults: held"], counts["closings"]) == (2, 2, 1)
+    assert counts["faults: late"]
+
+
+def test_a_machine_that_leaves_out_a_kind_of_fault_gets_none_in_its_races():
+    class Mine(Etcd3Machine):
+        reply_is_lost = writes_arrive_after_their_retries = None
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        counts = sum(run_machine(Mine, 8, cluster="simulated"), Result()).counts
+    assert counts["faults: lost"]
+    assert not counts["faults: reply lost"] + counts["faults: late"]

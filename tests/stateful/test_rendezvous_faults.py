@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from planted_machines import find_failure
@@ -58,6 +59,10 @@ def plain_extra_data(call, http, method, key, params, deadline):
     return call(http, method, key, {"value": params["value"]} if is_extra else params, deadline)
 
 
+def local_reads(call, http, method, key, params, deadline):
+    return call(http, method, key, {**params, "quorum": "false"} if method == "GET" else params, deadline)
+
+
 def scaled_ttl(marker, factor):
     def change(request):
         is_meant = getattr(request, "ttl", None) and marker in f"{request.key} {getattr(request, 'value', '')}"
@@ -101,30 +106,34 @@ def dropping_a_failure(perform, client, request, deadline):
 
 ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_next_endpoint", lambda right, endpoints, failed, *_, **__: failed
 RARE_RENEWALS = "core.leases:LeaseKeeper", "_renew", lambda renew, *given: 2.7 * renew(*given)
+NO_SECOND_RENEWAL = (
+    "core.leases:LeaseKeeper",
+    "_renew",
+    lambda renew, keeper, ticket, held: renew(keeper, ticket, held) or 99,
+)
+NO_SECRETS = SimpleNamespace(token_hex=lambda size: "00" * size)
 UNKEPT_STORE = "etcd3.rendezvous:StoreLease", "hold", lambda hold, lease: None
 
 
 # --- examples ---------------------------------------------------------------------------------------------------
 
 
-def writes_arrive_late(state):
-    state.writes_arrive_after_their_retries("N1", "N0", 3, 2, ROUND)
+HELD = ["write: held for 1 step"]
 
 
-def endpoint_hangs(state):
-    state.endpoint_hangs(None, ROUND, ROUND)
+def race(*moves, losses="reset"):
+    return lambda state: state.calls_race_under_faults(moves, losses)
 
 
-def both_publish(state):
-    state.call_loses_a_race("N0", "store_extra_data", 2, "N1", "the same", ROUND)
-
-
-def newcomer_overtakes_closing(state):
-    state.run_is_closed_in_a_race("N0", "set_closed", 2, None, "next_rendezvous")
-
-
-def success_overtakes_failure(state):
-    state.run_is_closed_in_a_race("N0", "failed", 2, "N1", "succeeded")
+writes_arrive_late = race(("all", "next_rendezvous", 0, ["write: late by 3 requests", "and so on"]))
+endpoint_hangs = race((0, "a member hangs"), (0, "next_rendezvous", 0, []))
+both_publish = race((0, "store_extra_data a=1", 0, HELD), (1, "store_extra_data b=1", 0, []))
+newcomer_overtakes_closing = race((0, "set_closed", 0, HELD), ("new", "next_rendezvous", 0, []))
+success_overtakes_failure = race((0, "failed", 0, HELD), (1, "succeeded", 0, []))
+lagging_member_is_asked = race(
+    (1, "is_closed", 0, ["next: member lags"]), (0, "set_closed", 0, []), (1, "is_closed", 0, [])
+)
+renewal_is_lost = race((0, "renew", 0, ["next: lost"]))
 
 
 def briefly_away(state):
@@ -173,6 +182,13 @@ CASES = {
         (V3_CLIENT, "perform", dropping_a_failure),
         "ClosingCloses",
     ),
+    "reads without a quorum": (
+        EtcdMachine,
+        lagging_member_is_asked,
+        ("transport.etcd_http:EtcdHttp", "call", local_reads),
+        "ClosedIsTold",
+    ),
+    "no second renewal": (EtcdMachine, renewal_is_lost, NO_SECOND_RENEWAL, "ToldForNothing"),
     "heartbeats too rare": (Etcd3Machine, briefly_away, RARE_RENEWALS, "ToldForNothing"),
     "lease too long": (EtcdMachine, away_for_long, scaled_ttl("/alive_", 2), "EventuallyTold"),
     "frozen_ttl too short": (EtcdMachine, stand_still("frozen"), scaled_ttl('"frozen"', 0.7), "BoundedCalls"),
@@ -191,7 +207,7 @@ CASES = {
     "closed_ttl too short": (EtcdMachine, closed, scaled_ttl('"closed"', 0.99), "ClosedIsFinal"),
     "closed_ttl too long": (EtcdMachine, closed, scaled_ttl('"closed"', 1.01), "ClosedExpires"),
 }
-IN_CI = ("registration overwrites", "no second endpoint", "closing gives up", "heartbeats too rare")
+IN_CI = ("registration overwrites", "no second endpoint", "closing gives up", "no second renewal")
 
 
 @pytest.mark.parametrize("case", slow_except(list(CASES), *IN_CI))
@@ -234,11 +250,25 @@ def test_leaving_after_an_outage_does_not_wait_until_a_dead_node_counts_as_lost(
 
 def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():
     def example(state):
-        state.writes_arrive_after_their_retries("N1", "N0", 1, 1000, ROUND)
+        state.calls_race_under_faults([(1, "next_rendezvous", 0, ["write: late by 1000 requests", "and so on"])])
         state.run.perform(Leave("N1"))
         state.old_writes_arrive(ROUND)
 
     play(EtcdMachine, example)
+
+
+def test_nodes_that_are_alike_need_their_random_ids(monkeypatch):
+    monkeypatch.setattr(_load_program("", None).module("rallypoint.impl.core.identity"), "secrets", NO_SECRETS)
+    play(Etcd3Machine, lambda _: None)
+    with pytest.raises(AssertionError):
+        play(Etcd3Machine, lambda _: None, hosts="alike")
+
+
+def test_the_keys_of_an_earlier_job_must_be_removed(plant):
+    plant("store.v2:KeyValue", "remove_older", lambda *_: None)
+    play(EtcdV2Machine, lambda _: None)
+    with pytest.raises(AssertionError):
+        play(EtcdV2Machine, lambda _: None, earlier_job="closed")
 
 
 @pytest.mark.slow

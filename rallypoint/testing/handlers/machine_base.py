@@ -340,7 +340,7 @@ class MachineBase(RuleBasedStateMachine):
             self.uses_left.clear()  # No other rule follows.
         while self.run.outsiders:
             self.run.leave(self.run.outsiders.pop())
-        self.living = [name for name in self.living if cluster.nodes[name].is_alive]
+        self.living = [name for name in self.living if name not in cluster.nodes or cluster.nodes[name].is_alive]
         while len(self.living) < cluster.job.min_nodes and not cluster.monitor.violation:
             self._add_node()
         if then == "complete a round" and any(node.kind is not self.kind for node in cluster.living):

@@ -18,7 +18,7 @@ from rallypoint.testing.schedule import Method
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
 LOCAL_ADDR = "127.0.0.1"
 EARLY_EXPIRY_S = 0.5
-CONNECTION_ERRORS = ("RendezvousConnectionError", "StoreTimeoutError")
+CONNECTION_ERRORS = ("RendezvousConnectionError", "DistStoreError")
 HARMLESS = ("Told", "CountMatchesWaiters")
 """If a tolerated defect breaks one of these, the run is still intact, and the test goes on."""
 
