@@ -32,7 +32,7 @@ from rallypoint.testing.cluster import (
     Worker,
 )
 from rallypoint.testing.handlers.backend_calls import BackendCall
-from rallypoint.testing.handlers.faults import LOSSES, STALLS, Plan
+from rallypoint.testing.handlers.faults import LOSSES, STALLS
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.monitor import FINAL, CallError, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, Invocation, Strike
@@ -472,12 +472,12 @@ class HandlerCluster(Cluster):
                 node.was_killed = True
                 self.counts["kills"] += 1
             case "answer":
+                node.end_plan_of(node.asked)
                 node.answer, node.asked = value, ""
             case "result":
                 self._on_result(node, value)
                 node.forget_request()
-                if node.gate.plan.call == node.call:
-                    node.gate.plan = Plan()
+                node.end_plan_of(node.call)
                 node.call, node.outcome, node.ended_at = "", value, self.now
 
     def _on_result(self, node: HandlerNode, result: Any) -> None:

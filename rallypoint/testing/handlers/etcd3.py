@@ -70,7 +70,9 @@ class Etcd3(Protocol):
         return isinstance(node.request, Await) and node.request.seen == self._read(node.request.prefix)
 
     def has_lease(self, lease: str) -> bool:
-        return lease.isdecimal() and self.server.call("/lease/timetolive", {"ID": lease}).granted > 0
+        """A lease without a key does not count, because a late grant can revive one, and nobody waits for it."""
+        leases = {node.lease for node in self._read(model.root_prefix(self._rules))}
+        return lease.isdecimal() and f"{int(lease):x}" in leases
 
     def expire(self, kind: FaultKind, lease: str) -> bool:
         if exists := self.has_lease(lease):

@@ -308,6 +308,10 @@ class HandlerNode:
             self.abandoned_lease = "" if method == Method.JOIN else self.lease
         self.send(Invocation(self.call, arguments))
 
+    def end_plan_of(self, call: str) -> None:
+        if self.gate.plan.call == call:
+            self.gate.plan = Plan()
+
     def count_down_to_kill(self, point: str) -> bool:
         """Note that the node has passed this point, and return whether it is to be killed now."""
         if point != self.kill_point:

@@ -127,6 +127,9 @@ class Races:
             self._check_additions()
             self._check_survival()
             cluster.counts["races"] += 1
+            for node in cluster.living:
+                if node.gate.plan.call != Method.JOIN:
+                    node.gate.plan = Plan()
             self._calls, self._members = [], []
         self._check_extra_data()
 
@@ -152,7 +155,8 @@ class Races:
         """Return the call, or a question in its place if the node has no such method or is busy, or else None."""
         lacks_method = not node.is_ours and act in (Act.LEAVE, Act.ADD, *EXTRA_DATA, *OUTCOMES)
         lacks_extra_data = act in EXTRA_DATA and not self._cluster.protocol.has_extra_data
-        is_possible = not node.call or act in (Act.RENEW, *QUESTIONS) or (act is Act.LEAVE and node.call == Method.JOIN)
+        is_joining = node.call == Method.JOIN
+        is_possible = not node.call or act in (Act.RENEW, *QUESTIONS) or (act in (Act.LEAVE, Act.JOIN) and is_joining)
         if not node.can_reach_store or node.asked or (node.call and not node.is_ours and act is not Act.RENEW):
             return None
         return act if is_possible and not (lacks_method or lacks_extra_data) else Act.COUNT_WAITING
