@@ -6,7 +6,7 @@ import logging
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Generic, TypeAlias, TypeVar
 
 from torch._C._distributed_c10d import Store
@@ -201,10 +201,14 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             self.rendezvous.host_until_unused()
 
     def _is_left_behind(self) -> bool:
-        with suppress(RendezvousConnectionError):
-            others = self.rendezvous.living_nodes() - {self.rendezvous.node_id}
-            return len(others) >= self.rendezvous.bounds[0] and self.rendezvous.should_abort_wait()
-        return False
+        """Return whether the job goes on without this node. If the store does not tell, this raises."""
+        run = self.rendezvous
+
+        def ask() -> bool:
+            others = run.living_nodes() - {run.node_id}
+            return len(others) >= run.bounds[0] and run.is_round_over() and run.should_abort_wait()
+
+        return retry_during_outage(ask, run.closing_timeout, run.where)
 
     def _join(self, timeout: float | None) -> RendezvousInfo:
         """Join a round. If the caller gets no rank, as after Ctrl-C, the others must not count on this node."""

@@ -208,3 +208,18 @@ def test_a_machine_that_leaves_out_a_kind_of_fault_gets_none_in_its_races():
         counts = sum(run_machine(Mine, 8, cluster="simulated"), Result()).counts
     assert counts["faults: lost"]
     assert not counts["faults: reply lost"] + counts["faults: late"]
+
+
+@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine, EtcdV2Machine])
+@pytest.mark.parametrize("losses", ["reset", "silence"])
+def test_a_node_that_the_job_has_left_behind_does_not_close_the_run_for_a_lost_request(machine, losses):
+    for skipped in range(5):
+        state = machine()
+        first, _ = state.run_begins((1, 2), 1, ROUND, "simulated")
+        state.run.perform(Fault(FaultKind.PAUSE, first))
+        state.run.perform(Wait(state.cluster.loss_s + 1))
+        state.complete_round()
+        state.run.perform(Recover(first, FaultKind.PAUSE))
+        state.calls_race_under_faults([(first, "shutdown", skipped, ["next: lost"])], losses, 0)
+        assert state.cluster.check_store().status != "closed"
+        state.close()

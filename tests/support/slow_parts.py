@@ -8,7 +8,7 @@ PARTS = {
     "mutants": ("mutation",),
     "tlc": ("tla",),
     "graphs": ("tla/test_rendezvous_graph.py",),
-    "searches": ("tla/test_faults.py", "tla/test_long_configurations.py"),
+    "searches": ("tla/test_fault_combinations.py", "tla/test_long_configurations.py"),
     "proofs": ("tla/test_proofs.py", "tla/test_prover_*.py", "tla/test_second_solver.py", "tla/test_meeting.py"),
     "simulation": ("simulation",),
     "agents": (

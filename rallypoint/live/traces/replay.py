@@ -269,10 +269,14 @@ def _replay_reply(rules: Any, where: Where, ready: Any, record: Record) -> Any:
 
 
 def _check_order(events: Sequence[Event], kind: str) -> None:
-    """Check that the indices of one thread's replies never go down. Each kind of record may have its own thread."""
+    """Check that the indices of one thread's replies never go down. Each kind of record may have its own thread.
+
+    Several threads may ask at once, so two requests that were in flight together can be in any order.
+    """
     of_thread = [event for event in events if event.record.kind == kind and event.record.reply is not None]
     for before, event in pairwise(of_thread):
-        if event.place < before.place:
+        were_concurrent = kind == ASK and event.record.number - before.record.number <= event.record.overlap
+        if event.place < before.place and not were_concurrent:
             least = before.record.index
             text = f": expected an index from {least} on, found {event.record.index}"
             summary = f"to see the store's index {least} or a later one, but it has gone back to {event.record.index}"

@@ -185,7 +185,7 @@ class Dynamic(Protocol):
             state = _parse_state(form["value"])
             if state.complete:
                 self.monitor.note_complete_round(self._round_offset + state.round, state)
-            names = [name for name in state.beating if node.identity in ("", name)]
+            names = [name for name in state.beating if node.identity in ("", name) and node.join_began_at is not None]
             node.lease = max((name for name in names if wire.node_of(name).pid == node.pid), default=node.lease)
             self._last_heartbeats[node.lease] = self._clock()
         elif key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):

@@ -68,7 +68,7 @@ Then: TypeAlias = str | int
 USES = {"simulated": 3, "real": 1}
 """How often an example may use each rule. A real one is expensive, so it has as many steps as there are rules."""
 RACE = "calls_race_under_faults"
-"""In a simulated example, this rule follows each other one."""
+"""A simulated example may use this rule any number of times."""
 RELEASED_RACES = ("call_loses_a_race", "run_is_closed_in_a_race", "writes_arrive_after_their_retries", "endpoint_hangs")
 """That rule has replaced these. A machine that sets them all to None has no races."""
 LONG_AGO_S = 700
@@ -131,7 +131,6 @@ class MachineBase(RuleBasedStateMachine):
         self._outcomes = Counter({name + EFFECT: 0 for name in self.uses_left})
         self._started: Counter[str] = Counter()
         self._counted_groups = 0
-        self._last_rule = ""
         self.on_failure: Callable[[AssertionError | UnusableError], object] = lambda _: None
         self._callers_error = sys.exc_info()[1]
         self._resources = ExitStack()
@@ -174,13 +173,10 @@ class MachineBase(RuleBasedStateMachine):
         return None if cls.handler_class is None else locate_subclass(cls.handler_class, cls.backend, cls.kind)
 
     def note_use(self, name: str) -> None:
-        self._last_rule = name
         if name != RACE or not self.cluster.is_simulated:
             self.uses_left -= Counter([name])
 
     def may_use(self, name: str) -> bool:
-        if self.cluster.is_simulated and RACE in self.uses_left and len(self.uses_left) > 1:
-            return name in self.uses_left and (name == RACE) != (self._last_rule == RACE)
         if name in LAST_REAL_RULES and not self.cluster.is_simulated:
             return name in self.uses_left and self.uses_left.keys() <= set(
                 LAST_REAL_RULES[LAST_REAL_RULES.index(name) :]

@@ -1,7 +1,8 @@
 """Shares the steps of an example between the rules of ``RendezvousMachine`` and those that a subclass adds.
 
 hypothesis prefers the rules with the fewest arguments, and its first example repeats the first rule that it may use.
-So every added rule gets a limited number of uses, as ours have, and the example gets that many more steps.
+So every added rule gets a limited number of uses, as ours have, and the example gets that many more steps. Half of
+the steps of a simulated example are races.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 from hypothesis.stateful import Rule, RuleStrategy
 
 from rallypoint.testing.handlers.machine import RendezvousMachine
-from rallypoint.testing.handlers.machine_base import LAST_REAL_RULES, USES
+from rallypoint.testing.handlers.machine_base import LAST_REAL_RULES, RACE, USES
 from rallypoint.testing.handlers.target import Session
 
 SIMULATED_STEPS = 30
@@ -43,8 +44,11 @@ class LimitedRules(RuleStrategy):
         self._uses_left = {id(rule): USES[machine.session.kind] for rule in self._added}
         self._calls = calls
         self._machine = machine
+        self._must_race = False
 
     def is_valid(self, rule: Rule) -> bool:
+        if self._must_race:
+            return rule.function.__name__ == RACE
         if id(rule) in self._uses_left:
             must_fill_steps = getattr(self._machine, FILLER) is None and not self._machine.uses_left
             if self._uses_left[id(rule)] <= 0 and not must_fill_steps:
@@ -56,6 +60,7 @@ class LimitedRules(RuleStrategy):
         return bool(super().is_valid(rule))  # type: ignore[no-untyped-call]
 
     def do_draw(self, data: Any) -> Any:
+        self._must_race = not self._is_real and RACE in self._machine.uses_left and data.draw_boolean()
         rule, arguments = super().do_draw(data)  # type: ignore[no-untyped-call]
         if id(rule) in self._uses_left:
             self._uses_left[id(rule)] -= 1

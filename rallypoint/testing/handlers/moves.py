@@ -69,8 +69,8 @@ LEFT_OUT: Mapping[str, tuple[object, ...]] = {
     "pytorch_node_joins": (PYTORCH_NODE,),
 }
 """What no race has if a machine sets this name to None."""
-NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store")
-"""Without watches, a node turns to a stalled member again and again, and a lost reply can leave an ``add`` in doubt."""
+NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store", *EXTRA_DATA[:-1])
+"""Without watches, a node turns to a stalled member again and again, and a lost reply can leave a write in doubt."""
 ONLY_SIMULATED = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, Fate.HISTORY_FORGOTTEN, PYTORCH_NODE, *CLOSINGS, *EVENTS)
 
 

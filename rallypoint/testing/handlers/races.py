@@ -99,7 +99,7 @@ class Races:
         is_second = bool(node.call) and act in QUESTIONS
         call = _Call(node, act, key, value, cluster.now, before, bool(node.member), must_rejoin, is_second)
         self._calls.append(call)
-        if act in (Act.LEAVE, Act.JOIN) or (act is Act.SHUTDOWN and node.member):
+        if act is Act.JOIN or (act in (Act.LEAVE, Act.SHUTDOWN) and node in self._members):
             self._members = []
         if is_interruption:
             node.runs_freely = True
@@ -123,6 +123,9 @@ class Races:
                 self._expect("BoundedCalls", has_ended, f"expected {call} to end, but {call.node}", call)
             self.collect_results()
             cluster.hold_all()
+            for call in self._calls:
+                if call.act is Act.PUBLISH and call.after is None:  # Its node has died.
+                    self._extra_data += _explain_extra_data(call)
             self._check_closing()
             self._check_additions()
             self._check_survival()
@@ -243,7 +246,7 @@ class Races:
         elif call.act is Act.COUNT_WAITING and is_current and call.must_rejoin and after.status != CLOSED:
             problem = f"expected the node to be told that its round is over, but {has_said}"
             self._expect("Told", outcome or protocol.answer_lag_s, problem, call)
-        elif call.act is Act.LEAVE and is_current and call.was_member and node.lease:
+        elif call.act is Act.LEAVE and is_current and call.was_member and node.lease and not _has_late_write(node):
             problem = f"expected the node to give up {node.lease}, but the store still has it after {call}"
             self._expect("LeavingLeaves", not protocol.has_lease(node.lease), problem, call)
         elif call.act in CLOSINGS and call.has_returned:
@@ -273,6 +276,10 @@ class Races:
         self._cluster.counts["closings"] += 1
         was_asked = monitor.closing_since is not None
         self._expect("ClosedIsFinal", was_asked, "expected the run to be open, but it is closed", last_call)
+        if closers and self._members and all(map(self._must_survive, self._members)):
+            may_close = any(it.act is Act.CLOSE or not it.was_member or it.node in self._members for it in closers)
+            problem = "expected the run to stay open, because it has gone on without the caller, but it is closed"
+            self._expect("ClosingCloses", may_close or not closers[0].node.is_ours, problem, closers[0])
         outcome, failures = _outcome_of(after), [call for call in closers if call.act is Act.FAILED]
         replaces = self._cluster.protocol.failure_replaces_outcome
         problem = f"expected an outcome that a node has declared, but it is {outcome!r}"
@@ -335,6 +342,11 @@ class Races:
 
 def _method_of(act: Act) -> str:
     return "end_job" if act in OUTCOMES else act.value
+
+
+def _has_late_write(node: HandlerNode) -> bool:
+    """Return whether a late request may bring back a key of the node, which then lasts for its TTL."""
+    return any(strike.fault.fate is Fate.LATE for _, strike in node.strikes)
 
 
 def _outcome_of(snapshot: Snapshot) -> str:

@@ -21,13 +21,14 @@ from rallypoint.testing.handlers.faults import STALLS, kind_of
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode, Keeper, Strike
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import EtcdServer, OldKeys, is_local_read
-from rallypoint.testing.simulation.etcd_process import CLUSTER_ID, EtcdProcess
+from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
 
 PORT = 2379
 PORTS = (PORT, 2479, 2579)
 """The endpoints of the members. They share their keys, and a gate lets one of them hang or lag for its node."""
 RESTART_S = 0.6
+CLUSTER_ID = "1"
 _parse_exchange = lru_cache(1024)(parse_exchange)
 
 
@@ -38,6 +39,7 @@ class GatedEtcd(EtcdServer):
     """
 
     prefix = "/torchelastic/p2p"
+    cluster_id = CLUSTER_ID
     faults = (FaultKind.STORE_RESTART, FaultKind.STORE_CLEAR_HISTORY)
 
     def __init__(self, network: Network, advance: Callable[[float], None]) -> None:

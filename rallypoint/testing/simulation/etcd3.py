@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from rallypoint.model.etcd3 import store as model
-from rallypoint.testing.simulation.etcd_process import CLUSTER_ID, EtcdProcess
+from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Socket
 
 Fields = Mapping[str, Any]
@@ -224,7 +224,7 @@ class V3Api:
         return json.dumps({"result": self._with_header(fields)}).encode() + b"\n"
 
     def _with_header(self, fields: Fields) -> Fields:
-        return {"header": {"revision": self.store.revision, "cluster_id": CLUSTER_ID}, **fields}
+        return {"header": {"revision": self.store.revision, "cluster_id": self._server.cluster_id}, **fields}
 
 
 @lru_cache(maxsize=1024)

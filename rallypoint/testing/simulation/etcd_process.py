@@ -10,13 +10,14 @@ from rallypoint.testing.cluster import EtcdRoute
 from rallypoint.testing.simulation.network import Server, Socket
 
 EXPIRY_PERIOD_S = 0.5
-CLUSTER_ID = "1"
 
 
 class EtcdProcess(Server):
     _stops = 0
     """How many faults keep it stopped."""
     route = EtcdRoute.DIRECT
+    cluster_id = ""
+    """If it is empty, no client asks for the members."""
 
     def notify(self, connection: Socket, data: bytes) -> None:
         if self.route is not EtcdRoute.NO_EVENTS:
