@@ -305,17 +305,20 @@ class Etcd3Rendezvous(Rendezvous[Worker]):
 
     def is_closed(self) -> bool:
         """Ask etcd, because a watch may lag. The cache then catches up, so that no later answer is older."""
-        key, prefix = machine.closed_key(self.rules), machine.run_prefix(self.rules)
         deadline = self._deadline_after(POLL_TIMEOUT_S)
         with self._translated_errors():
-            if key not in retry_while_unavailable(lambda: self._client.list_keys(key, deadline), deadline):
-                return False
-            view = self._client.view(prefix, deadline)
-            if not machine.is_closed(self.rules, view):
-                view = self._client.view(prefix, deadline, anew=True)
-            if closed := machine.is_closed(self.rules, view):
-                self._driver.worker = machine.notice(self.rules, self._worker, view)
-            return closed
+            return retry_while_unavailable(lambda: self._ask_whether_closed(deadline), deadline)
+
+    def _ask_whether_closed(self, deadline: float) -> bool:
+        key, prefix = machine.closed_key(self.rules), machine.run_prefix(self.rules)
+        if key not in self._client.list_keys(key, deadline):
+            return False
+        view = self._client.view(prefix, deadline)
+        if not machine.is_closed(self.rules, view):
+            view = self._client.view(prefix, deadline, anew=True)
+        if closed := machine.is_closed(self.rules, view):
+            self._driver.worker = machine.notice(self.rules, self._worker, view)
+        return closed
 
     def should_abort_wait(self) -> bool:
         with self._translated_errors():

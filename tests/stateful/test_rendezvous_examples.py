@@ -17,7 +17,20 @@ from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, 
 from rallypoint.testing.handlers.dynamic import Dynamic
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.results import Result
-from rallypoint.testing.schedule import Advance, Ask, Call, Idle, Method, Race, Recover, Settle, Until
+from rallypoint.testing.schedule import (
+    Advance,
+    Ask,
+    Call,
+    Delay,
+    Deliver,
+    Idle,
+    Leave,
+    Method,
+    Race,
+    Recover,
+    Settle,
+    Until,
+)
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 
@@ -223,3 +236,26 @@ def test_a_node_that_the_job_has_left_behind_does_not_close_the_run_for_a_lost_r
         state.calls_race_under_faults([(first, "shutdown", skipped, ["next: lost"])], losses, 0)
         assert state.cluster.check_store().status != "closed"
         state.close()
+
+
+def test_a_trace_is_valid_if_more_than_three_late_keys_appear_at_once():
+    state = EtcdMachine()
+    nodes = state.run_begins((4, 4), 0, ROUND, "simulated", heartbeat="default")
+    for node in nodes:
+        state.run.perform(Delay(node, writes=8, lag=1000))
+    state.run.perform(Call(nodes[0], Method.JOIN))
+    state.complete_round()
+    for step in (*map(Leave, nodes), Deliver(), Ask(nodes[0])):
+        state.run.perform(step)
+    state.teardown()
+
+
+def test_a_trace_is_valid_if_a_late_grant_has_revived_a_lease():
+    state = Etcd3Machine()
+    state.run_begins((1, 4), 3, 0, "simulated", timing=122)
+    state.calls_race_under_faults([(2, "next_rendezvous", 0, []), ("same", "dies")], then=0)
+    state.node_runs_ahead("N0", requests=5, then=0)
+    state.node_is_killed("N0", then=3)
+    closing = ("all", "set_closed", 1, ["write: held for 1 step", "next: late by 1000 requests"])
+    state.calls_race_under_faults([(3, "leave", 0, []), (0, "dies"), closing], "silence", then=0)
+    state.teardown()

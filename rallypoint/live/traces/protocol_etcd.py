@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
 from itertools import chain
@@ -107,6 +107,17 @@ class _InferredEtcd(InferredStore):
                     if after is not base.store and (keys := etcd.forget_indices(after)) not in reached:
                         reached.add(keys)
                         queue.append(_Explanation(after, (*base.writes, lost), base.expiries))
+        created = self._create_listed_keys(_found(record), suspects)
+        yield created.without(*_absent(created.store, record.request, _found(record)))
+
+    def _create_listed_keys(self, found: Reply, suspects: Iterable[Record]) -> _Explanation:
+        """Let a lost write create each key that the reply lists and the store lacks, however many those are."""
+        listed, each = getattr(found, "keys", getattr(found, "crowd", ())), _Explanation(self.store, (), 0)
+        for lost in suspects:
+            key, after = lost.request.key, etcd.apply(each.store, lost.request)[0]
+            if key in listed and each.store.get(key) is None and after.get(key) is not None:
+                each = _Explanation(after, (*each.writes, lost), 0)
+        return each
 
 
 def _list_sightings(records: Sequence[Record]) -> dict[str, list[tuple[int, str]]]:

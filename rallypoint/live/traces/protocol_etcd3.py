@@ -44,11 +44,10 @@ class _InferredEtcd3(InferredStore):
     def __init__(self, rules: Rules, slots: int, records: Sequence[Record]) -> None:
         super().__init__(rules, slots, records)
         self.config = Config(rules, slots, Budget())
-        lost = dict.fromkeys(record.request for record in self.lost)
         self.store = Store()
-        self._granted = {
-            request.lease for request in lost if isinstance(request, Grant)
-        }  # These may exist at any time.
+        grants = (record for record in records if isinstance(record.request, Grant))
+        self._granted = {grant.request.lease for grant in grants if grant.reply is None or not grant.index}
+        """These may exist at any time: their grant got no reply, or found them there, which etcd says without index."""
         self._created_keys = {
             (node.key, node.created) for record in records for node in getattr(record.reply, "view", ())
         }

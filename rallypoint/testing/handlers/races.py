@@ -256,8 +256,14 @@ class Races:
             self._expect("ClosingCloses", after.status == CLOSED or not must_close, problem, call)
             is_heard = outcome is not False or not (self._may_decide(call) and call.is_quick)
             self._expect("ClosingCloses", is_heard, problem, call)
+        elif call.act is Act.LOAD and outcome is None and self._was_troubled(call):
+            return  # It may have timed out for lack of a reply.
         elif call.act in EXTRA_DATA:
             self._extra_data += _explain_extra_data(call)
+
+    def _was_troubled(self, call: _Call) -> bool:
+        node = call.node
+        return bool(self._cluster.trouble_s(node)) or any(time >= call.start for time, _ in node.strikes)
 
     def _may_decide(self, call: _Call) -> bool:
         """Return whether the caller is a member of a whole round, which nothing has ended."""
@@ -365,7 +371,7 @@ def _explain_extra_data(call: _Call) -> Iterator[Operation]:
         yield Operation(call.start, call.end if call.has_returned else None, write, text=text, key=call.key)
     elif call.has_returned and call.outcome is not None:
         yield _read(call.key, call.outcome, call.start, call.end, text)
-    elif call.has_returned and not any(time >= call.start for time, _ in call.node.strikes):
+    elif call.has_returned:
         yield _read(call.key, None, call.end - QUICK_S, call.end, text)
 
 

@@ -312,11 +312,13 @@ class HandlerRun(JobRun):
 
     def _wait(self, seconds: float) -> None:
         cluster = self.cluster
+        in_race = [node for node in cluster.living if node.gate.overtaken]
         cluster.advance(seconds)
         cluster.hold_all()
         cluster.check_store()
         if seconds >= cluster.protocol.ttl_s + LATE_EXPIRY_S:
-            self.monitor.check_leases(list(cluster.nodes.values()), cluster.protocol.has_lease)
+            nodes = [node for node in cluster.nodes.values() if node not in in_race]
+            self.monitor.check_leases(nodes, cluster.protocol.has_lease)
 
     def _reuse_run_id(self) -> None:
         cluster, reuses = self.cluster, self.cluster.counts["reuses"]
