@@ -240,7 +240,7 @@ def test_a_node_that_the_job_has_left_behind_does_not_close_the_run_for_a_lost_r
 
 def test_a_trace_is_valid_if_more_than_three_late_keys_appear_at_once():
     state = EtcdMachine()
-    nodes = state.run_begins((4, 4), 0, ROUND, "simulated", heartbeat="default")
+    nodes = list(state.run_begins((4, 4), 0, ROUND, "simulated", heartbeat="default"))
     for node in nodes:
         state.run.perform(Delay(node, writes=8, lag=1000))
     state.run.perform(Call(nodes[0], Method.JOIN))
