@@ -195,7 +195,7 @@ class CallMachine(RuleBasedStateMachine):
         members=st.sampled_from([1, 3]),
         is_old=st.booleans(),
         has_leftovers=st.booleans(),
-        losses=st.sampled_from(["reset", "reset", "error", "silence"]),
+        losses=st.sampled_from(["reset", *(symptom.value for symptom in Symptom)]),
         timeout=st.sampled_from([60, 300]),
         seed=st.integers(0, 9),
         pause_s=st.sampled_from([0, 0, 1.5]),
