@@ -186,12 +186,16 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         Without our agent the job has no record, so a standby believes its success only if it finds this key.
         """
-        run = self.rendezvous
-        if self._round_store is not None and not retry_during_outage(run.is_closed, run.closing_timeout, run.where):
+        run, store = self.rendezvous, self._round_store
+
+        def mark() -> None:
             try:
-                self._round_store.add(EXIT_COUNT_KEY, 0)
+                if store is not None and not run.is_closed():
+                    store.add(EXIT_COUNT_KEY, 0)
             except DistError as error:
                 raise RendezvousConnectionError(f"run {self.run_id!r}: could not be closed: {error}") from error
+
+        retry_during_outage(mark, run.closing_timeout, run.where)
 
     def _close_without_agent(self, outcome: str) -> None:
         if self.has_joined is None:

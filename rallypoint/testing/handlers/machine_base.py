@@ -34,6 +34,7 @@ from rallypoint.testing.handlers.moves import (
     NODE_EVENTS,
     ONLY_SIMULATED,
     PYTORCH_NODE,
+    ROUND,
     SAME_CALL,
     SAME_NODE,
     STORE_EVENTS,
@@ -379,11 +380,14 @@ class MachineBase(RuleBasedStateMachine):
     def _let_happen(self, node: str, event: str) -> None:
         if event == TURNS:
             self._go_on(2)
+        elif event == ROUND:
+            self.run.take_turns_while(lambda: True)
         elif event in WAITS:
             self.run.perform(Wait(WAITS[event]))
         elif event in STORE_EVENTS:
             is_mixed = any(each.kind is not self.kind for each in self.cluster.living)
-            if not (is_mixed and STORE_EVENTS[event] is FaultKind.STORE_EXPIRE_STATE):
+            must_stay = is_mixed or self.cluster.monitor.closing_since is not None
+            if not (must_stay and STORE_EVENTS[event] is FaultKind.STORE_EXPIRE_STATE):
                 self.run.perform(Fault(STORE_EVENTS[event]))
         elif event in NODE_EVENTS:
             self.run.perform(Fault(NODE_EVENTS[event], node))

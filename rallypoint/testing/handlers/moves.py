@@ -22,7 +22,7 @@ from rallypoint.testing.schedule import Act
 Move: TypeAlias = Sequence[Any]
 ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE = "all", "same", "new", "pytorch"
 SAME_CALL = "the same"
-TURNS = "all take turns"
+TURNS, ROUND = "all take turns", "the others complete a round"
 CLOSINGS = ("set_closed", "shutdown", "succeeded", "failed")
 """The last two are ``end_job`` with that outcome."""
 EXTRA_DATA = [f"store_extra_data {entry}" for entry in ("a=1", "a=2", "b=1")] + ["load_extra_data a"]
@@ -45,7 +45,7 @@ STORE_EVENTS = {
     "the state expires": FaultKind.STORE_EXPIRE_STATE,
 }
 WAITS = {f"{seconds} s pass": seconds for seconds in (1, 3, 12, 40)}
-EVENTS = [*[TURNS, "dies"] * 4, *NODE_EVENTS, *MEMBER_EVENTS, *STORE_EVENTS, *WAITS]
+EVENTS = [*[TURNS, ROUND, "dies"] * 4, *NODE_EVENTS, *MEMBER_EVENTS, *STORE_EVENTS, *WAITS]
 TARGETS = {
     Act.JOIN.value: ("next", "write", "watch"),
     "load_extra_data a": ("next", "watch"),
@@ -69,7 +69,7 @@ LEFT_OUT: Mapping[str, tuple[object, ...]] = {
     "pytorch_node_joins": (PYTORCH_NODE,),
 }
 """What no race has if a machine sets this name to None."""
-NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store", *EXTRA_DATA[:-1])
+NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store", "succeeded", *EXTRA_DATA[:-1])
 """Without watches, a node turns to a stalled member again and again, and a lost reply can leave a write in doubt."""
 ONLY_SIMULATED = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, Fate.HISTORY_FORGOTTEN, PYTORCH_NODE, *CLOSINGS, *EVENTS)
 
