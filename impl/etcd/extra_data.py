@@ -11,7 +11,7 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError, Rendezvou
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import OutOfTimeError, retry_while_unavailable
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.store.exactly_once import retry_until_answered, write_once
+from rallypoint.impl.store.exactly_once import retry_until_answered, write_if_unchanged
 from rallypoint.impl.store.keyspace import HistoryLostError
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
@@ -43,7 +43,7 @@ def _try_to_publish(http: EtcdHttp, node: str, key: str, value: str, deadline: f
     if data.get(key) == value:
         return True
     try:
-        return write_once(http, node, json.dumps({**data, key: value}), reply, deadline)
+        return write_if_unchanged(http, node, json.dumps({**data, key: value}), reply, deadline)
     except HistoryLostError:
         return False
 

@@ -82,7 +82,7 @@ def perform_write(
     return client, replies[-1]
 
 
-def write_once(http: EtcdHttp, key: str, value: str, read: Answer | Refusal, deadline: float) -> bool:
+def write_if_unchanged(http: EtcdHttp, key: str, value: str, read: Answer | Refusal, deadline: float) -> bool:
     """Write the value if the key is still as it was ``read``, and return whether it is. Raises as ``perform_write``."""
     token = read.node.modified if isinstance(read, Answer) else None
     client = Client("swap" if token else "create", value=value, given=token)

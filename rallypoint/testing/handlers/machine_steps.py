@@ -48,7 +48,7 @@ class LimitedRules(RuleStrategy):
 
     def is_valid(self, rule: Rule) -> bool:
         if self._must_race:
-            return rule.function.__name__ == RACE
+            return bool(rule.function.__name__ == RACE)
         if id(rule) in self._uses_left:
             must_fill_steps = getattr(self._machine, FILLER) is None and not self._machine.uses_left
             if self._uses_left[id(rule)] <= 0 and not must_fill_steps:
