@@ -681,11 +681,16 @@ Bump(i) == w[i].pc = "bump" /\ Write(i, Numbered(w[i]), Overtaken(w[i]))
 \* The creator tries to replace its placeholder with the new version.
 Publish(i) == w[i].pc = "publish" /\ Put(i, OnSwap(w[i]))
 
+\* A node has a rank already if the leader admitted it just as its earlier keep-alive expired. The document may not
+\* change again until this very node ends the last call.
+RecoveredRank(x) == Rank(x, x.seen)
+
 \* The node creates its keep-alive for the version that it opens or wants to join. After a lost reply, it exists already.
 Register(i) ==
     /\ w[i].pc = "register"
     /\ LET x == [w[i] EXCEPT !.lease = KeepAliveKey(w[i], w[i].version)]
-       IN  Put(i, [x EXCEPT !.pc = IF x.seen = NoDoc THEN "publish" ELSE ToJoin(x, x.seen, {})])
+       IN  Put(i, IF x.seen = NoDoc THEN [x EXCEPT !.pc = "publish"]
+                  ELSE [x EXCEPT !.pc = ToJoin(x, x.seen, {}), !.rank = RecoveredRank(x)])
 
 \* A node need not remember that it has joined or confirmed. The document says so, even if the reply was lost.
 OnJoin(x) == OnSwap(x)

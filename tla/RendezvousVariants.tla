@@ -53,4 +53,7 @@ PlainRegistration(x) == OfKey("put", KeepAliveKey(x, x.version))
 
 \* unique_placeholders
 Unaware(x) == x
+
+\* rank_recovered
+NoRank(x) == -1
 =============================================================================

@@ -73,6 +73,8 @@ class Rules:
     """A node writes its keep-alive only on a condition, so a late write cannot erase that it is ready."""
     unique_placeholders: bool = True
     """A node never repeats a reservation that a late write may create or replace, so no old number opens a round."""
+    rank_recovered: bool = True
+    """A node that writes its expired keep-alive again takes the rank that it has got meanwhile."""
 
     @property
     def led(self) -> bool:

@@ -123,6 +123,7 @@ VARIANTS: dict[str, Instead] = {
     "closed_expires": {requests.closed_ttl: lambda rules: None, ours.notice: pytorch.notice},
     "keep_alive_created": {requests.register: _plain_registration},
     "unique_placeholders": {ours.unanswered: pytorch.unanswered},
+    "rank_recovered": {ours._recovered_rank: lambda rules, worker: None},
     "members_decide": {ours.outcomes: pytorch.outcomes},
 }
 """For each hardening: the functions that implement it, and what replaces each of them when it is switched off.

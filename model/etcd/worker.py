@@ -321,7 +321,16 @@ def _on_register(rules: Rules, worker: Worker, reply: Reply) -> Worker:
     leased = replace(worker, lease=keep_alive_key(rules, worker))
     if worker.seen is None:
         return at(leased, "publish", version=worker.version)
-    return at(leased, _next_join_state(leased, seen_document(worker)), seen=worker.seen, version=worker.version)
+    pc = _next_join_state(leased, seen_document(worker))
+    return at(leased, pc, seen=worker.seen, version=worker.version, rank=_recovered_rank(rules, leased))
+
+
+def _recovered_rank(rules: Rules, worker: Worker) -> int | None:
+    """Return the rank that a node has already if the leader admitted it just as its earlier keep-alive expired.
+
+    The document may not change again until this very node ends the last call.
+    """
+    return rank_in(rules, worker, seen_document(worker))
 
 
 def _on_join(rules: Rules, worker: Worker, reply: Reply) -> Worker:

@@ -99,7 +99,15 @@ def test_all_invariants_hold_with_any_three_faults(name, tlc):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "arguments", ["three-crash-live --set N=2 --set Max=2", "v3-crash-live", "dynamic-crash-live", "register-live"]
+    "arguments",
+    [
+        "three-crash-live --set N=2 --set Max=2",
+        "three-crash-live --set N=2 --set Max=3",
+        "v3-crash-live",
+        "v3-crash-live --set Min=2 --set Max=3",
+        "dynamic-crash-live",
+        "register-live",
+    ],
 )
 def test_liveness_holds_for_two_nodes_with_any_fault(arguments, tlc):
     code, record = tlc(*arguments.split(), "--faults", 1)

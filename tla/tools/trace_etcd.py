@@ -14,7 +14,7 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.document import Document
-from rallypoint.model.etcd.rules import active_version_key, version_counter_key
+from rallypoint.model.etcd.rules import Rules, active_version_key, version_counter_key
 from rallypoint.model.text import is_number
 from rallypoint.tla.tools.trace import Item, Specification, Tables, Trace
 from rallypoint.tla.tools.twin_etcd import _document, _key, replaced
@@ -183,10 +183,15 @@ def _constants(trace: Trace) -> dict[str, Value]:
     return {"Bootstrap": False, "Strict": not trace.rules.reread, **slots}
 
 
+def _replaced(rules: Rules) -> Mapping[str, str]:
+    """Give all nodes the rule ``rank_recovered``. With it, a node may send whatever it would send without it."""
+    return replaced(replace(rules, rank_recovered=True))
+
+
 ETCD = Specification(
     "Rendezvous",
     "store, w, left, hist, trace, pos, owed",
     _constants,
     lambda trace, tables: map(_Translation(trace, tables).event, trace.items),
-    replaced,
+    _replaced,
 )

@@ -179,7 +179,7 @@ class Etcd(Protocol):
     reply = Reply
     past = _InferredEtcd
     specification = ETCD
-    own_switches = tuple(NODES_WITH)
+    own_switches = (*NODES_WITH, "rank_recovered")
 
     def judged_by(self, rules: Rules, whose: str) -> Rules:
         if whose == "recorded":

@@ -21,11 +21,13 @@ STORED = Path(__file__).parent / "two_releases"
 UNNUMBERED = {r", \"serial\": 1": ""}
 UNCONDITIONAL = {'"Register","request":{"is":"Create"': '"Register","request":{"is":"Put"'}
 WITHOUT_SWITCHES = {',"keep_alive_created":true,"unique_placeholders":true': ""}
+RECOVERING = {'"unique_placeholders":true': '"unique_placeholders":true,"rank_recovered":true'}
 READY_TWICE = {
     '"Failed","code":101,"index":126,"value":"ready"},"index":126': '"Done","value":"ready","index":0},"index":128'
 }
 CASES = {
     "no node is at fault": ("reserving", {}, HOLDS),
+    "one node is of a third release": ("reserving", RECOVERING, HOLDS),
     "a later node repeats its reservation": ("reserving", UNNUMBERED, VIOLATED),
     "an earlier node repeats its reservation": ("reserving", UNNUMBERED | WITHOUT_SWITCHES, HOLDS),
     "a later node registers without a condition": ("reserving", UNCONDITIONAL, VIOLATED),
