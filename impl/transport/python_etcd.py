@@ -60,9 +60,10 @@ def _given_cluster_id(client: Any) -> str:
     The exception is the request for the members, which the constructor makes.
     """
     cluster_id = _text_setting(client, "expected_cluster_id", "")
-    if cluster_id and client.http.connection_from_url(client.base_uri).num_requests > _uses_other_members(client):
+    if not cluster_id or not hasattr(client.http, "connection_from_url"):  # A replaced pool may have been used.
         return ""
-    return cluster_id
+    is_used = client.http.connection_from_url(client.base_uri).num_requests > _uses_other_members(client)
+    return "" if is_used else cluster_id
 
 
 def _text_setting(client: Any, name: str, default: str) -> str:

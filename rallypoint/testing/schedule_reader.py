@@ -25,6 +25,7 @@ from rallypoint.testing.schedule import (
 
 MAX_NODES = 64
 MAX_WORKERS = 16
+MAX_SKIPPED = 1000
 _FIELDS = {"version", "cluster", "job", "policies", "only", "steps"}
 _BACKENDS_IN_OPTION_TABLE = {"rallypoint": "etcd", **{f"rallypoint-{name}": name for name in BACKENDS}}
 _STEPS: dict[str, type[Step]] = {kind.__name__.lower(): kind for kind in get_args(Step)}
@@ -110,6 +111,8 @@ def _validate_handlers(schedule: Schedule) -> None:
     for index, step in enumerate(schedule.steps):
         if isinstance(step, Begin):
             check_choice(step.losses, [symptom.value for symptom in Symptom], f"steps[{index}].begin.losses")
+            if step.skipped > MAX_SKIPPED:
+                raise ValueError(f"steps[{index}].begin.skipped: a fault lets at most {MAX_SKIPPED} requests pass")
             for text in split_faults(step.faults):
                 check_choice(text, [*FAULTS, AGAIN], f"steps[{index}].begin.faults")
         if isinstance(step, Fault):

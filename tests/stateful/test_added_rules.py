@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, consumes, initialize, precondition, rule
 from samples import slow_except
 
+from rallypoint.model.errors import UnusableError
 from rallypoint.testing import Etcd3Machine, run_machine
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.machine_base import EFFECT
@@ -98,3 +99,24 @@ def test_the_assigned_ranks_tell_the_current_round_from_earlier_ones():
     assert [(each.world_size, each.is_current) for each in ranks] == [(1, False), (2, False), (2, False), (1, True)]
     assert (ranks[-1].node, ranks[-1].rank) == (second, 0)
     assert ranks[0].round < ranks[1].round == ranks[2].round < ranks[3].round
+
+
+@pytest.mark.filterwarnings("ignore:Mine has passed")
+def test_the_bundle_has_no_node_that_has_died_in_a_race():
+    class Mine(Etcd3Machine):
+        @rule(node=Etcd3Machine.nodes)
+        def look(self, node):
+            assert node in self.living
+
+    assert any(result.counts["kills"] for result in run_machine(Mine, 12, cluster="simulated"))
+
+
+@pytest.mark.parametrize(
+    "move", [("N9", "leave", 0, []), (0, "die"), (0, "leaves", 0, []), (0, "leave", 0, ["write: reply lots"])]
+)
+def test_a_misspelt_move_is_refused(move):
+    state = Etcd3Machine()
+    state.run_begins((1, 1), 0, 0, "simulated")
+    with pytest.raises(UnusableError, match="write one of"):
+        state.calls_race_under_faults([move])
+    state.close()

@@ -19,7 +19,7 @@ from hypothesis.stateful import Bundle, consumes, initialize, invariant, multipl
 
 from rallypoint.testing.cluster import EtcdRoute, Fault, FaultKind, HostKind, NodeKind
 from rallypoint.testing.handlers.machine_base import MachineBase, Then, by_cluster, has_effect
-from rallypoint.testing.handlers.moves import Move, races
+from rallypoint.testing.handlers.moves import Move, check_word, races
 from rallypoint.testing.schedule import (
     Absence,
     Act,
@@ -74,7 +74,8 @@ IS_OLD = by_cluster(st.booleans(), real=st.just(False))
 EARLIER_JOBS = ["none", "killed", "killed while joining", "killed long ago", "closed", "state lost"]
 EARLIER_JOB = by_cluster(st.sampled_from(["none"] * 4 + EARLIER_JOBS), real=st.just("none"))
 """How the job has ended that has had this run id before."""
-TURNS = by_cluster(st.sampled_from(["oldest first", "newest first", "shuffled"]), real=st.just("oldest first"))
+ORDERS = ["oldest first", "newest first", "shuffled"]
+TURNS = by_cluster(st.sampled_from(ORDERS), real=st.just("oldest first"))
 MOVES = st.runner().flatmap(lambda self: races(self.left_out_of_races()))
 LOSSES = by_cluster(
     st.sampled_from(["reset", "reset", "error", "bad gateway", "silence", "silence"]), real=st.just("reset")
@@ -131,6 +132,9 @@ class RendezvousMachine(MachineBase):
         turns: str = "oldest first",
     ) -> Any:
         """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict."""
+        check_word("ending of an earlier job", earlier_job, EARLIER_JOBS)
+        check_word("order of turns", turns, ORDERS)
+        check_word("number of members", members, (1, 3))
         world = {"endpoints": endpoints, "store_members": members, "hosts": HostKind(hosts), "route": EtcdRoute(route)}
         self._open_cluster(cluster, nnodes, workers, timing, heartbeat, **world)
         self.run.order_turns(turns)

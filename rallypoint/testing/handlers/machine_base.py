@@ -21,6 +21,7 @@ from hypothesis.strategies._internal.featureflags import FeatureFlags
 
 from rallypoint.impl.core.options import OPTION_TABLE
 from rallypoint.model.errors import UnusableError
+from rallypoint.testing.calls.wire import Symptom
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, NodeKind, NodeSpec
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S
 from rallypoint.testing.handlers.monitor import ABSENT, AssignedRank
@@ -41,6 +42,8 @@ from rallypoint.testing.handlers.moves import (
     TURNS,
     WAITS,
     Move,
+    check_moves,
+    check_word,
 )
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import HandlerRun
@@ -321,6 +324,8 @@ class MachineBase(RuleBasedStateMachine):
 
     def _race(self, moves: Sequence[Move], losses: str, then: Then) -> list[str]:
         """Make the moves, and let the nodes go on. Return the names of the nodes that have come and stay."""
+        check_word("symptom of a loss", losses, [symptom.value for symptom in Symptom])
+        check_moves(moves, [f"N{number}" for number in range(self._started["N"])])
         cluster, earlier, node, call = self.cluster, list(self.living), "", Act.JOIN.value
         for who, what, *faults in moves:
             call = call if what == SAME_CALL or not faults else what
@@ -338,6 +343,8 @@ class MachineBase(RuleBasedStateMachine):
         while self.run.outsiders:
             self.run.leave(self.run.outsiders.pop())
         self.living = [name for name in self.living if name not in cluster.nodes or cluster.nodes[name].is_alive]
+        bundle = self.bundles.get("nodes", [])  # No rule knows beforehand which nodes a race will kill.
+        bundle[:] = [entry for entry in bundle if self.names_to_values[entry.name] in self.living]
         while len(self.living) < cluster.job.min_nodes and not cluster.monitor.violation:
             self._add_node()
         if then == "complete a round" and any(node.kind is not self.kind for node in cluster.living):

@@ -8,12 +8,13 @@ and ``"new"`` and ``"pytorch"`` start a node.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import Any, TypeAlias
 
 from hypothesis import strategies as st
 
+from rallypoint.model.errors import UnusableError
 from rallypoint.testing.calls.wire import Fate, Fault
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.handlers.faults import AGAIN, FAULTS, LOSSES
@@ -27,8 +28,8 @@ CLOSINGS = ("set_closed", "shutdown", "succeeded", "failed")
 """The last two are ``end_job`` with that outcome."""
 EXTRA_DATA = [f"store_extra_data {entry}" for entry in ("a=1", "a=2", "b=1")] + ["load_extra_data a"]
 CALLS: Mapping[str, int] = {
+    Act.JOIN.value: 16,  # The first real example takes this one, which always sends a request.
     "count_in_store": 6,
-    Act.JOIN.value: 16,
     SAME_CALL: 8,
     "leave": 5,
     "renew": 6,
@@ -72,6 +73,25 @@ LEFT_OUT: Mapping[str, tuple[object, ...]] = {
 NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store", "succeeded", *EXTRA_DATA[:-1])
 """Without watches, a node turns to a stalled member again and again, and a lost reply can leave a write in doubt."""
 ONLY_SIMULATED = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, Fate.HISTORY_FORGOTTEN, PYTORCH_NODE, *CLOSINGS, *EVENTS)
+
+
+def check_word(what: str, word: object, known: Collection[object]) -> None:
+    """Raise UnusableError if a story has a misspelt word."""
+    if word not in known:
+        choices = ", ".join(map(repr, dict.fromkeys(known)))
+        raise UnusableError(f"there is no such {what}", repr(word), f"write one of {choices}")
+
+
+def check_moves(moves: Sequence[Move], names: Collection[str]) -> None:
+    for who, what, *faults in moves:
+        if not isinstance(who, int):
+            check_word("node", who, [*names, ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE])
+        if not faults:
+            check_word("event", what, EVENTS)
+        elif what != SAME_CALL:
+            check_word("call", what.partition(" ")[0], [act.value for act in Act])
+        for text in faults[-1] if faults else ():
+            check_word("fault", text, [*FAULTS, AGAIN])
 
 
 def _weight(fault: Fault) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import etcd
@@ -98,3 +99,9 @@ def test_what_cannot_be_obeyed_is_named_once(named: str, caplog: pytest.LogCaptu
     for _ in range(2):
         EtcdHttp.of_client(client)
     assert [named in message and "Tenant" in message for message in caplog.messages] == [True] * bool(named)
+
+
+def test_a_used_client_may_have_a_wrapped_pool() -> None:
+    client = etcd.Client("127.0.0.1", 1, expected_cluster_id="abc")
+    client.http = SimpleNamespace(connection_pool_kw=client.http.connection_pool_kw, clear=client.http.clear)
+    assert not EtcdHttp.of_client(client).access.expected_cluster_id
