@@ -53,7 +53,8 @@ def describe(config: Config, tally: Tally, choice: FaultChoice) -> Iterator[str]
 def _size(config: Config) -> str:
     constants = config.constants
     if has_rounds(config):
-        return f"{constants.get('N')} nodes with --nnodes={constants.get('Min')}:{constants.get('Max')}"
+        nodes = "one node" if constants.get("N") == 1 else f"{constants.get('N')} nodes"
+        return f"{nodes} with --nnodes={constants.get('Min')}:{constants.get('Max')}"
     return f"{constants.get('N')} clients"
 
 

@@ -123,7 +123,7 @@ def test_a_search_has_all_states_of_a_combination_that_is_set_by_hand():
 @pytest.mark.ci
 def test_a_bug_is_found_with_as_many_faults_as_it_needs(tlc, capsys):
     assert tlc("without-unique-placeholders", "--faults", 1)[0] == 0
-    assert "with any fault of this list at any moment:\n  a node dies\n" in capsys.readouterr().out
+    assert "with any fault of this list at any moment: a node dies a write" in " ".join(capsys.readouterr().out.split())
     code, record = tlc("without-unique-placeholders", "--faults", 2)
     assert (code, record["property"]) == (1, "VersionNeverReused")
     assert {"Delay", "Arrive"} <= {step["action"] for step in record["trace"]}

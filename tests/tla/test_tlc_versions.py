@@ -63,7 +63,7 @@ def test_the_OTHER_branch_is_read_from_the_output_of_a_newer_parser(monkeypatch)
     monkeypatch.setattr(syntax, "parse", lambda path: ElementTree.fromstring(stored("Case.xml")))
     first, last = syntax.Module(Path("C.tla")).definition("A").body.operands
     assert first.operands[0].is_a("=")
-    assert last.operands[0].is_a("TRUE")
+    assert last.operands[0].is_a(syntax.OTHER)
 
 
 @pytest.mark.ci
