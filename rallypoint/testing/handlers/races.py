@@ -79,13 +79,15 @@ class Races:
         self._join = join
         self._calls: list[_Call] = []
         self._members: list[HandlerNode] = []
-        """Those of the round that was whole when the race began, until something happens that may end it."""
+        """Those of the round that was whole and over its faults when the race began, until something may end it."""
         self._extra_data: list[Operation] = []
 
     def begin(self, step: Begin, node: HandlerNode) -> None:
         cluster, before = self._cluster, self._cluster.check_store()
         if not self._calls:
-            self._members = cluster.members_of_whole_round()
+            members = cluster.members_of_whole_round()
+            have_recovered = all(member.troubled_until <= cluster.now for member in members)
+            self._members = members if have_recovered else []
         if (act := self._possible_call(node, step.call)) is None:
             return
         if not (node.is_ours or node.call):  # As PyTorch's does, ``create_backend`` asks each endpoint only once.
