@@ -268,6 +268,15 @@ class Explorer:
             for action, delta in zip(moves.actions, moves.deltas, strict=True):
                 yield action, code + delta
 
+    def successors_by(self, code: Code, actor: int) -> Iterator[tuple[str, Code, bool]]:
+        """Yield the action, the next state, and whether it uses the budget, for each transition of one actor.
+
+        An actor is a node's slot, or the number of nodes for the environment.
+        """
+        moves, worlds = self._parts[actor].moves(code), self._worlds.values
+        for action, delta in zip(moves.actions, moves.deltas, strict=True):
+            yield action, code + delta, worlds[(code + delta) & FIELD].budget != worlds[code & FIELD].budget
+
     # --- search ---------------------------------------------------------------------------------------------------
 
     @collector_off()

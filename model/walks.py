@@ -1,6 +1,7 @@
 """Walks through a system's states, for two purposes.
 
 ``wander`` takes random walks through a space that is too large to search. What it checks is sampled, not proved.
+``paced_walk`` is such a walk for many nodes, among which a uniform choice would spend all faults before any round.
 ``covering`` returns walks that together take every transition of a small space, so that each can be run on real nodes.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 import random
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -72,6 +74,45 @@ def wander(
     result.states = len(seen)
     result.seconds = time.perf_counter() - started
     return result
+
+
+def paced_walk(explorer: Explorer, rng: random.Random) -> Iterator[tuple[Code, bool]]:
+    """Yield the states of a random walk that visits none twice, each with whether the system is at rest there.
+
+    The system is at rest if only a step that uses the budget leads on. The walk draws for each action how readily it is
+    taken, so that one walk has a long last call, and another one early crashes. Half of the walks use no budget before
+    the first rest.
+    """
+    free: dict[str, float] = defaultdict(lambda: rng.choice((1.0, 1.0, 1.0, 0.1, 0.01)))
+    paid: dict[str, float] = defaultdict(lambda: 10 ** -rng.uniform(0.5, 3.5))
+    is_calm = rng.random() < 0.5
+    actors = list(range(explorer.config.workers + 1))
+    code, visited = explorer.start, {explorer.start}
+
+    def offers() -> Iterator[tuple[str, Code, bool]]:
+        """Yield the steps to new states. Computing them is slow, so an actor is asked only if the others have waited."""
+        rng.shuffle(actors)
+        for actor in actors:
+            steps = [step for step in explorer.successors_by(code, actor) if step[1] not in visited]
+            yield from rng.sample(steps, len(steps))
+
+    while True:
+        declined: dict[bool, dict[str, Code]] = {False: {}, True: {}}
+        for action, target, is_paid in offers():
+            if not (is_paid and is_calm) and rng.random() < (paid if is_paid else free)[action]:
+                yield code, False
+                break
+            declined[is_paid].setdefault(action, target)
+        else:
+            is_at_rest = not declined[False]
+            yield code, is_at_rest
+            if not (targets := declined[is_at_rest]):
+                return
+            weights = None if is_at_rest else [free[action] for action in targets]
+            [target] = rng.choices(list(targets.values()), weights)
+            is_calm = is_calm and not is_at_rest
+        code = target
+        visited.add(code)
 
 
 def label(step: Any) -> str:
