@@ -1,7 +1,7 @@
 """``python -m tools.diagrams`` updates what the manual shows of the models' tables.
 
 These are the diagram of the etcd v2 document in docs/verification/protocol.md, the tables of the nodes in
-model/README.md, and a node's phases and time limits. A test fails when one of them is out of date.
+model/README.md, a node's phases and time limits, and the options. A test fails when one of them is out of date.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 import sys
 from pathlib import Path
 
+from rallypoint.impl.core.options import options_table
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd.document import ABSENT, TRANSITIONS
@@ -102,6 +103,7 @@ def _blocks() -> list[tuple[Path, str]]:
     return [
         (ROOT / "docs/verification/protocol.md", mermaid()),
         (ROOT / "docs/architecture.md", phase_diagram()),
+        (ROOT / "docs/reference/options.md", options_table()),
         *((ROOT / "model/README.md", table) for table in (worker_table(), worker3_table(), limits_table())),
     ]
 

@@ -1,7 +1,8 @@
 """``python -m tools.generate`` rewrites everything that is generated from the models, the manifests and the code.
 
 That is the defaults and the numbers in the manifests, the MC files, the list of configurations, the manual's diagrams
-and tables, the page of invariants, and the scenarios. The standard output lists the files that were out of date.
+and tables, including that of the options, the page of invariants, and the scenarios. The standard output lists the
+files that were out of date.
 """
 
 from __future__ import annotations
@@ -11,18 +12,20 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from rallypoint.cli.review.changes import changed_files, find_base
+from rallypoint.cli.review.broken_code import explain
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec.declarations import find_mismatches
-from rallypoint.spec.protocols import MODELLED, of_module
-from rallypoint.spec.sources import ROOT, protocol_files
-from rallypoint.tla.tools.manifest import load_manifest
 
-from . import defaults, diagrams, invariants_page, pins, scenarios, tla_configurations
+# The functions import all else themselves, so that main() can report a typo in the code that they load.
+ROOT = Path(__file__).resolve().parents[1]
 
 
 def concerned(revision: str) -> dict[Path, list[str]]:
     """Return, by manifest, the configurations whose numbers can differ from those at a revision."""
+    from rallypoint.cli.review.changes import changed_files, find_base
+    from rallypoint.spec.protocols import MODELLED, of_module
+    from rallypoint.spec.sources import protocol_files
+    from rallypoint.tla.tools.manifest import load_manifest
+
     manifests = sorted(ROOT.glob("tla/manifest*.toml"))
     try:
         changed = {ROOT / file for file in changed_files(find_base(revision))}
@@ -38,6 +41,8 @@ def concerned(revision: str) -> dict[Path, list[str]]:
 
 def texts() -> Iterator[tuple[Path, str]]:
     """Yield each generated file other than a manifest, with the text that it must have."""
+    from . import diagrams, invariants_page, scenarios, tla_configurations
+
     yield from ((ROOT / "tla" / name, text) for name, text in tla_configurations.generated().items())
     yield from diagrams.pages().items()
     yield ROOT / "docs/verification/invariants.md", invariants_page.as_markdown()
@@ -56,6 +61,11 @@ def _renew(file: Path, text: str, *, check: bool) -> bool:
 
 def generate(revision: str | None, *, check: bool, long: bool) -> int:
     """Renew all files, with the numbers of what has changed since a revision, if there is one. Return the exit code."""
+    from rallypoint.spec.declarations import find_mismatches
+    from rallypoint.spec.protocols import MODELLED
+
+    from . import defaults, pins
+
     if mismatches := [sentence for protocol in MODELLED for sentence in find_mismatches(protocol).values()]:
         print("\n".join(mismatches), file=sys.stderr)
         return 1
@@ -86,8 +96,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     try:
         return generate(None if options.no_search else options.since, check=options.check, long=options.long)
-    except UnusableError as error:
-        print(f"tools.generate: {error}", file=sys.stderr)
+    except Exception as error:
+        reason = error if isinstance(error, UnusableError) else explain(error, "the files cannot be generated")
+        print(f"tools.generate: {reason}", file=sys.stderr)
         return 2
 
 

@@ -68,7 +68,8 @@ def _git(*arguments: str, failure: str = "git has failed") -> bytes:
 def find_base(revision: str) -> str:
     """Return the last commit that HEAD shares with the revision, as a pull request does. Raises UnusableError."""
     if not IS_CLONE or not (ROOT / ".git").exists():
-        raise UnusableError("--since needs a clone of rallypoint", str(ROOT), "clone it, and run `make setup` there")
+        todo = "in a git clone, run `make setup`, and then `.venv/bin/rallypoint review --since main`"
+        raise UnusableError("--since needs a clone of rallypoint", f"this one runs from {ROOT}", todo)
     failure = f"no revision {revision!r} that shares a commit with HEAD"
     return _git("merge-base", "--end-of-options", revision, "HEAD", failure=failure).decode().strip()
 

@@ -51,6 +51,6 @@ def _read_outcome(done: subprocess.CompletedProcess[str]) -> list[tuple[str, str
     said = done.stderr.strip().splitlines()
     if not done.returncode:
         return [(f"{GENERATE} --check", HOLDS, "")]
-    if done.returncode == 1 and said and "Traceback" not in done.stderr:  # Each line is a name that one side lacks.
+    if done.returncode == 1 and said:  # Each line is a name that one side lacks.
         return [("the names of TLA+ and Python", VIOLATED, line) for line in said]
     return [(f"{GENERATE} --check", HARNESS_FAILED, "".join(said[-1:]))]

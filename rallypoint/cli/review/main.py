@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import traceback
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -14,6 +13,7 @@ import click
 from rich.console import Console
 
 from rallypoint.cli.review import document
+from rallypoint.cli.review.broken_code import explain
 from rallypoint.cli.review.clause_text import detail_lines, terminal_table, to_json, to_markdown
 from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
 from rallypoint.cli.shared.console import coloured, wide_console
@@ -113,7 +113,7 @@ def command(
         console.print(line, style="bold red")
     _print_gaps(console, reviewed)
     console.print(f"searches: {_origin(searches, explored, 'run `rallypoint explore --json FILE` for --explored')}")
-    how_to_test = "run `make test CI=1`, or give --tests FILE" if IS_CLONE else "they need a clone of rallypoint"
+    how_to_test = "run `make test CI=1`, or give --tests FILE" if IS_CLONE else "they need a clone: run `make test CI=1` there"
     console.print(f"tests: {_origin(results, outcomes, how_to_test)}")
     verdicts = Counter(item.evidence.verdict for item in reviewed)
     counts = f"{verdicts[HOLDS]} hold, {verdicts[VIOLATED]} violated, {verdicts[NOT_CHECKED]} not checked"
@@ -131,8 +131,7 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
             protocol.load()
         from rallypoint.cli.review import since
     except Exception as error:
-        what = f"the models cannot be loaded: {type(error).__name__}: {getattr(error, 'msg', error)}"
-        raise UnusableError(what, _place_of(error), "correct the code") from error
+        raise explain(error, "the models cannot be loaded") from error
     console = wide_console()
 
     def print_failure(row: Row) -> None:
@@ -147,16 +146,6 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
         write_text(markdown, document.to_markdown(blocks), "the review")
     write_json(json_file, since.to_json(reviewed))
     return 0 if reviewed.holds else 1
-
-
-def _place_of(error: Exception) -> str:
-    """Return the last line of our own code that has led to an error, as FILE:LINE."""
-    places = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
-    if isinstance(error, SyntaxError) and error.filename:
-        places.append((error.filename, error.lineno))
-    files = [(Path(name).resolve(), line) for name, line in places]
-    own = [(file, line) for file, line in files if file.is_relative_to(ROOT) and file.is_file()]
-    return next((f"{file.relative_to(ROOT)}:{line}" for file, line in reversed(own)), str(ROOT))
 
 
 def _print_gaps(console: Console, reviewed: Sequence[Reviewed]) -> None:
