@@ -416,6 +416,9 @@ SparesSaves == TRUE
 \* Newcomers wait for a checkpoint only for a limited time, because some workers never stop writing.
 LimitsSaveWait == TRUE
 
+\* A member answers a doubt with its next decision.  Between two writes, a newcomer could always doubt again.
+DecidesInDoubt == TRUE
+
 \* A leaving node has its signal sent to all workers only if its own still run, so that the round is lost.
 AnnouncesSignal(workers) == workers = "running"
 
@@ -580,15 +583,17 @@ JudgeRound(me, seen) ==
         ELSE IF me.report = "finished" /\ seen.barrier_over /\ ~me.serves THEN Do("depart")
         ELSE Do("wait")
 
-\* The next action of a member.  One that is leaving departs as soon as nobody needs it.
-Decision(me, seen) ==
-    LET r == seen.record
+\* The next action of a member.  Each write in a round that goes on clears a doubt, and a member that has nothing else
+\* to do writes only that.  One that is leaving departs as soon as nobody needs it.
+Decision(me, found) ==
+    LET r == [found.record EXCEPT !.doubt = FALSE]
+        seen == [found EXCEPT !.record = r]
         action ==
             IF r.round # me.round THEN Do("restart")
             ELSE IF r.phase \in Ended THEN Do("exit")
-            ELSE IF me.fatal_exit /\ HeedsFatalExit THEN Write(FailedFatally(r, me.node))
+            ELSE IF me.fatal_exit /\ HeedsFatalExit THEN Write(FailedFatally(found.record, me.node))
             ELSE IF r.phase = "interrupted" THEN Do("restart")
-            ELSE IF r.doubt THEN Write([r EXCEPT !.doubt = FALSE])
+            ELSE IF found.record.doubt /\ ~DecidesInDoubt THEN Write(r)
             ELSE IF r.probed = me.rank THEN Write([r EXCEPT !.probed = Nobody])
             ELSE IF r.phase = "regrouping" THEN (IF me.leaving THEN Write(Interrupted(r)) ELSE Do("regroup"))
             ELSE IF me.workers = "failed" /\ r.phase # "suspected" /\ ~me.leaving THEN Write(Suspected(r, me.node))
@@ -599,7 +604,9 @@ Decision(me, seen) ==
             ELSE IF r.phase = "suspected" THEN JudgeFailure(seen)
             ELSE JudgeRound(me, seen)
         needed == me.serves /\ me.report = "finished"
-    IN  IF me.leaving /\ (action.kind = "restart" \/ (action.kind = "wait" /\ ~needed)) THEN Do("depart") ELSE action
+    IN  IF found.record.doubt /\ action.kind = "wait" THEN Write(r)
+        ELSE IF me.leaving /\ (action.kind = "restart" \/ (action.kind = "wait" /\ ~needed)) THEN Do("depart")
+        ELSE action
 
 \* What member i knows about itself.  It `serves` if it hosts the store or the workers' store.
 Self(i) ==

@@ -118,7 +118,9 @@ def _decide(rules: Rules, node: Node, seen: Observation) -> Action:
     if record.phase == INTERRUPTED:
         return Action(STAND_DOWN if record.replace_suspect and record.suspect == node.name else RESTART)
     if record.doubt:
-        return Action(WRITE, record._replace(doubt=""))
+        answered = record._replace(doubt="")
+        action = _decide(rules, node, seen._replace(record=answered))
+        return action if action.kind != WAIT and rules.decides_in_doubt() else Action(WRITE, answered)
     if record.probed == node.rank:
         return Action(WRITE, record._replace(probed=None))
     if record.phase == REGROUPING:

@@ -139,6 +139,10 @@ class Rules:
         """Newcomers wait for a checkpoint only for a limited time, because some workers never stop writing."""
         return True
 
+    def decides_in_doubt(self) -> bool:
+        """A member answers a doubt with its next decision. Between two writes, a newcomer could always doubt again."""
+        return True
+
     def announces_signal(self, workers: str) -> bool:
         """A leaving node has its signal sent to all workers only if its own still run, so that the round is lost."""
         return workers == RUNNING

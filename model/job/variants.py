@@ -38,6 +38,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "keeps_heartbeat": lambda *_, **__: True,
     "spares_saves": lambda *_: False,
     "limits_save_wait": lambda *_: False,
+    "decides_in_doubt": lambda *_: False,
     "announces_signal": lambda *_: True,
     "heeds_fatal_exit": lambda *_: False,
     "find_culprit": lambda rules, call, first: Finding(Failure(), first, is_certain=True),
