@@ -16,7 +16,7 @@ OurSlots == Slots \ Theirs
 NoRunWasLost == left.lost_runs = LostRuns
 
 \* PyTorch's node uses a version's number again after a loss of the run (L-A), and if the write that opens a version
-\* arrives late and replaces the placeholder of the next one (mixed-late-opening).
+\* arrives late and replaces the placeholder of the next one (L-AC).
 NumbersAreNew == NoRunWasLost /\ left.delays = Delays
 
 \* These invariants tell versions apart by their numbers.

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlencode
+
 from rallypoint.defects.backends import backend_of
 from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy, of_store
-from rallypoint.defects.stage import Attempt, Stage, wait_until, writes
+from rallypoint.defects.stage import ACTIVE, Attempt, Stage, wait_until, writes
 from rallypoint.defects.stores import store_of
 from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, Predicate
 from rallypoint.model.etcd.participant import READY
@@ -115,6 +117,32 @@ def late_counter(stage: Stage) -> Observation:
     stage.proxy.await_seen(lambda one: one.fault is not None)
     other = Attempt(quick._rdzv_impl.rendezvous_barrier)
     return Observation(attempt.returned(12) and other.returned(5), f"the slow one: {attempt.told()}")
+
+
+def _opens_round(exchange: Exchange) -> bool:
+    """Does this write replace the placeholder with the document of a new round?"""
+    return "setup" in exchange.form.get("prevValue", "") and "setup" not in exchange.form.get("value", "setup")
+
+
+@of_legacy(
+    "L-AC",
+    "if the write that opens a round arrives late, that round forms a second time",
+    "each round gets a higher number than all earlier ones",
+    2,
+)
+def late_opening(stage: Stage) -> Observation:
+    """The write that opens a round hangs, and is repeated. It arrives just before the node opens its next round."""
+    rendezvous = stage.handler(1, 1, endpoint=stage.proxy.endpoint, setup_ttl=3, keep_alive_ttl=2)._rdzv_impl
+    stage.proxy.order(Fault.DROP_REQUEST, _opens_round)
+    first = rendezvous.rendezvous_barrier()
+    late = stage.proxy.await_seen(lambda one: one.fault is Fault.DROP_REQUEST)
+    gate = stage.proxy.order(Fault.DELAY_REQUEST, _opens_round)
+    again = Attempt(rendezvous.rendezvous_barrier)
+    stage.proxy.await_seen(lambda one: one.fault is Fault.DELAY_REQUEST, timeout=20)
+    stage.raw("PUT", ACTIVE, urlencode(late.form))
+    gate.set()
+    is_new = again.returned(10) and int(again.value[0]) > int(first[0])
+    return Observation(is_new, f"the first round: {first}; the next one: {again.told()}")
 
 
 @of_store("S-B", "a lost reply makes add() count twice", "an addition takes effect once", 1, reports=("R28",))
