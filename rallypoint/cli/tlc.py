@@ -87,7 +87,7 @@ def _cores() -> int:
 @click.command("tlc")
 @click.argument("names", nargs=-1, metavar="[CONFIG]...")
 @click.option("--long", "with_long", is_flag=True, help="Check all configurations, not only the quick ones.")
-@click.option("--list", "only_list", is_flag=True, help="Only list the configurations.")
+@click.option("--list", "only_list", is_flag=True, help="Only list the configurations and the protocols.")
 @set_option
 @number_option(
     "--faults",
@@ -164,12 +164,11 @@ def command(
     """
     simulation = Simulation(simulate or TLC_MOST, depth, seed) if simulate or seconds else None
     mode = Mode(workers or _cores(), distributed or 0, simulation, changes, faults, seconds)
-    listed = _select(names or (PROTOCOLS if faults else ()), spec_dir, mode)
     console = wide_console()
     if only_list:
-        console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_list_row, listed)))
-        write_json(json_file, {"configurations": [_config_json(config) for config in listed]})
+        write_json(json_file, _list(names, spec_dir, mode, console))
         return 0
+    listed = _select(names or (PROTOCOLS if faults else ()), spec_dir, mode)
     chosen = [config for config in listed if names or faults or with_long or config.time == "quick"]
     if changes:
         if not names:
@@ -224,8 +223,20 @@ def _select(names: Sequence[str], spec_dir: Path | None, mode: Mode) -> list[Con
     if protocols and not (mode.faults or mode.simulation):
         raise UnusableError("a protocol has no faults of its own", protocols[0], "add --faults 2, or --simulate 1000")
     configs = [instance(name, manifest, is_simulated=bool(mode.simulation), folder=spec_dir) for name in protocols]
-    configs += select_in(spec_dir, manifest, others) if others or not names else []
+    configs += select_in(spec_dir, manifest, others, list(INSTANCES)) if others or not names else []
     return [with_budgets(config, mode.faults) for config in configs] if mode.faults else configs
+
+
+def _list(names: Sequence[str], spec_dir: Path | None, mode: Mode, console: Console) -> dict[str, Any]:
+    """Print the named configurations and protocols, or all of them, and return the report."""
+    protocols = {name: it.about for name, it in INSTANCES.items() if name in names or not names}
+    others = [name for name in names if mode.faults or mode.simulation or name not in INSTANCES]
+    listed = _select(others or (PROTOCOLS if mode.faults else ()), spec_dir, mode) if others or not names else []
+    if listed:
+        console.print(table("configurations", ("configuration", "class", "expected", "about"), map(_list_row, listed)))
+    if protocols:
+        console.print(table("protocols, for --faults, --simulate and --seconds", ("name", "about"), protocols.items()))
+    return {"configurations": [_config_json(config) for config in listed], "protocols": protocols}
 
 
 def _check_mode(mode: Mode, configs: Sequence[Config]) -> None:
@@ -284,13 +295,17 @@ def _run(
     running: dict[int, str] = {}
 
     def update(index: int, now: Progress | None = None) -> None:
-        running[index] = configs[index].name + (f" ({now.states:,} states, {now.queued:,} queued)" if now else "")
+        running[index] = configs[index].name + (f" ({_describe_progress(now)})" if now else "")
         show_activity(f"checking {', '.join(running.values())}")
 
     with activity("starting TLC", console) as show_activity:
         for index, result in run_all(jobs, parallel, on_progress=update, on_start=update):
             del running[index]
             yield configs[index].name, _outcome(configs[index], result, mode)
+
+
+def _describe_progress(now: Progress) -> str:
+    return f"{now.states:,} states, {now.queued:,} queued" if now.states else f"{now.generated:,} states"
 
 
 def _job(config: Config, mode: Mode, coverage: bool) -> Job:

@@ -22,7 +22,7 @@ def cells(config: Config, tally: Tally, choice: FaultChoice) -> dict[str, object
     """Return the cells of a run's row, by the heads of their columns."""
     if not tally.faults:
         return {}
-    nodes, kinds = config.constants.get("N", ""), len(kinds_of(config))
+    nodes, kinds = config.constants.get("N", ""), len({kind for faults in tally.faults for kind in faults})
     if choice.depth:
         rounds = {"completed a round": tally.rounds} if has_rounds(config) else {}
         return {"nodes": nodes, "behaviours": len(tally.faults), "faults": sum(map(len, tally.faults)), **rounds}

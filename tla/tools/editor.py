@@ -75,18 +75,21 @@ def files(config: Config) -> Mapping[str, str]:
     }
 
 
-def select_in(folder: Path | None, manifest: Sequence[Config], names: Sequence[str]) -> list[Config]:
+def select_in(
+    folder: Path | None, manifest: Sequence[Config], names: Sequence[str], suggested: Sequence[str] = ()
+) -> list[Config]:
     """Return the named configurations, or all of the manifest, for the modules in a user's folder or for our own.
 
     A name can also be that of a cfg file. In a user's folder, a configuration's MC files take the place of its entry
-    in the manifest, and only the verdict is expected. Raises UnusableError.
+    in the manifest, and only the verdict is expected. Raises UnusableError, as ``select`` does.
     """
     by_module = {module_name(config): config.name for config in manifest}
     stems = (re.sub(r"\.(tla|cfg)$", "", name) for name in names)
     wanted = dict.fromkeys(by_module.get(stem, stem) for stem in stems)
     place = folder or SPEC_DIR
-    unlisted = [cfg.stem for cfg in sorted(place.glob("*.cfg")) if cfg.stem in wanted]
-    configs = select(manifest, [name for name in wanted if name not in unlisted]) if names else list(manifest)
+    cfgs = [cfg.stem for cfg in sorted(place.glob("*.cfg"))]
+    unlisted, listed = [name for name in cfgs if name in wanted], [name for name in wanted if name not in cfgs]
+    configs = select(manifest, listed, [*cfgs, *suggested]) if names else list(manifest)
     if folder is not None:
         configs = [_in_folder(config, folder) for config in configs]
     for name in unlisted:

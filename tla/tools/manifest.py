@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -261,12 +261,15 @@ def changed(config: Config, changes: Sequence[str]) -> Config:
     return replace(config, constants=constants)
 
 
-def select(configs: Sequence[Config], names: Sequence[str]) -> list[Config]:
-    """Return the named configurations, in the order of the manifest. Raises UnusableError for an unknown name."""
+def select(configs: Sequence[Config], names: Sequence[str], suggested: Iterable[str] = ()) -> list[Config]:
+    """Return the named configurations, in the order of the manifest.
+
+    Raises UnusableError for an unknown name. It suggests a similar configuration, or one of the names ``suggested``.
+    """
     known = [config.name for config in configs]
     unknown = [name for name in names if name not in known]
     if unknown:
-        near = difflib.get_close_matches(unknown[0], known, n=1)
+        near = difflib.get_close_matches(unknown[0], [*known, *suggested], n=1)
         todo = "see `rallypoint tlc --list`" + (f"; did you mean {near[0]!r}?" if near else "")
         raise UnusableError(f"no configuration {', '.join(map(repr, unknown))}", "tla/manifest*.toml", todo)
     return [config for config in configs if config.name in names]

@@ -61,7 +61,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What TLC reports while it runs (after 3 s, then once a minute)."""
+    """What TLC reports while it runs. A simulation counts only the ``generated`` states."""
 
     generated: int
     states: int
@@ -327,6 +327,8 @@ def _numbers(pattern: str, text: str) -> list[int]:
 
 
 def _progress(message: _Message) -> Progress | None:
+    if message.code == _SIMULATION_PROGRESS and (checked := _numbers(r"([\d,]+) states", message.text)):
+        return Progress(checked[0], 0, 0)
     if message.code != _PROGRESS:
         return None
     pattern = r"([\d,]+) states generated.*?, ([\d,]+) distinct states found.*?, ([\d,]+) states left"

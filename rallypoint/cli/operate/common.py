@@ -10,6 +10,7 @@ import click
 from rallypoint.cli.operate.delivery import Delivery
 from rallypoint.cli.shared.console import wide_console
 from rallypoint.cli.shared.options import Command as Callback
+from rallypoint.cli.shared.options import number_option
 from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.sight import RunInspector, find_local_endpoint, inspector_options
 from rallypoint.cli.status.command import only_run_id, read_report
@@ -25,7 +26,7 @@ EXIT_CODES = (
 def job_options(callback: Callback) -> Callback:
     run_id = click.option("--run-id", help="The job's --rdzv-id. It is not needed if there is only one run.")
     about = "How many seconds to wait for the effect. Up to half of them go to a checkpoint under way."
-    timeout = click.option("--timeout", type=click.IntRange(1, 10**6), default=300, show_default=True, help=about)
+    timeout = number_option("--timeout", 1, 10**6, about, default=300)
     return inspector_options(run_id(timeout(callback)), is_endpoint_required=False)
 
 

@@ -25,8 +25,21 @@ FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 NEW_FOLDER = click.Path(file_okay=False, path_type=Path)
 
 
+class WholeNumber(click.IntRange):
+    """An option's value between two bounds."""
+
+    name = "number"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            bounds = f"of at least {self.min}" if self.max is None else f"from {self.min} to {self.max}"
+            self.fail(f"{value!r} is not a whole number {bounds}.", param, ctx)
+
+
 def number_option(flag: str, low: int, high: int | None, help_text: str, **more: Any) -> Callable[[Command], Command]:
-    return click.option(flag, type=click.IntRange(low, high), show_default=True, help=help_text, **more)
+    return click.option(flag, type=WholeNumber(low, high), show_default=True, help=help_text, **more)
 
 
 def access_options(command: Command) -> Command:
