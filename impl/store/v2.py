@@ -37,6 +37,7 @@ from rallypoint.impl.store.exactly_once import (
 from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, HistoryLostError, KeySpace, Requests, Slot
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
+from rallypoint.impl.transport.watches import POLL_INTERVAL_S
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_DIRECTORY, NOT_A_FILE, NOT_FOUND
 from rallypoint.model.store import operation as store
@@ -70,6 +71,8 @@ class KeyValue(KeySpace[EtcdHttp]):
 
     _quiet_slot: Slot | None = None
     """The key of the last wait, if its watch has reported nothing."""
+    _has_watch_failed = False
+    """One failure may be one lost connection. After several in a row, a wait polls."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
         """Return the possible names of a key; the first one is always possible."""
@@ -120,9 +123,10 @@ class KeyValue(KeySpace[EtcdHttp]):
         while time.monotonic() < deadline:
             try:
                 event = self.http.await_event(slot.name if alone else self.root, index, deadline, recursive=not alone)
+                self._has_watch_failed = False
             except EtcdUnavailable:
-                sleep_within(BACKOFF_PAUSES_S[0], deadline)
-                event = None
+                sleep_within(POLL_INTERVAL_S if self._has_watch_failed else BACKOFF_PAUSES_S[0], deadline)
+                event, self._has_watch_failed = None, True
             self._quiet_slot = slot if event is None else None
             if alone or not isinstance(event, Answer) or event.node.key in slot.names:
                 return
