@@ -58,10 +58,12 @@ class EtcdRoute(_Kind):
     """The first of two endpoints answers but cannot serve, like a web server or a member without a leader."""
     BAD_ADDRESS = "bad address"
     """The endpoint is a name, and the first of its two addresses is like that."""
+    LATE_EVENTS = "late events"
+    """Watches report everything, but up to 0.4 s later than other replies come."""
 
     @property
     def hinders_watches(self) -> bool:
-        return self in (EtcdRoute.BUFFERED, EtcdRoute.NO_WATCHES, EtcdRoute.NO_EVENTS)
+        return self in (EtcdRoute.BUFFERED, EtcdRoute.NO_WATCHES, EtcdRoute.NO_EVENTS, EtcdRoute.LATE_EVENTS)
 
 
 class HostKind(_Kind):

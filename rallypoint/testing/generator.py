@@ -36,7 +36,8 @@ HABITS = {Habit.HANDLER: 4, Habit.NONE: 1, Habit.CLEAN_UP: 2, Habit.BUSY_CHILD: 
 REPEAT_SIGNAL_S = {0: 9, 0.002: 1, 0.1: 1, 1: 1}
 OWN_OPTIONS = ("health_command", "true", 4), ("fatal_exit_codes", "42+43", 3), ("outage_timeout", "70", 10)
 """One node in so many has this option for itself."""
-ROUTES = (*[EtcdRoute.DIRECT] * 14, *EtcdRoute)
+ROUTES = (*[EtcdRoute.DIRECT] * 14, *(route for route in EtcdRoute if route is not EtcdRoute.LATE_EVENTS))
+"""A job's events come late while its store is erratic."""
 """The seed of a job on etcd chooses one of these, so that the same draws give the same moves on every backend."""
 MIX_FACTORS = (0, 0, 1, 1, 4)
 """Each job multiplies the weight of each move and fault by one of these. So some jobs repeat what others never do."""

@@ -25,7 +25,8 @@ def test_a_job_restarts_rides_out_an_outage_and_replaces_a_node(protocol, route)
         cluster.advance(5)
         cluster.finish_training()
         assert cluster.wait_until(lambda: cluster.exit_codes() == {"A": -9, "B": 0, "S": 0}, 20), cluster.timeline()
-        has_watches = not route.hinders_watches or (route is EtcdRoute.BUFFERED and protocol != ETCD3)
+        has_watches = not route.hinders_watches or route is EtcdRoute.LATE_EVENTS
+        has_watches |= route is EtcdRoute.BUFFERED and protocol != ETCD3
         assert max(log_of(cluster, node).count(POLLS) for node in "ABS") == (not has_watches), cluster.timeline()
 
 

@@ -11,6 +11,7 @@ from store_specification import BLOCKS, EMPTY, NO_NUMBER, DictStore, Register, W
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
 
+from rallypoint.impl.store.v2 import ANNOUNCEMENT, INTENTS
 from rallypoint.testing.calls.machine import OBSERVER, CallMachine
 from rallypoint.testing.calls.wire import HISTORY_EVENTS, Request
 from rallypoint.testing.linearizability import Operation
@@ -21,7 +22,7 @@ AGENT = "B"
 """The client whose store reads many keys with one request, as that of our agents does."""
 CLONE = "C"
 PREFIX, RUN_ID, TTL_S = "/store", "run", 10**6
-OLD_KEYS, FOREIGN_KEY = [f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "ab"], f"torch.rendezvous.{RUN_ID}.1.0/a"
+ROUND_KEYS, FOREIGN_KEY = [f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "abc"], f"torch.rendezvous.{RUN_ID}.1.0/a"
 VANISHINGS = ("delete_state", "await_expiry")
 WRITES = ("set", "add", "append", "compare_set", "delete_key", "discard", "queue_push", "queue_pop")
 ANY_RESULT = object()
@@ -29,6 +30,10 @@ ANY_RESULT = object()
 
 def is_creation(request):
     return "prevExist=false" in request.body
+
+
+def writes_record(requests, kind):
+    return any(request.kind == "write" and kind in request.target for request in requests)
 
 
 def has_missed_reply(call):
@@ -40,9 +45,9 @@ def find_rivals(call, calls):
     return [it for it in calls if it is not call and it.start <= call.end and (call.start <= it.end or it.late)]
 
 
-def connect_python_etcd(module, endpoints):
+def connect_python_etcd(module, endpoints, **options):
     host, port = endpoints[0].split(":")
-    return module("etcd").Client(host, int(port))
+    return module("etcd").Client(host, int(port), **options)
 
 
 def split(call):
@@ -74,6 +79,10 @@ def find_key(method, arguments, _):
     return (method.startswith("queue"), *keys) if len(keys) == 1 else None
 
 
+def written_keys(call):
+    return {find_key(*part) for part in split_writes(call)}
+
+
 def apply(method, arguments, result, state):
     store = DictStore(state)
     expected = getattr(store, method)(*arguments)
@@ -96,18 +105,32 @@ class StoreOracle(CallMachine):
         self.observed_at = 0
 
     def connect(self, client, endpoints):
-        module, timeout = self.testbed.module, timedelta(seconds=self.timeout)
+        module = self.testbed.module
         if client.startswith(PYTORCH):
             store = module("torch.distributed.elastic.rendezvous.etcd_store").EtcdStore
-            return store(connect_python_etcd(module, endpoints), PREFIX, timeout)
+            return store(connect_python_etcd(module, endpoints), PREFIX, timedelta(seconds=self.timeout))
+        return self.open_store(client, self.open_http(endpoints))
+
+    def connect_and_learn_members(self, client, endpoint):
+        if self.api == "v2" and client.startswith(CLONE):
+            return self.open_store(client, connect_python_etcd(self.testbed.module, [endpoint], allow_reconnect=True))
+        http = self.open_http([endpoint])
+        http.check(PREFIX, math.inf)
+        http.learn_members()
+        return self.open_store(client, http)
+
+    def open_http(self, endpoints):
+        module = self.testbed.module
         access = module("rallypoint.impl.transport.etcd_access").access_to(",".join(endpoints), "http", {})
         if self.api == "v2":
-            http = module("rallypoint.impl.transport.etcd_http").EtcdHttp(access)
-            if client.startswith(AGENT):
-                http = module("rallypoint.impl.etcd.rendezvous").AgentKeyValue(http, PREFIX)
-        else:
-            http = module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
-        store = module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timeout)
+            return module("rallypoint.impl.transport.etcd_http").EtcdHttp(access)
+        return module("rallypoint.impl.transport.etcd3_http").Etcd3Http(access)
+
+    def open_store(self, client, http):
+        module = self.testbed.module
+        if self.api == "v2" and client.startswith(AGENT):
+            http = module("rallypoint.impl.etcd.rendezvous").AgentKeyValue(http, PREFIX)
+        store = module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timedelta(seconds=self.timeout))
         return store.clone() if client.startswith(CLONE) else store
 
     def perform(self, call, store):
@@ -197,13 +220,18 @@ class StoreOracle(CallMachine):
         return self.timeout, self.timeout * max(1, keys)
 
     def may_raise(self, call):
-        """The exception: the v2 API may have forgotten whose write has changed a key."""
-        is_forgotten = self.api == "v2" and len(call.foreign_events) >= HISTORY_EVENTS
-        if not (is_forgotten and has_missed_reply(call) and "may or may not" in str(call.error)):
+        """The exception: the v2 API may have forgotten whose write has changed a key, and never says who deleted it.
+
+        An intent that stays and a late announcement of the call itself look like those of a rival.
+        """
+        if not (self.api == "v2" and has_missed_reply(call) and "may or may not" in str(call.error)):
             return False
-        rivals = find_rivals(call, self.calls)
-        own, others = ({find_key(*part) for it in calls for part in split_writes(it)} for calls in ([call], rivals))
-        return bool(own & others)
+        intents = [it for it in self.calls if it is not call and writes_record(it.requests, INTENTS)]
+        rivals = [*find_rivals(call, self.calls), *filter(has_missed_reply, intents)]
+        rivals = [it for it in rivals if written_keys(it) & written_keys(call)]
+        if len(call.foreign_events) >= HISTORY_EVENTS:
+            return bool(rivals) or writes_record(call.late, ANNOUNCEMENT)
+        return writes_record(call.requests, INTENTS) and any(it in intents for it in rivals)
 
 
 class BackendOracle(CallMachine):
@@ -221,10 +249,13 @@ class BackendOracle(CallMachine):
         if client.startswith(PYTORCH):
             backend = module("torch.distributed.elastic.rendezvous.etcd_rendezvous_backend").EtcdRendezvousBackend
             return backend(connect_python_etcd(module, endpoints), RUN_ID, backends.STATE_PREFIX, TTL_S), None
-        parameters = RendezvousParameters(
-            "etcd-v2", ",".join(endpoints), RUN_ID, 1, 2, read_timeout=self.timeout, ttl=TTL_S
-        )
-        return backends.open_backend(parameters)
+        return backends.open_backend(self.parameters(",".join(endpoints)))
+
+    def connect_and_learn_members(self, client, endpoint):
+        return self.testbed.module("rallypoint.impl.etcd_rendezvous_backend").create_backend(self.parameters(endpoint))
+
+    def parameters(self, endpoint):
+        return RendezvousParameters("etcd-v2", endpoint, RUN_ID, 1, 2, read_timeout=self.timeout, ttl=TTL_S)
 
     def perform(self, call, backend_and_store):
         backend, store = backend_and_store
@@ -235,11 +266,10 @@ class BackendOracle(CallMachine):
         return super().perform(call, backend if call.method.endswith("_state") else store)
 
     def leave_leftovers(self):
-        self.ask("multi_set", [*OLD_KEYS, FOREIGN_KEY], [b""] * 3)
+        self.ask("multi_set", [*ROUND_KEYS[:2], FOREIGN_KEY], [b""] * 3)
 
     def clean_up(self):
-        if self.calls[0].method == "multi_set":
-            self.ask("list_keys")
+        self.ask("list_keys")
         if self.testbed.is_simulated:
             self.testbed.run_until(lambda: False, TTL_S + 1)
             self.ask("await_expiry")
@@ -267,7 +297,11 @@ class BackendOracle(CallMachine):
         """Our backend removes the keys of an earlier run of its id before it creates a state, and no other keys."""
         ours = (call for call in self.calls if call.method == "set_state" and not call.client.startswith(PYTORCH))
         has_created = any(call.arguments[1] is None and call.result and call.result[2] for call in ours)
-        return keys == [FOREIGN_KEY] if has_created else FOREIGN_KEY in keys
+        vanished_at = max((call.end for call in self.calls if call.method == "delete_state"), default=0)
+        writes = [call for call in self.calls if call.method == "set"]
+        needed = {call.arguments[0] for call in writes if call.start >= vanished_at}
+        needed |= {FOREIGN_KEY for call in self.calls[:1] if call.method == "multi_set"}
+        return needed <= set(keys) and not (has_created and set(keys) - needed - {it.arguments[0] for it in writes})
 
     def write(self, call, register):
         """The exception: after a lost message, another client's write of the same bytes counts as the caller's own."""

@@ -29,6 +29,8 @@ from rallypoint.testing.calls.wire import (
     ATTEMPT_S,
     FAULTS,
     HISTORY_EVENTS,
+    MAX_BURST,
+    MAX_REQUESTS_PER_S,
     RECOVERY_S,
     Call,
     Fate,
@@ -60,6 +62,10 @@ class NeedlessFailureError(AssertionError):
 
 class OverdueError(AssertionError):
     """A call has taken longer than its faults or its timeout allow."""
+
+
+class FloodError(AssertionError):
+    """A call has sent requests without a pause."""
 
 
 def _weight(fault: Fault) -> int:
@@ -143,7 +149,7 @@ class CallMachine(RuleBasedStateMachine):
                 try:
                     run_state_machine_as_test(create, settings=chosen)  # type: ignore[no-untyped-call]
                     break
-                except (NotLinearizableError, NeedlessFailureError, OverdueError) as error:
+                except (NotLinearizableError, NeedlessFailureError, OverdueError, FloodError) as error:
                     kind, steps = type(error), read_story(vars(error)["__notes__"])
                 steps = shorten(cls, steps, kind)  # While an error is being handled, ``teardown`` checks nothing.
                 reports[kind] = f"{replay(cls, steps)}\n\n{write_story(cls, steps)}"
@@ -154,6 +160,10 @@ class CallMachine(RuleBasedStateMachine):
 
     def connect(self, client: str, endpoints: Sequence[str]) -> Any:
         """Return the object whose methods this client calls."""
+        raise NotImplementedError
+
+    def connect_and_learn_members(self, client: str, endpoint: str) -> Any:
+        """Like ``connect``, for a client that asks etcd for its other members."""
         raise NotImplementedError
 
     def leave_leftovers(self) -> None:
@@ -195,10 +205,11 @@ class CallMachine(RuleBasedStateMachine):
         members=st.sampled_from([1, 3]),
         is_old=st.booleans(),
         has_leftovers=st.booleans(),
-        losses=st.sampled_from(["reset", *(symptom.value for symptom in Symptom)]),
+        losses=st.sampled_from(["reset", "any", "any", "any", "silence"]),
         timeout=st.sampled_from([60, 300]),
         seed=st.integers(0, 9),
         pause_s=st.sampled_from([0, 0, 1.5]),
+        one_endpoint=st.booleans(),
     )
     def etcd_starts(
         self,
@@ -210,13 +221,18 @@ class CallMachine(RuleBasedStateMachine):
         seed: int,
         pause_s: float = 0,
         real: bool = False,
+        one_endpoint: bool = False,
     ) -> None:
         """``losses`` is what a client sees of a lost message. ``pause_s`` passes after each step.
 
+        With ``one_endpoint``, the three simulated clients are given one member each, and ask it for the others.
         Add ``real=True`` to a story to run it on a real etcd.
         """
         self.timeout, self._pause_s = timeout, pause_s
         self._testbed = self.open_testbed(members, Symptom(losses), seed, real=real)
+        if one_endpoint and not real:
+            for client in CLIENTS:
+                self._connect_to_one_member(client)
         if has_leftovers:
             self.leave_leftovers()
         if is_old:
@@ -266,7 +282,7 @@ class CallMachine(RuleBasedStateMachine):
         return self._testbed
 
     def open_testbed(self, members: int, symptom: Symptom, seed: int, *, real: bool) -> Testbed:
-        return RealTestbed(members, symptom) if real else SimulatedTestbed(members, symptom, seed)
+        return RealTestbed(members, symptom, seed) if real else SimulatedTestbed(members, symptom, seed)
 
     def call(self, client: str, method: str, *arguments: object, faults: Sequence[str] = ()) -> None:
         """Start a call in a new thread of a client, and let it run until it ends, is held, or waits."""
@@ -303,6 +319,15 @@ class CallMachine(RuleBasedStateMachine):
                 if sys.exc_info()[0] is None:  # hypothesis also calls this for an example that it has given up.
                     self._finish()
                     self._check()
+
+    def _connect_to_one_member(self, client: str) -> None:
+        def connect() -> None:
+            self._objects[client] = self.connect_and_learn_members(client, endpoints[0])
+
+        endpoints = self.testbed.endpoints(client, CLIENTS.index(client))
+        self.testbed.start_thread(Call(client, "connect", ()), connect)
+        self.testbed.run_until(lambda: client in self._objects, self.testbed.prompt_s)
+        self.testbed.wire.connected.add(client)
 
     def _start(self, call: Call) -> None:
         testbed = self.testbed
@@ -393,6 +418,8 @@ class CallMachine(RuleBasedStateMachine):
         """Check when and how a call has ended. Yield what must have kept it waiting, if it has ended late."""
         if not self.is_timed(call):
             return
+        if len(call.requests) > MAX_BURST + MAX_REQUESTS_PER_S * (call.end - call.start):
+            raise FloodError(self._describe(f"{call} has sent {len(call.requests)} requests"))
         (least_s, most_s), prompt_s = self.timeouts_of(call), self.testbed.prompt_s
         recovered = self.testbed.wire.find_recovery(call)
         slack_s = 0 if recovered == call.start else MAX_SLACK_S * most_s / least_s

@@ -50,9 +50,9 @@ class _WiredProxy(proxy.FaultProxy):
             return None
         if fate is Fate.REPLY_LOST and request.kind == "write":
             testbed.send(request)
-        if (symptom := testbed.wire.symptom) is Symptom.SILENCE:
+        if call.symptom is Symptom.SILENCE:
             wait([client], PATIENCE_S)
-        return request.timeout_reply(symptom) if symptom.is_reply else proxy.Fault.DROP_REQUEST
+        return request.timeout_reply(call.symptom) if call.symptom.is_reply else proxy.Fault.DROP_REQUEST
 
 
 class RealTestbed(Testbed):
@@ -61,8 +61,8 @@ class RealTestbed(Testbed):
     prompt_s = 10.0
     is_simulated = False
 
-    def __init__(self, members: int, symptom: Symptom) -> None:
-        super().__init__(members, symptom)
+    def __init__(self, members: int, symptom: Symptom, seed: int = 0) -> None:
+        super().__init__(members, symptom, seed)
         self.latest_calls: dict[str, Call] = {}
         self._resources = ExitStack()
         self.etcd = self._resources.enter_context(EtcdCluster(members))

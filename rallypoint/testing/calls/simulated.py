@@ -7,8 +7,9 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
+from rallypoint.live.proxies.proxy import MEMBER_LISTS
 from rallypoint.testing.calls.wire import Call, Fate, Request, Stall, Symptom, Testbed, Wire
-from rallypoint.testing.simulation.etcd import EtcdMember, EtcdServer
+from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdMember, EtcdServer
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
@@ -28,6 +29,7 @@ class _WiredMember(EtcdMember):
     def __init__(self, process: NetworkProcess, number: int, majority: EtcdServer, wire: Wire, nobody: Socket) -> None:
         super().__init__(process, PORT, majority)
         self.senders: dict[Socket, Call] = {}
+        self._majority = majority
         self._number = number
         self._wire = wire
         self._nobody = nobody
@@ -37,19 +39,22 @@ class _WiredMember(EtcdMember):
         return connection not in self._blocked and super().serve_request(connection)
 
     def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
-        request = Request(method, target, body)
-        release = partial(self._release, connection, request)
-        fate = self._wire.decide(self.senders[connection], request, self._number, release)
+        if target in (*MEMBER_LISTS, "/v2/machines"):
+            endpoints = [f"{member.address}:{PORT}" for member in self._majority.members]
+            self.reply_when_current(connection, self._majority.list_members(target, endpoints))
+            return
+        call, request = self.senders[connection], Request(method, target, body)
+        fate = self._wire.decide(call, request, self._number, partial(self._release, connection, request))
         if fate is Fate.PASSES:
             super().perform(connection, *request)
             return
         if fate is Fate.REPLY_LOST and request.kind == "write":
             super().perform(self._nobody, *request)
-        if fate is Fate.HELD or self._wire.symptom is Symptom.SILENCE:
+        if fate is Fate.HELD or call.symptom is Symptom.SILENCE:
             self._blocked.add(connection)
             self.world.is_interrupted = True
-        elif self._wire.symptom.is_reply:
-            self.reply(connection, request.timeout_reply(self._wire.symptom))
+        elif call.symptom.is_reply:
+            self.reply(connection, request.timeout_reply(call.symptom))
         else:
             connection.reset()
 
@@ -66,7 +71,7 @@ class SimulatedTestbed(Testbed):
     is_simulated = True
 
     def __init__(self, members: int, symptom: Symptom, seed: int = 0, program: Program | None = None) -> None:
-        super().__init__(members, symptom)
+        super().__init__(members, symptom, seed)
         self._program = program or _installed_program()
         self._world = World(seed)
         self._network = Network(self._world)
@@ -74,6 +79,7 @@ class SimulatedTestbed(Testbed):
         self._processes: dict[str, NetworkProcess] = {}
         self._calls: dict[Task, Call] = {}
         self._etcd = EtcdServer(self._process("etcd"), PORT)
+        self._etcd.cluster_id = CLUSTER_ID
         self._nobody = Socket(self._etcd.process, PORT)
         self._nobody.error = errno.ECONNRESET
         self._members = [

@@ -20,6 +20,7 @@ PLAIN_ARGUMENTS: Mapping[str, Any] = {
     "losses": "reset",
     "seed": 0,
     "pause_s": 0,
+    "one_endpoint": False,
     "client": "A",
 }
 

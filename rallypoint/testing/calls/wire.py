@@ -7,6 +7,7 @@ state machine goes on with other steps. So any call can happen between any two r
 
 from __future__ import annotations
 
+import json
 import math
 import threading
 from abc import ABC, abstractmethod
@@ -14,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+from random import Random
 from typing import Any, NamedTuple
 
 from rallypoint.testing.linearizability import Operation
@@ -23,6 +25,8 @@ RECOVERY_S = 12.0
 ATTEMPT_S = 5.0
 """After this time a client gives up one request."""
 HISTORY_EVENTS = 1000
+MAX_BURST, MAX_REQUESTS_PER_S = 100, 30
+"""A client that sends more floods etcd. One that must poll does so five times a second, with a few requests each."""
 UNNOTICED_DELAY_S = 0.4
 SETTLING_S = 0.7
 """A call that has not gone on within this time is waiting for something."""
@@ -49,11 +53,25 @@ class Symptom(Enum):
     RESET = "reset"
     SILENCE = "silence"
     ERROR = "error"
+    NO_LEADER = "no leader"
     BAD_GATEWAY = "bad gateway"
+    NOT_FOUND = "not found"
+    """A proxy has lost its route to etcd."""
+    REDIRECT = "redirect"
+    FOREIGN = "foreign page"
+    CUT_OFF = "cut off"
+    """The reply reports a success, but its body ends early."""
+    ANY = "any"
+    """Each loss has one of the other symptoms."""
 
     @property
     def is_reply(self) -> bool:
-        return self in (Symptom.ERROR, Symptom.BAD_GATEWAY)
+        return self not in (Symptom.RESET, Symptom.SILENCE)
+
+    def choose(self, random: Random, *, has_connected: bool) -> Symptom:
+        """Return the symptom of one loss. A client rightly gives up if its very first reply is "not found"."""
+        symptom = random.choice([it for it in Symptom if it is not Symptom.ANY]) if self is Symptom.ANY else self
+        return Symptom.BAD_GATEWAY if symptom is Symptom.NOT_FOUND and not has_connected else symptom
 
 
 class Stall(Enum):
@@ -102,14 +120,18 @@ class Request(NamedTuple):
         return "read" if self.method == "GET" or self.target == "/v3/kv/range" else "write"
 
     def timeout_reply(self, symptom: Symptom = Symptom.ERROR) -> bytes:
-        """Return what etcd or a proxy answers if this request is not committed in time. It may still be committed."""
-        reason = "etcdserver: request timed out"
-        if symptom is Symptom.BAD_GATEWAY:
-            status, body = 502, "Bad Gateway"
-        elif self.target.startswith("/v3/"):
-            status, body = 503, f'{{"error":"{reason}","code":14,"message":"{reason}"}}'
-        else:
-            status, body = 500, f'{{"errorCode":300,"message":"Raft Internal Error","cause":"{reason}","index":0}}'
+        """Return what etcd or a proxy answers in place of the result. The request may still be committed."""
+        is_v3 = self.target.startswith("/v3/")
+        reason = f"etcdserver: {'no leader' if symptom is Symptom.NO_LEADER else 'request timed out'}"
+        v2_error = 500, json.dumps({"errorCode": 300, "message": "Raft Internal Error", "cause": reason, "index": 0})
+        v3_error = 503, json.dumps({"error": reason, "code": 14, "message": reason})
+        status, body = {
+            Symptom.BAD_GATEWAY: (502, "Bad Gateway"),
+            Symptom.NOT_FOUND: (404, "404 page not found"),
+            Symptom.REDIRECT: (307, ""),
+            Symptom.FOREIGN: (200, '{"status": "under maintenance"}'),
+            Symptom.CUT_OFF: (200, '{"header": {"revision": "1' if is_v3 else '{"action": "get", "node": {"key": "/'),
+        }.get(symptom, v3_error if is_v3 else v2_error)
         return f"HTTP/1.1 {status} -\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
@@ -129,7 +151,9 @@ class Call:
     struck: list[str] = field(default_factory=list)
     busy_until: float = 0.0
     """Until then, it may still be reacting to its start or to a fault."""
-    latest_request: Request | None = None
+    symptom: Symptom = Symptom.RESET
+    """That of its latest loss."""
+    requests: list[Request] = field(default_factory=list)
     unanswered: list[Request] = field(default_factory=list)
     """The requests whose replies it may have missed."""
     late: list[Request] = field(default_factory=list)
@@ -186,9 +210,9 @@ class Testbed(ABC):
     is_simulated: bool
     """Then waiting costs nothing, and it is known to which of a client's threads a request belongs."""
 
-    def __init__(self, members: int, symptom: Symptom) -> None:
+    def __init__(self, members: int, symptom: Symptom, seed: int = 0) -> None:
         self.members = members
-        self.wire = Wire(self, symptom)
+        self.wire = Wire(self, symptom, seed)
 
     @property
     @abstractmethod
@@ -244,9 +268,12 @@ class Testbed(ABC):
 class Wire:
     """Decides about each request, keeps those that are held or late, and remembers who was disturbed."""
 
-    def __init__(self, testbed: Testbed, symptom: Symptom) -> None:
+    def __init__(self, testbed: Testbed, symptom: Symptom, seed: int = 0) -> None:
         self.symptom = symptom
         self.foreign_events = 0
+        self.connected: set[str] = set()
+        """The clients that are known to have had a reply of etcd."""
+        self._random = Random(seed)
         self._testbed = testbed
         self._delivering = threading.Lock()
         self._held: list[_Held] = []
@@ -258,7 +285,8 @@ class Wire:
     def decide(self, call: Call, request: Request, member: int, release: Callable[[], object]) -> Fate:
         """Return the fate of a request to this member. If it is held, ask again after ``release``."""
         self.deliver_late_requests()
-        call.latest_request, since = request, self._released.pop(call, self._testbed.now)
+        since = self._released.pop(call, self._testbed.now)
+        call.requests.append(request)
         fault = Fault("next", Fate.PASSES)
         if call.faults and call.faults[0].target in ("next", request.kind) and not call.has_ended:
             fault = call.faults.popleft()
@@ -276,7 +304,9 @@ class Wire:
         for late in self._late:
             late.overtakers_left -= 1
         if fault.fate is not Fate.PASSES:
-            silence_s = ATTEMPT_S * (self.symptom is Symptom.SILENCE)
+            call.symptom = self.symptom.choose(self._random, has_connected=call.client in self.connected)
+            call.struck += [call.symptom.value] * (call.symptom is not self.symptom)
+            silence_s = ATTEMPT_S * (call.symptom is Symptom.SILENCE)
             self.disturb(call.client, silence_s)
             self.expect_activity(call, silence_s)
             call.unanswered.append(request)
@@ -328,9 +358,8 @@ class Wire:
         self.disturb(None)
         for call in running:
             self.expect_activity(call)
-            if call.latest_request is not None:
-                call.unanswered.append(call.latest_request)
-                call.late.append(call.latest_request)
+            call.unanswered += call.requests[-1:]
+            call.late += call.requests[-1:]
         self._testbed.break_connections()
 
     def add_foreign_events(self, count: int) -> None:

@@ -19,7 +19,7 @@ from rallypoint.live.proxies.gate import HeldRequest
 from rallypoint.live.traces.record import Met
 from rallypoint.npu.pool import start_allowance
 from rallypoint.npu.worker import DeviceError
-from rallypoint.testing.calls.wire import Fate
+from rallypoint.testing.calls.wire import MAX_BURST, MAX_REQUESTS_PER_S, Fate
 from rallypoint.testing.cluster import (
     Cluster,
     Fault,
@@ -419,9 +419,14 @@ class HandlerCluster(Cluster):
         return never_blocks or not node.call or node.held is not None or self.protocol.is_waiting(node)
 
     def advance(self, seconds: float) -> None:
-        end = self.now + seconds
+        """Let time pass, in which no node of ours may flood the store."""
+        end, before = self.now + seconds, {node: node.requests for node in self.living if node.is_ours}
         while (left_s := end - self.now) > 0:
             self._receive(left_s)
+        for node, earlier in before.items():
+            if (sent := node.requests - earlier) > MAX_BURST + MAX_REQUESTS_PER_S * seconds:
+                problem = f"expected pauses between requests, but {node}, and has sent {sent} within {seconds:.1f} s"
+                self.monitor.expect("BoundedCalls", False, problem, node)
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
         deadline = self.now + timeout_s

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from random import Random
 
 from rallypoint.live.proxies.gate import is_renewal, is_watch
 from rallypoint.live.proxies.proxy import V3_WATCH, Exchange, is_write
@@ -53,10 +54,18 @@ def renews_lease(exchange: Exchange) -> bool:
 class Plan:
     """The faults that have yet to strike the requests of a node's ``call``. Without a call, they are for renewals."""
 
-    def __init__(self, call: str = "", faults: Iterable[Fault] = (), symptom: Symptom = Symptom.RESET) -> None:
+    def __init__(
+        self, call: str = "", faults: Iterable[Fault] = (), symptom: Symptom = Symptom.RESET, seed: int = 0
+    ) -> None:
         self.call = call
         self.faults = deque(faults)
         self.symptom = symptom
+        """That of the latest loss."""
+        self._losses = symptom
+        self._random = Random(seed)
+
+    def choose_symptom(self, *, has_connected: bool) -> None:
+        self.symptom = self._losses.choose(self._random, has_connected=has_connected)
 
     @property
     def has_hold(self) -> bool:

@@ -63,7 +63,7 @@ CUT = by_cluster(st.sampled_from(["cut store", "hang store"]), real=st.just("cut
 """etcd refuses connections, or it accepts them and answers nothing."""
 MEMBERS = by_cluster(st.sampled_from([1, 3]), real=st.just(1))
 HOSTS = by_cluster(st.sampled_from([kind.value for kind in HostKind]), real=st.just("ordinary"))
-ROUTES = ["direct"] * 12 + ["buffered", "no watches", "no events"]
+ROUTES = ["direct"] * 12 + ["buffered", "no watches", "no events", "late events", "late events"]
 ROUTE = by_cluster(
     st.runner().flatmap(lambda self: st.sampled_from(ROUTES if self.kind is NodeKind.HANDLER else ROUTES[:1])),
     real=st.just("direct"),
@@ -77,11 +77,11 @@ EARLIER_JOB = by_cluster(st.sampled_from(["none"] * 4 + EARLIER_JOBS), real=st.j
 ORDERS = ["oldest first", "newest first", "shuffled"]
 TURNS = by_cluster(st.sampled_from(ORDERS), real=st.just("oldest first"))
 MOVES = st.runner().flatmap(lambda self: races(self.left_out_of_races()))
-LOSSES = by_cluster(
-    st.sampled_from(["reset", "reset", "error", "bad gateway", "silence", "silence"]), real=st.just("reset")
-)
+LOSSES = by_cluster(st.sampled_from(["reset", "any", "any", "silence"]), real=st.just("reset"))
 """What a node sees in place of a reply."""
 ABSENCES = ["pause", "cut store", "hang store", "hang endpoint"]
+OUTAGE = st.runner().flatmap(lambda self: st.sampled_from([0, 0.4, *[3, 12] * self.cluster.protocol.stretches_ttl]))
+"""Where the nodes themselves decide who is lost, an outage of all of them may outlast the heartbeat timeout."""
 GUEST_LIMITS_S = {"join_timeout": 12, "close_timeout": 7, "read_timeout": 4}
 STAY = st.runner().flatmap(lambda self: st.sampled_from([14, 14, 14, 650] if self.cluster.protocol.ttl_s > 5 else [14]))
 """These seconds outlast a guest's options, or every fixed limit. The latter is too slow with frequent heartbeats."""
@@ -225,10 +225,10 @@ class RendezvousMachine(MachineBase):
             self.run.perform(Ask(node))
         self.run.leave(outsider)
 
-    @rule(seconds=st.sampled_from([3, 7]), outage=by_cluster(st.sampled_from([0, 0.4]), real=st.just(0)))
+    @rule(seconds=st.sampled_from([3, 7]), outage=by_cluster(OUTAGE, real=st.just(0)))
     @has_effect("idle rounds")
     def nothing_happens(self, seconds: float, outage: float) -> None:
-        """A complete round outlasts its TTLs and a short outage. A busy machine could make a real outage too long."""
+        """A complete round outlasts its TTLs and an outage. A busy machine could make a real outage too long."""
         self._go_on(ROUND)
         self.run.perform(Idle(seconds, outage))
 

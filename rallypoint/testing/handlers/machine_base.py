@@ -34,10 +34,12 @@ from rallypoint.testing.handlers.moves import (
     NEW_NODE,
     NODE_EVENTS,
     ONLY_SIMULATED,
+    PYTORCH_FAULT,
     PYTORCH_NODE,
     ROUND,
     SAME_CALL,
     SAME_NODE,
+    STALE_NODE,
     STORE_EVENTS,
     TURNS,
     WAITS,
@@ -363,6 +365,8 @@ class MachineBase(RuleBasedStateMachine):
         if who == PYTORCH_NODE and not (self.cluster.counts["groups"] and self.cluster.check_store().status == ABSENT):
             self.run.compare_with_model()  # From now on, the traces lack that node's writes.
             return self._start("P", NodeKind.PYTORCH_HANDLER)
+        if who == STALE_NODE:
+            return self._leave_member_behind()
         if who == NEW_NODE and call == Act.JOIN and self.free_places:
             return self._add_node()
         if who == NEW_NODE and call != Act.JOIN:
@@ -373,13 +377,22 @@ class MachineBase(RuleBasedStateMachine):
         needs_idle_node = call not in ("", Act.LEAVE, Act.RENEW, Act.COUNT_WAITING, Act.IS_CLOSED)
         return next((name for name in names if self.cluster.nodes[name].is_ready or not needs_idle_node), names[0])
 
+    def _leave_member_behind(self) -> str:
+        """Pause a member until the others have completed a round, with a replacement if they need one."""
+        self.complete_round()
+        name = next((name for name in self.living if self.cluster.nodes[name].member), self.living[0])
+        if len(self.living) == self.cluster.job.min_nodes:
+            self._add_node()
+        self._lose_for_a_while([name], FaultKind.PAUSE, meanwhile="complete a round", then=0)
+        return name
+
     def _begin_call(self, name: str, call: str, skipped: int, faults: Sequence[str], *, losses: str) -> None:
         """A join needs the other nodes to get to the request at which it is held, so they take turns until then."""
         node, (act, _, entry) = self.cluster.nodes[name], call.partition(" ")
         if act == Act.JOIN and name in self.run.outsiders:
             act = Act.IS_CLOSED
-        if node.kind is not self.kind:  # Under other faults, PyTorch's handler shows its known defects.
-            act, faults = Act.JOIN, ["next: held for 1 step"]
+        if node.kind is not self.kind:
+            act, faults = Act.JOIN, [PYTORCH_FAULT if PYTORCH_FAULT in faults else "next: held for 1 step"]
         self.run.perform(Begin(name, Act(act), ", ".join(faults), skipped * bool(faults), losses, entry or "a=1"))
         if act == Act.JOIN:
             self.run.take_turns_while(lambda: bool(node.call and node.gate.plan.has_hold and not node.gate.overtaken))

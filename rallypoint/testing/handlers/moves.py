@@ -3,7 +3,7 @@
 ``(1, "set_closed", 2, ["next: reply lost", "write: held for 1 step"])`` lets the second living node call
 ``set_closed``. Two requests pass, the third loses its reply, and the next write waits until the next move is over.
 ``(0, "dies")`` is an event. In place of a position, ``"all"`` names every node, ``"same"`` that of the previous move,
-and ``"new"`` and ``"pytorch"`` start a node.
+``"new"`` and ``"pytorch"`` start a node, and ``"left behind"`` is a member without which the others have gone on.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from rallypoint.testing.handlers.faults import AGAIN, FAULTS, LOSSES
 from rallypoint.testing.schedule import Act
 
 Move: TypeAlias = Sequence[Any]
-ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE = "all", "same", "new", "pytorch"
+ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE, STALE_NODE = "all", "same", "new", "pytorch", "left behind"
 SAME_CALL = "the same"
 TURNS, ROUND = "all take turns", "the others complete a round"
 CLOSINGS = ("set_closed", "shutdown", "succeeded", "failed")
@@ -54,6 +54,8 @@ TARGETS = {
 }
 """The kinds of requests that a call has, if not reads and writes. A fault for another kind would wait forever."""
 SKIPPED_IN_JOIN = st.sampled_from([0, 0, 0, 1, 1, 1, 2, 2, 3, 3, 4, 5, 6, 8, 11, 15])
+PYTORCH_FAULT = "write: held for 1 step"
+"""Under other faults, PyTorch's handler shows its known defects."""
 SKIPPED = st.sampled_from([0, 0, 0, 0, 0, 1, 1, 2, 3])
 
 LEFT_OUT: Mapping[str, tuple[object, ...]] = {
@@ -65,14 +67,22 @@ LEFT_OUT: Mapping[str, tuple[object, ...]] = {
     "run_is_closed_in_a_race": CLOSINGS,
     "node_leaves": ("leave",),
     "node_is_killed": ("dies", Fate.HISTORY_FORGOTTEN, "etcd forgets its history"),  # The latter can fail a call.
-    "node_is_paused_beyond_its_lease": ("loses its lease", "the state expires", *WAITS),
+    "node_is_paused_beyond_its_lease": ("loses its lease", "the state expires", *WAITS, STALE_NODE),
     "etcd_restarts": ("etcd restarts",),
     "pytorch_node_joins": (PYTORCH_NODE,),
 }
 """What no race has if a machine sets this name to None."""
 NEEDS_WATCHES = (*LEFT_OUT["endpoint_hangs"], "count_in_store", "succeeded", *EXTRA_DATA[:-1])
 """Without watches, a node turns to a stalled member again and again, and a lost reply can leave a write in doubt."""
-ONLY_SIMULATED = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS, Fate.HISTORY_FORGOTTEN, PYTORCH_NODE, *CLOSINGS, *EVENTS)
+ONLY_SIMULATED = (
+    Fate.MEMBER_HANGS,
+    Fate.MEMBER_LAGS,
+    Fate.HISTORY_FORGOTTEN,
+    PYTORCH_NODE,
+    STALE_NODE,
+    *CLOSINGS,
+    *EVENTS,
+)
 
 
 def check_word(what: str, word: object, known: Collection[object]) -> None:
@@ -85,7 +95,7 @@ def check_word(what: str, word: object, known: Collection[object]) -> None:
 def check_moves(moves: Sequence[Move], names: Collection[str]) -> None:
     for who, what, *faults in moves:
         if not isinstance(who, int):
-            check_word("node", who, [*names, ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE])
+            check_word("node", who, [*names, ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE, STALE_NODE])
         if not faults:
             check_word("event", what, EVENTS)
         elif what != SAME_CALL:
@@ -103,7 +113,7 @@ def _weight(fault: Fault) -> int:
 
 @cache
 def races(left_out: frozenset[object]) -> st.SearchStrategy[list[Move]]:
-    """Draw the moves of one race. In one race out of eight, nodes also try to close the run."""
+    """Draw the moves of one race. Few races may close the run, because that ends the example."""
 
     def keep(choices: Sequence[Any]) -> list[Any]:
         return [choice for choice in choices if choice not in left_out]
@@ -119,15 +129,26 @@ def races(left_out: frozenset[object]) -> st.SearchStrategy[list[Move]]:
         few_faults = st.tuples(nodes, st.just(name), SKIPPED_IN_JOIN, drawn)
         return _one_of([few_faults, few_faults, st.tuples(nodes, st.just(name), st.just(0), chronic)])
 
-    def race_of(names: Sequence[str]) -> st.SearchStrategy[list[Move]]:
-        first = _one_of([call_of(name, 1) for name in keep(names)])
+    def race_of(first: st.SearchStrategy[Move], names: Sequence[str]) -> st.SearchStrategy[list[Move]]:
         later = _one_of([call_of(name, 0) for name in keep(names)] + events)
         return st.builds(lambda move, others: [move, *others], first, st.lists(later, max_size=4))
+
+    def any_call(names: Sequence[str], least_faults: int = 1) -> st.SearchStrategy[Move]:
+        return _one_of([call_of(name, least_faults) for name in keep(names)])
 
     nodes = st.sampled_from(keep([0, 1, 2, 3] * 3 + [NEW_NODE, ALL_NODES] * 3 + [SAME_NODE, PYTORCH_NODE]))
     events = [st.tuples(st.sampled_from([SAME_NODE, SAME_NODE, 0, 1]), st.just(event)) for event in keep(EVENTS)]
     calls = [name for name, weight in CALLS.items() for _ in range(weight)]
-    return _one_of([race_of(calls)] * 7 + [race_of([*calls, *CLOSINGS * 12])])
+    closing_calls = [*calls, *CLOSINGS * 12]
+    kinds = [race_of(any_call(calls), calls)] * 12 + [race_of(any_call(closing_calls), closing_calls)] * 2
+    if STALE_NODE not in left_out:  # All its calls but ``set_closed`` must leave the run open.
+        stale_call = any_call([*calls, *CLOSINGS[1:] * 16], 0).map(lambda move: (STALE_NODE, *move[1:]))
+        kinds += [race_of(stale_call, calls)] * 2
+    if PYTORCH_NODE not in left_out:
+        join = st.tuples(st.just(PYTORCH_NODE), st.just(Act.JOIN.value), st.integers(0, 9), st.just([PYTORCH_FAULT]))
+        loss = st.sampled_from([[(SAME_NODE, "dies")] * ("dies" not in left_out), []])
+        kinds += [st.builds(lambda race, lost: [race[0], *lost, *race[1:4]], race_of(join, calls), loss)]
+    return _one_of(kinds)
 
 
 def _one_of(strategies: Sequence[st.SearchStrategy[Any]]) -> st.SearchStrategy[Any]:

@@ -136,6 +136,7 @@ class Keeper:
         if fault.fate not in LOSSES:
             self._admit(held)
             return
+        self.plan.choose_symptom(has_connected=bool(self._node.rounds))
         self._report(self._node, Strike(fault, self.plan.symptom is Symptom.SILENCE))
         if fault.fate is Fate.REPLY_LOST:
             self._lose_reply(held)
@@ -220,6 +221,7 @@ class HandlerNode:
     is_paused: bool = False
     is_cut_off: bool = False
     was_away: bool = False  # paused, cut off or held for long, since it last began to join
+    requests: int = 0  # on the simulator, and without deletions, of which a clean-up sends many at once
     cuts: int = 0
     cuts_before_call: int = 0
     dropped_replies: int = 0  # to writes, whether the store has performed or refused them

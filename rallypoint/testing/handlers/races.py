@@ -25,6 +25,8 @@ from rallypoint.testing.schedule import Act, Begin, Method
 
 WAIT_S = 0.5
 """A call that waits for other nodes goes on for so long before the next step."""
+HEARTBEAT_WAIT_S = 4.0
+"""A node that sends heartbeats has sent one within this time."""
 QUICK_S = 0.9
 """A call that has taken longer may have given up on the store."""
 QUESTIONS = (Act.IS_CLOSED, Act.COUNT_WAITING)
@@ -95,7 +97,8 @@ class Races:
         is_interruption = act is Act.LEAVE and node.call == Method.JOIN
         method = "" if act is Act.RENEW else node.call if is_interruption else _method_of(act)
         if faults := parse_faults(step.faults, step.skipped):
-            node.gate.plan = Plan(method, faults, Symptom(step.losses if cluster.is_simulated else "reset"))
+            losses = Symptom(step.losses if cluster.is_simulated else "reset")
+            node.gate.plan = Plan(method, faults, losses, cluster.job.seed + len(node.strikes))
         must_rejoin = bool(node.member and self._monitor.expected_answer(node, Method.COUNT_WAITING, before))
         key, _, value = step.entry.partition("=")
         is_second = bool(node.call) and act in QUESTIONS
@@ -175,7 +178,7 @@ class Races:
                 cluster.advance(WAIT_S)
                 cluster.hold_all()
         elif act is Act.RENEW:
-            seconds = min(cluster.protocol.ttl_s, CALL_TIMEOUT_S)
+            seconds = min(cluster.protocol.ttl_s, HEARTBEAT_WAIT_S)
             cluster.wait_until(lambda: node.gate.overtaken or not node.gate.plan.faults, seconds)
         elif call.is_in_other_thread:
             cluster.begin_to_ask(node, act.value)

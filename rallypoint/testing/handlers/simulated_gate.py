@@ -20,7 +20,7 @@ from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.faults import STALLS, kind_of
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode, Keeper, Strike
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
-from rallypoint.testing.simulation.etcd import EtcdServer, OldKeys, is_local_read
+from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdServer, OldKeys, is_local_read
 from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
 
@@ -28,7 +28,6 @@ PORT = 2379
 PORTS = (PORT, 2479, 2579)
 """The endpoints of the members. They share their keys, and a gate lets one of them hang or lag for its node."""
 RESTART_S = 0.6
-CLUSTER_ID = "1"
 _parse_exchange = lru_cache(1024)(parse_exchange)
 
 
@@ -66,9 +65,6 @@ class GatedEtcd(EtcdServer):
     def clear_history(self) -> None:
         self.v2.add_foreign_events(HISTORY_EVENTS)
         self.v3.add_foreign_events(HISTORY_EVENTS)
-
-    def response(self, status: int, content: object, headers: str = "") -> bytes:
-        return super().response(status, content, f"{headers}X-Etcd-Cluster-Id: {CLUSTER_ID}\r\n")
 
     def call(self, path: str, fields: Mapping[str, Any]) -> Answer:
         return _read_v3_response(self.v3.respond(path.removeprefix("/"), json.dumps(fields)))
@@ -192,6 +188,7 @@ class SimulatedGate(Keeper):
             self._losses.get(connection, send)()
 
     def receive(self, connection: Socket, request: Request) -> None:
+        self._node.requests += request.method != "DELETE"
         is_stalled = connection.port in self._stalled_ports
         if is_stalled and not self._lagging:
             self._backlog.append(partial(self._receive_after_hang, connection, request))
@@ -203,8 +200,7 @@ class SimulatedGate(Keeper):
         if is_stalled and self._lagging and is_local_read(*request):
             self._lagging.keys.serve(connection, *request)
         elif held.exchange.path in MEMBER_LISTS and self._job.store_members > 1:
-            members = [{"clientURLs": [f"http://{STORE_ADDRESS}:{port}"]} for port in PORTS]
-            connection.transmit(self._etcd.response(200, {"header": {"cluster_id": CLUSTER_ID}, "members": members}))
+            connection.transmit(self._etcd.list_members(request.target, (f"{STORE_ADDRESS}:{it}" for it in PORTS)))
             self.can_fail_over = True
         elif is_renewal(held.exchange) and (self.plan.call or not self.plan.faults):
             self._etcd.perform_now(connection, request)

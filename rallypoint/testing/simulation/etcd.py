@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 
 from rallypoint.testing.cluster import EtcdRoute
@@ -13,6 +13,7 @@ from rallypoint.testing.simulation.etcd3 import V3Api
 from rallypoint.testing.simulation.etcd_process import EtcdProcess
 from rallypoint.testing.simulation.network import Listener, NetworkProcess, Socket
 
+CLUSTER_ID = "1"
 _HEAD = re.compile(rb"(\w+) (\S+) (?:.*?Content-Length: (\d+))?", re.DOTALL)
 _END_OF_HEAD = b"\r\n\r\n"
 _UNFIT_REPLIES = (
@@ -53,6 +54,14 @@ class EtcdServer(EtcdProcess):
             super().reply(connection, data)
         else:
             member.reply_when_current(connection, data)
+
+    def list_members(self, target: str, endpoints: Iterable[str]) -> bytes:
+        """Return the reply to a request for the members, of either API or of python-etcd."""
+        urls = [f"http://{endpoint}" for endpoint in endpoints]
+        if target == "/v2/machines":
+            return f"HTTP/1.1 200 -\r\nContent-Length: {len(', '.join(urls))}\r\n\r\n{', '.join(urls)}".encode()
+        members = [{"clientURLs": [url]} for url in urls]
+        return self.response(200, {"header": {"cluster_id": self.cluster_id}, "members": members})
 
     def stop(self) -> None:
         self._stops += 1

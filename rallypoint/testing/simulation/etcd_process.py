@@ -10,6 +10,7 @@ from rallypoint.testing.cluster import EtcdRoute
 from rallypoint.testing.simulation.network import Server, Socket
 
 EXPIRY_PERIOD_S = 0.5
+LATE_EVENT_S = 0.4
 
 
 class EtcdProcess(Server):
@@ -20,11 +21,14 @@ class EtcdProcess(Server):
     """If it is empty, no client asks for the members."""
 
     def notify(self, connection: Socket, data: bytes) -> None:
+        if self.route is EtcdRoute.LATE_EVENTS:
+            connection.next_delay += self.world.random.random() * LATE_EVENT_S
         if self.route is not EtcdRoute.NO_EVENTS:
             super().notify(connection, data)
 
     def response(self, status: int, content: object, headers: str = "") -> bytes:
         body = json.dumps(content)
+        headers += f"X-Etcd-Cluster-Id: {self.cluster_id}\r\n" * bool(self.cluster_id)
         return f"HTTP/1.1 {status} -\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode()
 
     def expire_at(self, time: float, expire: Callable[[], None]) -> None:
