@@ -4,7 +4,7 @@ import pytest
 from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, outcome, play_all, schedule, with_ttl
 from samples import slow_except
 
-from rallypoint.testing.handlers import run
+from rallypoint.testing.handlers import agents
 from rallypoint.testing.handlers.target import replay_handlers
 
 TWO = "start ours, start ours, run"
@@ -16,7 +16,7 @@ def outcomes(schedules):
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
-    monkeypatch.setattr(run, "RACE_TIMEOUT_S", 40.0)
+    monkeypatch.setattr(agents, "RACE_TIMEOUT_S", 40.0)
 
 
 @pytest.mark.ci
@@ -62,7 +62,7 @@ def test_planted_bugs_are_found(backend):
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", [ETCD, *(pytest.param(it, marks=pytest.mark.slow) for it in (ETCD3, C10D))])
 def test_a_job_has_not_recovered_until_all_are_members_and_renew(backend, monkeypatch):
-    monkeypatch.setattr(run, "RECOVERY_TIMEOUT_S", 6.0)
+    monkeypatch.setattr(agents, "RECOVERY_TIMEOUT_S", 6.0)
     schedules = {
         "never_renewed": schedule((1, 1), "start ours", backend=backend, fault="never_renewed"),
         "never_told": schedule((1, 2), "start ours, run, start ours", backend=backend, fault="never_told", last_call=1),

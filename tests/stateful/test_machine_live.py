@@ -19,7 +19,7 @@ from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.live.traces.timeline import timeline
 from rallypoint.testing import Fault, FaultKind, validation
 from rallypoint.testing.campaign import search
-from rallypoint.testing.handlers import run
+from rallypoint.testing.handlers import agents, run
 from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
 from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.results import Result
@@ -132,7 +132,7 @@ def test_a_node_leaves_joins_again_and_closes(play):
 
 
 def test_a_job_that_does_not_recover_is_found(play, monkeypatch):
-    monkeypatch.setattr(run, "RECOVERY_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(agents, "RECOVERY_TIMEOUT_S", 5.0)
     assert outcome(play(schedule((1, 1), JOIN, fault="confirm_skipped"))) == "EventuallyFinal"
 
 

@@ -1,5 +1,6 @@
 """The faults of a real network and the time limits: each example holds until a bug is planted in the nodes."""
 
+import math
 from contextlib import closing
 from functools import partial
 from types import SimpleNamespace
@@ -111,6 +112,12 @@ NO_SECOND_RENEWAL = (
     "_renew",
     lambda renew, keeper, ticket, held: renew(keeper, ticket, held) or 99,
 )
+NEVER_LEFT_BEHIND = "core.handler:Handler", "_is_left_behind", lambda *_: False
+NEVER_AWAY = (
+    "dynamic.client:StateClient",
+    "_remember_state",
+    lambda remember, client, *given: vars(client).update(_read_at=math.inf) or remember(client, *given),
+)
 NO_SECRETS = SimpleNamespace(token_hex=lambda size: "00" * size)
 UNKEPT_STORE = "etcd3.rendezvous:StoreLease", "hold", lambda hold, lease: None
 
@@ -134,6 +141,7 @@ lagging_member_is_asked = race(
     (1, "is_closed", 0, ["next: member lags"]), (0, "set_closed", 0, []), (1, "is_closed", 0, [])
 )
 renewal_is_lost = race((0, "renew", 0, ["next: lost"]))
+stale_member_shuts_down = race(("left behind", "shutdown", 0, []))
 
 
 def briefly_away(state):
@@ -155,6 +163,10 @@ def guests(count, stay=14):
 
 def outages(call):
     return lambda state: state.guest_calls_during_an_outage(call, "cut store", False, ["long"])
+
+
+def long_outage(state):
+    state.nothing_happens(3, outage=12)
 
 
 def closed(state):
@@ -204,6 +216,8 @@ CASES = {
     "close_timeout too long": (EtcdV2Machine, outages("set_closed"), moved_deadline(9), "BoundedCalls"),
     "read_timeout too short": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(-1), "BoundedCalls"),
     "read_timeout too long": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(6), "BoundedCalls"),
+    "stale member closes": (EtcdMachine, stale_member_shuts_down, NEVER_LEFT_BEHIND, "ClosingCloses"),
+    "outage counts as silence": (EtcdV2Machine, long_outage, NEVER_AWAY, "ToldForNothing"),
     "closed_ttl too short": (EtcdMachine, closed, scaled_ttl('"closed"', 0.99), "ClosedIsFinal"),
     "closed_ttl too long": (EtcdMachine, closed, scaled_ttl('"closed"', 1.01), "ClosedExpires"),
 }
@@ -255,6 +269,16 @@ def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():
         state.old_writes_arrive(ROUND)
 
     play(EtcdMachine, example)
+
+
+def test_a_standby_does_not_flood_a_proxy_that_refuses_watches(monkeypatch):
+    def play_standby():
+        play(EtcdV2Machine, race((0, "12 s pass")), (1, 1), late_nodes=1, route="no watches")
+
+    play_standby()
+    monkeypatch.setattr(_load_program("", None).module("rallypoint.impl.store.v2"), "POLL_INTERVAL_S", 0.02)
+    with pytest.raises(Violation, match="expected pauses between requests"):
+        play_standby()
 
 
 def test_nodes_that_are_alike_need_their_random_ids(monkeypatch):

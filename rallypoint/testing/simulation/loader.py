@@ -23,11 +23,10 @@ from pathlib import Path
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-import rallypoint
 from rallypoint.testing.simulation import history_files, pytorch, requests, stdlib, survivors, threads, workers
 from rallypoint.testing.simulation.kernel import Process, Variable
 
-PACKAGE = Path(rallypoint.__file__).parent
+PACKAGE = Path(__file__).parents[2]
 STAND_INS: Mapping[str, Mapping[str, object]] = {
     **workers.STAND_INS,
     **survivors.STAND_INS,
