@@ -8,6 +8,7 @@ A protocol defines its relation in the module ``system`` of its folder, which ha
     environment              Returns the steps that no node takes, such as the expiry of a key.
     leased                   Returns the keys that a node keeps from expiring.
     remember                 Updates the history that the properties need.
+    results_of               Returns what a node's public calls return, unless its own state has all of that.
 
 ``steps`` combines them. The protocol's module ``fair`` has the same steps under fairness.
 

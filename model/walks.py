@@ -90,7 +90,7 @@ def paced_walk(explorer: Explorer, rng: random.Random) -> Iterator[tuple[Code, b
     code, visited = explorer.start, {explorer.start}
 
     def offers() -> Iterator[tuple[str, Code, bool]]:
-        """Yield the steps to new states. Computing them is slow, so an actor is asked only if the others have waited."""
+        """Yield the steps to new states. That is slow, so it asks the next actor only when it must."""
         rng.shuffle(actors)
         for actor in actors:
             steps = [step for step in explorer.successors_by(code, actor) if step[1] not in visited]

@@ -17,6 +17,7 @@ from rallypoint.spec.definitions import REST, Definition, parse_definitions
 from rallypoint.spec.protocols import Protocol, of_module
 from rallypoint.spec.sources import ROOT, tla_modules
 from rallypoint.tla.tools.constants import field_name
+from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import Config, load_manifest
 from rallypoint.tla.tools.modules import declared, read_source, settable, uncommented
 from rallypoint.tla.tools.tables import read
@@ -175,7 +176,7 @@ class _Sides:
         used |= {name for config in self._configs for name in (config.specification, *config.tlc_properties)}
         used |= {name for config in self._configs for name in (config.symmetry, config.view, config.constraint)}
         formulas = re.findall(r"^(\w+) *==", uncommented(self._texts[self._module]), re.M)
-        return [name for name in formulas if name not in (*used, *_FORMULAS, REST)]
+        return [name for name in formulas if name not in (*used, *_FORMULAS, RESULTS, REST)]
 
 
 def _needs_predicate(config: Config) -> tuple[str, ...]:

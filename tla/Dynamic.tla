@@ -581,6 +581,22 @@ FullView(x) == View(store.document, store.silent \ {x.id})
 \* The member would be told to rejoin if it asked now.
 Told(x) == MembershipStatus(x, FullView(x)) > 0
 
+\* Is the member told to rejoin for another reason than the nodes that wait?
+IsRoundOver(x) == Told(x) /\ (x.then = "wait" \/ store.document.closed \/ TellLoss(x, store.document))
+
+\* What the calls of node x return that are no steps. The result of next_rendezvous() is in x itself.
+ResultsOf(x) ==
+    LET v == FullView(x)
+        hasRound == x.pc \in Returned \cup {"closed"}
+    IN  IF IsPlain(x.id) THEN [num_nodes_waiting |-> IF x.pc \in Returned THEN MembershipStatus(x, v) ELSE 0]
+        ELSE [num_nodes_waiting |-> IF hasRound THEN MembershipStatus(x, v) ELSE Spares(x, v.document),
+              is_round_over |-> hasRound /\ IsRoundOver(x),
+              should_abort_wait |-> hasRound /\ ShouldAbortWait(x, v),
+              is_closed |-> v.document.closed]
+
+\* This is no part of the state. Wherever TLC's graph is compared with the model's, so is this value in each state.
+PublicResults == [i \in Slots |-> ResultsOf(w[i])]
+
 \* The store after a node's heartbeats have stopped.
 Silenced(id) == [store EXCEPT !.silent = (@ \cup {id}) \cap store.document.beating]
 

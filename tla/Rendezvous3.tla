@@ -412,14 +412,41 @@ Upkeep(x) ==
 \* A member whose version is over is told that one node waits, which makes its agent rejoin.
 Stale == 1
 
+\* The document does not give the member its rank, so it is another version with the same number.
+IsSetBack(x) == x.rank + 1 \notin DOMAIN store.doc.members \/ store.doc.members[x.rank + 1] # x.id
+
 \* What num_nodes_waiting() returns to a member. Any number above 0 makes its agent stop the workers and rejoin.
 MembershipStatus(x) ==
     LET d == store.doc
     IN  IF store.closed # None /\ store.closed[2] = "failed" THEN 1
         ELSE IF x.pc = "closed" \/ MayFinish(x) THEN 0
         ELSE IF d = NoDoc \/ Number(d) # x.version THEN Stale
-        ELSE IF x.rank + 1 \notin DOMAIN d.members \/ d.members[x.rank + 1] # x.id THEN 1
+        ELSE IF IsSetBack(x) THEN 1
         ELSE d.waiting
+
+\* Is the member told to rejoin for another reason than the nodes that wait?
+IsRoundOver(x) ==
+    /\ MembershipStatus(x) > 0
+    /\ \/ store.closed # None /\ store.closed[2] = "failed"
+       \/ store.doc = NoDoc \/ Number(store.doc) # x.version \/ IsSetBack(x)
+
+\* Should a member stop waiting for its peers, because the job has ended or goes on without it?
+ShouldAbortWait(x) ==
+    IF store.closed # None THEN ~MayFinish(x) ELSE store.doc.status = "final" /\ Number(store.doc) # x.version
+
+\* The run is closed.
+IsClosed == store.closed # None
+
+\* What the calls of node x return that are no steps. The result of next_rendezvous() is in x itself.
+ResultsOf(x) ==
+    LET hasRound == x.pc \in {"member", "closed"}
+    IN  [num_nodes_waiting |-> IF hasRound THEN MembershipStatus(x) ELSE store.doc.waiting,
+         is_round_over |-> hasRound /\ IsRoundOver(x),
+         should_abort_wait |-> hasRound /\ x.version # 0 /\ ShouldAbortWait(x),
+         is_closed |-> IsClosed]
+
+\* This is no part of the state. Wherever TLC's graph is compared with the model's, so is this value in each state.
+PublicResults == [i \in Slots |-> ResultsOf(w[i])]
 
 -----------------------------------------------------------------------------
 (* What the actions are made of *)
@@ -842,9 +869,6 @@ FairWithoutTtl == Init /\ [][(\E i \in Slots : Calm(i)) \/ Unfair]_vars /\ CalmF
 
 -----------------------------------------------------------------------------
 (* Liveness *)
-
-\* The run is closed.
-IsClosed == store.closed # None
 
 \* The node is on its way into a version.
 Trying(x) == x.pc \notin Ended /\ (x.pc \in Between => x.then = "grant")

@@ -189,6 +189,9 @@ EitherCutOff(x) == IF IsTheirs(x) THEN TheirCutOff(x) ELSE Ours!CutOff(x)
 EitherUnanswered(x) == IF IsTheirs(x) THEN x ELSE Ours!Unanswered(x)
 EitherKeepAliveKey(x, v) == IF IsTheirs(x) THEN RankKey(x, v) ELSE Ours!KeepAliveKey(x, v)
 EitherStanding(x) == IF IsTheirs(x) THEN TheirStanding ELSE Ours!MembershipStatus(x)
+EitherResultsOf(x) ==
+    IF IsTheirs(x) THEN [num_nodes_waiting |-> IF x.pc = "member" THEN MembershipStatus(x) ELSE 0]
+    ELSE Ours!ResultsOf(x)
 EitherMayFinish(x) == ~IsTheirs(x) /\ Ours!MayFinish(x)
 EitherDecides(x) == ~ClosesForAll(x) /\ Ours!Decides(x)
 EitherIsBetween(x) == x.pc = "init" \/ Ours!IsBetween(x)

@@ -169,6 +169,14 @@ Ended(x, outcome) ==
         !.pc = IF x.has_intent /\ outcome # "timed out" THEN "conclude" ELSE "idle", !.has_intent = x.has_intent,
         !.result = IF outcome \in {"read", "written"} THEN Returned(x) ELSE None]
 
+\* What the number x.result does not tell of the value that Python returns: its type, and whether it counts as true.
+ResultsOf(x) ==
+    [type |-> IF x.result = None THEN "NoneType" ELSE IF x.call.name \in {"check", "delete_key"} THEN "bool" ELSE "bytes",
+     is_true |-> x.result > 0]
+
+\* This is no part of the state. Wherever TLC's graph is compared with the model's, so is this value in each state.
+PublicResults == [i \in Slots |-> ResultsOf(c[i])]
+
 \* The call sends its write next. Only a write with a token is a swap, which may be repeated.
 BeginWrite(x, token) ==
     [x EXCEPT !.pc = "write", !.token = token, !.write = [pc |-> IF token > 0 THEN "swap" ELSE "create", unsure |-> FALSE]]

@@ -259,6 +259,24 @@ def told(config: Config, state: State, worker: Worker) -> bool:
     return bool(status.waiting > 0)
 
 
+def results_of(config: Config, store: Store, worker: Worker) -> dict[str, int | bool]:
+    """Return what the node's calls return that are no steps. It asks the same functions as the driver."""
+    rules, view = rules_of(config, worker), full_view(store, worker)
+    if worker.pc in agent.HERE:
+        worker = replace(worker, pc=MEMBER)
+    if docs.is_pytorch_node(worker.id):
+        waiting = pytorch.membership_status(rules, worker, view).waiting if worker.pc == MEMBER else 0
+        return {"num_nodes_waiting": waiting}
+    worker = machine.notice(rules, worker, view)
+    status = machine.membership_status(rules, worker, view) if worker.pc in (MEMBER, "closed") else None
+    return {
+        "num_nodes_waiting": status.waiting if status else rules.count_admissible(view.document),
+        "is_round_over": status is not None and status.stale,
+        "should_abort_wait": status is not None and machine.should_abort_wait(rules, worker, view),
+        "is_closed": view.document.closed,
+    }
+
+
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Return the node's own name while it sends heartbeats."""
     return (worker.id,) if is_alive(worker) else ()

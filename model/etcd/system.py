@@ -212,8 +212,30 @@ def reason(config: Config, worker: Worker) -> str:
 
 def keys_of(config: Config, state: State, version: int | None) -> tuple[str, ...]:
     """Return the keys in the directory of a round."""
-    below = machine.version_directory(config.rules, version) + "/"
-    return tuple(key for key, _ in state.store.nodes if key.startswith(below))
+    return _list_round(config.rules, state.store, version)
+
+
+def _list_round(rules: Rules, store: Store, version: int | None) -> tuple[str, ...]:
+    below = machine.version_directory(rules, version) + "/"
+    return tuple(key for key, _ in store.nodes if key.startswith(below))
+
+
+def results_of(config: Config, store: Store, worker: Worker) -> dict[str, int | bool]:
+    """Return what the node's calls return that are no steps. It asks the same functions as the driver."""
+    rules, found = rules_of(config, worker), document(config.rules, store)
+    text = store.value(machine.active_version_key(rules))
+    keys = _list_round(rules, store, found and found.version)
+    worker = machine.notice(rules, worker, text)
+    status = machine.membership_status(rules, worker, text, keys) if worker.is_at(machine.MEMBER, "closed") else None
+    if machine.table(rules) is pytorch.TABLE:
+        return {"num_nodes_waiting": status.waiting if status else 0}
+    queued = machine.count_waiting(rules, found, keys) if found and found.status == docs.FINAL else 0
+    return {
+        "num_nodes_waiting": status.waiting if status else queued,
+        "is_round_over": status is not None and status.stale,
+        "should_abort_wait": status is not None and machine.should_abort_wait(worker, text),
+        "is_closed": found is not None and found.status == docs.CLOSED,
+    }
 
 
 def told(config: Config, state: State, worker: Worker) -> bool:

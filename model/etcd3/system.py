@@ -228,6 +228,21 @@ def told(config: Config, state: State, worker: Worker) -> bool:
     return machine.membership_status(rules, worker, state.store.keys.below(machine.run_prefix(rules))).waiting > 0
 
 
+def results_of(config: Config, store: Etcd, worker: Worker) -> dict[str, int | bool]:
+    """Return what the node's calls return that are no steps. It asks the same functions as the driver."""
+    rules = rules_of(config, worker)
+    view = store.keys.below(machine.run_prefix(rules))
+    worker, found = machine.notice(rules, worker, view), machine.find_document(rules, view)
+    status = machine.membership_status(rules, worker, view) if worker.is_at(machine.MEMBER, "closed") else None
+    queued = found.document.waiting if found else 0
+    return {
+        "num_nodes_waiting": status.waiting if status else queued,
+        "is_round_over": status is not None and status.stale,
+        "should_abort_wait": bool(status and worker.version and machine.should_abort_wait(rules, worker, view)),
+        "is_closed": machine.is_closed(rules, view),
+    }
+
+
 # TLA+: Held
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Return the leases that the node renews. They end only by the fault ``lost_leases``."""

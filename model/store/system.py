@@ -286,6 +286,11 @@ def _requests(rules: Rules, etcd: Etcd, slot: int, client: Client) -> Iterator[M
     yield Move("GiveUp", etcd, store.give_up(client), "give_ups")
 
 
+def results_of(config: Config, etcd: Etcd, worker: Worker) -> dict[str, str | bool]:
+    """Return what TLA+ cannot tell from the result of a call, because it has one number for ``True`` and ``b"1"``."""
+    return {"type": type(worker.client.result).__name__, "is_true": bool(worker.client.result)}
+
+
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Return no keys, because none of them expires."""
     return ()

@@ -2,7 +2,8 @@
 
 TLC needs a JVM for each configuration, which costs more than a small space. So the generated module instantiates the
 specification once for each configuration. The variable ``space`` says which one a state belongs to, and ``says`` holds
-the values of the formulas. The actions are listed one by one, because TLC names only listed actions.
+the values of the formulas, after that of ``PublicResults``. The actions are listed one by one, because TLC names only
+listed actions.
 """
 
 from __future__ import annotations
@@ -10,10 +11,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
-from rallypoint.tla.tools.graph import Edge, Graph
+from rallypoint.tla.tools.graph import RESULTS, Edge, Graph
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.modules import declared, flattened
 from rallypoint.tla.tools.tlc import Job
@@ -57,7 +59,7 @@ def job(configs: Sequence[Config], formulas: Sequence[str], place: Path) -> Job:
         values = re.findall(r"CONSTANT (\w+) = (.*)", config.cfg())
         given = ", ".join(f"{name} <- {text}" for name, text in values if name in declared(texts[kind]))
         lines.append(f"S{number} == INSTANCE {kind} WITH {given}")
-    lines += ["Says == " + by_space(f"<<{', '.join(formulas)}>>")]
+    lines += ["Says == " + by_space(f"<<{', '.join([f'S!{RESULTS}', *formulas])}>>")]
     lines += [rf"Init == space \in 1 .. {len(configs)} /\ ({by_space('S!Init')}) /\ says = Says"]
     lines += [r"After == space' = space /\ says' = Says'"]
     for action in every:
@@ -76,13 +78,16 @@ def apart(graph: Graph, count: int) -> list[tuple[Graph, dict[State, Value]]]:
     edges: list[Counter[Edge]] = [Counter() for _ in range(count)]
     starts: list[list[State]] = [[] for _ in range(count)]
     says: list[dict[State, Value]] = [{} for _ in range(count)]
+    results: list[dict[State, Value]] = [{} for _ in range(count)]
     plain: dict[State, tuple[int, State]] = {}
     for state in graph.states:
         space = cast(int, state["space"]) - 1
         plain[state] = space, State({name: state[name] for name in state if name not in ("space", "says")})
-        says[space][plain[state][1]] = state["says"]
+        values = cast(tuple[Value, ...], state["says"])
+        results[space][plain[state][1]], says[space][plain[state][1]] = values[0], values[1:]
         if state in graph.initial:
             starts[space].append(plain[state][1])
     for (source, action, target), times in graph.edges.items():
         edges[plain[source][0]][plain[source][1], action, plain[target][1]] += times
-    return [(Graph.from_edges(start, edge), said) for start, edge, said in zip(starts, edges, says, strict=True)]
+    graphs = (replace(Graph.from_edges(starts[space], edges[space]), results=results[space]) for space in range(count))
+    return list(zip(graphs, says, strict=True))

@@ -6,7 +6,6 @@ import pytest
 from side_by_side import actions, apart, job
 
 from rallypoint.cli.shared import spaces
-from rallypoint.model.dynamic import system
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import twin, twin_dynamic
@@ -22,13 +21,12 @@ FAIR = ("meeting-again-live", "mixed-sharing")
 
 DUE = {it.due.__name__.title().replace("_", ""): it.due for it in LIVENESS.values() if it.name != "NobodyFails"}
 PREDICATES = {**INVARIANTS, **NEVER, **DUE}
-TOLD = r"{i \in S!AllMembers : S!Told(w[i])}"
 
 
 @pytest.fixture(scope="module")
 def sides(tmp_path_factory):
     """Return TLC's graph of each small space, and the predicates' values in each state. One JVM computes all."""
-    configs, formulas = [CONFIGS[name] for name in SMALL], [*(f"S!{name}" for name in PREDICATES), TOLD]
+    configs, formulas = [CONFIGS[name] for name in SMALL], [f"S!{name}" for name in PREDICATES]
     result, graph = state_graph(job(configs, formulas, tmp_path_factory.mktemp("dynamic")))
     assert graph is not None, result
     return [(config, *side) for config, side in zip(configs, apart(graph, len(configs)), strict=True)]
@@ -48,9 +46,7 @@ def test_the_predicates_of_both_sides_agree_in_each_state(sides):
     for config, _, said in sides:
         space = twin_dynamic.model_config(config)
         for state, _ in twin.numbered(space, "Spec"):
-            here = [(slot, it) for slot, it in enumerate(state.workers) if it.pc in system.agent.HERE]
             ours = {name: holds(space, state) for name, holds in PREDICATES.items()}
-            ours[TOLD] = {slot for slot, it in here if system.told(space, state, it)}
             assert dict(zip(ours, said[twin_dynamic.tla_state(space, state)], strict=True)) == ours, state
 
 

@@ -9,9 +9,7 @@ import pytest
 from side_by_side import apart, job
 
 from rallypoint.cli.shared import spaces
-from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import HARDENING
-from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import etcd3
@@ -23,8 +21,6 @@ from rallypoint.tla.tools.manifest import Config, Constant, load_manifest
 from rallypoint.tla.tools.twin import numbered
 
 LARGEST = 500  # This is a number of states.
-STANDING = r"{<<i, S!MembershipStatus(w[i])>> : i \in S!Members}"
-"""The result of ``num_nodes_waiting`` for each member."""
 ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "AddressOfRank0", "ClosedIsFinal"}
 """No state of a small space violates these. test_bites.py constructs states that do."""
 
@@ -86,7 +82,7 @@ def sides(tmp_path_factory):
     @cache
     def of(module):
         configs = [replace(it, name=name) for name, it in (small() if module == twin.MODULE else small3()).items()]
-        formulas = [*(f"S!{name}" for name in predicates(module)), STANDING]
+        formulas = [f"S!{name}" for name in predicates(module)]
         result, graph = tlc.state_graph(job(configs, formulas, tmp_path_factory.mktemp(module)))
         assert graph is not None, result
         return [(config, *side) for config, side in zip(configs, apart(graph, len(configs)), strict=True)]
@@ -115,7 +111,7 @@ def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
     assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 
-def agreed(module, sides, membership_status):
+def agreed(module, sides):
     """Assert that both sides agree in each state. Return each predicate with each value that it takes somewhere."""
     its, judged, seen = of_module(module).twin, predicates(module), set()
     for config, _, said in sides(module):
@@ -123,30 +119,18 @@ def agreed(module, sides, membership_status):
         for state, _ in numbered(space, "Spec"):
             ours = {name: holds(space, state) for name, holds in judged.items()}
             seen |= ours.items()
-            members = ((slot, it) for slot, it in enumerate(state.workers) if it.pc == "member")
-            ours[STANDING] = {(slot, membership_status(space, state, it).waiting) for slot, it in members}
             assert dict(zip(ours, said[its.tla_state(space, state)], strict=True)) == ours, (config.name, state)
     return seen
 
 
 @pytest.mark.ci
 def test_the_predicates_of_both_sides_agree_in_each_state(sides):
-    def membership_status(space, state, worker):
-        text, keys = (
-            state.store.value(machine.active_version_key(space.rules)),
-            tuple(key for key, _ in state.store.nodes),
-        )
-        return machine.membership_status(system.rules_of(space, worker), worker, text, keys)
-
-    seen = agreed("Rendezvous", sides, membership_status)
+    seen = agreed("Rendezvous", sides)
     assert {name for name, truth in seen if (name, not truth) not in seen} == ELSEWHERE
 
 
 @pytest.mark.slow
 def test_the_predicates_of_both_sides_agree_in_each_state_on_v3(sides):
-    def membership_status(space, state, worker):
-        return system3.machine.membership_status(system3.rules_of(space, worker), worker, state.store.keys.nodes)
-
-    seen = agreed("Rendezvous3", sides, membership_status)
+    seen = agreed("Rendezvous3", sides)
     of_lost_leases = {"NeverTwoVersions", "NeverOverruled", "NeverUncounted"}
     assert {name for name in etcd3.NEVER if (name, False) not in seen} <= of_lost_leases

@@ -11,7 +11,8 @@ What TLC 2.15 writes with ``-dump dot,actionlabels`` (tried):
 * with a liveness property each state gets a dashed stuttering loop, which is no transition of the specification
   and is left out here;
 * with SYMMETRY or VIEW one arbitrary state stands for its class: such graphs must not be compared;
-* after a violation the dump is incomplete.
+* after a violation the dump is incomplete;
+* one worker thread writes the states in the order in which it evaluates their invariants.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
 
 from rallypoint.model.explorer import collector_off
-from rallypoint.tla.tools.values import State, UnreadableError, changes, in_order, parse_state, show
+from rallypoint.tla.tools.values import State, UnreadableError, Value, changes, in_order, parse, parse_state, show
+
+RESULTS = "PublicResults"
+"""The operator with what the public calls return in a state. A model has ``results_of`` for it."""
 
 Edge: TypeAlias = tuple[State, str, State]
 Moves: TypeAlias = Counter[tuple[str, State]]
@@ -39,6 +43,8 @@ class Graph:
     states: frozenset[State]
     initial: frozenset[State]
     edges: Counter[Edge]
+    results: Mapping[State, Value] | None = field(default=None, compare=False)
+    """The value of ``RESULTS`` in each state, which is () if there is no such operator. None if nobody has asked."""
 
     @classmethod
     def from_edges(cls, initial: Iterable[State], edges: Iterable[Edge] | Mapping[Edge, int]) -> Graph:
@@ -65,10 +71,11 @@ _FRAME = re.compile(r"(strict )?digraph \w+ \{|(node|edge|graph) \[.*|\w+ ?=.*|s
 
 
 @collector_off()
-def read_dot(path: Path) -> Graph:
+def read_dot(path: Path, results: Sequence[str] | None = None) -> Graph:
     """Read the graph that TLC dumped. Unknown attributes are ignored.
 
-    Raises UnreadableError for any unknown line, a missing state or a missing end.
+    ``results`` has the text of ``RESULTS`` for each state in the order of the dump, or is empty if there is no such
+    operator. Raises UnreadableError for any unknown line, a missing state, a missing result or a missing end.
     """
     names: dict[str, State] = {}
     initial: list[State] = []
@@ -95,7 +102,17 @@ def read_dot(path: Path) -> Graph:
         named = Counter({(names[source], action, names[target]): n for (source, action, target), n in edges.items()})
     except KeyError as missing:
         raise UnreadableError(f"{path.name} has an edge but no state for node {missing}") from missing
-    return Graph(frozenset(names.values()), frozenset(initial), named)
+    by_state = None if results is None else _pair_results(list(names.values()), results)
+    return Graph(frozenset(names.values()), frozenset(initial), named, by_state)
+
+
+def _pair_results(states: Sequence[State], texts: Sequence[str]) -> dict[State, Value]:
+    if not texts:
+        return dict.fromkeys(states, ())
+    if len(texts) != len(states):
+        raise UnreadableError(f"TLC has printed {RESULTS} {len(texts)} times for {len(states)} states")
+    values = {text: parse(text) for text in set(texts)}
+    return {state: values[text] for state, text in zip(states, texts, strict=True)}
 
 
 def _state(label: str) -> State:
@@ -110,22 +127,21 @@ def _state(label: str) -> State:
 
 @collector_off()
 def compare(tlc: Graph, model: Graph, names: tuple[str, str] = ("TLC", "model")) -> str:
-    """Describe how the graphs differ in states, initial states, edges or edge counts. Return "" if they are equal.
+    """Describe how the graphs differ in states, initial states, edges, edge counts or results. Return "" if in none.
 
-    The text has the first difference, a shortest path to it, each side's transitions there, and the totals of all
-    differences. It calls the two graphs by their ``names``.
+    The text has the first difference, a shortest path to it, each side's transitions or results there, and the totals
+    of all differences. It calls the two graphs by their ``names``.
     """
     model = _sharing(tlc, model)
     if tlc == model:
-        return ""
+        return _compare_results(tlc, model, names)
     totals = f"Only in {names[0]}: {_only(tlc, model)}. Only in {names[1]}: {_only(model, tlc)}."
     if tlc.initial != model.initial:
         odd = min(tlc.initial ^ model.initial, key=show)
         return f"Only {names[0] if odd in tlc.initial else names[1]} starts in: {show(odd)}\n{totals}"
     of_tlc, of_model = tlc.moves(), model.moves()
-    queue = sorted(tlc.initial, key=show)
-    came_from: dict[State, tuple[str, State] | None] = dict.fromkeys(queue)
-    for state in queue:
+    came_from = _shortest_paths(tlc)
+    for state in came_from:
         theirs, ours = of_tlc[state], of_model[state]
         if theirs != ours:
             lines = [_headline(state, theirs, ours, tlc.states & model.states, names), totals]
@@ -134,11 +150,36 @@ def compare(tlc: Graph, model: Graph, names: tuple[str, str] = ("TLC", "model"))
             lines += ["", f"Enabled there in {names[0]}:", *_moves_lines(state, theirs, ours)]
             lines += ["", f"Enabled there in {names[1]}:", *_moves_lines(state, ours, theirs)]
             return "\n".join(lines)
-        for action, target in theirs:
+    return f"The graphs agree wherever an initial state leads, and differ elsewhere\n{totals}"
+
+
+def _shortest_paths(graph: Graph) -> dict[State, tuple[str, State] | None]:
+    """Map the reachable states, nearest first, to the last action and the last but one state of a shortest path."""
+    queue, moves = sorted(graph.initial, key=show), graph.moves()
+    came_from: dict[State, tuple[str, State] | None] = dict.fromkeys(queue)
+    for state in queue:
+        for action, target in moves[state]:
             if target not in came_from:
                 came_from[target] = (action, state)
                 queue.append(target)
-    return f"The graphs agree wherever an initial state leads, and differ elsewhere\n{totals}"
+    return came_from
+
+
+def _compare_results(left: Graph, right: Graph, names: tuple[str, str]) -> str:
+    """Describe the nearest state of two equal graphs in which a public call returns different values."""
+    if left.results is None or right.results is None or left.results == right.results:
+        return ""
+    came_from = _shortest_paths(left)
+    differing = [state for state in came_from if left.results[state] != right.results[state]]
+    ours, theirs = (State({RESULTS: results[differing[0]]}) for results in (left.results, right.results))
+    if () in (ours[RESULTS], theirs[RESULTS]):
+        return f"Only {names[0] if theirs[RESULTS] == () else names[1]} defines {RESULTS}"
+    lines = [
+        f"A public call returns different results: {names[0]} has {_effect(theirs, ours)}, "
+        f"and {names[1]} has {_effect(ours, theirs)}",
+        f"The states and edges are equal. The results differ in {len(differing)} of {len(left.states)} states.",
+    ]
+    return "\n".join([*lines, "", "Path to the first of them:", *_path_lines(differing[0], came_from)])
 
 
 def _sharing(left: Graph, right: Graph) -> Graph:
@@ -146,7 +187,8 @@ def _sharing(left: Graph, right: Graph) -> Graph:
     known = {state: state for state in left.states}
     same = {state: known.get(state, state) for state in right.states}
     edges = {(same[source], action, same[target]): count for (source, action, target), count in right.edges.items()}
-    return Graph(frozenset(same.values()), frozenset(same[state] for state in right.initial), Counter(edges))
+    results = right.results and {same[state]: value for state, value in right.results.items()}
+    return Graph(frozenset(same.values()), frozenset(same[state] for state in right.initial), Counter(edges), results)
 
 
 def _headline(state: State, tlc: Moves, model: Moves, shared: frozenset[State], names: tuple[str, str]) -> str:

@@ -58,6 +58,15 @@ def sources(folder: Path, module: str) -> dict[str, str]:
     return found | {module: text}
 
 
+def defines(folder: Path, module: str, name: str, generated: Mapping[str, str]) -> bool:
+    """Does a module, or one that it extends, define this operator without parameters? ``generated`` has more texts."""
+    file = folder / f"{module}.tla"
+    text = uncommented(generated.get(module) or (read_source(file) if file.is_file() else ""))
+    extended = re.findall(r"\w+", " ".join(re.findall(r"^EXTENDS (\w+(?:,\s*\w+)*)", text, re.M)))
+    is_here = re.search(rf"^{name}\s*==", text, re.M) is not None
+    return is_here or any(defines(folder, other, name, generated) for other in extended)
+
+
 def flattened(module: str, replaced: Mapping[str, str], name: str) -> str:
     """Merge one of our modules and all that it extends into the module ``name``, with operators ``replaced``.
 

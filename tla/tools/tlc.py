@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import selectors
 import shutil
 import signal
@@ -20,7 +21,8 @@ from pathlib import Path
 from typing import TypeAlias
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla.tools.graph import Graph, read_dot
+from rallypoint.tla.tools.graph import RESULTS, Graph, read_dot
+from rallypoint.tla.tools.modules import defines
 from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, read_version, with_transitions
 from rallypoint.tla.tools.toolchain import Jar, Java, archive_options, find_jar, find_java
 from rallypoint.tla.tools.values import UnreadableError
@@ -33,6 +35,13 @@ _NO_FILES = ("-XX:-UsePerfData", "-XX:-CreateCoredumpOnCrash")  # A killed JVM w
 # Registering TLC's events with the flight recorder takes a tenth of a short run.
 _NO_FLIGHT_RECORDER = "-Djfr.unsupported.vm=true"
 _SPEAK_ENGLISH = ("-Duser.language=en", "-Duser.country=US", "-Dfile.encoding=UTF-8")
+_RESULTS_MARK = f"{RESULTS} = "
+_PRINTS_RESULTS = """---- MODULE {module}WithResults ----
+EXTENDS {module}
+Printer == INSTANCE TLC
+PrintResults == Printer!PrintT("{mark}" \\o Printer!ToString({results}))
+====
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,25 +152,42 @@ def state_graphs(
     TLC stops at the first violation, so leave the properties out of the cfg to get the whole graph. With SYMMETRY or
     VIEW, the graph has one arbitrary state of each class, and is useful only for counting. If the dump's number of
     states differs from TLC's count, the verdict is ``harness failed``. ``wanted`` says for each job whether its graph
-    is needed. Writing one takes a third of TLC's time.
+    is needed. Writing one takes a third of TLC's time. A graph includes the value of ``graph.RESULTS`` in each state.
     """
     with tempfile.TemporaryDirectory(prefix="rallypoint-graph-") as place:
         wanted = wanted or [True] * len(jobs)
         dumps = [Path(place) / f"{index}.dot" if is_wanted else None for index, is_wanted in enumerate(wanted)]
         dumping = [replace(job, dump=dump, coverage=False) for job, dump in zip(jobs, dumps, strict=True)]
-        for index, result in run_all(dumping, parallel):
+        for index, result in run_all([_printing_results(job) if job.dump else job for job in dumping], parallel):
             if dump := dumps[index]:
-                yield index, *_with_graph(result, dump)
+                yield index, *_with_graph(result, dump, has_results=_dumps_each_state(jobs[index]))
                 dump.unlink(missing_ok=True)
             else:
                 yield index, result, None
 
 
-def _with_graph(result: TlcResult, dump: Path) -> tuple[TlcResult, Graph | None]:
+def _dumps_each_state(job: Job) -> bool:
+    """Does the dump have each state in which TLC evaluates the invariants, and no other in its place?"""
+    return not re.search(r"^\s*(\w*CONSTRAINTS?|SYMMETRY|VIEW)\b", job.cfg, re.M)
+
+
+def _printing_results(job: Job) -> Job:
+    """Add an invariant that prints ``graph.RESULTS``, if the module has it. That changes no state and no verdict."""
+    if not (_dumps_each_state(job) and defines(job.spec_dir, job.module, RESULTS, job.generated)):
+        return job
+    name = f"{job.module}WithResults"
+    text = _PRINTS_RESULTS.format(module=job.module, mark=_RESULTS_MARK, results=RESULTS)
+    cfg = f"{job.cfg}\nINVARIANT PrintResults\n"
+    return replace(job, module=name, cfg=cfg, workers=1, generated={**job.generated, name: text})
+
+
+def _with_graph(result: TlcResult, dump: Path, *, has_results: bool) -> tuple[TlcResult, Graph | None]:
+    texts = [line.removeprefix(_RESULTS_MARK) for line in result.printed if line.startswith(_RESULTS_MARK)]
+    result = replace(result, printed=tuple(line for line in result.printed if not line.startswith(_RESULTS_MARK)))
     if result.verdict != "holds":
         return result, None
     try:
-        graph = read_dot(dump)
+        graph = read_dot(dump, texts if has_results else None)
     except (OSError, UnreadableError) as error:
         return replace(result, verdict="harness failed", reason=f"the dump cannot be read: {error}"), None
     if len(graph.states) != result.states:

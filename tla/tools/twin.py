@@ -8,13 +8,13 @@ prints it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import asdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, replace
 from functools import lru_cache
 from typing import Any
 
 from rallypoint.model.explorer import Explorer, collector_off
-from rallypoint.model.relation import fair_steps
+from rallypoint.model.relation import fair_steps, relation
 from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.values import State, Value, canonical, function
 
@@ -59,9 +59,28 @@ def numbered(config: Any, specification: str) -> Iterator[tuple[Any, list[tuple[
 @collector_off()
 def model_graph(config: Any, tla_state: Callable[[Any, Any], State], specification: str = "Spec") -> Graph:
     """Return the model's labelled state graph, for a comparison with TLC's dump of this ``specification``."""
-    found = [(tla_state(config, state), steps) for state, steps in numbered(config, specification)]
-    states = [state for state, _ in found]
+    found = list(numbered(config, specification))
+    states = [tla_state(config, state) for state, _ in found]
     if len(set(states)) != len(states):
         raise ValueError("two states of the model are one of the specification")
-    edges = Counter((state, action, states[target]) for state, steps in found for action, target in steps)
-    return Graph.from_edges(states[:1], edges)
+    edges = Counter(
+        (states[source], action, states[target]) for source, (_, steps) in enumerate(found) for action, target in steps
+    )
+    results = dict(zip(states, _public_results(config, [state for state, _ in found]), strict=True))
+    return replace(Graph.from_edges(states[:1], edges), results=results)
+
+
+def _public_results(config: Any, states: Sequence[Any]) -> list[Value]:
+    """Return the value of the operator ``graph.RESULTS`` in each state, or () if the model has no ``results_of``."""
+    results_of = getattr(relation(config), "results_of", None)
+    if results_of is None:
+        return [()] * len(states)
+    known: dict[tuple[int, int], Value] = {}
+
+    def of_node(store: Any, node: Any) -> Value:
+        key = id(store), id(node)  # Hashing a store is slow, and the explorer shares equal parts among its states.
+        if key not in known:
+            known[key] = canonical(results_of(config, store, node))
+        return known[key]
+
+    return [function({slot: of_node(it.store, node) for slot, node in enumerate(it.workers)}) for it in states]

@@ -7,17 +7,19 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 
-from rallypoint.cli.shared import spaces
+from rallypoint.cli.shared import sampling, spaces
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HOLDS
 from rallypoint.spec.declarations import require_agreement
-from rallypoint.spec.protocols import of_module
+from rallypoint.spec.protocols import Protocol, of_module
 from rallypoint.spec.sequence import svg
 from rallypoint.spec.sources import search_checksum
 from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select
@@ -31,6 +33,11 @@ SAMPLED = "not seen to fail = no state on these walks broke it; other states wer
 @spaces.set_option
 @click.option("--all-invariants", is_flag=True, help="Check all invariants, not only those of the configuration.")
 @number_option("--random", 1, None, "Instead of a search, try this number of random walks.", metavar="WALKS")
+@click.option(
+    "--sample",
+    type=click.Choice([protocol.name for protocol in sampling.SAMPLED]),
+    help=f"Instead of a CONFIG, walk through this model with random constants and up to {sampling.MAX_NODES} nodes.",
+)
 @number_option("--depth", 1, None, "Largest number of steps of a random walk.", default=200)
 @number_option("--seed", 0, None, "The same seed gives the same walks.", default=1)
 @file_option("--svg", "svg_file", "Draw the counterexample as a sequence diagram into this file. Needs one CONFIG.")
@@ -48,6 +55,7 @@ def command(
     changes: tuple[str, ...],
     all_invariants: bool,
     random: int | None,
+    sample: str | None,
     depth: int,
     seed: int,
     svg_file: Path | None,
@@ -62,8 +70,14 @@ def command(
 
     The exit code is 0 if every configuration has the expected verdict, else 1. With --set no verdict is expected: then
     1 means that an invariant is violated, or that the search was cut off. With --random, 1 means that an invariant is
-    violated that should hold.
+    violated that should hold. With --sample, 1 means that a walk has failed, or that none has got anywhere.
     """
+    if sample:
+        has_depth = click.get_current_context().get_parameter_source("depth") is not ParameterSource.DEFAULT
+        if names or changes or has_depth or svg_file or dot_file or serve:
+            todo = "combine it only with --random, --seed and --json"
+            raise UnusableError("--sample chooses its own configurations", f"--sample {sample}", todo)
+        return _sample(next(it for it in sampling.SAMPLED if it.name == sample), random, seed, json_file)
     manifest = load_manifest()
     if serve:
         from rallypoint.cli.explore import page
@@ -112,6 +126,28 @@ def command(
             raise UnusableError("nothing to draw", f"{chosen[0].name} has no counterexample", "leave --svg out")
         write_text(svg_file, svg(*results[0].drawing(next(iter(results[0].runs)))), "the drawing")
     return 1 if surprising else 0
+
+
+def _sample(protocol: Protocol, walks: int | None, seed: int, json_file: Path | None) -> int:
+    """Take random walks with random constants, and show the values that were covered, or the walk that has failed."""
+    require_agreement(protocol)
+    console = wide_console()
+    with activity(protocol.title, console) as show:
+        result = sampling.sample(protocol, seed=seed, walks=walks, on_progress=show)
+    violations: dict[str, list[dict[str, Any]]] = {}
+    if found := result.counterexample:
+        violations = {name: found.model.rows(run) for name, run in found.runs.items()}
+        for name, rows in violations.items():
+            console.print(run_table(f"{found.config.name}: {name} is violated", rows))
+            console.print(found.model.meaning(name))
+    elif result.verdict == HOLDS:
+        values = ((name, ", ".join(map(str, taken))) for name, taken in result.values.items())
+        console.print(table(f"{protocol.title}, random walks from seed {seed}", ("constant", "values"), values))
+    console.print(result.size)
+    console.print(result.detail or SAMPLED)
+    facts = {name: getattr(result, name) for name in ("walks", "steps", "completed", "largest", "values", "detail")}
+    write_json(json_file, {"as_expected": result.verdict == HOLDS, "seed": seed, **facts, "violations": violations})
+    return 0 if result.verdict == HOLDS else 1
 
 
 def _choose_configs(

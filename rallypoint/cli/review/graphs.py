@@ -1,5 +1,6 @@
 """Search the configurations of a plan with the model and with TLC, and compare the state graphs.
 
+A graph includes what the public calls return in each state.
 Each configuration of a plan gets its rows, whether it runs or not.
 """
 
@@ -12,13 +13,14 @@ from dataclasses import replace
 
 from rallypoint.cli.check.formal import MAX_GROWTH, is_refinement, why_not_modelled
 from rallypoint.cli.check.rows import Row, checking
-from rallypoint.cli.review.impact import has_same_size
+from rallypoint.cli.review.impact import evaluates, has_same_size
 from rallypoint.cli.review.plan import MAX_GRAPH_STATES, Plan, size
 from rallypoint.cli.review.results import GraphChange, Results
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.results import find_uncompared
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.output import TlcResult
@@ -104,10 +106,13 @@ def _search(plan: Plan, config: Config, results: Results) -> None:
 
 def compare_first(plan: Plan, results: Results, on_progress: Callable[[str], None]) -> list[Config]:
     """Give TLC the few configurations that tell the most, also with the old specification. Return the other ones."""
+    if uncompared := find_uncompared(plan.impact.protocol):
+        what = "every result that the live code takes from the model"
+        results.add(Row("TLC", what, "", VIOLATED, detail=" ".join(uncompared), subject=plan.title))
     first = _choose_first(plan, results.searches)
     unchanged = [it for it in first if _has_graph(it) and it.name in plan.old and has_same_size(it, plan.old[it.name])]
     graphs = {config.name: pair for config, pair in _run_tlc(plan, first, results, on_progress) if config in unchanged}
-    in_tla = plan.impact.changes_tla_steps
+    in_tla = plan.impact.changes_tla_steps or any(_changes_tla_graph(plan, config) for config in unchanged)
     before = {name: of_model if in_tla else of_tlc for name, (of_tlc, of_model) in graphs.items()}
     if in_tla and plan.impact.python:  # Otherwise the side that has not changed still has the old graph.
         on_progress(f"{plan.title}: running TLC on the old specification")
@@ -146,6 +151,12 @@ def compare_rest(plan: Plan, configs: Sequence[Config], results: Results, on_pro
 def _has_graph(config: Config) -> bool:
     """Do TLC and the model both visit all states of this configuration?"""
     return not config.expected.property and not is_refinement(config)
+
+
+def _changes_tla_graph(plan: Plan, config: Config) -> bool:
+    """Does TLC need a changed definition for the steps or the results, and not only for a property?"""
+    without_properties = replace(config, invariants=(), properties=(), refines="")
+    return any(evaluates(without_properties, change) for change in plan.impact.tla)
 
 
 def _graph_size(graph: Graph) -> tuple[int, int]:

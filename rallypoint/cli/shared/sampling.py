@@ -26,9 +26,9 @@ from rallypoint.tla.tools.manifest import Config, Counts, Expected, load_manifes
 
 SAMPLED = (*PROTOCOLS, REGISTER, STORE)
 MAX_NODES = 16
-MAX_STEPS_PER_NODE = 80
+MAX_STEPS_PER_NODE = 60
 MAX_DRAWS = 1_000
-WALKS = {"etcd": 300, "etcd3": 300, "dynamic": 300, "register": 2_000, "store": 1_500}
+WALKS = {"etcd": 250, "etcd3": 300, "dynamic": 300, "register": 2_000, "store": 1_500}
 """The number of walks that take about 20 seconds of one core."""
 ROUTINE = ("Rejoins", "Restarts", "Sets", "Gets", "Calls")
 """The budgets of what every node does again and again. They grow with the number of nodes, unlike those of faults."""
@@ -166,7 +166,7 @@ class _Space:
     def _draw_value(self, name: str, nodes: int, rng: random.Random) -> int | bool:
         default = self._defaults.get(name, 1)
         if isinstance(default, bool):
-            return rng.choice([value for value in (False, True) if not self._is_known_to_fail(name, value)])
+            return default if self._is_known_to_fail(name) else rng.choice((False, True))
         if name in ROUTINE:
             return rng.randint(nodes, 3 * nodes) if rng.random() < 0.9 else 0
         if self._places[name].startswith("Budget."):
@@ -174,13 +174,9 @@ class _Space:
         lowest = min(default, 1)  # A 0 is often a division by zero, or has a meaning that the default would show.
         return rng.choice((default, rng.randint(lowest, 4), rng.randint(lowest, max(MAX_NODES, 2 * default))))
 
-    def _is_known_to_fail(self, name: str, value: bool) -> bool:
-        """Does the manifest use this value only to show that an invariant needs the other one?"""
-
-        def is_used(configs: list[Config]) -> bool:
-            return any(it.constants.get(name, self._defaults[name]) == value for it in configs)
-
-        return is_used(self._unsafe) and not is_used(self._holding)
+    def _is_known_to_fail(self, name: str) -> bool:
+        """Does the manifest change this truth value to show a limit of the protocol, under all its rules?"""
+        return any(it.constants.get(name, self._defaults[name]) != self._defaults[name] for it in self._unsafe)
 
 
 # --- one walk ---------------------------------------------------------------------------------------------------------
