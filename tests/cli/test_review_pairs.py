@@ -17,6 +17,7 @@ from rallypoint.model.relation import Event, Move, Step, steps
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.spec.sources import ROOT
+from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import load_manifest
 
 PROTOCOLS = {protocol.name: protocol for protocol in MODELLED}
@@ -77,6 +78,8 @@ def observed(name):
                 code[action] |= ran
             for invariant, holds in parts.properties.INVARIANTS.items():
                 code[invariant] |= watch(holds, config, state)[None]
+            for worker in state.workers if hasattr(parts.system, "results_of") else ():
+                code[RESULTS] |= watch(parts.system.results_of, config, state.store, worker)[None]
     labels = defaultdict(set)
     for label in filter(None, code):
         for ran in code[label]:
@@ -121,7 +124,7 @@ def test_a_function_runs_in_a_step_or_an_invariant_that_uses_its_twin(name):
 @each_etcd_model
 def test_each_action_has_a_function_that_runs_when_the_model_takes_it(name):
     known, ran_for = pairing(PROTOCOLS[name]), observed(name)
-    taken = set().union(*ran_for.values()) - {"Init", *known.properties}
+    taken = set().union(*ran_for.values()) - {"Init", RESULTS, *known.properties}
     assert taken
     for action in sorted(taken | known.actions):
         assert action in known.operators, (

@@ -142,7 +142,8 @@ def test_a_changed_test_runs_or_is_not_checked(tmp_path, monkeypatch):
         "@pytest.mark.ci\ndef test_of_ci(): assert False\n"
         "@pytest.mark.slow\ndef test_slow(): pass\n"
     )
-    results, tests = Results(), [f"test_a.py::test_{name}" for name in ("skipped", "of_ci", "slow")]
-    quick_tests.run_tests([["test_a.py"]], tests, results, everything=False)
-    verdicts = {row.what: row.verdict for row in results.rows}
-    assert verdicts == dict(zip(tests, ("not checked", "violated", "not checked"), strict=True))
+    for name, verdict in ("skipped", "not checked"), ("of_ci", "violated"), ("slow", "not checked"):
+        results, test = Results(), f"test_a.py::test_{name}"
+        with quick_tests.testing([quick_tests.Batch([test], quick_tests.AS_IN_CI, named=True, required=True)], results):
+            pass
+        assert [(row.what, row.verdict) for row in results.rows] == [(test, verdict)]

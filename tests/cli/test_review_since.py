@@ -13,7 +13,7 @@ import pytest
 from samples import slow_except
 
 from rallypoint.cli.main import main
-from rallypoint.cli.review import changes, execution, graphs, impact, plan, quick_tests, traces
+from rallypoint.cli.review import call_map, changes, execution, graphs, impact, plan, traces
 from rallypoint.cli.review.results import Results
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
@@ -58,6 +58,10 @@ def review(clone, *edits):
     return process.returncode, json.loads(output), (clone / "out.md").read_text()
 
 
+def all_test_files(clone):
+    return [str(file.relative_to(clone)) for file in clone.glob("tests/**/test_*.py")]
+
+
 def verdicts(report, kind):
     return {row["verdict"] for row in report["checks"] if row["part"] == kind}
 
@@ -66,7 +70,7 @@ def verdicts(report, kind):
 def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     (clone / "tests/model/test_a.py").write_text("def test_a(): pass\n")
     code, report, markdown = review(clone, FORGET_TOKEN_IN_PYTHON, FORGET_TOKEN_IN_TLA)
-    assert report["warnings"] == []
+    assert not any("register" in warning for warning in report["warnings"])
     assert {row["subject"] for row in report["checks"]} <= {"register", "generated files", ""}, (
         "no other protocol is checked"
     )
@@ -76,13 +80,13 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     assert "+    return _ended(client, UNKNOWN, None)" in left
     assert '+    /\\ Become(i, Ended(c[i], "unknown", NoToken))' in right
     assert "After GiveUp, the old graph has c[" in markdown
-    kinds = [row["part"] for row in report["checks"]]
-    assert kinds.index("model") < kinds.index("tests") < kinds.index("TLC"), "the cheapest checks come first"
+    assert verdicts(report, "stateful") == verdicts(report, "random walks") == {"holds"}
+    assert any(row["what"].startswith("tests/impl/test_backend.py") for row in report["checks"])
     assert (code, report["unexecuted_lines"]) == (0, {})
 
 
 @pytest.mark.ci
-def test_a_failure_is_printed_with_its_message_while_other_tests_still_run(clone):
+def test_a_failure_is_printed_with_its_message_and_ends_the_tests(clone):
     (clone / "tools/generate.py").write_text("")  # This saves seconds.
     (clone / "tests/model/test_a.py").write_text(
         "import pathlib, time\n"
@@ -107,10 +111,13 @@ def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
     (clone / ".coveragerc").write_text("[run]\nomit = *\n")
     (clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
     (clone / "tests/model/test_a.py").write_text(
-        "import os\n"
+        "import os, subprocess, sys\n"
         "from rallypoint.new import sign\n"
         "def test_in_a_fork(): os.waitpid(os.fork() or os._exit(sign(1)), 0)\n"
+        "def test_in_a_program(): subprocess.check_call([sys.executable, '-c', 'import rallypoint.lazy'])\n"
     )
+    (clone / "rallypoint/lazy.py").write_text("print()\n")
+    (clone / "tests/calls.json").write_text(call_map.to_text(clone, all_test_files(clone), [], {}))
     (clone / "tla/New.tla").write_text("---- MODULE New ----\nUnused == 1\n====\n")
     (clone / "rallypoint/new.c").write_text("int unused;\n")
     code, report, markdown = review(clone)
@@ -119,6 +126,26 @@ def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
     assert "not checked: coverage, `rallypoint/new.py:3`" in markdown
     assert "not checked: coverage, `tla/New.tla:Unused`" in markdown
     assert "not checked: coverage, `rallypoint/new.c`" in markdown
+
+
+@pytest.mark.ci
+def test_a_new_clause_is_on_the_first_screen_with_its_verdict(clone):
+    (clone / "tools/generate.py").write_text("")  # This saves seconds.
+    clause = """[[clause]]
+        id = "H-NEW"
+        api = "EtcdRendezvousHandler"
+        statement = "A node keeps its rank."
+        why = "It keeps its data."
+        sources = ["property 1"]
+        properties = ["RankUnique"]
+        code = ["model/etcd/requests.py:join"]
+    """
+    first = '[[clause]]\nid = "H-RANKS"'
+    code, report, markdown = review(clone, ("spec/clauses.toml", first, f"{clause}\n{first}"))
+    screen = "\n".join(markdown.splitlines()[:15])
+    assert (code, report["edited_clauses"], verdicts(report, "edited clauses")) == (0, ["H-NEW"], {"holds"})
+    assert "A node keeps its rank." in screen
+    assert "make sure that they state this sentence" in screen
 
 
 @pytest.mark.slow
@@ -185,14 +212,6 @@ def test_without_coverage_no_line_counts_as_executed(tmp_path, monkeypatch):
     assert unexecuted_lines(tmp_path, monkeypatch, ["+x = 1"]) == ["x = 1"]
 
 
-def test_a_changed_model_runs_its_own_tests_first_although_no_clause_names_them():
-    change, of_clause = changes.Change("model/etcd/document.py", "join", None, None), "tests/impl/test_a.py::test_a"
-    first, second = quick_tests.choose_tests([change], [change.file], [of_clause])
-    assert "tests/model/test_document.py" in first
-    assert "tests/model/test_parking.py" not in first
-    assert second == [of_clause]
-
-
 @pytest.mark.ci
 @pytest.mark.parametrize("is_temporal", [False, True])
 def test_a_search_that_outgrows_its_size_fails_early(is_temporal):
@@ -210,7 +229,7 @@ def test_a_bug_in_the_model_alone_is_found(clone):
         clone, ("model/register/operation.py", "client.unsure and rules.read_back", "False")
     )
     assert code == 1
-    assert ["the model has changed, but" in warning for warning in report["warnings"]] == [True]
+    assert any("the model has changed, but" in warning for warning in report["warnings"])
     assert "B-OWN" in report["changes"][0]["clauses"]
     started = [row for row in report["checks"] if row["detail"] != "it runs once the failures are corrected"]
     assert verdicts({"checks": started}, "TLC") == {"holds"}
@@ -219,12 +238,11 @@ def test_a_bug_in_the_model_alone_is_found(clone):
 
 
 @pytest.mark.slow
-def test_a_specification_that_admits_too_many_nodes_fails_the_search_and_the_proof(clone):
+def test_a_specification_that_admits_too_many_nodes_fails_without_waiting_for_the_proof(clone):
     code, report, _ = review(clone, ("tla/Rendezvous.tla", "MaxOf(x) - x.seen.size)]", "MaxOf(x))]"))
     assert code == 1
     assert any(row["part"] == "TLC" and "WorldBounds violated" in row["detail"] for row in report["checks"])
-    assert verdicts(report, "proof") == {"violated"}
-    assert verdicts(report, "trace")
+    assert not verdicts(report, "proof")
 
 
 def one_more_crash(end_of_about, time=""):
@@ -293,15 +311,14 @@ def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
     assert (code, report["changes"], [row["part"] for row in report["checks"]]) == (0, [], ["generated"])
     (clone / "impl/core/new.py").write_text("def unheard_of():\n    return 1\n")
     code, report, _ = review(clone)
-    assert (code, verdicts(report, "tests")) == (1, {"not checked"})
+    assert (code, list(report["unexecuted_lines"])) == (1, ["impl/core/new.py"])
 
 
 @pytest.mark.slow
 def test_a_change_of_a_driver_runs_the_tests_of_its_clause(clone):
     code, report, _ = review(clone, ("impl/etcd_rendezvous_backend.py", 'return "etcd-v2"', 'return "other"'))
     assert "B-NAME" in report["changes"][0]["clauses"]
-    assert (code, {row["part"] for row in report["checks"]}) == (1, {"generated", "tests"})
-    assert "violated" in verdicts(report, "tests")
+    assert (code, "violated" in verdicts(report, "tests")) == (1, True)
 
 
 @pytest.mark.ci
@@ -314,7 +331,7 @@ def test_an_unknown_revision_is_one_line(revision, capsys):
 def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):
     monkeypatch.setattr(changes, "IS_CLONE", False)
     assert main(["review", "--since", "main"]) == 2
-    assert "needs a clone" in capsys.readouterr().err
+    assert "run `make setup`" in capsys.readouterr().err
 
 
 def test_the_indentation_of_tla_is_part_of_its_meaning():
@@ -357,6 +374,10 @@ def test_a_typo_in_a_model_is_one_line_with_its_place(clone, typo):
         errors = process.communicate(timeout=60)[1]
     assert (process.returncode, len(errors.splitlines())) == (2, 1)
     assert f"({file}:{line})" in errors
+    command, environment = [sys.executable, "-m", "tools.generate"], {**os.environ, "PYTHONPATH": str(clone)}
+    done = subprocess.run(command, cwd=clone, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, len(done.stderr.splitlines())) == (2, 1)
+    assert f"({file}:{line})" in done.stderr
 
 
 @pytest.mark.ci

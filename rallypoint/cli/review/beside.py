@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Callable, Iterator, Sequence
 
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.document import Block, Listing, SideBySide
 from rallypoint.cli.review.pairs import pairing, twins_of
+from rallypoint.cli.review.unjudged import list_some
 from rallypoint.spec.definitions import Definition
 from rallypoint.spec.protocols import Protocol
 
 MAX_ACTIONS_SHOWN = 4
-"""If more actions use a helper, only their names are shown."""
+"""If more actions use a helper, only a few of their names are shown."""
 
 
 def change_blocks(
@@ -52,6 +52,6 @@ def _helper_blocks(listing: Listing, helper: Change, actions: Sequence[Definitio
         return
     title = f"{helper.name} has no twin in {'Python' if helper.is_tla else 'TLA+'}. These actions use it:"
     if len(actions) > MAX_ACTIONS_SHOWN:
-        yield Listing(title, textwrap.fill(", ".join(action.name for action in actions), 100))
+        yield f"{title} {list_some([action.name for action in actions])}."
     else:
         yield Listing(title, "\n\n".join(action.text for action in actions), "tla")

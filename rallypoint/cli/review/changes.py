@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import difflib
 import io
 import re
@@ -10,6 +11,7 @@ import tarfile
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
@@ -39,6 +41,12 @@ class Change:
         return f"{self.file}{'::' if self.file.startswith('tests/') else ':'}{self.name}"
 
     @property
+    def is_declaration(self) -> bool:
+        """Is this the fields of a class, or the imports and declarations of a module? Many decisions share those."""
+        statements = [node for side in (self.before, self.after) if side for node in side.statements]
+        return self.name == REST or any(isinstance(node, ast.ClassDef) for node in statements)
+
+    @property
     def is_tla(self) -> bool:
         return self.file.endswith(".tla")
 
@@ -52,6 +60,14 @@ def module_name(file: str) -> str:
     """Return the name under which a shipped file or folder is imported."""
     path = f"rallypoint/{file.removeprefix('rallypoint/')}"
     return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+@cache
+def shipped_python(root: Path) -> dict[str, str]:
+    """Return the text of each shipped Python file."""
+    paths = (path for folder in REVIEWED_FOLDERS for path in (root / folder).rglob("*.py"))
+    own = (path for path in paths if path.is_file() and path == path.resolve())  # rallypoint/ links to the others.
+    return {str(path.relative_to(root)): path.read_text(encoding="utf-8") for path in own}
 
 
 def _git(*arguments: str, failure: str = "git has failed") -> bytes:
@@ -121,11 +137,17 @@ def _identity(definition: Definition | None) -> tuple[Path, str, str] | None:
     return file if definition.is_tla else file.parent, definition.name, definition.meaning
 
 
-def edited_tests(files: Sequence[str], old_root: Path) -> list[str]:
+def changes_in_tests(files: Sequence[str], old_root: Path) -> list[Change]:
+    """Return the changed definitions below ``tests/``, other than imports."""
+    own = (file for file in files if file.startswith("tests/") and file.endswith(".py"))
+    changes = (change for file in own for change in _changes_in(file, old_root))
+    return [change for change in changes if change.name != REST]
+
+
+def edited_tests(changes: Sequence[Change]) -> list[str]:
     """Return the tests that are new, or whose own code has changed."""
-    test_files = (file for file in files if file.startswith("tests/") and Path(file).match("test_*.py"))
-    changes = (change for file in test_files for change in _changes_in(file, old_root) if change.after)
-    tests = (f"{change.file}::{change.name.partition('.')[0]}" for change in changes)
+    in_files = (change for change in changes if change.after and Path(change.file).match("test_*.py"))
+    tests = (f"{change.file}::{change.name.partition('.')[0]}" for change in in_files)
     return [test for test in dict.fromkeys(tests) if test.partition("::")[2].startswith(("test", "Test"))]
 
 

@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -18,7 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from rallypoint.cli.review.changes import REVIEWED_FOLDERS, Change, module_name
+from rallypoint.cli.review.changes import Change, module_name, shipped_python
 from rallypoint.cli.review.lines import Arc, Source
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sources import ROOT
@@ -34,7 +35,8 @@ disable_warnings = no-data-collected, already-imported, no-ctracer
 include = {patterns}
 """
 _CHILD_SETTINGS = """parallel = true
-patch = _exit
+patch = {patches}
+sigterm = {sigterm}
 concurrency = {concurrency}
 """
 
@@ -54,6 +56,7 @@ class Execution:
         self.can_measure = find_spec("coverage") is not None
         self.unexecuted: dict[str, list[int]] = {}
         """The numbers of those lines, for each file that has any."""
+        self._lock = threading.Lock()
         self._sources: dict[str, Source] = {}
         self._arcs: dict[str, set[Arc]] = defaultdict(set)
         self._readers: dict[str, list[_Reader]] = {}
@@ -89,10 +92,11 @@ class Execution:
             yield
         finally:
             coverage.stop()
-            self._add(coverage.get_data())
+            with self._lock:
+                self._add(coverage.get_data())
 
     @contextmanager
-    def measured_python(self) -> Iterator[list[str]]:
+    def measured_python(self, *, with_subprocesses: bool = False) -> Iterator[list[str]]:
         """Yield a command to use in place of ``python``, and then count the lines that it and its forks executed."""
         if not (self.can_measure and self.unexecuted):
             yield [sys.executable]
@@ -100,11 +104,13 @@ class Execution:
         from coverage import CoverageData, CoverageException
 
         concurrency = "thread, greenlet" if find_spec("greenlet") else "thread"  # The simulation runs on greenlets.
-        with self._settings_file(_CHILD_SETTINGS.format(concurrency=concurrency)) as settings:
+        patches = "_exit, subprocess" if with_subprocesses else "_exit"
+        more = _CHILD_SETTINGS.format(concurrency=concurrency, patches=patches, sigterm=with_subprocesses)
+        with self._settings_file(more) as settings:
             folder = settings.parent
             yield [sys.executable, "-m", "coverage", "run", f"--rcfile={settings}", f"--data-file={folder / 'data'}"]
             for file in folder.glob("data.*"):
-                with suppress(CoverageException):  # A fork may have been killed while it wrote its file.
+                with self._lock, suppress(CoverageException):  # A fork may have been killed while it wrote its file.
                     data = CoverageData(file)
                     data.read()
                     self._add(data)
@@ -143,10 +149,7 @@ class Execution:
 
 
 def _find_readers(constants: set[str]) -> Iterator[_Reader]:
-    for path in (path for folder in REVIEWED_FOLDERS for path in (ROOT / folder).rglob("*.py")):
-        if not (constants and path.is_file() and path == path.resolve()):  # rallypoint/ links to the other folders.
-            continue
-        file, text = str(path.relative_to(ROOT)), path.read_text(encoding="utf-8")
+    for file, text in shipped_python(ROOT).items() if constants else ():
         if mentioned := [constant for constant in constants if constant in text]:
             source = _read_source(ROOT, file)
             yield from (_Reader(name, file, lines) for name in mentioned if (lines := source.lines_reading(name)))

@@ -10,12 +10,14 @@ from pathlib import Path
 
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.pairs import pairing, twins_of
+from rallypoint.cli.review.unjudged import list_some
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.spec.protocols import MODELLED, STORE, Protocol, of_module
 from rallypoint.spec.sources import ROOT, protocol_files
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import Config, Counts
 from rallypoint.tla.tools.modules import sources
 
@@ -49,6 +51,8 @@ class Impact:
     """The changes of the TLA+ modules that its configurations use."""
     new_configs: Sequence[Config]
     """The configurations whose entries in the manifest are new or have changed."""
+    new_properties: frozenset[str] = frozenset()
+    """The properties that no configuration has checked before."""
 
     @property
     def changes_tla_steps(self) -> bool:
@@ -61,7 +65,7 @@ class Impact:
         return sorted({name for change in (*self.python, *self.tla) for name in self.properties_changed_by(change)})
 
     def properties_changed_by(self, change: Change) -> set[str]:
-        names = {name for config in self.configs for name in (*config.invariants, *config.tlc_properties)}
+        names = _checked(self.configs)
         if change.is_tla and not _affects_steps(change, self.configs):
             modules = {config.module for config in self.configs}
             return {name for name in names if any(change.name in _tla_uses(module, name) for module in modules)}
@@ -85,8 +89,13 @@ def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Seq
             python, tla = ([it for it in side if _concerns_store(it)] for side in (python, tla))
         new_configs = [config for config in configs if _entry(config) != old_entries.get(config.name)]
         if python or tla or new_configs:
-            impacts.append(Impact(protocol, configs, python, tla, new_configs))
+            new_properties = _checked(configs) - _checked(it for it in old if of_module(it.module) == protocol)
+            impacts.append(Impact(protocol, configs, python, tla, new_configs, new_properties))
     return impacts
+
+
+def _checked(configs: Iterable[Config]) -> frozenset[str]:
+    return frozenset(name for config in configs for name in (*config.invariants, *config.tlc_properties))
 
 
 def _concerns_store(change: Change) -> bool:
@@ -148,12 +157,12 @@ def _predicate_uses(name: str, protocol: Protocol) -> frozenset[tuple[str, str]]
 
 
 def _affects_steps(change: Change, configs: Iterable[Config]) -> bool:
-    return any(_is_used(change, config.module, (config.specification, *config.replaced.values())) for config in configs)
+    return any(_is_used(change, it.module, (it.specification, RESULTS, *it.replaced.values())) for it in configs)
 
 
 def evaluates(config: Config, change: Change) -> bool:
     """Does TLC need this changed definition for the configuration?"""
-    roots = (config.specification, *config.replaced.values(), *config.invariants, *config.tlc_properties)
+    roots = (config.specification, *config.replaced.values(), *config.invariants, *config.tlc_properties, RESULTS)
     return change.name not in config.replaced and _is_used(change, config.module, roots)
 
 
@@ -221,7 +230,7 @@ def twin_of(definition: Definition) -> Definition | None:
 
 def protocol_warnings(impact: Impact) -> Iterator[str]:
     title = impact.protocol.title
-    for name in impact.properties:
+    for name in (name for name in impact.properties if name not in impact.new_properties):
         in_python, in_tla = (
             any(name in impact.properties_changed_by(change) for change in side) for side in (impact.python, impact.tla)
         )
@@ -239,16 +248,20 @@ def protocol_warnings(impact: Impact) -> Iterator[str]:
 def manifest_warnings(old: Sequence[Config], new: Sequence[Config]) -> Iterator[str]:
     """Yield each way in which the manifest checks less than before, or expects another verdict."""
     today = {config.name: config for config in new}
+    new_rules = _rules(new) - _rules(old)
     names: dict[str, list[str]] = {}
     for config in old:
-        for difference in _differences(config, today.get(config.name)):
-            names.setdefault(difference, []).append(f"`{config.name}`")
+        for difference in _differences(config, today.get(config.name), new_rules):
+            names.setdefault(difference, []).append(config.name)
     for difference, configs in names.items():
-        others = f" and {len(configs) - 5} more" if len(configs) > 5 else ""
-        yield f"{difference}: {', '.join(configs[:5])}{others}."
+        yield f"{difference}: {list_some(configs)}."
 
 
-def _differences(old: Config, new: Config | None) -> Iterator[str]:
+def _rules(configs: Iterable[Config]) -> set[str]:
+    return {rule for config in configs for rule in config.constants.get("Rules", ())}
+
+
+def _differences(old: Config, new: Config | None, new_rules: set[str]) -> Iterator[str]:
     if new is None:
         yield "Removed from the manifest"
         return
@@ -256,8 +269,15 @@ def _differences(old: Config, new: Config | None) -> Iterator[str]:
         yield f"`{name}` is no longer checked in"
     if old.expected.property != new.expected.property:
         yield "The manifest expects another verdict for"
-    if not has_same_size(old, new):
-        yield "Other constants or rules than before"
+    for name in sorted((old.constants.keys() & new.constants.keys()) - {"Rules"}):
+        if old.constants[name] != new.constants[name]:
+            yield f"`{name}` was {old.constants[name]}, and is now {new.constants[name]}, in"
+    for rule in sorted(((_rules([old]) ^ _rules([new])) | ({*old.without} ^ {*new.without})) - new_rules):
+        yield f"The rule `{rule}` was switched on or off in"
+    if old.specification != new.specification:
+        yield f"The specification is now `{new.specification}` in"
+    if (old.constraint, old.view) != (new.constraint, new.view):
+        yield "Another constraint or view limits the search of"
     if new.time == "long" and old.time != "long":
         yield "No longer run by CI"
     if new.counts == Counts() != old.counts:
@@ -272,6 +292,12 @@ def clause_warnings(old: Sequence[Clause], new: Sequence[Clause]) -> Iterator[st
             yield f"The clause {before.id} was removed. It said: {before.statement}"
             continue
         if after.statement != before.statement:
-            yield f'The clause {before.id} said "{before.statement}" It now says "{after.statement}"'
+            yield rewording(before, after)
         for name in sorted(set(before.properties) - set(after.properties)):
             yield f"The clause {before.id} no longer asks for `{name}`."
+        if dropped := sorted({*before.tests, *before.code} - {*after.tests, *after.code}):
+            yield f"The clause {before.id} no longer names {list_some(dropped)}."
+
+
+def rewording(before: Clause, after: Clause) -> str:
+    return f'The clause {before.id} said "{before.statement}" It now says "{after.statement}"'

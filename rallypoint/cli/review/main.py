@@ -83,10 +83,10 @@ def command(
     from runs on today's sources. Without it, a clause is "not checked". The exit code is 1 if a property, function or
     test that a clause names does not exist.
 
-    With --since, show the changed decisions beside their TLA+ definitions, their clauses, and how the state graphs
-    differ. A changed protocol is searched and compared with its specification, also with more nodes than places, and
-    its proof and a trace validation run. The cheapest checks come first, and a failure is printed at once. The exit
-    code is then 1 unless every check has run and holds, and these checks have executed every changed line.
+    With --since, show the new requirements, the changed decisions beside their TLA+ definitions, and how the state
+    graphs differ. The quick tests that execute the changed code run. A changed protocol is searched and compared with
+    its specification, and its proof, random walks and a trace validation run. The first failure ends the review. The
+    exit code is then 1 unless every check has run and holds, and these checks have executed every changed line.
     """
     if revision is not None:
         if ids or code is not None or results or searches or fail_on_gaps:
@@ -113,7 +113,7 @@ def command(
         console.print(line, style="bold red")
     _print_gaps(console, reviewed)
     console.print(f"searches: {_origin(searches, explored, 'run `rallypoint explore --json FILE` for --explored')}")
-    how_to_test = "run `make test CI=1`, or give --tests FILE" if IS_CLONE else "they need a clone: run `make test CI=1` there"
+    how_to_test = "run `make test CI=1`, or give --tests FILE" if IS_CLONE else "run `make test CI=1` in a clone"
     console.print(f"tests: {_origin(results, outcomes, how_to_test)}")
     verdicts = Counter(item.evidence.verdict for item in reviewed)
     counts = f"{verdicts[HOLDS]} hold, {verdicts[VIOLATED]} violated, {verdicts[NOT_CHECKED]} not checked"
@@ -129,22 +129,22 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
     try:  # The change may have broken any of these modules.
         for protocol in MODELLED:
             protocol.load()
-        from rallypoint.cli.review import since
+        from rallypoint.cli.review import report, since
     except Exception as error:
         raise explain(error, "the models cannot be loaded") from error
     console = wide_console()
 
     def print_failure(row: Row) -> None:
-        console.print(coloured(row.verdict, since.describe_failure(row)), soft_wrap=True)
+        console.print(coloured(row.verdict, report.describe_failure(row)), soft_wrap=True)
 
     with activity("reading the changes", console) as show:
         reviewed = since.review_since(revision, show, print_failure, everything=everything)
-    blocks = list(since.to_blocks(reviewed))
+    blocks = list(report.to_blocks(reviewed))
     document.print_blocks(console, blocks)
-    console.print(since.summary(reviewed), style="bold green" if reviewed.holds else "bold red")
+    console.print(report.summary(reviewed), style="bold green" if reviewed.holds else "bold red")
     if markdown:
         write_text(markdown, document.to_markdown(blocks), "the review")
-    write_json(json_file, since.to_json(reviewed))
+    write_json(json_file, report.to_json(reviewed))
     return 0 if reviewed.holds else 1
 
 

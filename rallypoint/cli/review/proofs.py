@@ -39,14 +39,14 @@ def choose_proofs(changes: Sequence[Change], impacts: Sequence[Impact]) -> dict[
 
 @contextmanager
 def proving(proofs: dict[str, str], results: Results) -> Iterator[None]:
-    """Run these proofs while the block runs, and add their rows after it."""
+    """Run these proofs while the block runs, and add their rows after it, unless a check has failed."""
     if not proofs:
         yield
         return
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "PYTHONSAFEPATH": "1"}
     with closing(spawn(partial(_prove, list(proofs)), 0.0, environment)) as child:
         yield
-        for module in proofs.values():
+        for module in () if results.has_failed else proofs.values():
             for row in _receive(child, module):
                 results.add(row)
                 if row.size:  # Only a proof that the prover could translate has one.

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review.execution import Execution
+from rallypoint.cli.shared.sampling import Sample
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla.tools.manifest import Config
@@ -41,6 +42,8 @@ class Results:
     """The modules whose proofs have reached a verdict."""
     trace_modules: list[str] = field(default_factory=list)
     """The modules with which TLC has validated a trace."""
+    samples: dict[str, Sample] = field(default_factory=dict)
+    """The random walks, by the name of their protocol."""
     execution: Execution = field(default_factory=Execution)
     on_failure: Callable[[Row], None] | None = None
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review.changes import Change
+from rallypoint.cli.review.drivers import live_protocols
 from rallypoint.cli.review.impact import Impact
 from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
@@ -23,9 +24,10 @@ TIMEOUT_S = 600.0
 
 
 def choose_traces(changes: Sequence[Change], impacts: Sequence[Impact]) -> list[Protocol]:
-    """Return the protocols with traces whose model, specification or validation has changed."""
+    """Return the protocols with traces whose model, driver, specification or validation has changed."""
     changed = {change.file for change in changes}
     protocols = {impact.protocol for impact in impacts if impact.python or impact.tla}
+    protocols.update(live_protocols(changes, impacts))
     return [it for it in (*PROTOCOLS, JOB) if it in protocols or changed & _validating_files(it)]
 
 

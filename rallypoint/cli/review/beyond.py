@@ -1,0 +1,120 @@
+"""The checks beyond the manifest: random walks with many nodes, and a new constant at other values than its default."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from rallypoint.cli.check.rows import Row, checking
+from rallypoint.cli.review.impact import Impact
+from rallypoint.cli.review.results import Results
+from rallypoint.cli.shared import sampling, spaces
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import NOT_CHECKED
+from rallypoint.spec.protocols import of_module
+from rallypoint.tla.tools.manifest import Config, Counts
+
+WALKS, LIVENESS, CONSTANTS = "random walks", "liveness", "new constants"
+MAX_LIVENESS_STATES = 20_000
+
+
+@dataclass(frozen=True)
+class NewConstant:
+    """A constant of the model and the specification that no configuration had before the change."""
+
+    impact: Impact
+    name: str
+    default: Any
+
+    @property
+    def configs(self) -> list[Config]:
+        """The configurations that must hold, and give it another value than its default."""
+        holding = (config for config in self.impact.configs if not config.expected.property)
+        return [config for config in holding if config.constants.get(self.name, self.default) != self.default]
+
+
+def find_new_constants(impacts: Sequence[Impact], old_manifest: Sequence[Config]) -> Iterator[NewConstant]:
+    for impact in impacts:
+        old = {name for it in old_manifest if of_module(it.module) == impact.protocol for name in it.constants}
+        today = {name for config in impact.configs for name in config.constants}
+        for name, default in impact.protocol.twin.CONSTANTS.defaults().items():
+            if name in today - old:
+                yield NewConstant(impact, name, default)
+
+
+def walk(impact: Impact, results: Results, on_progress: Callable[[str], None]) -> None:
+    """Add the row of the random walks through a changed model."""
+    protocol = impact.protocol
+    if not (impact.python and protocol in sampling.SAMPLED):
+        return
+    on_progress(f"{protocol.title}: random walks")
+    what = "drawn constants"
+    try:
+        found = results.samples[protocol.name] = sampling.sample(protocol)
+    except UnusableError as error:
+        results.add(Row(WALKS, what, "", NOT_CHECKED, detail=str(error), subject=protocol.title))
+    else:
+        results.add(Row(WALKS, what, found.size, found.verdict, found.seconds, found.detail, protocol.title))
+
+
+def check_constant(constant: NewConstant, results: Results, on_progress: Callable[[str], None]) -> None:
+    """Search the small configurations for liveness again, with each value that the manifest gives the constant.
+
+    Its author would have to foresee which property the constant breaks, and with which faults. A new kind of fault is
+    left out, because each configuration chooses the faults under which its property is promised.
+    """
+    protocol, name = constant.impact.protocol, constant.name
+    if not constant.configs:
+        todo = f"add a configuration that must hold with another value than {constant.default}"
+        detail = f"TLA+ and the model are compared only at its default; {todo}"
+        results.add(Row(CONSTANTS, name, "", NOT_CHECKED, detail=detail, subject=protocol.title))
+    if protocol.twin.CONSTANTS.places()[name].startswith("Budget."):
+        return
+    for config in _derived_configs(constant):
+        on_progress(f"{protocol.title}: searching {config.name}")
+        found = None
+        with checking(protocol.title, LIVENESS, config.name) as row:
+            found = _search(config)
+            if found and found.runs:
+                row.detail = f"{found.verdict}, but not with {name} = {constant.default}; mend it, or its clause"
+        if found and found.runs:
+            control = _search(replace(config, constants={**config.constants, name: constant.default}))
+            if not control or control.runs:  # The property is not promised for these bounds.
+                continue
+            results.counterexamples.append(found)
+        if found:
+            results.searches[config.name] = found
+        if found or row.detail:
+            results.add(row)
+        if results.has_failed:
+            return
+
+
+def _search(config: Config) -> spaces.Found | None:
+    """Return None if the constants do not fit together, or if the search would be long."""
+    try:
+        found = spaces.explore(config, max_states=MAX_LIVENESS_STATES)
+    except (UnusableError, ValueError):
+        return None
+    return found if found.complete else None
+
+
+def _derived_configs(constant: NewConstant) -> list[Config]:
+    """Give each configuration for liveness each value: with the bounds that come with the value, and with its own."""
+    impact, name = constant.impact, constant.name
+    own = [it for it in impact.configs if it.module == impact.protocol.module and not it.expected.property]
+    live = [it for it in own if it.properties and it.time != "long" and it not in constant.configs]
+    derived = [
+        _with_values(config, {key: source.constants[key] for key in keys if key in source.constants})
+        for keys in ((name, "Min", "Max"), (name,))
+        for source in constant.configs
+        for config in live
+    ]
+    return list({config.name: config for config in derived}.values())
+
+
+def _with_values(config: Config, values: Mapping[str, Any]) -> Config:
+    changes = [f"{name}={value}" for name, value in values.items() if config.constants.get(name) != value]
+    name = " --set ".join([config.name, *changes])
+    return replace(config, name=name, constants={**config.constants, **values}, counts=Counts())

@@ -1,0 +1,97 @@
+"""The first screen of a review: the verdict, and what no check can decide for the reviewer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from rallypoint.cli.check.rows import Row
+from rallypoint.cli.review import beyond, requirements
+from rallypoint.cli.review.document import Block, Bullets, Heading
+from rallypoint.cli.review.impact import rewording
+from rallypoint.cli.review.unjudged import list_some
+from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.protocols import of_module
+from rallypoint.tla.tools.manifest import Config
+
+if TYPE_CHECKING:
+    from rallypoint.cli.review.since import ChangeReview
+
+
+def decision_blocks(review: ChangeReview) -> Iterator[Block]:
+    if review.edited_clauses:
+        yield Heading("New and reworded clauses")
+        yield Bullets([_describe_clause(edited, review) for edited in review.edited_clauses])
+    checked = [
+        *_describe_properties(review),
+        *(_describe_config(config, review) for config in review.new_configs),
+        *(_describe_constant(constant, review) for constant in review.new_constants),
+    ]
+    if checked:
+        yield from (Heading("Properties, configurations and constants"), Bullets(checked))
+    shown = {rewording(it.before, it.clause) for it in review.edited_clauses if it.before}
+    if warnings := [warning for warning in review.warnings if warning not in shown]:
+        yield from (Heading("Warnings"), Bullets(warnings))
+
+
+def _worst(rows: Sequence[Row]) -> str:
+    verdicts = {row.verdict for row in rows}
+    return next((it for it in (VIOLATED, HARNESS_FAILED, NOT_CHECKED, HOLDS) if it in verdicts), NOT_CHECKED)
+
+
+def _describe_clause(edited: requirements.EditedClause, review: ChangeReview) -> str:
+    clause, before = edited.clause, edited.before
+    row = next(row for row in review.results.rows if (row.part, row.what) == (requirements.KIND, clause.id))
+    lines = [f"{clause.id} ({'reworded' if before else 'new'}): {clause.statement}"]
+    if before and before.statement != clause.statement:
+        lines.append(f"Before: {before.statement}")
+    properties = f" for {list_some(clause.properties)}" if clause.properties else ""
+    lines.append(f"Verdict{properties}: {row.verdict}. {row.detail or row.size}.")
+    edited_properties = {name for it in review.impacts if it.protocol == clause.protocol for name in it.properties}
+    if edited_properties.isdisjoint(clause.properties) and set(review.edited_tests).isdisjoint(clause.tests):
+        lines.append("None of its properties and tests has changed, so make sure that they state this sentence.")
+        invariants = clause.protocol.properties.INVARIANTS
+        meanings = ((name, invariants[name].__doc__) for name in clause.properties if name in invariants)
+        lines += [f"`{name}` says: {text.splitlines()[0]}" for name, text in meanings if text]
+    return "\n  ".join(lines)
+
+
+def _describe_properties(review: ChangeReview) -> Iterator[str]:
+    for impact in review.impacts:
+        rows = [
+            it for it in review.results.rows if (it.part, it.subject) == (requirements.VACUITY, impact.protocol.title)
+        ]
+        reached = {HOLDS: "Each case of their premises is reached", VIOLATED: "A property holds vacuously"}
+        names = [f"`{name}` ({'new' if name in impact.new_properties else 'changed'})" for name in impact.properties]
+        if names:
+            yield f"Properties: {', '.join(names)}. {reached.get(_worst(rows), 'Their premises are not checked')}."
+
+
+def _describe_config(config: Config, review: ChangeReview) -> str:
+    verdict = _worst([row for row in review.results.rows if row.what == config.name])
+    wanted = config.expected.property
+    if verdict == HOLDS and wanted:
+        verdict = f"violates `{wanted}`, as it must"
+    elif verdict == HOLDS:
+        checked = list_some(config.properties or config.invariants)
+        is_all = not config.properties and set(config.invariants) >= set(of_module(config.module).properties.INVARIANTS)
+        verdict = f"holds for {'all invariants' if is_all else checked}"
+    return f"New configuration `{config.name}`: {verdict}. {config.about}"
+
+
+def _describe_constant(constant: beyond.NewConstant, review: ChangeReview) -> str:
+    results, protocol, name = review.results, constant.impact.protocol, constant.name
+    searched = [it.config for it in results.searches.values() if it and it.complete and it.model.protocol == protocol]
+    compared = [config for config in results.tlc_runs if config in searched]
+    sample = results.samples.get(protocol.name)
+    values: dict[str, list[object]] = {
+        "TLC and the model": [config.constants.get(name) for config in compared],
+        "liveness": [config.constants.get(name) for config in searched if config.properties],
+        "random walks": list(sample.values.get(name, ())) if sample else [],
+    }
+    spelled = {
+        kind: sorted({str(it) for it in found if it is not None}, key=lambda it: (len(it), it))
+        for kind, found in values.items()
+    }
+    where = "; ".join(f"{kind}: {', '.join(found) or 'none'}" for kind, found in spelled.items())
+    return f"New constant `{name}`, by default {constant.default}. Checked values for {where}."

@@ -1,0 +1,41 @@
+"""Which protocols a changed file of the live code takes part in."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rallypoint.cli.review.changes import Change
+from rallypoint.cli.review.impact import Impact
+from rallypoint.spec.protocols import MODELLED, Protocol
+
+_ON_ETCD = ("etcd", "etcd3", "dynamic", "register", "store")
+_PROTOCOLS = {
+    "impl/etcd/": ("etcd",),
+    "impl/etcd3/": ("etcd3",),
+    "impl/dynamic": ("dynamic", "job"),
+    "impl/etcd_rendezvous_backend.py": ("dynamic", "register"),
+    "impl/transport/tcpstore.py": ("dynamic", "job"),
+    "impl/transport/": _ON_ETCD,
+    "impl/store/": _ON_ETCD,
+    "impl/etcd_server.py": (),
+    "impl/etcd_": _ON_ETCD,
+    "impl/agent/": ("job",),
+    "impl/job/": ("job",),
+    "impl/workers/": ("job",),
+    "impl/server/": (),
+    "impl/rounds/": (),
+    "impl/trainer/": (),
+    "impl/checkpoints/": (),
+    "impl/": (*_ON_ETCD, "job"),
+    "model/job/": ("job",),
+    "model/workers/": ("job",),
+}
+"""The first beginning that fits a file counts, so a new folder of ``impl/`` concerns all protocols."""
+
+
+def live_protocols(changes: Sequence[Change], impacts: Sequence[Impact]) -> list[Protocol]:
+    """Return the protocols whose real nodes may behave differently, through their model or through a driver."""
+    names = {impact.protocol.name for impact in impacts if any(it.file.startswith("model/") for it in impact.python)}
+    for change in changes:
+        names.update(next((found for start, found in _PROTOCOLS.items() if change.file.startswith(start)), ()))
+    return [protocol for protocol in MODELLED if protocol.name in names]
