@@ -36,7 +36,8 @@ def command(protocol: str | None, spec_dir: Path, with_cvc5: bool, json_file: Pa
     is printed, and --json has them all.
 
     The exit code is 0 only if every obligation is proved. One that exceeds z3's resource limit is "not checked".
-    A proof also fails unless z3 finds constants and a first state that satisfy Given, each ASSUME and Init.
+    A proof also fails unless z3 finds constants and a first state that satisfy Given, Init, and each ASSUME
+    that can be translated. The proof itself uses no ASSUME.
     With --cvc5, a counterexample of cvc5 fails the proof, too. What cvc5 gives up counts as proved by z3 alone.
     """
     tools, second_solver = {"z3": solver.VERSION}, None

@@ -20,9 +20,10 @@ from rallypoint.tla.tools.prover.syntax import Module
 pytestmark = pytest.mark.ci
 
 
-def written(folder, given="TRUE", init="x = 0", assume="TRUE", step="UNCHANGED x"):
+def written(folder, given="TRUE", init="x = 0", assume="TRUE", step="UNCHANGED x", types="Nat"):
     lines = ["CONSTANT N", "VARIABLE x", f"ASSUME {assume}", f"Given == N \\in Nat /\\ {given}", "Small(n) == N = n"]
-    lines += [f"Init == {init}", f"Next == {step}", "Types == x \\in Nat", "Invariant == Types", "Proved == Types"]
+    lines += [f"Init == {init}", f"Next == {step}", f"Types == x \\in {types}"]
+    lines += ["Invariant == Types", "Proved == Types"]
     return write_module(folder, "MeetingProof", lines)
 
 
@@ -39,6 +40,10 @@ CASES = {
     "a contradiction that the translation hides": (
         {"given": "Len(SelectSeq([i \\in {1} |-> i], LAMBDA i : TRUE)) > N"},
         [("Given", NOT_CHECKED)],
+    ),
+    "a contradiction in a type": (
+        {"init": "x \\in [a : {k \\in 1 .. N : k \\div 0 = 7}]", "types": "[a : Nat]"},
+        [("Init", NOT_CHECKED)],
     ),
     "many nodes": ({"given": "N > 6"}, []),
     "a choice in Init": ({"init": "x \\in 1 .. N /\\ x > 1"}, []),

@@ -49,6 +49,10 @@ from rallypoint.tla.tools.prover.values import (
 )
 
 
+class Choice(Symbol):
+    """A symbol of a picked value. Any other stands for what the translation computes or leaves open."""
+
+
 def whole_sort(sort: Sort) -> Set:
     element = variable(sort)
     return Set((Piece((element,), TRUE, element),), finite=FALSE)
@@ -64,10 +68,10 @@ def pick(of: Value, variables: Sequence[Term] = (), limit: int | None = None) ->
     """Return an arbitrary element, as ``Space.pick`` does."""
     if isinstance(of, Space):
         return of.pick(variables, limit)
-    elements = [one.instantiate([Symbol(v.sort)(*variables) for v in one.variables])[1] for one in as_set(of).pieces]
+    elements = [one.instantiate([Choice(v.sort)(*variables) for v in one.variables])[1] for one in as_set(of).pieces]
     value = elements.pop() if elements else ()
     for element in elements:
-        value = either(Symbol(Sort.BOOL)(*variables), element, value)
+        value = either(Choice(Sort.BOOL)(*variables), element, value)
     return value
 
 
@@ -103,7 +107,7 @@ def sequences(items: Value) -> Space:
         return _all_values_in(value, items) if is_sequence else _undecided(value, items)
 
     def new(variables: Sequence[Term], limit: int | None) -> Value:
-        key, count = variable(Sort.INT), Symbol(Sort.INT)(*variables)
+        key, count = variable(Sort.INT), Choice(Sort.INT)(*variables)
         if not limit:
             state_fact(count, lambda: at_most(ZERO, count))
         small = ZERO
@@ -124,7 +128,7 @@ def subsets(of: Value, *, finite: bool = False) -> Space:
     def new(variables: Sequence[Term], limit: int | None) -> Value:
         if limit:
             return Set(
-                tuple(Piece((), Symbol(Sort.BOOL)(*variables), pick(of, variables, limit)) for _ in range(limit))
+                tuple(Piece((), Choice(Sort.BOOL)(*variables), pick(of, variables, limit)) for _ in range(limit))
             )
         if isinstance(of, Set) and len(of.pieces) == 1 and is_flat(of.pieces[0].element):
             whole = of.pieces[0].renamed()
@@ -132,7 +136,7 @@ def subsets(of: Value, *, finite: bool = False) -> Space:
         else:
             own = (variable(Sort.ANY),)
             element = pick(of, [*variables, *own])
-        return counted([Piece(own, Symbol(Sort.BOOL)(*variables, *own), element)], literal(finite))
+        return counted([Piece(own, Choice(Sort.BOOL)(*variables, *own), element)], literal(finite))
 
     def elements() -> Set:
         part = variable(Sort.ANY)

@@ -16,6 +16,7 @@ from rallypoint.tla.tools.prover.examples import printed_terms
 from rallypoint.tla.tools.prover.expressions import Scope, State
 from rallypoint.tla.tools.prover.obligations import GIVEN, INIT, declarations, declare
 from rallypoint.tla.tools.prover.solver import Attempt, ask, find_example
+from rallypoint.tla.tools.prover.spaces import Choice
 from rallypoint.tla.tools.prover.syntax import Module
 from rallypoint.tla.tools.prover.terms import Term, all_of, literal, negate, same
 from rallypoint.tla.tools.prover.values import Space, Value
@@ -29,7 +30,8 @@ ATTEMPTS = (Attempt(10**6),)
 class _Question:
     """Can the ``chosen`` names have values of their ``types`` that satisfy the ``conditions``?
 
-    ``types`` has only the memberships in sets of records, functions or sets. The other names are defined by equations.
+    ``types`` has only those memberships in sets of records, functions or sets in which nothing is left open. The other
+    names are defined by equations.
     """
 
     chosen: dict[str, Value]
@@ -78,11 +80,22 @@ def _question(module: Module, last: str, size: int | None) -> _Question:
                 question.conditions.append(scope.holds(part))
             elif part.is_a("\\in"):
                 question.chosen[declaring[part]] = state.values[declaring[part]]
-                is_type = isinstance(scope.evaluate(part.operands[1]), Space)
-                (question.types if is_type else question.conditions).append(scope.holds(part))
+                membership = scope.holds(part)
+                is_type = isinstance(scope.evaluate(part.operands[1]), Space) and _has_only_choices(membership)
+                (question.types if is_type else question.conditions).append(membership)
         if name == GIVEN:
             question.conditions.extend(_assumed(scope))
     return question
+
+
+def _has_only_choices(formula: Term) -> bool:
+    """Do the picked values alone decide whether the formula is true?"""
+    terms, seen = [formula], {formula}
+    for term in terms:
+        new = set(term.args) - seen
+        seen |= new
+        terms += new
+    return all(isinstance(term.data, Choice) for term in terms if term.op == "apply")
 
 
 def _assumed(scope: Scope) -> Iterator[Term]:
