@@ -232,7 +232,7 @@ def somebody_untold(config: Config, state: State) -> bool:
     round_sizes = Counter(worker.version for worker in members)
     for worker in members:
         has_lost_member = round_sizes[worker.version] < (worker.world or 0)
-        has_waiter = any(other.pc == "wait" and other.version == worker.version for other in state.workers)
+        has_waiter = any(map(_trying, state.workers))
         can_grow = has_waiter and (worker.world or 0) < system.rules_of(config, worker).max_workers
         if (has_lost_member or can_grow) and not system.told(config, state, worker):
             return True

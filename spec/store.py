@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from rallypoint.model.explorer import Check
 from rallypoint.model.store import calls
-from rallypoint.model.store.operation import IDLE, IN_DOUBT, OUTCOMES, READ, TABLE, WRITTEN, Client
+from rallypoint.model.store.operation import IDLE, IN_DOUBT, OUTCOMES, READ, TABLE, TIMED_OUT, WRITTEN, Client
 from rallypoint.model.store.system import Config, State, effects_of, handle, number_of, value_in
 from rallypoint.spec.liveness import Liveness
 
@@ -72,12 +72,19 @@ def doubt_has_cause(config: Config, state: State) -> bool:
     return all(not config.rules.v3 and has_cause(client) for client in _clients(state) if client.outcome == IN_DOUBT)
 
 
+def stop_has_cause(config: Config, state: State) -> bool:
+    """A call raises a timeout only if its time has run out."""
+    timed_out = sum(client.outcome == TIMED_OUT for client in _clients(state))
+    return timed_out <= config.budget.give_ups - state.left.give_ups
+
+
 INVARIANTS: dict[str, Check] = {
     "TypeOK": type_ok,
     "AtMostOnce": at_most_once,
     "NoLateEffect": no_late_effect,
     "ResultIsTrue": result_is_true,
     "DoubtHasCause": doubt_has_cause,
+    "StopHasCause": stop_has_cause,
 }
 
 

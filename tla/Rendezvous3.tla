@@ -910,10 +910,10 @@ MinAreMembers ==
 \* If enough nodes keep trying, they form a group.
 EventuallyFinal == EnoughTry ~> (MinAreMembers \/ ~EnoughTry)
 
-\* The version of member x lacks a member, or has room for a node that waits.
+\* The version of member x lacks a member, or has room for a node that tries to join.
 ShouldRejoin(x) ==
     \/ Cardinality({k \in Members : w[k].version = x.version}) < x.world
-    \/ x.world < MaxOf(x.id) /\ \E k \in Slots : w[k].pc = "wait" /\ w[k].version = x.version
+    \/ x.world < MaxOf(x.id) /\ \E k \in Slots : Trying(w[k])
 
 \* Some member of an open run should rejoin, and would not be told so.
 SomebodyUntold == ~IsClosed /\ \E i \in Members : MembershipStatus(w[i]) = 0 /\ ShouldRejoin(w[i])

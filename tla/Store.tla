@@ -572,6 +572,11 @@ DoubtHasCause ==
             /\ \/ c[i].old.read_at < etcd.forgotten
                \/ c[i].has_intent /\ (etcd.concluded > 0 \/ ~(etcd.intents \subseteq {c[i].mark}))
 
+\* A call raises a timeout only if its time has run out. Without this, giving up would satisfy EventuallyReturns.
+StopHasCause ==
+    \A i \in Slots :
+        c[i].outcome = "timed out" => Cardinality({k \in Slots : c[k].outcome = "timed out"}) <= GiveUps - left.give_ups
+
 -----------------------------------------------------------------------------
 (* The refinement of AtomicStore. A call that writes takes effect when etcd applies its write, whether or not the *)
 (* client learns of that. Any other call takes effect with its last read of the key.                              *)

@@ -28,6 +28,8 @@ MISTAKES = {
     "dynamic-meeting-again": ("MeetingAgain", 'Wrong(x) == Withdrawing(x, NoView, "overruled")', "StopHasCause"),
     "register-vanished": ("Lost", 'Wrong(x) == Ended(x, "unknown", x.token)', "StopHasCause"),
     "register-live": ("Refused", "Wrong(x) == x", "EventuallyReturns"),
+    "late-node": ("ToAnnounce", 'Wrong(x) == "wait"', "EventuallyTold"),
+    "store-calls": ("Retry", 'Wrong(x) == Ended(x, "timed out")', "StopHasCause"),
 }
 
 
@@ -48,7 +50,7 @@ def test_tlc_objects_to_the_mistake(name, tmp_path):
     [
         *("crash", "given-up", "closed-for-long"),
         *("v3-crash", "v3-given-up", "v3-closed-ends"),
-        *("dynamic-host-dies", "dynamic-closing", "register-delayed"),
+        *("dynamic-host-dies", "dynamic-closing", "register-delayed", "store-one-client"),
     ],
 )
 def test_the_model_objects_to_the_same_stops_without_their_causes(name):
