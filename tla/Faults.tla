@@ -38,10 +38,16 @@ Stage == 3
 \* A search assumes this formula, so that TLC evaluates it first.
 BeginSearch == TLCSet(Seen, {})
 
+\* TLC itself reports its progress only once a minute.
+ReportProgress ==
+    TLCGet("distinct") % 5000 = 0 =>
+        PrintT("progress: " \o ToString(TLCGet("distinct")) \o " states, " \o ToString(TLCGet("queue")) \o " queued")
+
 \* This invariant is always true. It prints each combination of faults that the search reaches.
 ReportCombination ==
-    \/ left \in TLCGet(Seen)
-    \/ TLCSet(Seen, TLCGet(Seen) \cup {left}) /\ PrintT("faults " \o ToString(Used))
+    /\ ReportProgress
+    /\ \/ left \in TLCGet(Seen)
+       \/ TLCSet(Seen, TLCGet(Seen) \cup {left}) /\ PrintT("faults " \o ToString(Used))
 
 -----------------------------------------------------------------------------
 (* A simulation *)

@@ -35,7 +35,7 @@ def describe(config: Config, tally: Tally, choice: FaultChoice) -> Iterator[str]
         return
     happened = Counter(kind for faults in tally.faults for kind in faults)
     kinds = [kind for kind in kinds_of(config) if config.constants.get(kind.constant)]
-    if choice.most and not choice.depth:
+    if choice.most and not choice.depth and happened:
         faults = f"{any_faults(choice.most)} of this list at any moment"
         yield f"{config.name}: TLC tried every order of the steps of {_size(config)}, with {faults}:"
         yield from (f"  {kind.meaning}" for kind in kinds if happened[kind.name])
@@ -43,7 +43,7 @@ def describe(config: Config, tally: Tally, choice: FaultChoice) -> Iterator[str]
         possible = math.comb(len(happened) + choice.most - 1, choice.most)
         others = " The others cannot happen at this size, or need another fault first." * (reached < possible)
         yield f"{config.name}: {reached} of the {possible} combinations happened, counting repetitions.{others}"
-    else:
+    elif choice.depth:
         counts = ", ".join(f"{kind.constant} {happened[kind.name]:,}" for kind in kinds if happened[kind.name])
         yield f"{config.name}: {_size(config)}; faults in all behaviours: {counts or 'none'}"
     if idle := [f"{kind.meaning} ({kind.constant})" for kind in kinds if not happened[kind.name]]:
@@ -55,7 +55,11 @@ def _size(config: Config) -> str:
     if has_rounds(config):
         nodes = "one node" if constants.get("N") == 1 else f"{constants.get('N')} nodes"
         return f"{nodes} with --nnodes={constants.get('Min')}:{constants.get('Max')}"
-    return f"{constants.get('N')} clients"
+    calls = {"set_state": constants.get("Sets"), "get_state": constants.get("Gets")}
+    if "Names" in constants:
+        calls = {" or ".join(constants["Names"]): constants.get("Calls")}
+    made = " and ".join(f"{count} call{'s' * (count > 1)} of {name}" for name, count in calls.items() if count)
+    return f"{constants.get('N')} clients" + f" that make {made}" * bool(made)
 
 
 def as_json(config: Config, tally: Tally, *, is_sampled: bool) -> dict[str, Any]:

@@ -7,9 +7,10 @@ from dataclasses import fields, replace
 import pytest
 from samples import sized
 
+from rallypoint.cli import tlc_faults
 from rallypoint.cli.main import main
 from rallypoint.spec.protocols import of_module
-from rallypoint.tla.tools.faults import CALLS, FaultChoice, kinds_of
+from rallypoint.tla.tools.faults import CALLS, FaultChoice, Tally, kinds_of
 from rallypoint.tla.tools.instances import INSTANCES, PROTOCOLS, instance
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
 from rallypoint.tla.tools.tlc import run
@@ -59,11 +60,26 @@ def test_a_protocol_has_all_invariants_that_hold_in_its_configurations(name):
         (["job-crash", "--faults", "2"], "its faults cannot be combined"),
         (["etcd", "--faults", "2", "--distributed", "2"], "--distributed with --faults"),
         (["MCEtcdSimulation"], "add --simulate"),
+        (["ectd", "--faults", "2"], "did you mean 'etcd'?"),
+        (["etcd", "--faults", "two"], "'two' is not a whole number from 1 to 100"),
     ],
 )
 def test_bad_input_is_refused(arguments, said, capsys):
     assert main(["tlc", *arguments]) == 2
     assert said in capsys.readouterr().err
+
+
+def test_the_list_has_the_protocols(tmp_path, capsys):
+    assert main(["tlc", "--list", "--json", str(tmp_path / "list.json")]) == 0
+    assert "etcd-mixed" in capsys.readouterr().out
+    assert list(json.loads((tmp_path / "list.json").read_text())["protocols"]) == list(INSTANCES)
+
+
+def test_the_report_counts_only_the_kinds_that_happened_and_names_the_calls():
+    config, choice = instance("store", MANIFEST, is_simulated=False), FaultChoice(most=2)
+    tally = Tally(((), ("delays",), ("delays", "give_ups")), rounds=0)
+    assert tlc_faults.cells(config, tally, choice)["kinds of faults"] == 2
+    assert "2 calls of add or delete_key" in next(tlc_faults.describe(config, tally, choice))
 
 
 # --- searches ---------------------------------------------------------------------------------------------------------
@@ -79,21 +95,24 @@ def test_all_invariants_hold_with_any_two_faults(name, tlc):
     assert kind_names(name) - happened == WITHOUT_EFFECT.get(name, set())
 
 
-TRIPLES = {
-    "etcd": ("--set", "Min=2"),
-    "etcd3": ("--set", "Min=2"),
-    "dynamic": (),
-    "dynamic-host": (),
-    "register": (),
-    "store-v3": (),
-}
+TRIPLES = (
+    "etcd Min=2 LostRuns=0 Expiries=0",
+    "etcd LostReplies=0 Delays=0 Rejoins=0 Closes=0",
+    "etcd3 Min=2",
+    "dynamic",
+    "dynamic-host",
+    "register",
+    "store Forgettings=0",
+    "store-v3",
+)
+"""Each protocol with the constants that limit its search to about a million states."""
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(3700)
-@pytest.mark.parametrize("name", TRIPLES)
-def test_all_invariants_hold_with_any_three_faults(name, tlc):
-    code, record = tlc(name, "--faults", 3, *TRIPLES[name])
+@pytest.mark.parametrize("search", TRIPLES)
+def test_all_invariants_hold_with_the_triples_of_faults_that_fit(search, tlc):
+    name, *changes = search.split()
+    code, record = tlc(name, "--faults", 3, *(f"--set={change}" for change in changes))
     assert (code, record["verdict"]) == (0, "holds")
 
 
@@ -118,6 +137,13 @@ def test_liveness_holds_for_two_nodes_with_any_fault(arguments, tlc):
 def test_a_search_has_all_states_of_a_combination_that_is_set_by_hand():
     [config] = select(MANIFEST, ["late-write-crash"])
     assert config.surprises(run(FaultChoice(most=2).job(config))) == []
+
+
+@pytest.mark.ci
+def test_a_search_reports_its_progress_by_the_number_of_states():
+    config, counts = instance("etcd3", MANIFEST, is_simulated=False), []
+    run(FaultChoice(most=1).job(config), on_progress=lambda _, now: counts.append(now.states))
+    assert 5000 in counts
 
 
 @pytest.mark.ci
@@ -157,6 +183,7 @@ def test_what_is_promised_of_a_mixed_group_holds_with_any_fault(tlc):
 BROKEN_BY_PYTORCH = {
     "RankUnique": "LostRuns=1",
     "WorldAgree": "Delays=1 Rejoins=1",
+    "AddressOfRank0": "LostRuns=1 N=3",
     "OneLiveVersion": "LostLeases=1",
     "FinalAllConfirmed": "LostReplies=1",
     "CountMatchesWaiters": "Crashes=1",
@@ -169,10 +196,10 @@ BROKEN_BY_PYTORCH = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("invariant", BROKEN_BY_PYTORCH)
+@pytest.mark.parametrize("invariant", INSTANCES["etcd-mixed"].instead)
 def test_an_invariant_that_a_mixed_group_lacks_is_broken_by_a_node_of_pytorch(invariant):
-    assert invariant in INSTANCES["etcd-mixed"].instead
-    config = changed(select(MANIFEST, ["mixed"])[0], ["Min=1", "Rejoins=0", *BROKEN_BY_PYTORCH[invariant].split()])
+    [config] = select(MANIFEST, ["address-mixed" if invariant == "AddressOfRank0" else "mixed"])
+    config = changed(config, ["Min=1", "Rejoins=0", "Crashes=0", *BROKEN_BY_PYTORCH[invariant].split()])
     assert violated(config, invariant) == invariant
 
 

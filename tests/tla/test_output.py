@@ -125,3 +125,9 @@ def test_coverage_is_that_of_the_last_statistics() -> None:
     early = message(2201, "The coverage statistics at") + message(2772, action + "1:2")
     late = message(2201, "The coverage statistics at") + message(2772, action + "3:4") + message(2772, action + "0:2")
     assert judged(early + late + HOLDS).coverage == {"Up": (3, 6)}
+
+
+def test_a_simulation_reports_its_progress() -> None:
+    lines = ("@!@!@STARTMSG 2209:0 @!@!@", "Progress: 1234 states checked.", "@!@!@ENDMSG 2209 @!@!@")
+    *_, progress = map(Output().feed, lines)
+    assert progress == Progress(generated=1234, states=0, queued=0)

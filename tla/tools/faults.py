@@ -49,6 +49,8 @@ def kinds_of(config: Config) -> tuple[Kind, ...]:
 
 def with_budgets(config: Config, budget: int) -> Config:
     """Return the configuration with this budget for each kind of fault. Raises UnusableError if it has no kinds."""
+    if not config.source():
+        raise UnusableError(f"no module {config.module}", str(config.spec_dir), "copy the modules there with --write")
     kinds = kinds_of(config)
     if not kinds:
         todo = f"choose a configuration of one of the modules {', '.join(MODULES)}"

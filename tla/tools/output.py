@@ -61,7 +61,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What TLC reports while it runs. A simulation counts only the ``generated`` states."""
+    """What TLC reports while it runs. A number that it has not reported is 0."""
 
     generated: int
     states: int
@@ -165,6 +165,8 @@ class Output:
             if self._open:  # Add the cause of an exception to the enclosing message.
                 self._open[-1][2].append(message.text)
             return _progress(message)
+        if counts := _numbers(r'^"progress: (\d+) states, (\d+) queued"', line):  # Faults.tla prints this.
+            return Progress(0, *counts)
         self._text(line)
         return None
 
