@@ -9,9 +9,9 @@ from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review import beyond, requirements
 from rallypoint.cli.review.document import Block, Bullets, Heading
 from rallypoint.cli.review.impact import rewording
-from rallypoint.cli.review.unjudged import list_some
+from rallypoint.cli.review.lines import format_ranges
+from rallypoint.cli.review.unjudged import MAX_NAMES_SHOWN, list_some
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools.manifest import Config
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def _describe_clause(edited: requirements.EditedClause, review: ChangeReview) ->
     if before and before.statement != clause.statement:
         lines.append(f"Before: {before.statement}")
     properties = f" for {list_some(clause.properties)}" if clause.properties else ""
-    lines.append(f"Verdict{properties}: {row.verdict}. {row.detail or row.size}.")
+    lines.append(f"Verdict{properties}: {row.verdict} ({row.detail or row.size}).")
     edited_properties = {name for it in review.impacts if it.protocol == clause.protocol for name in it.properties}
     if edited_properties.isdisjoint(clause.properties) and set(review.edited_tests).isdisjoint(clause.tests):
         lines.append("None of its properties and tests has changed, so make sure that they state this sentence.")
@@ -73,9 +73,8 @@ def _describe_config(config: Config, review: ChangeReview) -> str:
     if verdict == HOLDS and wanted:
         verdict = f"violates `{wanted}`, as it must"
     elif verdict == HOLDS:
-        checked = list_some(config.properties or config.invariants)
-        is_all = not config.properties and set(config.invariants) >= set(of_module(config.module).properties.INVARIANTS)
-        verdict = f"holds for {'all invariants' if is_all else checked}"
+        names = config.properties or config.invariants
+        verdict = f"holds for {list_some(names) if len(names) <= MAX_NAMES_SHOWN else f'{len(names)} invariants'}"
     return f"New configuration `{config.name}`: {verdict}. {config.about}"
 
 
@@ -89,9 +88,10 @@ def _describe_constant(constant: beyond.NewConstant, review: ChangeReview) -> st
         "liveness": [config.constants.get(name) for config in searched if config.properties],
         "random walks": list(sample.values.get(name, ())) if sample else [],
     }
-    spelled = {
-        kind: sorted({str(it) for it in found if it is not None}, key=lambda it: (len(it), it))
-        for kind, found in values.items()
-    }
-    where = "; ".join(f"{kind}: {', '.join(found) or 'none'}" for kind, found in spelled.items())
+    where = "; ".join(f"{kind}: {_spell(found) or 'none'}" for kind, found in values.items())
     return f"New constant `{name}`, by default {constant.default}. Checked values for {where}."
+
+
+def _spell(values: Sequence[object]) -> str:
+    numbers = sorted({value for value in values if type(value) is int})
+    return format_ranges(numbers) or ", ".join(sorted({str(value) for value in values if value is not None}))
