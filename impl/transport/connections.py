@@ -63,6 +63,10 @@ class NotConnectedError(OSError):
     """There was no connection, so nothing was sent."""
 
 
+class GreetingTimeoutError(NotConnectedError, TimeoutError):
+    """The greeting has had no reply in time, so the request was not sent."""
+
+
 class ClosedWithoutReplyError(ConnectionError):
     """The server has closed the connection without a reply."""
 
@@ -190,8 +194,11 @@ class ConnectionPool:
         try:
             incoming = _ask(line, self._request(*greeting[:4], "1.1"), end)
             greeting.check(incoming.whole())
-        except BaseException:
+        except BaseException as error:
             line.close()
+            if isinstance(error, TimeoutError | ConnectionResetError):
+                kind = GreetingTimeoutError if isinstance(error, TimeoutError) else NotConnectedError
+                raise kind(str(error)) from error
             raise
         if incoming.stays_open:
             return line

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 import pytest
-from call_machines import V2StoreMachine
+from call_machines import BackendMachine, V2StoreMachine
 
 from rallypoint.testing.calls.machine import NotLinearizableError
 from rallypoint.testing.calls.simulated import SimulatedTestbed
@@ -23,3 +23,16 @@ def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
     assert len(story.splitlines()) < 10
     with pytest.raises(NotLinearizableError):
         exec(story)
+
+
+def test_a_write_that_was_never_sent_to_an_advertised_member_is_not_in_doubt():
+    state = BackendMachine()
+    state.etcd_starts(3, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0, one_endpoint=True)
+    state.member_stalls(member=2, how="lags", seconds=400)
+    state.get_state(client="C", faults=[])
+    state.member_stalls(member=1, how="lags", seconds=40)
+    state.connections_break()
+    state.set_state(client="A", state=b"x", faults=[])
+    state.pytorch_sets_state(state=b"x")
+    state.last_call_is_made_again(client="C", faults=[])
+    state.teardown()
