@@ -7,7 +7,7 @@ calls mean.
 
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
-from store_oracles import PYTORCH, ROUND_KEYS, BackendOracle, StoreOracle
+from store_oracles import PYTORCH, BackendOracle, StoreOracle
 
 from rallypoint.testing.calls.machine import ANY_CLIENT, ANY_FAULTS, NEW_CLIENT, READ_FAULTS
 
@@ -120,12 +120,6 @@ class BackendMachine(BackendOracle):
     @rule(state=st.sampled_from([b"x", b"y"]))
     def pytorch_sets_state(self, state):
         self.call(PYTORCH, "set_state", state, self.seen[-1])
-
-    @rule(key=st.sampled_from(ROUND_KEYS))
-    def round_uses_its_store(self, key):
-        """The rounds of a new run count from 0 again, so they reuse the keys of an earlier one."""
-        if self.seen[-1] is not None:
-            self.ask("set", key, b"new")
 
     @rule()
     def state_vanishes(self):

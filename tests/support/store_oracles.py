@@ -22,7 +22,7 @@ AGENT = "B"
 """The client whose store reads many keys with one request, as that of our agents does."""
 CLONE = "C"
 PREFIX, RUN_ID, TTL_S = "/store", "run", 10**6
-ROUND_KEYS, FOREIGN_KEY = [f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "abc"], f"torch.rendezvous.{RUN_ID}.1.0/a"
+OLD_KEYS, FOREIGN_KEY = [f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "ab"], f"torch.rendezvous.{RUN_ID}.1.0/a"
 VANISHINGS = ("delete_state", "await_expiry")
 WRITES = ("set", "add", "append", "compare_set", "delete_key", "discard", "queue_push", "queue_pop")
 ANY_RESULT = object()
@@ -266,17 +266,20 @@ class BackendOracle(CallMachine):
         return super().perform(call, backend if call.method.endswith("_state") else store)
 
     def leave_leftovers(self):
-        self.ask("multi_set", [*ROUND_KEYS[:2], FOREIGN_KEY], [b""] * 3)
+        self.ask("multi_set", [*OLD_KEYS, FOREIGN_KEY], [b""] * 3)
 
     def clean_up(self):
-        self.ask("list_keys")
         if self.testbed.is_simulated:
             self.testbed.run_until(lambda: False, TTL_S + 1)
             self.ask("await_expiry")
             self.observe()
 
     def observe(self):
+        """Read the state. The first round of a new one reuses a key of an earlier run's first round."""
         current = self.ask("get_state")
+        if current and self.seen[-1] is None:
+            self.ask("set", OLD_KEYS[0], b"new")
+        self.ask("list_keys")
         if (token := current and current[1]) != self.seen[-1]:
             self.seen.append(token)
 
@@ -284,7 +287,7 @@ class BackendOracle(CallMachine):
         if call.method in VANISHINGS:
             yield call.as_operation(lambda register: [register._replace(current=None)])
         elif call.method == "list_keys":
-            yield call.as_operation(lambda register: [register] * self.are_leftovers_right(call.result), is_read=True)
+            yield call.as_operation(lambda register: [register] * self.are_leftovers_right(call), is_read=True)
         elif call.method == "get_state" and not call.error:
             yield call.as_operation(lambda register: [register] * (register.current == call.result), is_read=True)
         elif call.method == "set_state":
@@ -293,15 +296,15 @@ class BackendOracle(CallMachine):
             if not call.error and (self.cannot_know(call) or self.has_twin(call)):
                 yield Operation(call.start, None, partial(self.write_unseen, call))
 
-    def are_leftovers_right(self, keys):
+    def are_leftovers_right(self, listing):
         """Our backend removes the keys of an earlier run of its id before it creates a state, and no other keys."""
-        ours = (call for call in self.calls if call.method == "set_state" and not call.client.startswith(PYTORCH))
+        earlier, keys = [call for call in self.calls if call.end <= listing.start], set(listing.result)
+        ours = (call for call in earlier if call.method == "set_state" and not call.client.startswith(PYTORCH))
         has_created = any(call.arguments[1] is None and call.result and call.result[2] for call in ours)
-        vanished_at = max((call.end for call in self.calls if call.method == "delete_state"), default=0)
-        writes = [call for call in self.calls if call.method == "set"]
-        needed = {call.arguments[0] for call in writes if call.start >= vanished_at}
-        needed |= {FOREIGN_KEY for call in self.calls[:1] if call.method == "multi_set"}
-        return needed <= set(keys) and not (has_created and set(keys) - needed - {it.arguments[0] for it in writes})
+        vanished_at = max((call.end for call in earlier if call.method in VANISHINGS), default=0)
+        needed = {call.arguments[0] for call in earlier if call.method == "set" and call.start >= vanished_at}
+        needed |= {FOREIGN_KEY for call in earlier[:1] if call.method == "multi_set"}
+        return needed <= keys and not (has_created and OLD_KEYS[1] in keys)
 
     def write(self, call, register):
         """The exception: after a lost message, another client's write of the same bytes counts as the caller's own."""
@@ -355,6 +358,7 @@ class BackendOracle(CallMachine):
         has_rival = any(it.method in ("set_state", *VANISHINGS) for it in find_rivals(call, self.calls))
         is_stale = sighting not in (call, earlier[-1])
         later = (it for it in self.calls if it.method == "get_state" and not it.error and it.start >= call.end)
-        may_have_vanished = token is None and bool(call.error) and next(later, call).result is None
+        was_absent = next(later, call).result is None or any(map(is_creation, call.late))
+        may_have_vanished = token is None and bool(call.error) and was_absent
         is_unknown = is_stale or has_rival or may_have_vanished
         return is_unknown and call.foreign_events.stop - sighting.foreign_events.start >= HISTORY_EVENTS

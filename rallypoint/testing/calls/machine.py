@@ -83,12 +83,14 @@ def _weight(fault: Fault) -> int:
 
 
 def _faults_at(*targets: str) -> st.SearchStrategy[list[str]]:
-    """Draw up to four faults. Half of them give other calls a turn before the caller can react."""
+    """Draw up to four faults, from any request on. Half of them give other calls a turn before the caller can react."""
     texts = [text for text, fault in FAULTS.items() if fault.target in targets for _ in range(_weight(fault))]
     holds = [(str(Fault("next", Fate.HELD, steps)),) for steps in (1, 1, 2, 4)]
     turns = st.sampled_from([()] * 5 + holds + [(*holds[0], str(Fault("next", Fate.HISTORY_FORGOTTEN)))])
     pairs = st.lists(st.tuples(st.sampled_from(texts), turns), max_size=4)
-    return pairs.map(lambda drawn: [text for first, turn in drawn for text in (first, *turn)])
+    faults = pairs.map(lambda drawn: [text for first, turn in drawn for text in (first, *turn)])
+    passes = st.sampled_from([0, 0, 0, 0, 1, 1, 2, 3]).map(lambda count: [str(Fault("next", Fate.PASSES))] * count)
+    return st.builds(lambda before, drawn: before + drawn if drawn else [], passes, faults)
 
 
 ANY_CLIENT = st.sampled_from([*CLIENTS, NEW_CLIENT, NEW_CLIENT])

@@ -63,7 +63,7 @@ CUT = by_cluster(st.sampled_from(["cut store", "hang store"]), real=st.just("cut
 """etcd refuses connections, or it accepts them and answers nothing."""
 MEMBERS = by_cluster(st.sampled_from([1, 3]), real=st.just(1))
 HOSTS = by_cluster(st.sampled_from([kind.value for kind in HostKind]), real=st.just("ordinary"))
-ROUTES = ["direct"] * 12 + ["buffered", "no watches", "no events", "late events", "late events"]
+ROUTES = ["direct"] * 12 + ["buffered", "no watches", "no events", "late events"]
 ROUTE = by_cluster(
     st.runner().flatmap(lambda self: st.sampled_from(ROUTES if self.kind is NodeKind.HANDLER else ROUTES[:1])),
     real=st.just("direct"),
