@@ -1,4 +1,4 @@
-"""``review --since`` runs the tests that execute a change, and tells the reviewer what no check can judge."""
+"""``review --since`` runs the tests that execute a change, and tells the reviewer what no check can decide."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from rallypoint.cli.review import beyond, call_map, changes, chosen_tests, requirements, traces, unjudged
+from rallypoint.cli.review import beyond, call_map, cautions, changes, chosen_tests, requirements, traces
 from rallypoint.cli.review.drivers import live_protocols
 from rallypoint.cli.review.impact import find_impacts
 from rallypoint.cli.review.results import Results
@@ -123,7 +123,7 @@ def test_the_stateful_tests_of_a_review_exist():
 )
 def test_another_value_gets_a_warning(text):
     before, after = (next(iter(parse_definitions("impl/a.py", text.format(n)).values())) for n in (10, 20))
-    [warning] = unjudged.value_warnings([changes.Change("impl/a.py", after.name, before, after)])
+    [warning] = cautions.value_warnings([changes.Change("impl/a.py", after.name, before, after)])
     assert "`10`" in warning
     assert "`20`" in warning
 
@@ -131,7 +131,7 @@ def test_another_value_gets_a_warning(text):
 def test_a_removed_or_edited_test_gets_a_warning_and_a_new_one_does_not():
     [test] = parse_definitions("tests/test_a.py", "def test_a(): pass").values()
     for before, after, warnings in (test, None, 1), (test, test, 1), (None, test, 0):
-        assert len(list(unjudged.check_warnings([], [changes.Change(test.file, test.name, before, after)]))) == warnings
+        assert len(list(cautions.check_warnings([], [changes.Change(test.file, test.name, before, after)]))) == warnings
 
 
 def test_a_clause_holds_only_on_the_evidence_of_this_review():

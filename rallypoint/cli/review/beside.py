@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from rallypoint.cli.review.cautions import list_some
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.document import Block, Listing, SideBySide
 from rallypoint.cli.review.pairs import pairing, twins_of
-from rallypoint.cli.review.unjudged import list_some
 from rallypoint.spec.definitions import Definition
 from rallypoint.spec.protocols import Protocol
 

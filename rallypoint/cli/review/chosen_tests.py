@@ -75,13 +75,13 @@ def choose_tests(
 
 
 def executing_files(changes: Iterable[Change], calls: CallMap) -> list[str]:
-    """Return the test files that execute a changed definition. Those that few others can stand in for come first."""
+    """Return the test files that execute a changed definition. The short and the irreplaceable ones come first."""
     rivals: dict[str, int] = {}
     for tests in sorted(map(calls.tests_of, changes), key=len, reverse=True):
         rivals |= dict.fromkeys(tests, len(tests))
     seconds = _durations()
     existing = (file for file in rivals if (ROOT / file).is_file())
-    return sorted(existing, key=lambda file: (rivals[file], seconds.get(file, UNKNOWN_FILE_S), file))
+    return sorted(existing, key=lambda file: (rivals[file] * (1 + seconds.get(file, UNKNOWN_FILE_S)), file))
 
 
 def divide(files: Sequence[str]) -> list[list[str]]:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review import beyond, requirements
+from rallypoint.cli.review.cautions import MAX_NAMES_SHOWN, list_some
 from rallypoint.cli.review.document import Block, Bullets, Heading
 from rallypoint.cli.review.impact import rewording
 from rallypoint.cli.review.lines import format_ranges
-from rallypoint.cli.review.unjudged import MAX_NAMES_SHOWN, list_some
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla.tools.manifest import Config
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
+from rallypoint.cli.review.cautions import list_some
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.pairs import pairing, twins_of
-from rallypoint.cli.review.unjudged import list_some
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition

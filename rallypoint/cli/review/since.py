@@ -29,6 +29,7 @@ from pathlib import Path
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review import beyond, call_map, generated, graphs, proofs, requirements, traces
 from rallypoint.cli.review.call_map import CallMap
+from rallypoint.cli.review.cautions import check_warnings, value_warnings
 from rallypoint.cli.review.changes import (
     REVIEWED_FOLDERS,
     Change,
@@ -59,7 +60,6 @@ from rallypoint.cli.review.pairs import pairing
 from rallypoint.cli.review.plan import Plan, make_plan
 from rallypoint.cli.review.quick_tests import AS_IN_CI, QUICK, Batch, measure_subprocesses, testing
 from rallypoint.cli.review.results import Results
-from rallypoint.cli.review.unjudged import check_warnings, value_warnings
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses

@@ -1,4 +1,4 @@
-"""Warnings about the changes that no check can judge: another value for a constant, and a change of a check itself."""
+"""Warnings about the changes that no check can decide: another value for a constant, and a change of a check itself."""
 
 from __future__ import annotations
 
