@@ -65,7 +65,7 @@ def run(machine, pytestconfig, record_property, tell):
 
 
 def test_simulated(run, pytestconfig):
-    examples = pytestconfig.option.simulated or sized(ci=8 if IN_CI else 50, slow=250)
+    examples = pytestconfig.option.simulated or sized(ci=8 if IN_CI else 75, slow=250)
     assert len(run("simulated", examples)) >= examples
 
 
@@ -102,7 +102,7 @@ def test_stores_of_handlers(kind, own_etcd):
 @pytest.mark.covers("S-B")
 @pytest.mark.parametrize("kind", [V2StoreMachine, V3StoreMachine, BackendMachine])
 def test_simulated_histories(kind, pytestconfig):
-    examples = pytestconfig.option.simulated or sized(ci=100 if IN_CI else 200, slow=1000)
+    examples = pytestconfig.option.simulated or sized(ci=100 if IN_CI else 300, slow=1000)
     kind.run(examples, pytestconfig.option.hypothesis_seed or 0)
 
 

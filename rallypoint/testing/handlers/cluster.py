@@ -424,7 +424,7 @@ class HandlerCluster(Cluster):
         while (left_s := end - self.now) > 0:
             self._receive(left_s)
         for node, earlier in before.items():
-            if (sent := node.requests - earlier) > MAX_BURST + MAX_REQUESTS_PER_S * seconds:
+            if (sent := node.requests - earlier) > MAX_BURST + MAX_REQUESTS_PER_S * max(0, seconds):
                 problem = f"expected pauses between requests, but {node}, and has sent {sent} within {seconds:.1f} s"
                 self.monitor.expect("BoundedCalls", False, problem, node)
 
