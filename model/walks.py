@@ -81,12 +81,14 @@ def paced_walk(explorer: Explorer, rng: random.Random) -> Iterator[tuple[Code, b
 
     The system is at rest if only a step that uses the budget leads on. The walk draws for each action how readily it is
     taken, so that one walk has a long last call, and another one early crashes. Half of the walks use no budget before
-    the first rest.
+    the first rest. In half of them, some nodes start only when the others are at rest.
     """
     free: dict[str, float] = defaultdict(lambda: rng.choice((1.0, 1.0, 1.0, 0.1, 0.01)))
     paid: dict[str, float] = defaultdict(lambda: 10 ** -rng.uniform(0.5, 3.5))
     is_calm = rng.random() < 0.5
-    actors = list(range(explorer.config.workers + 1))
+    nodes = explorer.config.workers
+    late = rng.sample(range(nodes), rng.choice((0, rng.randint(1, (nodes + 1) // 2))))
+    actors = [actor for actor in range(nodes + 1) if actor not in late]
     code, visited = explorer.start, {explorer.start}
 
     def offers() -> Iterator[tuple[str, Code, bool]]:
@@ -105,6 +107,9 @@ def paced_walk(explorer: Explorer, rng: random.Random) -> Iterator[tuple[Code, b
             declined[is_paid].setdefault(action, target)
         else:
             is_at_rest = not declined[False]
+            if is_at_rest and late:
+                actors += [late.pop() for _ in range(rng.randint(1, len(late)))]
+                continue
             yield code, is_at_rest
             if not (targets := declined[is_at_rest]):
                 return

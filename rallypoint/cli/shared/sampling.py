@@ -1,8 +1,8 @@
 """Samples a model beyond the sizes that can be searched: random walks, each with constants of its own.
 
 The constants are the fields of the model's dataclasses, so a new one gets several values without an entry in any list.
-A walk checks all invariants in each state. Where it comes to rest, it also checks that no liveness property is still
-due. Its seed alone decides its constants and its steps.
+A walk checks all invariants in each state. Where it comes to rest, it also checks that no liveness property
+stays due forever. Its seed alone decides its constants and its steps.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from rallypoint.model.explorer import Explorer, collector_off
 from rallypoint.model.relation import fair_steps
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.walks import paced_walk
+from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.protocols import PROTOCOLS, REGISTER, STORE, Protocol
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, load_manifest
 
@@ -28,7 +29,8 @@ SAMPLED = (*PROTOCOLS, REGISTER, STORE)
 MAX_NODES = 16
 MAX_STEPS_PER_NODE = 60
 MAX_DRAWS = 1_000
-WALKS = {"etcd": 250, "etcd3": 300, "dynamic": 300, "register": 2_000, "store": 1_500}
+MAX_TRAP_STATES = 20
+WALKS = {"etcd": 200, "etcd3": 200, "dynamic": 250, "register": 2_000, "store": 1_500}
 """The number of walks that take about 20 seconds of one core."""
 ROUTINE = ("Rejoins", "Restarts", "Sets", "Gets", "Calls")
 """The budgets of what every node does again and again. They grow with the number of nodes, unlike those of faults."""
@@ -134,7 +136,7 @@ class _Space:
             config = replace(
                 self._holding[0],
                 name=f"a walk through {self._protocol.name}",
-                about="No fair step is possible in the last state, and the property is still due.",
+                about="From the last state on, a fair run can leave the property due forever.",
                 constants=self._draw_constants(rng),
                 expected=Expected("holds"),
                 counts=Counts(),
@@ -215,11 +217,21 @@ def _find_violated(model: Model, state: Any, *, is_at_rest: bool) -> str | None:
     for name, holds in properties.INVARIANTS.items():
         if not holds(config, state):
             return name
-    if is_at_rest:
-        due = [name for name, it in properties.LIVENESS.items() if it.due(config, state) and not it.goal(config, state)]
-        if due and all(kind is None or step.state == state for kind, step in fair_steps(config, state, True)):
-            return due[0]
+    if is_at_rest and not model.config.constants.get("Others"):  # Progress is promised only for equal bounds.
+        return next((name for name, it in properties.LIVENESS.items() if _stays_due(config, state, it)), None)
     return None
+
+
+def _stays_due(config: Any, start: Any, liveness: Liveness) -> bool:
+    """Do the steps that fairness demands lead to only a few states, in all of which the property is still due?"""
+    states = [start]
+    for state in states:
+        if len(states) > MAX_TRAP_STATES or not liveness.due(config, state) or liveness.goal(config, state):
+            return False
+        for fairness_class, step in fair_steps(config, state, True):
+            if fairness_class is not None and step.state not in states:
+                states.append(step.state)
+    return True
 
 
 def _count_served(protocol: Protocol, state: Any) -> int:
