@@ -224,7 +224,7 @@ def results_of(config: Config, store: Store, worker: Worker) -> dict[str, int | 
     """Return what the node's calls return that are no steps. It asks the same functions as the driver."""
     rules, found = rules_of(config, worker), document(config.rules, store)
     text = store.value(machine.active_version_key(rules))
-    keys = _list_round(rules, store, found and found.version)
+    keys = _list_round(rules, store, found.version if found else None)
     worker = machine.notice(rules, worker, text)
     status = machine.membership_status(rules, worker, text, keys) if worker.is_at(machine.MEMBER, "closed") else None
     if machine.table(rules) is pytorch.TABLE:
