@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 
@@ -20,12 +20,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(_Writer(config.option.review_results))
+    stream = config.option.review_results.open("ab", buffering=0)  # Later, a test may have replaced ``open``.
+    config.add_cleanup(stream.close)
+    config.pluginmanager.register(_Writer(stream))
 
 
 @dataclass(frozen=True)
 class _Writer:
-    file: Path
+    stream: BinaryIO
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
@@ -48,5 +50,4 @@ class _Writer:
         self._write(report.nodeid, NOT_CHECKED, reason[:MAX_MESSAGE_LENGTH])
 
     def _write(self, test: str, verdict: str, message: str) -> None:
-        with self.file.open("a", encoding="utf-8") as stream:
-            stream.write(json.dumps([test, verdict, message]) + "\n")
+        self.stream.write(json.dumps([test, verdict, message]).encode() + b"\n")
