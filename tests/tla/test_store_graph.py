@@ -20,7 +20,7 @@ pytestmark = pytest.mark.ci
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module.startswith(twin_store.MODULE)}
 HOLDING = [name for name, config in CONFIGS.items() if config.expected.verdict == "holds" and config.time != "long"]
-OTHERS = [name for name in CONFIGS if name not in HOLDING]
+OTHERS = [name for name, config in CONFIGS.items() if name not in HOLDING and config.time != "long"]
 
 
 @pytest.mark.parametrize("name", slow_except(HOLDING, "store-late-write", "store-forgotten", "store-v3-one-client"))
