@@ -457,6 +457,8 @@ class HandlerCluster(Cluster):
                 case proxy.Exchange():
                     node.held, node.long_poll = None, event
                 case HeldRequest() if node.call == Method.JOIN and not (node.runs_freely or node.is_asked):
+                    if not node.is_ours:  # The heartbeat of PyTorch's handler can change the state, too.
+                        node.release_request()
                     node.held, node.long_poll, node.held_since = event, None, self.now
                 case _:
                     node.long_poll = None
