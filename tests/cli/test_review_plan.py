@@ -14,6 +14,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.protocols import JOB, PROTOCOLS, REGISTER
 from rallypoint.tla.tools.manifest import load_manifest, select
+from tools import tla_configurations
 
 MANIFEST = load_manifest()
 
@@ -147,3 +148,8 @@ def test_a_changed_test_runs_or_is_not_checked(tmp_path, monkeypatch):
         with quick_tests.testing([quick_tests.Batch([test], quick_tests.AS_IN_CI, named=True, required=True)], results):
             pass
         assert [(row.what, row.verdict) for row in results.rows] == [(test, verdict)]
+
+
+def test_each_generated_cfg_file_counts_as_generated():
+    files = {f"tla/{name}" for name in tla_configurations.generated() if name.startswith("MC")}
+    assert generated.generated_among(files, MANIFEST) == files

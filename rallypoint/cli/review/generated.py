@@ -16,17 +16,18 @@ from rallypoint.tla.tools.manifest import Config
 KIND, SUBJECT = "generated", "generated files"
 GENERATE = "python -m tools.generate"
 TIMEOUT_S = 600.0
+ALWAYS_GENERATED = ("spec/scenarios/", "tla/MCEtcdSimulation.")
 
 
 def generated_among(files: Iterable[str], manifest: Sequence[Config]) -> set[str]:
-    """Return those of the files that are stored scenarios, or MC files with the text that a manifest gives them."""
+    """Return those of the files that are always generated, or MC files with the text that a manifest gives them."""
     configs = {f"tla/{editor.module_name(config)}": config for config in manifest}
 
     def is_generated(file: str) -> bool:
         path, config = ROOT / file, configs.get(file.rpartition(".")[0])
         if config and path.is_file():
             return editor.files(config).get(path.name) == path.read_text(encoding="utf-8", errors="replace")
-        return file.startswith("spec/scenarios/")
+        return file.startswith(ALWAYS_GENERATED)
 
     return set(filter(is_generated, files))
 
