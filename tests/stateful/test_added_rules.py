@@ -112,11 +112,25 @@ def test_the_bundle_has_no_node_that_has_died_in_a_race():
 
 
 @pytest.mark.parametrize(
-    "move", [("N9", "leave", 0, []), (0, "die"), (0, "leaves", 0, []), (0, "leave", 0, ["write: reply lots"])]
+    "move",
+    [
+        *(("N9", "leave", 0, []), (0, "die"), (0, "leaves", 0, []), (0, "leave", 0, ["write: reply lots"])),
+        *((0, "leave", []), (0, "leave", "0", []), (0, "leave", 0, "next: lost"), "etcd restarts", 0),
+    ],
 )
 def test_a_misspelt_move_is_refused(move):
     state = Etcd3Machine()
     state.run_begins((1, 1), 0, 0, "simulated")
     with pytest.raises(UnusableError, match="write one of"):
         state.calls_race_under_faults([move])
+    state.close()
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"heartbeat": "defualt"}, {"hosts": "same"}, {"route": ""}, {"then": "round"}, {"nnodes": (3, 2)}]
+)
+def test_a_misspelt_world_is_refused(wrong):
+    state = Etcd3Machine()
+    with pytest.raises(UnusableError, match="write "):
+        state.run_begins(**{"nnodes": (1, 1), "late_nodes": 0, "then": 0, "cluster": "simulated", **wrong})
     state.close()

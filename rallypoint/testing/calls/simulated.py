@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import errno
+from collections import deque
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
 from rallypoint.live.proxies.proxy import MEMBER_LISTS
 from rallypoint.testing.calls.wire import Call, Fate, Request, Stall, Symptom, Testbed, Wire
-from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdMember, EtcdServer
+from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdMember, EtcdServer, OldKeys, is_local_read
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
 
 PORT = 2379
+MAX_WRITES_BEHIND = 10
 
 
 @cache
@@ -24,7 +26,10 @@ def _installed_program() -> Program:
 
 
 class _WiredMember(EtcdMember):
-    """A member whose requests have come through the wire."""
+    """A member whose requests have come through the wire.
+
+    One of several may always be some writes behind, so it answers a read without a quorum from any recent keys.
+    """
 
     def __init__(self, process: NetworkProcess, number: int, majority: EtcdServer, wire: Wire, nobody: Socket) -> None:
         super().__init__(process, PORT, majority)
@@ -34,6 +39,7 @@ class _WiredMember(EtcdMember):
         self._wire = wire
         self._nobody = nobody
         self._blocked: set[Socket] = set()
+        self._recent_keys: deque[OldKeys] = deque(maxlen=MAX_WRITES_BEHIND)
 
     def serve_request(self, connection: Socket) -> bool:
         return connection not in self._blocked and super().serve_request(connection)
@@ -45,8 +51,12 @@ class _WiredMember(EtcdMember):
             return
         call, request = self.senders[connection], Request(method, target, body)
         fate = self._wire.decide(call, request, self._number, partial(self._release, connection, request))
+        if request.kind == "write" and len(self._majority.members) > 1:
+            self._recent_keys.append(OldKeys(self, self))
         if fate is Fate.PASSES:
-            super().perform(connection, *request)
+            may_be_old = self.is_current and is_local_read(*request)
+            old = self.world.random.choice([None, *self._recent_keys]) if may_be_old else None
+            (old.serve if old else super().perform)(connection, *request)
             return
         if fate is Fate.REPLY_LOST and request.kind == "write":
             super().perform(self._nobody, *request)

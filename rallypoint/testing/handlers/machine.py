@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, consumes, initialize, invariant, multiple, precondition, rule
 
+from rallypoint.model.errors import UnusableError
 from rallypoint.testing.cluster import EtcdRoute, Fault, FaultKind, HostKind, NodeKind
 from rallypoint.testing.handlers.machine_base import MachineBase, Then, by_cluster, has_effect
 from rallypoint.testing.handlers.moves import Move, check_word, races
@@ -135,6 +136,11 @@ class RendezvousMachine(MachineBase):
         check_word("ending of an earlier job", earlier_job, EARLIER_JOBS)
         check_word("order of turns", turns, ORDERS)
         check_word("number of members", members, (1, 3))
+        check_word("heartbeat", heartbeat, ("short", "default"))
+        check_word("kind of hosts", hosts, [kind.value for kind in HostKind])
+        check_word("route", route, [kind.value for kind in EtcdRoute])
+        if not (isinstance(nnodes, Sequence) and len(nnodes) == 2 and 1 <= nnodes[0] <= nnodes[1]):
+            raise UnusableError("these are no bounds", f"nnodes={nnodes!r}", "write (MIN, MAX), such as (2, 3)")
         world = {"endpoints": endpoints, "store_members": members, "hosts": HostKind(hosts), "route": EtcdRoute(route)}
         self._open_cluster(cluster, nnodes, workers, timing, heartbeat, **world)
         self.run.order_turns(turns)

@@ -437,6 +437,8 @@ class MachineBase(RuleBasedStateMachine):
         return multiple(*replacements)
 
     def _go_on(self, then: Then) -> None:
+        if isinstance(then, str) and not then.isdecimal():
+            check_word("way to go on", then, ["complete a round", "take turns"])
         if then != "complete a round":
             for _ in range(1 if then == "take turns" else int(then)):
                 self.run.take_turns()

@@ -93,15 +93,20 @@ def check_word(what: str, word: object, known: Collection[object]) -> None:
 
 
 def check_moves(moves: Sequence[Move], names: Collection[str]) -> None:
-    for who, what, *faults in moves:
+    for move in moves:
+        match move:
+            case (who, str(event)):
+                check_word("event", event, EVENTS)
+            case (who, str(call), int(), list(faults) | tuple(faults)):
+                name = call if call == SAME_CALL else call.partition(" ")[0]
+                check_word("call", name, [*(act.value for act in Act), SAME_CALL])
+                for text in faults:
+                    check_word("fault", text, [*FAULTS, AGAIN])
+            case _:
+                todo = "write one of (node, call, requests to skip, [faults]) and (node, event)"
+                raise UnusableError("this is no move", repr(move), todo)
         if not isinstance(who, int):
             check_word("node", who, [*names, ALL_NODES, SAME_NODE, NEW_NODE, PYTORCH_NODE, STALE_NODE])
-        if not faults:
-            check_word("event", what, EVENTS)
-        elif what != SAME_CALL:
-            check_word("call", what.partition(" ")[0], [act.value for act in Act])
-        for text in faults[-1] if faults else ():
-            check_word("fault", text, [*FAULTS, AGAIN])
 
 
 def _weight(fault: Fault) -> int:
