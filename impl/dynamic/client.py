@@ -116,6 +116,8 @@ class StateClient:
         self._beats: dict[str, Heartbeat] = {}
         self._written: deque[tuple[int, str]] = deque(maxlen=MAX_REMEMBERED_KEYS)
         self._refusals = 0
+        self._rung_bell = ""
+        """A bell rings once. One that a lost state has left behind would otherwise end every pause."""
         self._last_heartbeat_s = 0.0
         self._unanswered: tuple[dict[str, str], int] | None = None
         self._expired: dict[str, datetime] = {}
@@ -292,10 +294,11 @@ class StateClient:
     def _next_view(self, document: Document, pauses: int, deadline: float) -> View:
         if pauses == 1 and document.waiting and not document.complete:  # They enter now, and that rings no bell.
             deadline = min(deadline, time.monotonic() + ENTRY_S * len(self._state.names))
-        if pauses <= WAKE_UP_WAITS or document.complete:
-            self._wait_for_keys([self._wake_up_key(document)], deadline)
-        else:
+        bell = self._wake_up_key(document)
+        if bell == self._rung_bell or not (pauses <= WAKE_UP_WAITS or document.complete):
             time.sleep(self._time_to_next_poll(deadline))
+        elif self._wait_for_keys([bell], deadline):
+            self._rung_bell = bell
         return self.read_view()
 
     def _confirmed_view(self) -> View:

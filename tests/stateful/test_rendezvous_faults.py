@@ -1,6 +1,7 @@
 """The faults of a real network and the time limits: each example holds until a bug is planted in the nodes."""
 
 import math
+from base64 import b64encode
 from contextlib import closing
 from functools import partial
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from samples import slow_except
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.testing import CreateBackendMachine, Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
+from rallypoint.testing.calls.wire import Request
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.simulated_hosts import _load_program
@@ -279,6 +281,17 @@ def test_a_standby_does_not_flood_a_proxy_that_refuses_watches(monkeypatch):
     monkeypatch.setattr(_load_program("", None).module("rallypoint.impl.store.v2"), "POLL_INTERVAL_S", 0.02)
     with pytest.raises(Violation, match="expected pauses between requests"):
         play_standby()
+
+
+def test_a_standby_does_not_flood_etcd_if_a_lost_state_has_left_the_bell_of_its_round():
+    def example(state):
+        name = b64encode(b"torch.rendezvous.machine.0/rallypoint/over").decode()
+        etcd_server = state.cluster.protocol.server
+        etcd_server.perform_now(etcd_server.nobody, Request("PUT", f"/v2/keys/torch/elastic/store/{name}", "value="))
+        state.node_joins(ROUND)
+        state.run.perform(Wait(5))
+
+    play(EtcdV2Machine, example, (1, 1))
 
 
 def test_nodes_that_are_alike_need_their_random_ids(monkeypatch):

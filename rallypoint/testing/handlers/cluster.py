@@ -135,6 +135,10 @@ class HandlerCluster(Cluster):
         is_stalled = node.has_hanging_endpoint or node.gate.overtaken or self.job.route.hinders_watches
         return HANG_LAG_S if is_stalled else max(0.0, node.troubled_until - self.now)
 
+    def outlast_faults(self) -> None:
+        """Wait until each recent fault has either cost its node the lease, or can no longer add to the next one."""
+        self.advance(min(self.protocol.ttl_s, max((it.troubled_until for it in self.living), default=0) - self.now))
+
     def workers(self) -> Sequence[Worker]:
         return ()
 

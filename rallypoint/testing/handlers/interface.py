@@ -55,8 +55,10 @@ class Interface:
 
         Its members must count exactly the nodes that wait for a free place.
         """
-        cluster, before = self._cluster, self._cluster.check_store()
-        members = cluster.members_of_whole_round()
+        cluster = self._cluster
+        if step.outage_s:
+            cluster.outlast_faults()
+        before, members = cluster.check_store(), cluster.members_of_whole_round()
         if not members or not all(node.can_reach_store for node in cluster.living):
             return
         waiting = [node for node in cluster.living if node.call]

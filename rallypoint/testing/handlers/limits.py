@@ -137,6 +137,7 @@ class Limits:
         A member that can turn to another endpoint is never lost.
         """
         cluster, ttl_s = self._cluster, self._protocol.ttl_s
+        cluster.outlast_faults()
         members, has_other_endpoint = cluster.members_of_whole_round(), step.kind is FaultKind.HANG_ENDPOINT
         if node not in members or (has_other_endpoint and ttl_s < SAFE_HEARTBEAT_TIMEOUT_S):
             return

@@ -49,6 +49,8 @@ class _Call:
     was_member: bool
     must_rejoin: bool
     is_in_other_thread: bool
+    number: int = 0
+    """How many calls its node's main thread has begun, up to this one."""
     end: float = math.inf
     outcome: Any = None
     after: Snapshot | None = None
@@ -111,6 +113,7 @@ class Races:
             call.act = Act.LEAVE if cluster.ask(node, "interrupt") else Act.JOIN
         else:
             self._start(call)
+        call.number = node.calls
         self._let_calls_go_on()
 
     def proceed(self) -> None:
@@ -224,7 +227,8 @@ class Races:
 
     def _is_running(self, call: _Call) -> bool:
         node = call.node
-        return call.after is None and node.is_alive and bool(node.asked if call.is_in_other_thread else node.call)
+        goes_on = node.asked if call.is_in_other_thread else node.call and node.calls == call.number
+        return call.after is None and node.is_alive and bool(goes_on)
 
     def _patience_s(self, call: _Call) -> float:
         node = call.node
