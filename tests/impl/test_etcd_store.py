@@ -324,6 +324,11 @@ def test_clones_share_their_connections(etcd_server: EtcdServer, prefix: str) ->
     assert store.clone().client is store.client
 
 
+def test_a_wait_with_a_timeout_of_zero_does_not_take_that_of_the_store(etcd_store: EtcdStore) -> None:
+    with pytest.raises(LookupError, match="after 0ms"):
+        etcd_store.wait(["absent"], timedelta(0))
+
+
 @pytest.mark.covers("R21")
 def test_the_timeout_attribute_is_that_of_pytorchs_base_class(etcd_store: EtcdStore) -> None:
     assert etcd_store.timeout == timedelta(seconds=20)

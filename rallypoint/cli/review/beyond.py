@@ -1,4 +1,4 @@
-"""The checks beyond the manifest: random walks with many nodes, and a new constant at other values than its default."""
+"""The checks beyond the quick configurations: random walks with many nodes, further liveness, and new constants."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 from rallypoint.cli.check.rows import Row, checking
 from rallypoint.cli.review.impact import Impact
+from rallypoint.cli.review.plan import Plan, size
 from rallypoint.cli.review.results import Results
 from rallypoint.cli.shared import sampling, spaces
 from rallypoint.model.errors import UnusableError
@@ -56,6 +57,20 @@ def walk(impact: Impact, results: Results, on_progress: Callable[[str], None]) -
         results.add(Row(WALKS, what, "", NOT_CHECKED, detail=str(error), subject=protocol.title))
     else:
         results.add(Row(WALKS, what, found.size, found.verdict, found.seconds, found.detail, protocol.title))
+
+
+def search_long_liveness(plan: Plan, results: Results, on_progress: Callable[[str], None]) -> None:
+    """Let a changed model search the small configurations for liveness that are ``long`` only for TLC."""
+    for config in plan.long if plan.impact.python else ():
+        if config.properties and not config.expected.property and 0 < size(config) <= MAX_LIVENESS_STATES:
+            on_progress(f"{plan.title}: searching {config.name}")
+            found = None
+            with checking(plan.title, LIVENESS, config.name) as row:
+                if (found := _search(replace(config, counts=Counts()))) and found.runs:
+                    row.detail = f"{found.verdict}; mend it, or its clause"
+                    results.counterexamples.append(found)
+            if found or row.detail:
+                results.add(row)
 
 
 def check_constant(constant: NewConstant, results: Results, on_progress: Callable[[str], None]) -> None:

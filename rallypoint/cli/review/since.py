@@ -8,7 +8,7 @@ The checks run in this order, and the first failure ends them:
 4. The tests start, and run in the background: the quick ones that execute the changed code, and a few simulated
    examples of the stateful tests.
 5. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
-6. The models search their other configurations, and a few for each new or reworded clause.
+6. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
 7. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
    are compared with the model's, and with the old ones. That also explains a search that has failed.
 8. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
@@ -246,6 +246,8 @@ def _check_models(review: ChangeReview, plans: Sequence[Plan], begin: Callable[[
     for constant in review.new_constants:
         beyond.check_constant(constant, review.results, begin)
     graphs.search_models(plans, review.results, begin)
+    for plan in plans:
+        beyond.search_long_liveness(plan, review.results, begin)
     for edited in review.edited_clauses:
         requirements.search_properties(edited.clause, load_manifest(), review.results, begin)
 

@@ -162,7 +162,8 @@ class _Space:
         for low, high in BOUNDS:
             if low in self.scalars:
                 drawn[low] = rng.randint(1, nodes)
-                drawn[high] = max(drawn[low], rng.choice((nodes, rng.randint(1, nodes), rng.randint(1, MAX_NODES))))
+                usual = (nodes, rng.randint(1, nodes), rng.randint(1, MAX_NODES))
+                drawn[high] = max(drawn[low], rng.choice((*usual, *usual, 10 ** rng.randint(2, 5))))
         return {**drawn, "N": nodes}
 
     def _draw_value(self, name: str, nodes: int, rng: random.Random) -> int | bool:
