@@ -81,7 +81,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     assert '+    /\\ Become(i, Ended(c[i], "unknown", NoToken))' in right
     assert "After GiveUp, the old graph has c[" in markdown
     assert verdicts(report, "stateful") == verdicts(report, "random walks") == {"holds"}
-    assert any(row["what"].startswith("tests/impl/test_backend.py") for row in report["checks"])
+    assert any(row["what"].startswith("tests/cli/test_explore.py") for row in report["checks"])
     assert (code, report["unexecuted_lines"]) == (0, {})
 
 

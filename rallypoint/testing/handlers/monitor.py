@@ -18,6 +18,7 @@ from rallypoint.testing.schedule import Method
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
 LOCAL_ADDR = "127.0.0.1"
 EARLY_EXPIRY_S = 0.5
+DEFAULT_JOIN_TIMEOUT_S = 600.0
 CONNECTION_ERRORS = ("RendezvousConnectionError", "DistStoreError")
 HARMLESS = ("Told", "CountMatchesWaiters")
 """If a tolerated defect breaks one of these, the run is still intact, and the test goes on."""
@@ -261,7 +262,8 @@ class Monitor:
             problem = f"expected {node.call} of node {node.name} {expected}, but it {describe_outcome(outcome)}"
             self.expect(invariant, holds, problem, node, **facts)
 
-        if now >= node.gives_up_at and (outcome is False or error.name in CONNECTION_ERRORS):
+        has_given_up = error.name in CONNECTION_ERRORS or (error.name == "RendezvousTimeoutError" and not node.is_ours)
+        if now >= node.gives_up_at and (outcome is False or has_given_up):
             return
         if node.call in (Method.CLOSE, Method.SHUTDOWN):
             expect(
@@ -269,14 +271,16 @@ class Monitor:
             )
             return
         fatal_errors = ["RendezvousStateError", "RendezvousError"]
-        may_time_out = node.call == Method.JOIN and now >= node.join_deadline
+        began_at = node.join_began_at or 0
+        deadline = node.join_deadline if node.join_deadline < math.inf else began_at + DEFAULT_JOIN_TIMEOUT_S
+        may_time_out = node.call == Method.JOIN and now >= deadline
         if node.is_ours and not may_time_out:
             fatal_errors.append("RendezvousConnectionError")
         expect("OnlyDocumented", error.is_documented, "to raise nothing but a RendezvousError")
         expect("NoFatalRace", error.name not in fatal_errors, "to survive races and passing faults")
         expect("BoundedCalls", error.name != "RendezvousTimeoutError" or may_time_out, "not to time out yet")
         if may_time_out and (stated := re.search(r"timed out after ([\d.]+) s", error.text)):
-            timeout_s = node.join_deadline - (node.join_began_at or 0)
+            timeout_s = deadline - began_at
             is_true = math.isclose(float(stated[1]), timeout_s, abs_tol=0.01)
             expect("BoundedCalls", is_true, f"to name its timeout of {timeout_s:g} s")
         if error.name == "JobSucceededError":

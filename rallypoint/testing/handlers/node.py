@@ -283,7 +283,7 @@ class HandlerNode:
 
     @property
     def join_timeout_s(self) -> float:
-        """Its own ``join_timeout``. No test waits for the default."""
+        """Its own ``join_timeout``, or infinity, because no rule waits for the default."""
         return float(self.options.get("join_timeout", math.inf))
 
     def trace_lengths(self) -> TraceLengths:
