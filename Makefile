@@ -18,8 +18,8 @@ PYTEST := $(BIN)/python -m pytest $(PARALLEL)
 # The tests of the etcd classes: their models, TLA+, the live code, and PyTorch's classes beside them.
 REFERENCE := tests/model/test_document.py tests/model/test_etcd*.py tests/model/test_worker.py \
     tests/tla/test_rendezvous_graph.py tests/tla/test_register_graph.py tests/tla/test_store_graph.py \
-    tests/impl/core/test_handler.py tests/impl/etcd tests/impl/test_backend*.py tests/impl/test_etcd_store*.py \
-    tests/conformance tests/interop tests/stateful/test_rendezvous.py tests/stateful/test_store_and_backend.py
+    tests/rendezvous/core/test_handler.py $(addprefix tests/rendezvous/,etcd backend store conformance interop) \
+    tests/stateful/test_rendezvous.py tests/stateful/test_store_and_backend.py
 EXPLORED := $(VENV)/explored.json
 NPU := $(VENV)/npu/ready
 FRAMEWORKS := $(VENV)/frameworks/ready
@@ -83,9 +83,9 @@ $(NPU): | environment
 
 # Apart, too, and with pins of their own: torchx needs an older urllib3.
 frameworks: environment
-	@cmp -s tests/examples/frameworks.txt $(FRAMEWORKS) || { rm -rf $(VENV)/frameworks && \
-	    $(BIN)/python -m pip install -q --no-deps --no-compile --target $(VENV)/frameworks -r tests/examples/frameworks.txt && \
-	    cp tests/examples/frameworks.txt $(FRAMEWORKS); }
+	@cmp -s tests/training/frameworks.txt $(FRAMEWORKS) || { rm -rf $(VENV)/frameworks && \
+	    $(BIN)/python -m pip install -q --no-deps --no-compile --target $(VENV)/frameworks -r tests/training/frameworks.txt && \
+	    cp tests/training/frameworks.txt $(FRAMEWORKS); }
 
 # It shortens each start of TLC. Everything works without it.
 $(ARCHIVE): | environment

@@ -3,7 +3,7 @@
     python benchmarks/live_mutants.py FOLDER --size 60 --seed 1
 
 It runs only the simulated examples of tests/stateful/test_rendezvous.py, with their default numbers and seed.
-tests/mutation/live_code.py defines the population. FOLDER gets a copy of the sources and all results, so the same
+tests/tools/mutation/live_code.py defines the population. FOLDER gets a copy of the sources and all results, so the same
 command goes on after an interruption. The exit code is 2 if the test fails without a mutant, and otherwise 0.
 """
 
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "mutation"))
+sys.path.insert(0, str(ROOT / "tests/tools/mutation"))
 
 from live_code import LiveCode  # noqa: E402
 from live_runs import (  # noqa: E402

@@ -6,7 +6,7 @@ rejected. The survivors of the job's model are only listed, because no simulated
 
 ``model/etcd`` is only sampled, but its TLA+ text is mutated, too. The lambdas in the nodes' tables, ``variants.py`` and
 ``etcd/forecast.py`` are not mutated. Neither are ``model/job/machine``, ``model/workers`` and the drivers, into which
-``tests/simulation`` plants single bugs.
+``tests/agent/simulation`` plants single bugs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
-sys.path[:0] = [str(TESTS / "model"), str(TESTS / "support"), str(TESTS / "mutation")]
+sys.path[:0] = [str(TESTS / "model"), str(TESTS / "support"), str(TESTS / "tools/mutation")]
 
 from hypothesis import settings  # noqa: E402
 from layers import Judge  # noqa: E402
@@ -108,7 +108,7 @@ def _complaint(mutant: Mutant | TlaMutant, found: Record) -> str:
     if bool(found["told"]) != (mutant.name in REASONS):
         return ""
     if found["told"]:
-        return f"{mutant.name} is killed: remove its reason from tests/mutation/survivors.py"
+        return f"{mutant.name} is killed: remove its reason from tests/tools/mutation/survivors.py"
     return f"{mutant.name} survives without a reason" + (f", {describe(mutant)}" if isinstance(mutant, Mutant) else "")
 
 

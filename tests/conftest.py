@@ -20,7 +20,7 @@ import tempfile
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -307,6 +307,14 @@ def server(request: pytest.FixtureRequest, api: str) -> EtcdServer:
     """The shared etcd of the test's API."""
     server: EtcdServer = request.getfixturevalue("etcd_server" if api == "v2" else "etcd3_server")
     return server
+
+
+@pytest.fixture
+def create(api: str) -> Callable[..., Any]:
+    """Makes a handler over the API that the test is about."""
+    from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
+
+    return create_rdzv_handler if api == "v2" else create_etcd3_handler
 
 
 @pytest.fixture

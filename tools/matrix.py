@@ -70,31 +70,31 @@ libraries = {name: environment[name] for name in ("LD_LIBRARY_PATH", "LD_PRELOAD
 print(json.dumps([npu is not None, libraries]))
 """
 TESTS = (
-    "tests/conformance/test_dynamic_decisions.py",
-    "tests/conformance/test_handler_contract.py",
-    "tests/conformance/test_store_contract.py",
-    "tests/differential/test_agent.py::test_workers_and_observers_see_what_they_see_under_c10d[fail fail]",
-    "tests/differential/test_agent.py::test_workers_and_observers_see_what_they_see_under_c10d[SIGTERM]",
-    "tests/impl/agent/test_hangs.py::test_warm_workers_train_on_gloo_and_a_hung_rank_is_named",
-    "tests/impl/agent/test_hook.py::test_the_status_is_true_even_if_threads_are_patched",
-    "tests/impl/agent/test_preload.py::test_a_warm_worker_behaves_like_a_cold_one[module]",
-    "tests/impl/agent/test_preload_script.py::test_only_installed_libraries_are_preloaded",
-    "tests/impl/agent/test_private_names.py",
-    "tests/impl/agent/test_recovery.py::test_a_node_of_pytorch_shares_the_job_under_its_rules",
-    "tests/impl/agent/test_stopping.py::test_a_broken_error_file_does_not_end_the_agent[]",
-    "tests/impl/agent/test_stopping.py::test_a_function_is_stopped_with_the_same_care",
-    "tests/impl/agent/test_stopping.py::test_a_function_cleans_up_even_if_pytorch_sees_the_failure_first",
-    "tests/impl/dynamic/test_dynamic_state.py::test_a_state_that_pytorch_has_pickled_is_read_unchanged",
-    "tests/impl/transport/test_tcpstore.py::test_both_clients_agree",
-    "tests/benchmarks/test_benchmarks.py::test_the_training_goes_on_after_a_fault[kill_nodes-launcher0]",
-    "tests/simulation/test_fatal_exits.py::test_a_fatal_exit_fails_the_job_on_all_nodes",
-    "tests/survivors/test_aborting_nccl.py",
-    "tests/survivors/test_children.py::test_a_kept_workers_fork_server_gives_new_children_the_present_round",
-    "tests/survivors/test_early_groups.py::test_a_discarded_state_costs_only_one_restart",
+    "tests/rendezvous/conformance/test_dynamic_decisions.py",
+    "tests/rendezvous/conformance/test_handler_contract.py",
+    "tests/rendezvous/conformance/test_store_contract.py",
+    "tests/agent/differential/test_agent.py::test_workers_and_observers_see_what_they_see_under_c10d[fail fail]",
+    "tests/agent/differential/test_agent.py::test_workers_and_observers_see_what_they_see_under_c10d[SIGTERM]",
+    "tests/agent/processes/test_hangs.py::test_warm_workers_train_on_gloo_and_a_hung_rank_is_named",
+    "tests/agent/processes/test_hook.py::test_the_status_is_true_even_if_threads_are_patched",
+    "tests/agent/processes/test_preload.py::test_a_warm_worker_behaves_like_a_cold_one[module]",
+    "tests/agent/processes/test_preload_script.py::test_only_installed_libraries_are_preloaded",
+    "tests/agent/processes/test_private_names.py",
+    "tests/agent/processes/test_recovery.py::test_a_node_of_pytorch_shares_the_job_under_its_rules",
+    "tests/agent/processes/test_stopping.py::test_a_broken_error_file_does_not_end_the_agent[]",
+    "tests/agent/processes/test_stopping.py::test_a_function_is_stopped_with_the_same_care",
+    "tests/agent/processes/test_stopping.py::test_a_function_cleans_up_even_if_pytorch_sees_the_failure_first",
+    "tests/rendezvous/dynamic/test_dynamic_state.py::test_a_state_that_pytorch_has_pickled_is_read_unchanged",
+    "tests/rendezvous/transport/test_tcpstore.py::test_both_clients_agree",
+    "tests/tools/benchmarks/test_benchmarks.py::test_the_training_goes_on_after_a_fault[kill_nodes-launcher0]",
+    "tests/agent/simulation/test_fatal_exits.py::test_a_fatal_exit_fails_the_job_on_all_nodes",
+    "tests/training/survivors/test_aborting_nccl.py",
+    "tests/training/survivors/test_children.py::test_a_kept_workers_fork_server_gives_new_children_the_present_round",
+    "tests/training/survivors/test_early_groups.py::test_a_discarded_state_costs_only_one_restart",
 )
 NPU_TESTS = (
-    "tests/conformance/test_handler_contract.py",
-    "tests/impl/agent/test_private_names.py::test_all_changes_are_named_together",
+    "tests/rendezvous/conformance/test_handler_contract.py",
+    "tests/agent/processes/test_private_names.py::test_all_changes_are_named_together",
     "tests/npu/test_kept_npu_workers.py::test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them",
     "tests/npu/test_kept_npu_workers.py::test_a_group_from_before_rounds_does_not_cost_the_state",
     "tests/npu/test_warm_workers.py",
@@ -215,7 +215,7 @@ def _results(column: Column, tests: Path | None, examples: int, console: Console
 def _fingerprint(tests: Path | None, examples: int) -> str:
     """Return a hash of the code and the options, without which stored results would pass for today's."""
     digest = hashlib.sha256(f"{tests and tests.resolve()} {examples}".encode())
-    for pins in ("pyproject.toml", "tests/examples/frameworks.txt"):
+    for pins in ("pyproject.toml", "tests/training/frameworks.txt"):
         digest.update((ROOT / pins).read_bytes())
     for folder in ("rallypoint", "impl", "model", "spec", "tla", "tests", "tools", "benchmarks", "examples"):
         for path in sorted((ROOT / folder).rglob("*")):

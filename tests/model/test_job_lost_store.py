@@ -1,7 +1,7 @@
 """The explorer finds each false exit and each reused port again when the rule that prevents it is taken away.
 
 One false exit is out of its reach: the next job's nodes once waited too briefly for the last store to end, and the
-model has no clock. ``tests/simulation/test_job_endings.py`` covers that wait.
+model has no clock. ``tests/agent/simulation/test_job_endings.py`` covers that wait.
 """
 
 from dataclasses import replace

@@ -137,7 +137,7 @@ def test_a_new_field_reaches_the_model_the_manifest_and_the_traces(protocol, edi
 
 @pytest.mark.parametrize(("default", "assumed"), [(2, 2), (True, False)], ids=["constant", "rule"])
 def test_a_stored_trace_has_the_default_of_a_new_constant_and_lacks_a_new_rule(default, assumed, monkeypatch):
-    stored = next((ROOT / "tests/live/trace/fe4b8a2").glob("*.jsonl"))
+    stored = next((ROOT / "tests/tools/traces/fe4b8a2").glob("*.jsonl"))
     recorded = of(files.read(stored).rules)
     protocol = next(it for it in PROTOCOLS if recorded.rules in it.twin.CONSTANTS.kinds)
     opening = json.loads(stored.read_text().partition("\n")[0])

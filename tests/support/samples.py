@@ -7,7 +7,7 @@ from collections import defaultdict
 import pytest
 
 IS_SLOW_SUITE = bool(os.environ.get("SLOW"))
-SCENARIO_FOLDERS = ("simulation", "agent")
+SCENARIO_FOLDERS = ("simulation", "processes")
 ON_EVERY_BACKEND = ("test_lost_etcd_data.py", "test_hook_status.py")
 """In these files, each backend has code or an expected result of its own."""
 

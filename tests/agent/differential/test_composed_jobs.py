@@ -1,0 +1,208 @@
+"""Whatever a job completes or leaves alive under PyTorch's agent, it completes or leaves alive under ours.
+
+Hypothesis draws the cases. They mostly sleep, so they are run and shrunk side by side, outside its own loop.
+
+A function is started only by ``fork``. A few cases make real collectives on gloo before their fault. They add failures
+on another node, native handlers, and errors that a forked worker inherits.
+"""
+
+import importlib
+from pathlib import Path
+
+import pytest
+from composed_jobs import (
+    DESCENDANTS,
+    LOST_IN_A_STEP,
+    REASONS,
+    REMOTE_FAILURES,
+    SIGNALLING_REASONS,
+    Case,
+    cases,
+    cases_with_group,
+    cases_with_partner,
+    run_case,
+)
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from samples import sized
+from scripts import needs_option
+
+from rallypoint.live.jobs.cluster import C10D
+from rallypoint.live.processes.child import ChildError
+from rallypoint.live.processes.network import isolated
+from rallypoint.live.processes.parallel import run_in_forks
+
+pytestmark = needs_option("--shutdown-timeout")
+
+GUIDE = Path(__file__).parents[3] / "docs/guides/migration.md"
+JOBS_AT_ONCE = 8
+EXAMPLES_PER_CASE = sized(ci=40, slow=20)  # For each reason to stop, CI runs one case and the slow suite five.
+EXAMPLES_PER_GROUP = 50
+HARM = "has run the worker's handler"
+LEFT_BEHIND = "Descendants end with their round"
+ONE_TIMEOUT = "Workers and descendants share one timeout"
+EARLY_SIGNAL = "SIGTERM can come before a collective fails"
+UNSEEN_SAVE = "A failure on another node stops all workers"
+LISTED = {
+    LEFT_BEHIND: Case("exception", helpers=(("daemon", "server"),)),
+    ONE_TIMEOUT: Case("peer killed", trains_in="except", helpers=(("daemon", "upload"),)),
+    EARLY_SIGNAL: Case(LOST_IN_A_STEP, last_save="finally"),
+    UNSEEN_SAVE: Case("peer aborts", last_save="finally", save="slow"),
+}
+FOUND_EARLIER = [
+    Case("peer killed", launch="function", handler="saves", trains_in="except", save="slow"),
+    Case("node lost", last_save="finally", save="slow", helpers=(("child", "upload"),)),
+    Case("node lost", launch="function", last_save="thread", save="slow"),
+    Case("node lost", last_save="thread", save="holds the GIL", helpers=(("child", "upload"),)),
+    Case("peer killed", launch="shell", handler="sets a flag", save="holds the GIL", helpers=(("fork", "upload"),)),
+]
+CUT_BY_22373EA = [
+    Case("peer aborts", launch="function", last_save="finally", save="to a file", has_group=True),
+    Case("both fail", handler="native", last_save="finally", save="slow", has_group=True),
+    Case("peer killed", launch="function", handler="saves", save="slow", has_group=True, earlier_error="printed"),
+]
+LOST_BY_7B3A603 = [
+    Case("SIGTERM", handler="sets a flag", partner="monitor", awaits_partner=True),
+    Case("join", launch="shell", handler="sets a flag", partner="producer", awaits_partner=True),
+    Case("peer killed", handler="sets a flag", partner="busy pool", awaits_partner=True),
+]
+STALE_WITH_A_BARE_DELAY = [Case("SIGTERM", handler="exits", last_save="finally", save="to a file", partner="writer")]
+KEPT_ONLY_BY_US = [
+    Case("SIGTERM", handler="saves", partner="monitor"),
+    Case("SIGTERM", handler="exits", last_save="finally", save="to a file", partner="manager"),
+    Case("SIGTERM", launch="function", handler="sets a flag", save="slow", partner="loader"),
+]
+"""Under PyTorch's agent, a fork saves its stale model, too, or ends before the script's save has used it."""
+
+
+def draw_cases(examples, strategy=cases, reasons=REASONS, step=EXAMPLES_PER_CASE):
+    """Return as many cases for each reason. Neighboring examples of Hypothesis are alike, so most are passed over."""
+    drawn = []
+
+    @settings(max_examples=examples)
+    @given(st.tuples(*map(strategy, reasons)))
+    def collect(one_for_each_reason):
+        drawn.append(one_for_each_reason)
+
+    collect()
+    return list(dict.fromkeys(case for row in drawn[::-step] for case in row))
+
+
+def find_listed(case, fact):
+    """Return the entry of the migration guide by which this fact may be lost under our agent, or ""."""
+    if case.reason != "success" and fact in {f"{origin} server is alive" for origin in DESCENDANTS}:
+        return LEFT_BEHIND
+    has_handler = case.handler not in ("none", "native") or case.launch == "function"  # A fork inherits the agent's.
+    if (case.reason, case.trains_in) == ("peer killed", "except") and not has_handler and fact.endswith("finished"):
+        return ONE_TIMEOUT
+    if case.reason == LOST_IN_A_STEP and fact.endswith(("saved", "a collective has failed")):
+        return EARLY_SIGNAL
+    is_cleaning_up = case.reason == "both fail" and (case.last_save == "thread" or not has_handler)
+    if case.reason in REMOTE_FAILURES and case.save != "to a file" and not is_cleaning_up and fact.endswith("saved"):
+        return UNSEEN_SAVE
+    return ""
+
+
+def compare(chosen, release):
+    """Run each case under both agents. Return its differences, each with the log of our agent."""
+    isolated(60)(str)()  # Raise NoNetworkError here, and not in each fork.
+    importlib.import_module("rallypoint.impl.agent.elastic_agent")  # The forks need not import it.
+    runs = [(case, backend) for case in chosen for backend in ("c10d", C10D)]
+    outcomes = dict(run_in_forks(lambda run: run_case(*run, release), runs, JOBS_AT_ONCE))
+    return {case: differences(case, outcomes[case, "c10d"], outcomes[case, C10D]) for case in chosen}
+
+
+def differences(case, theirs, ours):
+    for backend, outcome in ("c10d", theirs), (C10D, ours):
+        if isinstance(outcome, ChildError):
+            return {f"no result under {backend}": str(outcome)}
+    lost = theirs.facts - ours.facts - {"the last save is stale"}
+    if case.reason == "join":  # No worker fails then, so our job must succeed. On a busy machine, PyTorch's may not.
+        lost = (lost - {"the job has failed"}) | ({"the job has succeeded"} - ours.facts)
+    found = [f"only under c10d: {fact}" for fact in lost if HARM not in fact and not find_listed(case, fact)]
+    found += [f"under rallypoint: {fact}" for fact in ours.facts if HARM in fact]
+    if case in KEPT_ONLY_BY_US and not any(fact.endswith("has saved") for fact in ours.facts):
+        found.append("under rallypoint: nothing has saved")
+    return dict.fromkeys(sorted(found), ours.logs)
+
+
+def find_differences(chosen, release=""):
+    """Signals race with the program under either agent, so a difference counts if a second run shows it, too."""
+    first = compare(chosen, release)
+    second = compare([case for case in chosen if first[case]], release)
+    return {(case, text): logs for case in second for text, logs in second[case].items() if text in first[case]}
+
+
+def shrink(case, text):
+    while simpler := [other for other, found in compare(case.simplifications(), "").items() if text in found]:
+        case = simpler[0]
+    return case
+
+
+def describe(found):
+    return "\n".join(f"{text}\n    {case}" for case, text in found)
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(0)  # Each job has a deadline, and the profile sets their number.
+def test_our_agent_destroys_nothing_that_pytorchs_keeps():
+    examples = settings().max_examples
+    with_group = draw_cases(examples, cases_with_group, (*REMOTE_FAILURES, "peer killed"), EXAMPLES_PER_GROUP)
+    drawn = [*draw_cases(examples), *draw_cases(examples, cases_with_partner, SIGNALLING_REASONS)]
+    known = [*FOUND_EARLIER, *CUT_BY_22373EA, *LOST_BY_7B3A603, *STALE_WITH_A_BARE_DELAY, *KEPT_ONLY_BY_US]
+    if found := find_differences([*known, *sized(ci=[], slow=with_group), *drawn]):
+        (case, text), logs = next(iter(found.items()))
+        smallest = case if text.startswith("no result") else shrink(case, text)  # Each hang costs a whole deadline.
+        pytest.fail(f"{describe(found)}\n\nThe first case shrinks to {smallest}. Its log was:\n{logs}")
+
+
+@pytest.mark.slow
+def test_the_search_finds_the_faults_of_ee20036(unpack_release):
+    found = find_differences(draw_cases(100, step=20), unpack_release("ee20036"))
+    faults = {name_fault(case, text): (case, text) for case, text in found}
+    faults.pop(None, None)
+    for name, difference in faults.items():
+        print(f"{name}; {describe([difference])}")
+    assert len(faults) >= 3, describe(found)
+
+
+@pytest.mark.slow
+def test_the_saves_that_22373ea_cuts_are_found(unpack_release):
+    """That agent's signal races with the save. A busy machine can delay it, so a case gets several tries."""
+    missing = CUT_BY_22373EA
+    for _ in range(4):
+        found = find_differences(missing, unpack_release("22373ea"))
+        cut = {case for case, text in found if text.endswith("has saved")}
+        missing = [case for case in missing if case not in cut]
+    assert missing == []
+
+
+@pytest.mark.slow
+def test_the_search_finds_saves_that_7b3a603_loses_beside_a_fork(unpack_release):
+    drawn = draw_cases(100, cases_with_partner, SIGNALLING_REASONS, step=10)
+    found = find_differences([*LOST_BY_7B3A603, *drawn], unpack_release("7b3a603"))
+    assert {case for case, text in found if text.endswith("has saved")} > set(LOST_BY_7B3A603)
+
+
+def name_fault(case, text):
+    """Return the known fault of ee20036 that explains a difference, if there is one."""
+    is_save = text.endswith("has saved")
+    signs = {
+        "an inherited handler is run": HARM in text,
+        "a process that is no descendant is stopped": "submitted" in text,
+        "a process is stopped after a success": case.reason == "success" and text.endswith(("finished", "alive")),
+        "a process gets no time to clean up": text.endswith("cleaner has finished"),
+        "one Ctrl-C that arrives twice kills": is_save and case.reason == "SIGINT twice",
+        "the signal comes too late": is_save and case.trains_in == "except" and case.reason in ("join", "peer killed"),
+        "a line of source gets a worker killed": is_save and case.save == "from a device",
+    }
+    return next((name for name, is_shown in signs.items() if is_shown), None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("entry", LISTED)
+def test_each_accepted_difference_is_real_and_in_the_guide(entry):
+    case = LISTED[entry]
+    theirs, ours = (run_case(case, backend).facts for backend in ("c10d", C10D))
+    assert {find_listed(case, fact) for fact in theirs - ours} == {entry}
+    assert entry in GUIDE.read_text()

@@ -1,0 +1,228 @@
+"""The manifests in examples/kubernetes, on a real API server with a real Job controller.
+
+There are no containers. The test takes the part of the kubelet: it runs a pod's command as a process, or only reports
+that it has ended. KUBERNETES_BIN names the folder of kube-apiserver and kube-controller-manager, unless it is on PATH.
+"""
+
+import json
+import os
+import re
+import secrets
+import shutil
+import ssl
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+import yaml
+
+from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.live.processes.network import isolated
+
+pytestmark = pytest.mark.ci
+MANIFESTS = sorted((Path(__file__).parents[3] / "examples/kubernetes").glob("*.yaml"))
+SERVER = "https://localhost:6443"  # in the test's own network
+PODS = "/api/v1/namespaces/default/pods"
+JOB = "/apis/batch/v1/namespaces/default/jobs/train"
+LONG_AGO = "2020-01-01T00:00:00Z"  # The controller delays a replacement from the time at which a pod has ended.
+TRAINING = """
+import os, pathlib, time
+print("training on", os.environ["WORLD_SIZE"], flush=True)
+while not pathlib.Path("finish").exists():
+    time.sleep(0.1)
+"""
+
+
+def wait_for(what, seconds=120):
+    deadline = time.monotonic() + seconds
+    while not (found := what()):
+        assert time.monotonic() < deadline, subprocess.getoutput("tail -n 15 *.log")
+        time.sleep(0.2)
+    return found
+
+
+class Cluster:
+    """A control plane with the manifests applied. Its processes end with the isolated network."""
+
+    def __init__(self, programs, tls):
+        os.chdir(os.environ["TMPDIR"])
+        self.token = secrets.token_hex(16)
+        trust = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=tls / "ca.pem"))
+        self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), trust)
+        self.etcd = EtcdServer(enable_v2=False)
+        self.etcd.start()
+        Path("tokens").write_text(f"{self.token},admin,admin,system:masters\n")
+        self._start(
+            programs / "kube-apiserver",
+            f"--etcd-servers=http://{self.etcd.get_endpoint()}",
+            *("--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),
+            *(f"--tls-cert-file={tls}/cert.pem", f"--tls-private-key-file={tls}/key.pem", "--token-auth-file=tokens"),
+            *(f"--service-account-{option}-file={tls}/key.pem" for option in ("key", "signing-key")),
+            *(f"--service-account-issuer={SERVER}", "--disable-admission-plugins=ServiceAccount"),
+        )
+        wait_for(self._is_ready)
+        kubeconfig = {
+            "clusters": [{"name": "test", "cluster": {"server": SERVER, "certificate-authority": f"{tls}/ca.pem"}}],
+            "users": [{"name": "admin", "user": {"token": self.token}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+            "current-context": "test",
+        }
+        Path("kubeconfig").write_text(json.dumps(kubeconfig))
+        options = (
+            "--kubeconfig=kubeconfig",
+            "--controllers=job,statefulset",
+            "--leader-elect=false",
+            "--secure-port=0",
+        )
+        self._start(programs / "kube-controller-manager", *options)
+        for manifest in (manifest for file in MANIFESTS for manifest in yaml.safe_load_all(file.read_text())):
+            group = "api/v1" if manifest["apiVersion"] == "v1" else f"apis/{manifest['apiVersion']}"
+            path = f"/{group}/namespaces/default/{manifest['kind'].lower()}s?fieldValidation=Strict"
+            self.request("POST", path, manifest)
+
+    def _start(self, program, *options):
+        with open(f"{program.name}.log", "w") as log:
+            subprocess.Popen([program, *options], stderr=log)
+
+    def _is_ready(self):
+        try:
+            return self.request("GET", "/api/v1/namespaces/default")
+        except (OSError, AssertionError):
+            return None
+
+    def request(self, method, path, body=None):
+        kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind}
+        request = urllib.request.Request(SERVER + path, body and json.dumps(body).encode(), headers, method=method)
+        try:
+            with self.opener.open(request, timeout=30) as reply:
+                return json.load(reply)
+        except urllib.error.HTTPError as error:
+            raise AssertionError(f"{method} {path}: {error.read().decode()}") from None
+
+    def start_pods(self):
+        """Bind the Job's new pods to a node, report them as running, and return them."""
+        pods = self.request("GET", f"{PODS}?labelSelector=job-name%3Dtrain&fieldSelector=spec.nodeName%3D")["items"]
+        pods = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+        for pod in pods:
+            binding = {"metadata": {"name": name_of(pod)}, "target": {"kind": "Node", "name": "node"}}
+            self.request("POST", f"{PODS}/{name_of(pod)}/binding", binding)
+            self._report(pod, "Running", {"running": {"startedAt": LONG_AGO}})
+        return pods
+
+    def evict(self, pod):
+        """Do what ``kubectl drain`` does."""
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name_of(pod)}}
+        self.request("POST", f"{PODS}/{name_of(pod)}/eviction", eviction)
+
+    def report_exit(self, pod, code):
+        self._report(pod, "Failed" if code else "Succeeded", {"terminated": {"exitCode": code, "finishedAt": LONG_AGO}})
+
+    def _report(self, pod, phase, state):
+        [container] = pod["spec"]["containers"]
+        status = {"name": container["name"], "image": container["image"], "state": state}
+        patch = {"status": {"phase": phase, "containerStatuses": [status]}}
+        self.request("PATCH", f"{PODS}/{name_of(pod)}/status", patch)
+
+    def outcome(self):
+        conditions = self.request("GET", JOB)["status"].get("conditions", ())
+        return next((found["type"] for found in conditions if found["type"] in ("Complete", "Failed")), None)
+
+
+def name_of(pod):
+    return pod["metadata"]["name"]
+
+
+@pytest.fixture(scope="module")
+def programs():
+    found = shutil.which("kube-apiserver", path=os.environ.get("KUBERNETES_BIN"))
+    if not found:
+        assert not os.environ.get("CI"), "no kube-apiserver: .ci/run installs it"
+        pytest.skip("not checked: the Kubernetes manifests (KUBERNETES_BIN names no folder with kube-apiserver)")
+    return Path(found).parent
+
+
+@isolated(600)
+def test_evictions_are_free_and_a_failed_training_fails_the_job(programs, tls_files):
+    cluster = Cluster(programs, tls_files)
+    wait_for(lambda: cluster.request("GET", f"{PODS}?labelSelector=app%3Detcd")["items"])
+    evictions = 0
+    while evictions < 20:
+        pods = wait_for(lambda: cluster.start_pods() or cluster.outcome())
+        assert cluster.outcome() is None, f"after {evictions} evictions"
+        for pod in pods:
+            cluster.evict(pod)
+            cluster.report_exit(pod, 1)  # torchrun's code after SIGTERM
+            evictions += 1
+    assert cluster.request("GET", JOB)["status"].get("failed", 0) == 0
+
+    def fail_all_pods():
+        for pod in cluster.start_pods():
+            cluster.report_exit(pod, 1)
+        return cluster.outcome()
+
+    assert wait_for(fail_all_pods) == "Failed"
+
+
+def run_pod(pod, endpoint):
+    """Start the command of a pod, with ``endpoint`` in place of the etcd service."""
+    [container] = pod["spec"]["containers"]
+    variables = {}
+    for variable in container["env"]:
+        label = re.fullmatch(r"metadata\.labels\['(.+)'\]", variable["valueFrom"]["fieldRef"]["fieldPath"])[1]
+        variables[variable["name"]] = pod["metadata"]["labels"][label]
+    program, *arguments = [*container["command"], *container["args"]]
+    arguments = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], word) for word in arguments]
+    command = [Path(sys.executable).with_name(program), *(word.replace("etcd:2379", endpoint) for word in arguments)]
+    with open(f"{name_of(pod)}.log", "w") as log:
+        return subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, **variables})
+
+
+@isolated(800)
+def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(programs, tls_files):
+    cluster = Cluster(programs, tls_files)
+    Path("examples").mkdir()
+    Path("examples/train.py").write_text(TRAINING)
+    running = []
+
+    def run_kubelet():
+        running.extend((pod, run_pod(pod, cluster.etcd.get_endpoint())) for pod in cluster.start_pods())
+        for pod, process in list(running):
+            if (code := process.poll()) is not None:
+                cluster.report_exit(pod, code if code >= 0 else 128 - code)
+                running.remove((pod, process))
+
+    def four_pods_train_without(lost_process):
+        run_kubelet()
+        logs = [Path(f"{name_of(pod)}.log").read_text() for pod, process in running if process is not lost_process]
+        return len(logs) == 4 and all("training on 4" in log for log in logs)
+
+    wait_for(lambda: four_pods_train_without(None), 240)
+    pod, evicted = running[0]
+    cluster.evict(pod)
+    evicted.terminate()
+    wait_for(lambda: four_pods_train_without(evicted), 240)
+    _, killed = running[0]
+    killed.kill()
+    wait_for(lambda: four_pods_train_without(killed), 240)
+    Path("finish").touch()
+    assert wait_for(lambda: run_kubelet() or cluster.outcome()) == "Complete"
+    assert cluster.request("GET", JOB)["status"]["failed"] == 1, "only the killed pod counts"
+
+
+@pytest.mark.slow
+@isolated(800)
+def test_real_agents_whose_training_fails_for_good_are_not_replaced(programs, tls_files):
+    cluster = Cluster(programs, tls_files)
+    Path("examples").mkdir()
+    Path("examples/train.py").write_text("raise SystemExit(3)")
+    pods = []
+    wait_for(lambda: pods.extend(cluster.start_pods()) or len(pods) == 4)
+    for pod, process in [(pod, run_pod(pod, cluster.etcd.get_endpoint())) for pod in pods]:
+        assert process.wait(400) == 64, Path(f"{name_of(pod)}.log").read_text()
+        cluster.report_exit(pod, process.returncode)
+    assert wait_for(lambda: cluster.start_pods() or cluster.outcome()) == "Failed"
