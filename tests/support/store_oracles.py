@@ -32,6 +32,10 @@ def is_creation(request):
     return "prevExist=false" in request.body
 
 
+def has_created(call):
+    return call.method == "set_state" and call.arguments[1] is None and bool(call.result) and call.result[2]
+
+
 def writes_record(requests, kind):
     return any(request.kind == "write" and kind in request.target for request in requests)
 
@@ -299,12 +303,11 @@ class BackendOracle(CallMachine):
     def are_leftovers_right(self, listing):
         """Our backend removes the keys of an earlier run of its id before it creates a state, and no other keys."""
         earlier, keys = [call for call in self.calls if call.end <= listing.start], set(listing.result)
-        ours = (call for call in earlier if call.method == "set_state" and not call.client.startswith(PYTORCH))
-        has_created = any(call.arguments[1] is None and call.result and call.result[2] for call in ours)
+        is_ours = any(has_created(call) for call in earlier if not call.client.startswith(PYTORCH))
         vanished_at = max((call.end for call in earlier if call.method in VANISHINGS), default=0)
         needed = {call.arguments[0] for call in earlier if call.method == "set" and call.start >= vanished_at}
         needed |= {FOREIGN_KEY for call in earlier[:1] if call.method == "multi_set"}
-        return needed <= keys and not (has_created and OLD_KEYS[1] in keys)
+        return needed <= keys and not (is_ours and OLD_KEYS[1] in keys)
 
     def write(self, call, register):
         """The exception: after a lost message, another client's write of the same bytes counts as the caller's own."""
@@ -357,8 +360,10 @@ class BackendOracle(CallMachine):
         sighting = next((it for it in reversed(earlier) if it.result and it.result[1] == token), call)
         has_rival = any(it.method in ("set_state", *VANISHINGS) for it in find_rivals(call, self.calls))
         is_stale = sighting not in (call, earlier[-1])
-        later = (it for it in self.calls if it.method == "get_state" and not it.error and it.start >= call.end)
-        was_absent = next(later, call).result is None or any(map(is_creation, call.late))
+        later = [it for it in self.calls if it.start >= call.end and not it.error]
+        next_read = next((it for it in later if it.method == "get_state"), call)
+        is_created_later = any(has_created(it) for it in later if it.start <= next_read.end)
+        was_absent = next_read.result is None or is_created_later or any(map(is_creation, call.late))
         may_have_vanished = token is None and bool(call.error) and was_absent
         is_unknown = is_stale or has_rival or may_have_vanished
         return is_unknown and call.foreign_events.stop - sighting.foreign_events.start >= HISTORY_EVENTS
