@@ -169,9 +169,9 @@ def _read_options(config: dict[str, Any], backend: str) -> Options:
 
 def _create(factory: HandlerFactory, params: RendezvousParameters) -> RendezvousHandler:
     """Create the handler, and have PyTorch's launcher pair it with our agent."""
-    from rallypoint.impl.agent.elastic_agent import install_agent
     from rallypoint.impl.agent.launch import successor_run_id
     from rallypoint.impl.agent.launch_line import read_launch_line
+    from rallypoint.impl.agent.selection import install_agent
     from rallypoint.impl.core.options import ANY_PORT, normalize_config
 
     config, line = normalize_config(params.config), read_launch_line()

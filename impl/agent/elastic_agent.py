@@ -1,4 +1,4 @@
-"""Our subclass of PyTorch's ``LocalElasticAgent``, and the seam by which PyTorch's launcher comes to use it.
+"""Our subclass of PyTorch's ``LocalElasticAgent``. ``selection.py`` makes PyTorch's launcher use it.
 
 This is the only module that uses private names of PyTorch's agent, and ``private_names`` lists them. PyTorch starts the
 workers and collects their results. The ``Driver`` says when, and with which ranks. ``LocalWorkers`` stops them.
@@ -27,7 +27,6 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStoreInfo,
 )
 from torch.distributed.elastic.utils.store import barrier
-from torch.distributed.launcher import api as launcher
 
 from rallypoint.impl.agent.environment import advance_commands, recorder_variables, round_variables, spare_commands
 from rallypoint.impl.agent.launch import describe_difference, describe_launch, read_launches
@@ -35,7 +34,6 @@ from rallypoint.impl.agent.output import exit_with, log_like_torchrun, without_t
 from rallypoint.impl.agent.patches import (
     choose_reported_function,
     find_failed_functions,
-    find_foreign_methods,
     read_failure,
     reap_workers,
     replaced,
@@ -102,24 +100,8 @@ from rallypoint.model.workers import outcome
 from rallypoint.model.workers.parking import is_restart_ordered
 from rallypoint.model.workers.stopping import plan_stop
 
-logger = logging.getLogger(__name__)
 
-
-class _AgentSelector(LocalElasticAgent):
-    """Stands for ``LocalElasticAgent`` in PyTorch's launcher, and creates our agent for our handlers only.
-
-    Our agent would skip or break a patch of PyTorch's, so a patched agent runs as it is.
-    """
-
-    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        is_ours = cls is _AgentSelector and isinstance((args[0] if args else kwargs["spec"]).rdzv_handler, Handler)
-        if is_ours and (methods := find_foreign_methods(cls)):
-            _warn_of_other_agent(f"another package has patched {', '.join(methods)}, and that agent runs in our place")
-            is_ours = False
-        return super().__new__(RallypointAgent if is_ours else cls)
-
-
-class RallypointAgent(_AgentSelector):
+class RallypointAgent(LocalElasticAgent):
     """A ``LocalElasticAgent`` for a handler of rallypoint, with the same arguments."""
 
     _workers: LocalWorkers | None = None
@@ -558,26 +540,3 @@ class _HandlerThatJoinsBy:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._handler, name)
-
-
-def install_agent() -> None:
-    """Make PyTorch's launcher choose our agent for our handlers. It creates the handler first, which calls this.
-
-    With another agent class in the launcher, the handler works alone.
-    """
-    current = vars(launcher).get("LocalElasticAgent")
-    kind = current.func if isinstance(current, partial) else current
-    if kind is LocalElasticAgent:
-        selector = partial(_AgentSelector, **current.keywords) if isinstance(current, partial) else _AgentSelector
-        vars(launcher)["LocalElasticAgent"] = selector
-    elif not (kind is _AgentSelector or (isinstance(kind, type) and issubclass(kind, RallypointAgent))):
-        _warn_of_other_agent("PyTorch's launcher has been given an agent that is not a RallypointAgent")
-
-
-def _warn_of_other_agent(reason: str) -> None:
-    logger.warning(
-        "%s, so a lost node may cost a restart or fail the job. Only rallypoint's rendezvous is used: ranks may "
-        "change, workers are neither watched nor fenced, and the options preload, hang_timeout, health_command, "
-        "keep_workers, fatal_exit_codes, no_retry_exit_code, node_unit and outage_timeout have no effect",
-        reason,
-    )

@@ -13,9 +13,9 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
 
-from rallypoint.impl.agent import elastic_agent
-from rallypoint.impl.agent.elastic_agent import install_agent
+from rallypoint.impl.agent import elastic_agent, selection
 from rallypoint.impl.agent.launch import describe_launch
+from rallypoint.impl.agent.selection import install_agent
 from rallypoint.live.jobs.cluster import BACKENDS, C10D
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
@@ -173,7 +173,7 @@ def test_a_patch_of_pytorchs_agent_runs_and_the_log_says_what_is_lost(owner, nam
         return original(agent, *arguments)
 
     config = launcher.LaunchConfig(1, 1, 1, run_id="job", rdzv_backend=C10D, rdzv_endpoint="127.0.0.1:0")
-    with mock.patch.object(owner, name, patched), mock.patch.object(elastic_agent.logger, "warning") as warn:
+    with mock.patch.object(owner, name, patched), mock.patch.object(selection.logger, "warning") as warn:
         launcher.elastic_launch(config, "true")()
     assert agents
     assert not isinstance(agents[0], elastic_agent.RallypointAgent)

@@ -205,6 +205,7 @@ def test_the_launcher_gets_our_agent_unless_the_program_has_chosen_one(installed
     kind = getattr(after, "func", after)
     agent = kind.__new__(kind, SimpleNamespace(rdzv_handler=None))
     assert isinstance(agent, elastic_agent.RallypointAgent) == (installed == "a subclass of ours")
+    assert issubclass(elastic_agent.RallypointAgent, kind) == (after is not before)
 
 
 @pytest.mark.parametrize("has_spare", [False, True])

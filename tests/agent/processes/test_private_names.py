@@ -64,7 +64,7 @@ def test_the_list_of_private_names_is_complete():
     assert elastic_agent.EXIT_BARRIER_KEY == api._TERMINAL_STATE_SYNC_ID
     sources = {file: file.read_text() for file in Path(torchrun.__file__).parent.rglob("*.py")}
     users = {file.name for file, text in sources.items() if "elastic.agent" in text}
-    assert users == {"elastic_agent.py", "mistakes.py", "private_names.py"}  # mistakes.py only reads a traceback.
+    assert users == {"elastic_agent.py", "mistakes.py", "private_names.py", "selection.py"}
     imports = " ".join(re.findall(r"from torch\S* import (\([^)]*|.*)", "".join(sources.values())))
     assert set(re.findall(r"\b_\w+", imports)) <= {private.name for private in PRIVATE_NAMES}
 
