@@ -36,3 +36,16 @@ def test_a_write_that_was_never_sent_to_an_advertised_member_is_not_in_doubt():
     state.pytorch_sets_state(state=b"x")
     state.last_call_is_made_again(client="C", faults=[])
     state.teardown()
+
+
+def test_a_creation_may_raise_if_its_history_is_gone_although_another_one_follows_at_once():
+    state = BackendMachine()
+    state.etcd_starts(members=3, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0, pause_s=1.5)
+    state.pytorch_sets_state(state=b"y")
+    state.state_vanishes()
+    faults = ["write: held for 1 step", "next: held for 1 step", "next: history forgotten", "write: lost"]
+    state.set_state(client="A", state=b"x", faults=faults)
+    state.member_stalls(member=0, how="is down", seconds=400)
+    state.pytorch_sets_state(state=b"y")
+    state.teardown()
+    assert [call.client for call in state.calls if call.error] == ["A"]
