@@ -1,6 +1,6 @@
-"""``python -m tools.tla_configurations`` updates the files in ``tla/`` that are generated from the manifests.
+"""``python -m tools.tla_configurations`` updates the ready MC files in ``tla/`` from the manifests.
 
-These are ``configurations.md`` and the ready MC files. A test fails when one of them is out of date.
+A test fails when one of them is out of date. The manual's site also takes its list of configurations from here.
 """
 
 from __future__ import annotations
@@ -24,23 +24,7 @@ READY = (
 INTRODUCTION = """\
 # The configurations
 
-`python -m tools.generate` writes this page from the files `manifest*.toml`. [README.md](README.md) says how to run a configuration.
-
-| name | meaning |
-|---|---|
-| `dynamic-x` | the dynamic rendezvous of `rallypoint-c10d` and `rallypoint-etcd-v2` |
-| `v3-x` | the protocol for etcd v3 |
-| `job-x` | the job above the rendezvous |
-| `lifetime-x` | the workers' lifetime, with clocks |
-| `handover-x` | the hand-over of the state between workers that keep their process |
-| `register-x` | the compare-and-set register of the backend `etcd-v2` |
-| `store-x` | the calls of `EtcdStore` |
-| no such prefix | the protocol for etcd v2 |
-| `x-upstream` | `x` with PyTorch's own handler |
-| `without-x` | one of our rules is switched off, so a property must be violated |
-| `reach-x` | must be violated. This shows that the states which an invariant is about can be reached |
-| `x-live` | checks liveness |
-| `x-meeting` | checks that each step is a step of `Meeting.tla` |
+This page lists the files `tla/manifest*.toml`, as `rallypoint tlc --list` does. [README.md](README.md) explains the names, and says how to run a configuration.
 
 *States* counts the distinct states, and *edges* the steps between them. *Depth* is the number of states on the longest of the shortest paths from the
 initial state. "Violated in n steps" gives the length of the shortest counterexample. `--nnodes=MIN:MAX` stands for the constants `Min` and `Max`, and a
@@ -84,7 +68,7 @@ def _verdict(config: Config) -> str:
 
 def generated() -> dict[str, str]:
     """Return the text of each generated file, by its name."""
-    texts = {"configurations.md": f"{INTRODUCTION}\n{configurations()}\n"}
+    texts: dict[str, str] = {}
     for config in select(_load(), READY):
         texts.update(files(config))
     texts.update(FaultChoice(depth=SIMULATED_DEPTH).files(instance("etcd", _load(), is_simulated=True)))

@@ -151,5 +151,5 @@ def test_a_changed_test_runs_or_is_not_checked(tmp_path, monkeypatch):
 
 
 def test_each_generated_cfg_file_counts_as_generated():
-    files = {f"tla/{name}" for name in tla_configurations.generated() if name.startswith("MC")}
+    files = {f"tla/{name}" for name in tla_configurations.generated()}
     assert generated.generated_among(files, MANIFEST) == files
