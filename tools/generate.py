@@ -45,7 +45,7 @@ def texts() -> Iterator[tuple[Path, str]]:
 
     yield from ((ROOT / "tla" / name, text) for name, text in tla_configurations.generated().items())
     yield from diagrams.pages().items()
-    yield ROOT / "docs/verification/invariants.md", invariants_page.as_markdown()
+    yield ROOT / "rallypoint/testing/invariants/README.md", invariants_page.as_markdown()
     yield from scenarios.files().items()
 
 

@@ -1,4 +1,4 @@
-"""Generates docs/verification/invariants.md. Run ``python -m tools.invariants_page`` to print it."""
+"""Generates rallypoint/testing/invariants/README.md. Run ``python -m tools.invariants_page`` to print it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ The property tests check two kinds of invariants, and their reports keep them ap
 An invariant does not apply where one of its [exceptions](#exceptions) does.
 
 A *group* is the workers that have formed one process group.
-Invariants marked † are checked only [under simulation](simulation.md), never on real agents.
+Invariants marked † are checked only [under simulation](../../../docs/verification/simulation.md),
+never on real agents.
 
 An invariant that never applied is reported as "not checked".
 `rallypoint simulate --json FILE` counts the situations that each invariant has checked and each exception has excused,
@@ -34,7 +35,7 @@ and `rallypoint check` demands a minimum. `python -m tools.generate` generates t
 ## Promises
 
 A violation of a promise is a bug. Those of the last section are checked on
-[handlers without an agent](tests.md#jobs-of-handlers), and all others on whole jobs.
+[handlers without an agent](../../../docs/verification/tests.md#jobs-of-handlers), and all others on whole jobs.
 
 {promises}
 
@@ -46,6 +47,9 @@ slower or logs something else, which a deliberate change may do.
 {regression_checks}
 
 ## Exceptions
+
+This is also the list of a job's rare cases. Each entry says what may happen and why, and links to the manual or to
+the rule in the code. [Failures](../../../docs/guides/jobs.md) describes the ordinary cases.
 
 {exceptions}
 """
@@ -80,7 +84,7 @@ def list_exceptions() -> list[Excuse[Any, Any]]:
 
 def _explain(excuse: Excuse[Any, Any]) -> str:
     text = " ".join((excuse.applies.__doc__ or "").split()).replace("``", "`")
-    return f"### `{excuse.name}`\n\n{text} ([Details](../{excuse.section}))"
+    return f"### `{excuse.name}`\n\n{text} ([Details](../../../{excuse.section}))"
 
 
 def as_markdown() -> str:

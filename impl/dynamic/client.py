@@ -344,7 +344,11 @@ class StateClient:
             return any(map(self._may_be_dead, self._beats))
 
     def _may_be_dead(self, name: str) -> bool:
-        """Is its heartbeat old by our clock, with none since? Then it is dead, or the clocks are apart."""
+        """Is its heartbeat old by our clock, with none since? Then it is dead, or the clocks are apart.
+
+        So a node whose clock is ahead by more than the heartbeat timeout waits for a heartbeat of each other node
+        before it joins, and can miss a short last call.
+        """
         beat = self._beats[name]
         old = (datetime.now(timezone.utc) - beat.written).total_seconds() > self._ttl
         return old and not beat.alive and name != self.node and not self._is_lost(name)

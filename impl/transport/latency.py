@@ -2,6 +2,9 @@
 
 An agent gives a poll only seconds, because a store that hangs must not keep it from its workers. But one poll takes
 several requests, and on an overloaded store it would never succeed. Replies extend a deadline. Silence does not.
+
+Each request under way has its own deadline. So while etcd hangs, a call on ``rallypoint-etcd-v2`` can outlast its
+``join_timeout`` or ``close_timeout`` by about 6 s.
 """
 
 from __future__ import annotations
@@ -9,8 +12,8 @@ from __future__ import annotations
 import time
 
 REQUESTS_PER_OPERATION = 6  # The longest is a write that has to log in and to make its lease first.
-MAX_SLACK_S = 20.0
-MEMORY_S = 30.0
+MAX_SLACK_S = 20.0  # No deadline grows by more, however slow the replies are.
+MEMORY_S = 30.0  # A slow reply extends the deadlines for this long.
 LATENCY_AFTER_TIMEOUT_S = 0.5
 
 

@@ -47,6 +47,10 @@ def awaits_former_members(joined: Set[str], former: Set[str], store_host: str = 
     """Must the last call run its full time, because a new store cannot name the ``former`` members that still come?
 
     A new node stands in only for the ``store_host``, which was lost with the store. If that is unknown, it may be any.
+
+    The members keep their ranks and their restart count on the new store. But one that comes after the last call, or
+    finds the round full, becomes a standby, and a further fault at that time can change the ranks. If the first round
+    on the new store has only new nodes, their restart count rises when a former member returns.
     """
     awaited = former - {store_host} if store_host in former else frozenset()
     return len(joined) < len(former) or not awaited <= joined

@@ -132,6 +132,10 @@ def slowdown(operation_duration: float, ttl: float) -> float:
 
     A tick of the leader is one operation, and another may come between two ticks. If both did not fit into half a TTL,
     every tick would look like the end of an outage, and no dead node would ever be lost.
+
+    With the slack of ``impl/transport/latency.py``, the heartbeat timeout on a slow store is the time of 24 replies, up
+    to 80 s. While the store's host hangs, nobody counts as lost. If every reply takes a second or more, a restart takes
+    minutes. With more than three nodes or a single port, it may wait until the store is faster.
     """
     return max(1.0, OPERATIONS_PER_TTL * operation_duration / ttl)
 
@@ -154,6 +158,11 @@ def must_renew_now(age: float, interval: float, ttl: float, load: float) -> bool
 
     Half a TTL must then be left for a short outage. ``load`` is how long one heartbeat of every node takes. If that
     does not fit into an interval, the node sends fewer. But the others may not find the store slow, and wait one TTL.
+
+    This concerns ``rallypoint-etcd-v2``, where a heartbeat can also lose a race with the other nodes. So an
+    interruption of somewhat less than two thirds of the TTL can be enough to lose a node there. After a heartbeat that
+    has taken seconds, the node sends the next one later. Until it does, an interruption of a third of the TTL can be
+    enough.
     """
     return age + (0 if load > interval else interval) >= ttl / 2
 
@@ -177,6 +186,7 @@ def allowed_silence(heard: dict[str, Heard], now: float, ttl: float, last_return
 
     Nodes that are cut off together fall silent, and come back, at slightly different times. If they were lost one by
     one, the job would give up its round for the first, and only then find that too few nodes remain for another.
+    They therefore count as lost together, up to half a TTL later.
     """
     is_next_near = any(is_overdue(now - beat.at, ttl) and now - beat.at < ttl for beat in heard.values())
     return 1.5 * ttl if is_next_near or now - last_return < ttl / 3 else ttl

@@ -5,6 +5,14 @@ members that still stop their workers come late, and standbys come early. Two fu
 ``judge_last_call`` makes the round wait for the members, and ``may_enter`` keeps other nodes out of their places.
 
 These decisions only delay steps of the protocols, which allow any delay. So none of them bears on safety.
+
+After the first round, the last call ends as soon as all expected nodes are there. A member can still become a standby:
+if it has counted as lost, if several newcomers arrive for one vacant place, or if a round breaks while it starts. After
+an outage, members whose workers still run keep their places if they return within ``Limits.return_s`` of the first one.
+
+If a member dies during the restart, the round starts a few seconds after its heartbeat has expired. A slow or silent
+standby can delay it further. If MIN is 1 and each reply of etcd takes the only member about a second, that member can
+miss a newcomer's round again and again. It then restarts alone each time, and the newcomer keeps waiting.
 """
 
 from __future__ import annotations

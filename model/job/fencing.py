@@ -12,6 +12,11 @@ time, and their guard gives no proof before they have ended. Even where another 
 waits for them, because they may be writing the checkpoint from which it will resume.
 
 A single stale worker can outlive its round for that same time. Its ``MASTER_PORT`` is not used again until then.
+A job that is allowed only one port therefore waits for that time before it restarts.
+
+If the store has lost its data and no member knows of the earlier round, two rounds can overlap, and a port can be used
+again too early. The rules also assume that no whole virtual machine is frozen, because its guard could not kill the
+workers in time.
 """
 
 from __future__ import annotations

@@ -155,7 +155,12 @@ def _interrupt(record: Record, call: RollCall) -> Action:
 
 
 def _judge_failure(rules: Rules, seen: Observation, call: RollCall) -> Action:
-    """Decide what a failure of workers costs, once every node is accounted for."""
+    """Decide what a failure of workers costs, once every node is accounted for.
+
+    The failure uses up a restart only if every member has answered the roll call. The job has one count of restarts,
+    which the store and the members remember. It may begin anew when all nodes are replaced, because the new nodes
+    cannot be told from a new job.
+    """
     record = seen.record
     if call.silent and not seen.grace_over:
         return Action(WAIT)
@@ -190,7 +195,12 @@ def _blame(rules: Rules, record: Record, call: RollCall) -> tuple[Record, bool]:
 
 
 def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) -> Action:
-    """Decide whether a round in which no worker has failed is complete, goes on, or must be given up."""
+    """Decide whether a round in which no worker has failed is complete, goes on, or must be given up.
+
+    While too few nodes remain for another round, the workers go on for the grace period. If the missing node is back by
+    then, nobody restarts. ``hang_timeout`` still applies to workers that wait for that node. A standby counts as
+    remaining until its heartbeat has expired.
+    """
     record = seen.record
     if rules.has_succeeded(call):
         return Action(WRITE, record._replace(phase=SUCCEEDED))
@@ -218,6 +228,9 @@ def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool, *
     """Does a node that cannot reach the store exit, instead of waiting for the store to come back?
 
     A success is recorded for the other nodes, which would repeat the work. A run's only node has nobody to tell.
+
+    A node whose workers have failed with no restart left, or with a fatal exit code, gives up too. In these cases the
+    node still tries for ``Limits.store_grace_s``.
     """
     cannot_restart = node.workers == FAILED and (restarts_left <= 0 or node.fatal_exit is not None)
     is_done = (barrier_over and not node.serves) or (is_only_node and node.workers == SUCCEEDED)

@@ -99,7 +99,11 @@ def assign_ranks(ordered: Sequence[Offer]) -> tuple[Ranks, ...]:
 
 
 def find_rank_conflict(offers: Sequence[Offer]) -> tuple[Offer, Offer] | None:
-    """Return two nodes that ask for the same rank, if there are any."""
+    """Return two nodes that ask for the same rank, if there are any.
+
+    That shows only after a rendezvous. So the workers restart once before a newcomer with a member's ``--node-rank``
+    exits, which does not count against ``--max-restarts``.
+    """
     claimed: dict[int, Offer] = {}
     for offer in offers:
         if offer.node_rank is not None and (first := claimed.setdefault(offer.node_rank, offer)) is not offer:

@@ -35,7 +35,7 @@ def test_the_manual_has_the_limits_and_phases_of_today():
         DEFAULTS.last_call_timeout,
     )
     assert limits_table() in (ROOT / "model/README.md").read_text()
-    assert phase_diagram() in (ROOT / "docs/architecture.md").read_text()
+    assert phase_diagram() in (ROOT / "model/job/README.md").read_text()
 
 
 def test_the_limits_of_workers_fit_what_they_wait_for():

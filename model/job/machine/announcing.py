@@ -2,6 +2,13 @@
 
 The node writes the signal and a moment just ahead into the record. Every wait for that moment has a limit, so clocks
 that disagree only make the delivery less exact. An operator's command announces its signal in the same way.
+
+A node announces each of torchrun's ``--signals-to-handle``. On the other nodes, only workers with a handler for the
+signal get it. The round lasts until the leaving node's workers have ended. The exits of signalled workers use up no
+restart, and do not finish the job even if their code is 0.
+
+The announcement delays the signal by 0.2 s at most, or by up to ``Limits.announce_s`` with more than 20 nodes or a
+silent store. If the nodes' clocks differ, their workers get the signal up to that delay apart.
 """
 
 from __future__ import annotations

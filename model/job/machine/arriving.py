@@ -89,6 +89,7 @@ def check_for_second_job(node: NodeState, found: RoundRead) -> tuple[Log | None,
     """Return a waiting node's warning, and why it must exit. Jobs that start together see nothing at their arrival.
 
     A node on another host stays, because a standby may have arguments of its own.
+    On the member's host, a node with other arguments than a job with ``--nnodes=1`` exits after about a second.
     """
     record, roster, setup = found.record, found.roster, node.setup
     is_outsider = record.job_id not in (node.known.job_id, node.predecessor.job_id)

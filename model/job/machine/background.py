@@ -68,6 +68,9 @@ def decide_on_heartbeat(overdue_s: float, *, is_member: bool, has_guard_struck: 
     """A blocked agent is left behind when others wait for it.
 
     That also happens at last in a round that seems to go on, because the agent may never have started its workers.
+
+    The agent first keeps its heartbeat for ``Limits.blocked_s``. After that, it counts as lost when its round ends or
+    its guard kills its workers, and at the latest after ``Limits.unnoticed_s`` more. It joins again when it can.
     """
     if overdue_s > Limits.unnoticed_s or not is_member or has_guard_struck:
         return Heartbeat.STOPS

@@ -2,6 +2,10 @@
 
 Those members may be dead, or only cut off from the store and still training. So the other nodes look for proof that
 one of them has stopped, and otherwise wait until all their workers must have ended. ``fencing.py`` says why that works.
+
+Nearly every failure gives such a proof: a member joins again or leaves, a guard reports that its workers have ended, or
+a new agent finds a member's liveness port free on its own machine. Containers that were killed together with their
+guards give none. The wait uses up no restart.
 """
 
 from __future__ import annotations

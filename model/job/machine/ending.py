@@ -150,7 +150,12 @@ def _has_missed_job(node: NodeState, record: Record) -> bool:
 def _knows_own_store(node: NodeState) -> bool:
     """Return whether this node can tell that the store is its own job's.
 
-    A node that has never tried to join cannot tell its job's TCPStore from that of the next job.
+    A node that has never tried to join cannot tell its job's TCPStore from that of the next job. If both jobs have the
+    same id, it behaves like a node of the next one.
+
+    A node that has missed its own job's outcome also takes a new store with the same id for its own. If the next job
+    is running, the node joins it, or makes it fail if their commands differ. If that job has ended, the node exits
+    with 1.
     """
     return node.setup.store_outlives_job or node.link.hosts_store or node.link.has_joined is not None
 
@@ -159,6 +164,11 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     """Decide how a node ends that has found its run closed.
 
     A node exits with 0 only if the job that has succeeded is its own.
+
+    If etcd loses its data as the job succeeds, a standby cannot compare its command with the job's. It exits with 1, or
+    starts the job again if it finds the run open. A mixed job records no command, so its standbys exit with 0 whatever
+    their own is. On etcd, they can exit with 1 if it loses its data, or if they are held up for more than 400 s after
+    the job's end.
     """
     record = found.record
     is_stale = record.job_id == node.predecessor.job_id and not node.came_late
@@ -204,6 +214,7 @@ def _reject(node: NodeState, why: str, reason: str) -> Ready:
 
 
 def _exit_as_not_needed(node: NodeState) -> Ready:
+    """Exit with 0 as a standby that was never needed. ``elastic_launch`` then returns an empty dictionary."""
     line = "the job has succeeded; this node is not needed. A new job needs its own --rdzv-id"
     return enter(Reporting(ReturnResult(was_needed=False)), node, "its job has succeeded").after(Log(line, "WARNING"))
 

@@ -126,6 +126,9 @@ def _join(phase: Joining, node: NodeState) -> Ready:
 
     So a job with no restart left may have gone on by mistake, and then it does not wait for the whole ``join_timeout``.
     It does if the silent members would be enough, because those may come back.
+
+    The shorter wait is ``Limits.survivors_s``. It applies if the absent members are known to have died or left, or
+    refuse connections.
     """
     if phase.timeout is not None:
         return Ready(phase, node, event=Failed(phase.timeout))

@@ -1,4 +1,14 @@
-"""A node leaves the run. If it hosts the store, it stays while the others need that, and then ends the job for all."""
+"""A node leaves the run. If it hosts the store, it stays while the others need that, and then ends the job for all.
+
+SIGTERM to the store's host ends the job. Before the first round, the others wait for it to come back instead. If the
+host leaves for another reason, such as a failed health command, it keeps serving the store. It ends the job when all
+other nodes have exited, or when they stay fewer than MIN for the grace period. Before the first round, it waits
+``last_call_timeout`` for them.
+
+The job's outcome is lost with the store. So the host waits ``Limits.linger_s`` for the others to exit, and
+``Limits.cut_off_reader_s`` for finished nodes that are cut off. Any other node that is cut off or still stops its
+workers misses the outcome, and fails after ``join_timeout``.
+"""
 
 from __future__ import annotations
 

@@ -28,6 +28,16 @@ PROBE_POLL_INTERVAL_S = 0.01
 
 
 def step_evicting(phase: Evicting, event: Event, node: NodeState, now: float) -> Ready | None:
+    """Take a step of a member whose liveness connection to its neighbour has ended.
+
+    A firewall can end that connection, too. So the neighbour counts as lost only if a worker fails meanwhile, or if it
+    gives no answer within one poll interval and ``Limits.probe_s``. That is 0.3 s for up to 20 nodes, and at most
+    1.2 s in a larger job. A slow store adds to it.
+
+    Every other loss is noticed by the heartbeat timeout, so a node that is paused or cut off cannot be told from a dead
+    one. Nobody watches the liveness port of an agent while it joins again. If it is killed then, the restart can take
+    half a minute.
+    """
     round = phase.caller.round
     match event:
         case Entered():

@@ -2,6 +2,10 @@
 
 A node of this release compares its options with the job's before it joins. A node that knows nothing of ``node_unit``
 shows only in the rank exchange, and the members then refuse it as ``model/core/refusal.py`` describes.
+
+The members keep their workers, unless the refused node would have completed a unit. While the refusal stands, which is
+for about 15 s, ``set_closed()`` can raise an error and must then be repeated. A node of PyTorch that times out while it
+waits behind a full round still closes the run.
 """
 
 from __future__ import annotations
@@ -44,7 +48,10 @@ def describe_other_options(rules: Rules, found: RoundRead) -> str:
 
 
 def step_comparing_options(phase: ComparingOptions, event: Event, node: NodeState, now: float) -> Ready | None:
-    """The members of a killed job seem alive for a heartbeat timeout, and living ones seem dead between two rounds."""
+    """The members of a killed job seem alive for a heartbeat timeout, and living ones seem dead between two rounds.
+
+    So a node with another ``--nnodes`` or ``node_unit`` waits for both times, about 12 s by default, before it exits.
+    """
     match event:
         case Entered() | Woken():
             return perform(phase, node, RetriedOnce(ReadRecord()))

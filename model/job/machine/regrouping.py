@@ -1,4 +1,10 @@
-"""The members of a round join again while their workers run, so that an outage of the store restarts nobody."""
+"""The members of a round join again while their workers run, so that an outage of the store restarts nobody.
+
+They also do that for a newcomer that completes no ``node_unit``, which therefore restarts nobody. A fault during that
+rendezvous can be noticed later than usual, and the log may name another cause. The workers restart after all if a
+member is late for it, as on a slow store, or if a dead standby whose heartbeat has not expired seems to complete a
+unit. While a node is left over, a restart can take 2 s longer.
+"""
 
 from __future__ import annotations
 

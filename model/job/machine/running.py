@@ -176,6 +176,7 @@ def step_departing(phase: Departing, event: Event, node: NodeState, now: float) 
     """Take a step of a node that is leaving its round.
 
     A node that has finished, and whose store the others need, stays in this phase until they have finished, too.
+    That holds for the job's store and for the workers' store, and even after one SIGTERM.
     """
     me = phase.round.me
     match event:
@@ -223,7 +224,11 @@ def _is_only_node(round: Round, node: NodeState) -> bool:
 
 
 def _must_look_for_standbys(round: Round, node: NodeState, now: float) -> bool:
-    """The rendezvous tells a member of no node for which its round has no room."""
+    """The rendezvous tells a member of no node for which its round has no room.
+
+    So a run's only node looks for standbys every ``Limits.idle_poll_s``. Without any, it waits only briefly to record
+    its success. A standby that has started after the last look then repeats the job when the store is back.
+    """
     is_due = now >= node.standbys_read_at + node.limits.idle_poll_s
     return is_due and _is_only_node(round, node) and node.link.is_member and round.me.workers == RUNNING
 
@@ -237,6 +242,10 @@ def _assume_living(phase: Running, node: NodeState, now: float, members: tuple[M
 
     They send no heartbeats, so at first all of them count. A finished node that serves a store would then wait forever
     for a lost one. After the exit barrier it takes the others for missing, which makes it ask them for a sign of life.
+    It exits with 1 if they give none for twice the workers' lifetime.
+
+    ``set_closed()`` closes a run from outside, and so does a node of PyTorch that times out. The members may then
+    finish their round, but no other round starts.
     """
     if phase.round.me.serves and phase.round.record.phase == FINISHING and _is_barrier_over(phase, node, now):
         return frozenset()
@@ -474,6 +483,14 @@ def _await_news(phase: Running, node: NodeState, now: float) -> Ready:
 
 
 def _cut_off(phase: Running, node: NodeState, now: float) -> Ready:
+    """Stop the workers, because the node has had no contact with the store for ``outage_timeout``.
+
+    Outages that follow each other closely add up to one. A pending request can delay the workers' signal by some
+    seconds, which count against ``--shutdown-timeout``.
+
+    A machine that was suspended for longer than ``outage_timeout`` reports such an outage when it wakes. If it was a
+    standby, its first workers are killed. All workers then restart, which does not count against ``--max-restarts``.
+    """
     line = (
         f"no contact with {node.setup.store_name} for {node.limits.outage_s:g} s (outage_timeout), "
         "so the job may go on elsewhere: the workers of this node stop, and it joins again when the store is back"

@@ -2,6 +2,11 @@
 
 For as long as it sees newcomers, each member keeps a key that says whether its workers save. A member that is about to
 end the round reads all these keys first. A member of an earlier release keeps no key, and ends the round by itself.
+
+The members first watch their workers for ``Limits.save_watch_s``, while these go on training. The newcomers then wait
+until no worker is saving, for ``Limits.save_s`` at most. A save is still cut short if it begins in the last moment, or
+if its agent does not answer for ``Limits.save_answer_s``. If a fault ends the round meanwhile, the save gets only the
+time of a stop.
 """
 
 from __future__ import annotations

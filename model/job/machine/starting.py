@@ -271,6 +271,12 @@ def step_checking_address(phase: CheckingAddress, event: Event, node: NodeState,
 
 
 def _suspect_address(phase: CheckingAddress, node: NodeState, now: float) -> Ready:
+    """Decide whether a node that cannot reach ``MASTER_ADDR`` tries again, or takes the address for wrong.
+
+    A node that has never had workers gives up after ``Limits.partition_s``, because the address is probably wrong or
+    blocked. A node that has trained before keeps trying for ``join_timeout``. With
+    ``TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`` no agent serves that store, so the address is not checked.
+    """
     me = phase.caller.round.me
     patience = node.limits.partition_s if me.rank else node.limits.own_address_s
     if not node.rules.blames_address(has_had_workers=node.has_had_workers, has_waited=now - phase.since > patience):

@@ -98,12 +98,12 @@ _Situation_contra = TypeVar("_Situation_contra", contravariant=True)
 
 @dataclass(frozen=True)
 class Excuse(Generic[_History_contra, _Situation_contra]):
-    """An exception to an invariant. Each has an entry of its own in docs/verification/invariants.md."""
+    """An exception to an invariant. Each has an entry of its own in this folder's README.md."""
 
     applies: Callable[[_History_contra, _Situation_contra], bool]
     """Its docstring is the entry: it says what is excused, and why."""
     section: str
-    """Where the manual describes the behaviour: a path within docs/, with the anchor of a heading."""
+    """Where the behaviour is described, from the repository's root: a heading of a page, or the rule's module."""
 
     @property
     def name(self) -> str:
@@ -123,7 +123,7 @@ class Promise(Generic[_History, _Situation]):
     about: Callable[[_History], Iterable[_Situation]]
     unless: Sequence[Excuse[_History, _Situation]]
     find_violations: Callable[[_History, _Situation], Iterable[str]]
-    """The first line of its docstring is the invariant's definition in the manual."""
+    """The first line of its docstring is the invariant's definition in this folder's README.md."""
     when: Callable[[_History], bool] | None
     """Whether it can be judged on this cluster, and at this point of the job."""
     once: bool

@@ -1,6 +1,6 @@
 """The time limits that the invariants expect. They are not taken from the agent, whose own limits they test."""
 
-# The manual names these.
+# The manual or the table of limits in model/README.md names these.
 SHUTDOWN_TIMEOUT_S = 30
 GRACE_S = 60
 EXIT_BARRIER_TIMEOUT_S = 300

@@ -151,7 +151,7 @@ def restarts(history: History, *kinds: FaultKind) -> list[Restart]:
     return [Restart(each.incident, each.before, each.after) for each in found if each.after]
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-is-restarted")
+@excuse("model/core/waiting.py")
 def store_was_lost(history: History, situation: Any) -> bool:
     """The check does not apply to a job that has lost the host of its TCPStore, because the new store is empty and
     knows neither members nor counts.
@@ -159,7 +159,7 @@ def store_was_lost(history: History, situation: Any) -> bool:
     return bool(history.store_losses())
 
 
-@excuse("reference/rare_cases.md#stale-workers-and-their-ports")
+@excuse("model/job/fencing.py")
 def job_has_one_port(history: History, situation: Any) -> bool:
     """A restart may take longer, or a further round, if the job has a single port, because no round gets a port that an
     older worker may still use.
@@ -167,7 +167,7 @@ def job_has_one_port(history: History, situation: Any) -> bool:
     return history.has_one_port
 
 
-@excuse("guides/workers.md#hangs-that-are-not-noticed")
+@excuse("docs/guides/workers.md#hangs-that-are-not-noticed")
 def workers_were_starting(history: History, hang: Reaction) -> bool:
     """A hang may go unnoticed within the first ten collectives, because ``hang_timeout`` does not limit a script's
     start-up.
@@ -175,7 +175,7 @@ def workers_were_starting(history: History, hang: Reaction) -> bool:
     return hang.incident.time <= hang.before.connected_at + START_UP_S
 
 
-@excuse("guides/etcd.md#proxies-and-load-balancers")
+@excuse("docs/guides/etcd.md#proxies-and-load-balancers")
 def watches_were_hindered(history: History, situation: Any) -> bool:
     """A job may be slower and send more requests if its watches do not get through to etcd, because its nodes have to
     find that out, and then poll.

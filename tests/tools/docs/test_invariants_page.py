@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tools.invariants_page import as_markdown, list_exceptions
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/verification/invariants.md"
+PAGE = Path(__file__).resolve().parents[3] / "rallypoint/testing/invariants/README.md"
 
 
 def test_each_exception_has_an_explanation_and_a_name_of_its_own():

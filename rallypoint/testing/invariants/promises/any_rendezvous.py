@@ -62,7 +62,7 @@ def _began_to_wait_at(history: History, name: str) -> float:
     return end_of(own[0]) if has_finished else history.nodes[name].exited_at
 
 
-@excuse("reference/exit_codes.md#torchrun")
+@excuse("docs/guides/jobs.md#torchrun")
 def others_worked_much_longer(history: History, name: str) -> bool:
     """A node may exit with 0 while others still work, if it has waited 300 s for them. PyTorch's exit barrier ends
     after the same time.
@@ -70,7 +70,7 @@ def others_worked_much_longer(history: History, name: str) -> bool:
     return history.nodes[name].exited_at - _began_to_wait_at(history, name) >= limits.EXIT_BARRIER_TIMEOUT_S
 
 
-@excuse("reference/exit_codes.md#torchrun")
+@excuse("docs/guides/jobs.md#torchrun")
 def finished_node_lost_the_store(history: History, name: str) -> bool:
     """A finished node may exit with 0 if it cannot reach the store when its wait for the others is over, because it
     cannot learn the outcome. It warns of that.

@@ -61,7 +61,7 @@ def saves(history: History) -> list[Activity]:
     return _activities(history, None)
 
 
-@excuse("reference/rare_cases.md#when-a-node-joins-during-a-save")
+@excuse("model/job/machine/saving.py")
 def fault_cut_the_save(history: History, save: Activity) -> bool:
     """A save may be cut short if a fault strikes around that time, because it then gets only the time of a stop."""
     return any(fault.kind is not FaultKind.SAVE for _, fault in history.faults_affecting(save.began_at, save.ends_at))
@@ -83,7 +83,7 @@ def last_activities(history: History) -> list[Activity]:
     return _activities(history, Habit.HANDLER, Habit.CLEAN_UP, Habit.BUSY_CHILD)
 
 
-@excuse("guides/workers.md#when-the-agent-dies")
+@excuse("docs/guides/workers.md#when-the-agent-dies")
 def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
     """A worker's last work may be cut short if its agent has died, or if faults took half of ``--shutdown-timeout``.
     The guard then kills the workers, or their time has run out.
@@ -93,7 +93,7 @@ def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
     return is_dead or sum(fault.seconds for _, fault in faults) >= limits.SHUTDOWN_TIMEOUT_S / 2
 
 
-@excuse("guides/workers.md#when-a-worker-gets-its-signal")
+@excuse("docs/guides/workers.md#when-a-worker-gets-its-signal")
 def signal_was_passed_on(history: History, activity: Activity) -> bool:
     """A clean-up may be cut short if the worker's own agent was told to leave, because the agent passes its signal on
     at once.

@@ -45,7 +45,7 @@ def _lacks_a_restart(history: History, name: str) -> bool:
     return is_last_try and not _has_finished_without_a_loss(history, name)
 
 
-@excuse("guides/jobs.md#the-five-rules")
+@excuse("docs/guides/jobs.md#the-five-rules")
 def restarts_were_used_up(history: History, name: str) -> bool:
     """A healthy node may fail once the job has had more failures than ``--max-restarts`` allows, because the whole job
     then fails.
@@ -53,7 +53,7 @@ def restarts_were_used_up(history: History, name: str) -> bool:
     return history.count_failures() > history.cluster.job.max_restarts
 
 
-@excuse("reference/exit_codes.md#a-worker")
+@excuse("docs/guides/jobs.md#exit-codes-of-your-script")
 def exit_code_was_fatal(history: History, name: str) -> bool:
     """A healthy node may fail after a worker has exited with one of ``fatal_exit_codes``, because that fails the whole
     job.
@@ -61,13 +61,13 @@ def exit_code_was_fatal(history: History, name: str) -> bool:
     return any(history.is_fatal_exit(incident.fault) for incident in history.incidents)
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-leaves")
+@excuse("model/job/machine/leaving.py")
 def store_host_was_terminated(history: History, name: str) -> bool:
     """A healthy node may fail after the store's host got SIGTERM, because the job's state ends with that agent."""
     return any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
 
 
-@excuse("reference/rare_cases.md#when-rank-0-cannot-be-reached")
+@excuse("model/job/machine/starting.py")
 def rank_0_was_never_reached(history: History, name: str) -> bool:
     """A node that has never trained may give up after partitions of 20 s, because it takes ``MASTER_ADDR`` for
     unreachable.
@@ -78,7 +78,7 @@ def rank_0_was_never_reached(history: History, name: str) -> bool:
     return not set(own_exits(history)) <= {member for group in history.groups for member in group.nodes}
 
 
-@excuse("reference/rare_cases.md#how-a-job-ends")
+@excuse("docs/guides/jobs.md#reuse-an-id-or-a-port")
 def machine_had_finished_its_part(history: History, name: str) -> bool:
     """A node may fail if it starts on a machine whose workers had already finished, because it then counts as a
     different job with the same id.
@@ -89,7 +89,7 @@ def machine_had_finished_its_part(history: History, name: str) -> bool:
     return any(history.nodes[other].machine == node.machine for other in earlier)
 
 
-@excuse("guides/jobs.md#what-happens-after-each-event")
+@excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def join_timeout_passed(history: History, name: str) -> bool:
     """A node may fail if the job has not trained undisturbed for ``join_timeout``, because no node waits longer for a
     round.
@@ -100,7 +100,7 @@ def join_timeout_passed(history: History, name: str) -> bool:
     return waited_s >= history.option("join_timeout", 900) and not _has_finished_without_a_loss(history, name)
 
 
-@excuse("guides/jobs.md#what-happens-after-each-event")
+@excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
     """A healthy node may fail if a loss leaves fewer than MIN nodes and no restart is left, because the job then waits
     for no replacement.
@@ -113,7 +113,7 @@ def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
     return False
 
 
-@excuse("reference/rare_cases.md#when-the-store-is-unreachable")
+@excuse("model/job/machine/running.py")
 def outage_and_no_restart(history: History, name: str) -> bool:
     """With no restart left, a node may fail if the store is lost or its workers fail during an outage. Without a roll
     call, it cannot tell a lost peer from a failure.
@@ -124,7 +124,7 @@ def outage_and_no_restart(history: History, name: str) -> bool:
     return (has_failed_in_outage or bool(history.store_losses())) and _lacks_a_restart(history, name)
 
 
-@excuse("reference/rare_cases.md#a-node-that-misses-the-outcome")
+@excuse("docs/guides/jobs.md#a-node-that-misses-the-outcome")
 def store_ended_before_it_was_read(history: History, name: str) -> bool:
     """A node may miss the outcome if it is new, disturbed or still stopping when the store's host exits. The outcome
     ends with the store, so the node fails after ``join_timeout``.
@@ -214,7 +214,7 @@ def _can_finish(history: History) -> bool:
     return history.is_finishing and history.has_enough_nodes()
 
 
-@excuse("guides/jobs.md#what-happens-after-each-event")
+@excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def only_cut_off_nodes_exited(history: History, name: str) -> bool:
     """The other nodes may go on if only nodes without access to the store have exited, because those gave up alone.
     If MIN of them remain, they must still exit once their training is over.
@@ -222,7 +222,7 @@ def only_cut_off_nodes_exited(history: History, name: str) -> bool:
     return name not in own_exits(history) and not _can_finish(history) and _only_cut_off_nodes_exited(history)
 
 
-@excuse("reference/rare_cases.md#when-rank-0-cannot-be-reached")
+@excuse("model/job/machine/starting.py")
 def newcomer_gave_up_alone(history: History, name: str) -> bool:
     """The other nodes may go on if a node has exited because it never reached ``MASTER_ADDR``, which does not end the
     job. If MIN of them remain, they must still exit once their training is over.
@@ -238,7 +238,7 @@ def _last_group_began_at(history: History) -> float:
     return max((group.workers[0].started_at for group in history.groups if exited & group.nodes.keys()), default=0)
 
 
-@excuse("reference/rare_cases.md#a-node-that-misses-the-outcome")
+@excuse("docs/guides/jobs.md#a-node-that-misses-the-outcome")
 def node_has_missed_the_outcome(history: History, name: str) -> bool:
     """A node that was new, disturbed or still stopping may stay after the store's host has exited. The outcome has
     ended with the store, so the node waits for ``join_timeout``.
@@ -249,7 +249,7 @@ def node_has_missed_the_outcome(history: History, name: str) -> bool:
     return has_outlived_the_store and store_ended_before_it_was_read.applies(history, name)
 
 
-@excuse("reference/rare_cases.md#the-next-job-on-the-same-port")
+@excuse("docs/guides/jobs.md#reuse-an-id-or-a-port")
 def node_hosts_the_next_job(history: History, name: str) -> bool:
     """A node may stay if it has started on the store's machine after the job's last round began. It has a new, empty
     store, and waits there for the nodes of a next job.

@@ -62,7 +62,7 @@ class Observations:
     ledger: Ledger = field(default_factory=Ledger)
 
 
-@excuse("guides/migration.md#mixed-jobs")
+@excuse("docs/guides/migration.md#mixed-jobs")
 def pytorch_node_is_responsible(history: Observations, observation: Observation) -> bool:
     """In a test of rallypoint's handlers, a call or a write of a PyTorch node may break an invariant, because those
     nodes keep their defects.
@@ -70,7 +70,7 @@ def pytorch_node_is_responsible(history: Observations, observation: Observation)
     return observation.blames_pytorch and history.kind_under_test is NodeKind.HANDLER
 
 
-@excuse("guides/migration.md#mixed-jobs")
+@excuse("docs/guides/migration.md#mixed-jobs")
 def pytorch_node_corrupted_the_round(history: Observations, observation: Observation) -> bool:
     """A handler of rallypoint may show a wrong result in a round that a PyTorch node has corrupted, because it cannot
     undo that node's write.

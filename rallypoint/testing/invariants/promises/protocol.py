@@ -43,7 +43,7 @@ def requests_follow_the_model(history: History, cluster: SimulatedCluster) -> It
         yield f"the model rejects a request of {run.sources[error.slot].path}: {error}"
 
 
-@excuse("../spec/TRACE_FORMAT.md#limits-of-validation")
+@excuse("spec/TRACE_FORMAT.md#limits-of-validation")
 def reply_to_a_join_was_lost(history: History, cluster: SimulatedCluster) -> bool:
     """A run on ``rallypoint-etcd3`` is not validated if the reply to a join was lost, because no trace may show the
     round that this join opened.

@@ -90,7 +90,7 @@ def _silence(history: History, training: Training) -> Fault | None:
     return None
 
 
-@excuse("guides/jobs.md#the-five-rules")
+@excuse("docs/guides/jobs.md#the-five-rules")
 def job_could_grow(history: History, training: Training) -> bool:
     """Workers may be stopped if the job has room for a further node, because admitting it takes a new round."""
     lost = (fault.node for _, fault in training.incidents if fault.kind in FATAL_FAULTS)
@@ -98,7 +98,7 @@ def job_could_grow(history: History, training: Training) -> bool:
     return history.round_size(len(candidates)) > len(training.group.nodes)
 
 
-@excuse("guides/jobs.md#the-five-rules")
+@excuse("docs/guides/jobs.md#the-five-rules")
 def member_was_lost(history: History, training: Training) -> bool:
     """Workers may be stopped after a member or the store's host was killed, terminated or found unhealthy, because the
     round lacks that node.
@@ -106,14 +106,14 @@ def member_was_lost(history: History, training: Training) -> bool:
     return _has_kind(training.own, *FATAL_FAULTS)
 
 
-@excuse("guides/jobs.md#the-five-rules")
+@excuse("docs/guides/jobs.md#the-five-rules")
 def worker_failed(history: History, training: Training) -> bool:
     """Workers may be stopped after one of them has failed or hung, because all workers restart together."""
     started_at = min(worker.started_at for worker in training.group.workers)
     return _has_kind((incident for incident in training.incidents if incident.end >= started_at), *WORKER_FAULTS)
 
 
-@excuse("reference/rare_cases.md#when-the-store-is-unreachable")
+@excuse("model/job/machine/running.py")
 def outages_added_up(history: History, training: Training) -> bool:
     """Workers may be stopped after several lasting faults in close succession, because the agent counts them as one
     longer outage.
@@ -122,7 +122,7 @@ def outages_added_up(history: History, training: Training) -> bool:
     return len(outages) > 1 and not _is_one_hang_of_host(history, training.lasting)
 
 
-@excuse("reference/rare_cases.md#nodes-that-node_unit-leaves-over")
+@excuse("model/job/machine/regrouping.py")
 def members_joined_again_on_a_slow_store(history: History, training: Training) -> bool:
     """Workers may be stopped if the store is slow while ``node_unit`` leaves a node over. The members join again for
     that node, and one of them may be too late.
@@ -130,7 +130,7 @@ def members_joined_again_on_a_slow_store(history: History, training: Training) -
     return _has_kind(training.lasting, FaultKind.STORE_SLOW) and history.has_bench(training.group)
 
 
-@excuse("reference/rare_cases.md#how-a-lost-node-is-noticed")
+@excuse("model/job/machine/probing.py")
 def member_was_refused_and_silent(history: History, training: Training) -> bool:
     """A member may count as lost if a firewall refuses all its connections, or its liveness connection while it cannot
     answer through the store. It then looks like a killed agent.
@@ -144,7 +144,7 @@ def member_was_refused_and_silent(history: History, training: Training) -> bool:
     )
 
 
-@excuse("guides/jobs.md#what-happens-after-each-event")
+@excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def outage_was_long(history: History, training: Training) -> bool:
     """Workers may be stopped if a fault lasts nearly as long as the grace period or ``outage_timeout``, because these
     limit how long workers go on.
@@ -153,7 +153,7 @@ def outage_was_long(history: History, training: Training) -> bool:
     return (fault := _silence(history, training)) is not None and fault.seconds > limit_s
 
 
-@excuse("guides/jobs.md#what-happens-after-each-event")
+@excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def silent_member_could_be_spared(history: History, training: Training) -> bool:
     """Workers may be stopped if a member is paused or cut off and MIN nodes remain without it. The others cannot tell
     it from a dead node, and need not wait for it.
@@ -210,7 +210,7 @@ def trainings_without_a_loss(history: History) -> list[Training]:
     return [training for training in found if not _has_kind(training.incidents, *FATAL_FAULTS, *WORKER_FAULTS)]
 
 
-@excuse("reference/rare_cases.md#nodes-that-node_unit-leaves-over")
+@excuse("model/job/machine/regrouping.py")
 def members_joined_again(history: History, training: Training) -> bool:
     """Members may lose sight of each other, and send more requests, if ``node_unit`` leaves a node over. They join
     again for that node while their workers go on.
@@ -223,7 +223,7 @@ def members_joined_again(history: History, training: Training) -> bool:
     )
 
 
-@excuse("reference/rare_cases.md#how-a-lost-node-is-noticed")
+@excuse("docs/guides/jobs.md#the-heartbeat-timeout")
 def node_was_silent(history: History, training: Training) -> bool:
     """A member may count as lost within two heartbeat timeouts of a fault that has kept a member from the store,
     because the others cannot tell it from a dead node. Such faults must add up to more than a fifth of that timeout.
@@ -282,7 +282,7 @@ def _was_held_up(history: History, name: str, member: Survivor) -> bool:
     return is_refused or _can_cost_a_heartbeat(history, incidents)
 
 
-@excuse("reference/rare_cases.md#how-a-lost-node-is-noticed")
+@excuse("docs/guides/jobs.md#the-heartbeat-timeout")
 def nodes_were_held_up(history: History, member: Survivor) -> bool:
     """A member may miss the next round if it was held up or kept from the store around the restart, because it then
     looks like a dead node. That takes a refused connection, or faults of more than a fifth of the heartbeat timeout.
@@ -290,7 +290,7 @@ def nodes_were_held_up(history: History, member: Survivor) -> bool:
     return _was_held_up(history, member.name, member)
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-is-restarted")
+@excuse("model/core/waiting.py")
 def empty_store_knew_no_members(history: History, member: Survivor) -> bool:
     """A member may miss the next round after the store was lost, if that round is full or its last call is short. The
     new store does not know whom to wait for.
@@ -300,7 +300,7 @@ def empty_store_knew_no_members(history: History, member: Survivor) -> bool:
     return is_hasty and any(member.before.started_at <= loss.time for loss in history.store_losses())
 
 
-@excuse("reference/rare_cases.md#nodes-that-node_unit-leaves-over")
+@excuse("docs/guides/jobs.md#nodes-that-node_unit-leaves-over")
 def unit_was_incomplete(history: History, member: Survivor) -> bool:
     """A member may become a standby if the remaining members do not fill whole units, because a round's size is a
     multiple of ``node_unit``.
@@ -311,7 +311,7 @@ def unit_was_incomplete(history: History, member: Survivor) -> bool:
     return has_no_room and not staying <= after.nodes.keys()
 
 
-@excuse("reference/rare_cases.md#who-enters-the-next-round")
+@excuse("model/job/admission.py")
 def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool:
     """A member may be displaced if a place is vacant and new nodes arrive during the restart, because the rendezvous
     admits whoever comes first. Standbys register anew for each round, so they also count as new if a round breaks while
@@ -325,7 +325,7 @@ def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool
     return is_full and bool(late - staying) and bool(history.faults_between(before.started_at, after.started_at))
 
 
-@excuse("reference/rare_cases.md#nodes-that-keep-failing")
+@excuse("docs/guides/jobs.md#nodes-that-keep-failing")
 def member_failed_twice(history: History, member: Survivor) -> bool:
     """A member may be left out right after its workers have failed for a second time, because it then gives its place
     to a standby. A hang on another node counts as one of the two, since its evidence may blame the wrong node.
@@ -369,7 +369,7 @@ def has_recovered(history: History, recovery: Recovery) -> bool:
     return any(start < group.connected_at <= end or group.trains_at(end) for group in history.groups)
 
 
-@excuse("guides/jobs.md#what-happens-after-each-event")
+@excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def too_few_nodes_remained(history: History, recovery: Recovery) -> bool:
     """A job need not recover while fewer than MIN nodes can take part, because no round is that small."""
     silent = {fault.node for _, fault in recovery.incidents if fault.seconds}
@@ -388,7 +388,7 @@ def long_faults(history: History) -> Iterator[Recovery]:
             yield Recovery((incident,), since, deadline)
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-is-slow")
+@excuse("model/dynamic/heartbeats.py")
 def slow_host_was_crowded(history: History, recovery: Recovery) -> bool:
     """A job may wait for a slow TCPStore if it has more than three nodes or a single port. The nodes can keep each
     other from writing, or miss the round that has the port.

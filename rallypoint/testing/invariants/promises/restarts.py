@@ -49,7 +49,7 @@ def changes_after_a_failure(history: History) -> list[Change]:
     return [change for change in changes_within_a_job(history) if _has_failed(history, change)]
 
 
-@excuse("reference/rare_cases.md#nodes-that-keep-failing")
+@excuse("docs/guides/jobs.md#nodes-that-keep-failing")
 def host_kept_losing_agents(history: History, change: Change) -> bool:
     """A return may use up a restart once a machine has lost three agents, so that a broken machine cannot restart the
     job forever. An agent that got a signal counts only if something else disturbed its departure.
@@ -64,7 +64,7 @@ def _was_announced(history: History, departure: Reaction) -> bool:
     return has_exited and not history.has_bench(departure.before)
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-is-restarted")
+@excuse("model/core/waiting.py")
 def member_restored_a_lost_count(history: History, change: Change) -> bool:
     """The count may rise when a former member returns to a round that began on an empty store, because only that member
     knew it. It includes a failure that ended the member's last round just before the store was lost.

@@ -43,7 +43,7 @@ def chances_to_grow(history: History) -> Iterator[float]:
                 yield quiet_s
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-leaves")
+@excuse("model/job/machine/leaving.py")
 def host_gave_up_and_only_hosts(history: History, quiet_s: float) -> bool:
     """A job need not admit the store's host once that node has given up, with no restart left or after a fatal exit
     code. Its agent still runs only to serve the store.
@@ -113,7 +113,7 @@ def _knows_no_round_since(history: History, group: Group, since: float, others: 
     return bool(losses) and not any(since <= worker.started_at < losses[-1] for worker in own)
 
 
-@excuse("reference/rare_cases.md#when-no-member-remains")
+@excuse("docs/guides/jobs.md#when-no-member-remains")
 def no_member_survived_the_store(history: History, change: Change) -> bool:
     """Two rounds may overlap if the store has lost its data and no node of the later round was a member before. Nothing
     then tells them of the earlier round.
@@ -143,7 +143,7 @@ def counted_changes(history: History) -> list[Change]:
     return firsts + [change for change in changes(history) if change.after.counts_failures]
 
 
-@excuse("reference/rare_cases.md#how-restarts-are-counted")
+@excuse("model/job/node.py")
 def all_nodes_were_replaced(history: History, change: Change) -> bool:
     """The count may begin anew if no node of the last round remains and a node has started since the first fault. The
     new nodes cannot be told from a new job.
@@ -177,7 +177,7 @@ def direct_changes(history: History) -> list[Change]:
     return [each for each in changes(history) if each.after.follows(each.before) or not each.after.number(ROUND)]
 
 
-@excuse("reference/rare_cases.md#when-the-stores-host-is-restarted")
+@excuse("model/core/waiting.py")
 def fault_followed_an_empty_store(history: History, change: Change) -> bool:
     """Ranks may change if a further fault strikes after the store has come back empty. New nodes may have filled a
     round that the fault ended before any worker started.
@@ -204,7 +204,7 @@ def pairs_of_rounds(history: History) -> list[Change]:
     return [Change(*pair) for pair in combinations_with_replacement(history.rounds, 2)]
 
 
-@excuse("reference/rare_cases.md#stale-workers-and-their-ports")
+@excuse("model/job/fencing.py")
 def round_was_lost_with_the_store(history: History, change: Change) -> bool:
     """A port may be used again if the store has lost its data and no member knew of the earlier round. Such members
     cannot tell their later rounds of that port, either.

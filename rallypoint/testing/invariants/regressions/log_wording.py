@@ -121,7 +121,7 @@ def witnessed_restarts(history: History) -> Iterator[Restart]:
             yield restart
 
 
-@excuse("reference/rare_cases.md#nodes-that-node_unit-leaves-over")
+@excuse("model/job/machine/regrouping.py")
 def node_left_while_it_joined_again(history: History, restart: Restart) -> bool:
     """The log may name another cause if a node gets a signal while ``node_unit`` leaves a node over. A member that is
     joining again cannot announce that it leaves.
@@ -180,7 +180,7 @@ def final_errors(history: History) -> list[Statement]:
     return history.log.find(Says.JOB_FAILURE)
 
 
-@excuse("reference/rare_cases.md#how-a-lost-node-is-noticed")
+@excuse("docs/guides/jobs.md#the-heartbeat-timeout")
 def node_may_have_looked_lost(history: History, line: Statement) -> bool:
     """The cause may name a healthy node after a lasting fault, because a node that is paused or cut off looks lost."""
     return any(incident.fault.seconds for incident in history.faults_between(0, line.time))

@@ -63,7 +63,7 @@ def _recovery_s(history: History, episode: Sequence[Incident]) -> float:
     return seconds
 
 
-@excuse("reference/rare_cases.md#when-no-member-remains")
+@excuse("docs/guides/jobs.md#when-no-member-remains")
 def no_member_remained(history: History, recovery: Recovery) -> bool:
     """Recovery may be slow if no member is left. The standbys cannot prove that the old workers have stopped, so they
     wait for the workers' lifetime.
@@ -72,7 +72,7 @@ def no_member_remained(history: History, recovery: Recovery) -> bool:
     return members.keys().isdisjoint(history.healthy_nodes(recovery.deadline))
 
 
-@excuse("reference/rare_cases.md#stale-workers-and-their-ports")
+@excuse("model/job/fencing.py")
 def lost_worker_may_have_the_port(history: History, recovery: Recovery) -> bool:
     """Recovery may be slow if the job has a single port and a node has died. One of its workers may still use that
     port, so the job waits for the workers' lifetime.
@@ -124,7 +124,7 @@ def _linger_s(history: History, name: str, time: float) -> float:
     return limits.STORE_LINGER_S if is_unnoticed and history.hosts_store(name) else 0
 
 
-@excuse("guides/workers.md#stopping")
+@excuse("docs/guides/workers.md#stopping")
 def older_workers_were_stopping(history: History, due: DueExit) -> bool:
     """A former member may exit later if it still stops the workers of an earlier round, because they get
     ``--shutdown-timeout``.
