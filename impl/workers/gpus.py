@@ -1,4 +1,9 @@
-"""Asks ``nvidia-smi`` which processes have not freed their GPUs yet, without ever waiting for it."""
+"""Asks ``nvidia-smi`` which processes have not freed their GPUs yet, without ever waiting for it.
+
+Workers that have used a GPU are replaced only when their processes are gone and the tool no longer lists them. The tool
+is ignored if it fails or exceeds ``TIMEOUT_S``. It is not run in a container with process ids of its own, because it
+lists those of the host. ROCm has no such check. ``model/workers/devices.py`` limits the wait, and adds a pause on NPUs.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,17 @@
 """Finds the processes of a round, and kills them when their agent dies or their time is up.
 
+If the agent dies in a stop, the guard lets the processes run until the stop's timeout or the workers' lifetime is over,
+whichever comes first. It passes on a signal that the agent has received and not passed on yet, and gives the forks
+their delayed signal. It sends no other signal, so an idle descendant stays until the deadline. With ``keep_workers``,
+a worker ends as soon as it is parked.
+
+The next round waits for such a stop. A new agent on the same machine waits before it opens or contacts a store, for the
+guards of the same user and ``--rdzv-id``. Without an id, the command line must be the same. The coordinator of the
+other members and the standbys asks the guard of each member that is missing without a proof that its workers have
+ended, and waits if that guard answers. A silent machine therefore delays a round by ``Limits.guard_answer_s``.
+A coordinator does not wait if it cannot reach the guard, has lost the store's data, or runs a release before 0.5.0.
+The old workers then count as those of a paused agent (see ``model/job/fencing.py``).
+
 The agent runs this file as a script, with ``python -I -S``, so it may import the standard library only.
 
 Arguments: AGENT-PID LISTENER WORD. LISTENER is the descriptor of the agent's liveness socket, or -1. When the agent has
@@ -14,7 +26,9 @@ whose signal is delayed. The guard sees no saves, so they get it after a fixed s
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
-then exits. It runs none of the script's code, so it is killed only if it stays.
+then exits. It runs none of the script's code, so it is killed only if it stays. A kill spares it for
+``KILL_TIMEOUT_S``, or for ``CLEAN_UP_TIMEOUT_S`` if the agent has died. joblib's resource tracker and
+``torch_shm_manager`` are cleaners, too.
 """
 
 from __future__ import annotations
@@ -41,7 +55,7 @@ CHECK_INTERVAL_S = 0.25  # The timeout of ``select`` stands still while the mach
 KILL_TIMEOUT_S = 5.0  # A process that hangs in a device driver does not end on SIGKILL.
 KILL_INTERVAL_S = 0.01
 STOP_INTERVAL_S = 0.05
-FORKS_SHARE = 1 / 6
+FORKS_SHARE = 1 / 6  # If the agent dies in a stop, the forks get their signal after this share of the remaining time.
 REPARENT_TIMEOUT_S = 1.0
 REPARENT_INTERVAL_S = 0.001
 BACKLOG = 128

@@ -1,4 +1,14 @@
-"""Keeps a spare interpreter for each local rank, for ``preload``. ``startup/rallypoint_spare.py`` runs in them."""
+"""Keeps a spare interpreter for each local rank, for ``preload``. ``startup/rallypoint_spare.py`` runs in them.
+
+Standbys keep them, too. A worker starts cold in these cases, and the log says why:
+
+* Preloading ends before the first library.
+* The script's first imports or a preloaded file have changed, or a new file beside the script hides a module.
+* Its warm interpreter has died.
+* The worker is a shell script or a function, uses ``PYTHON_EXEC`` or ``--run-path``, or is bound to a NUMA node.
+
+If a round comes before the imports are done, the worker does the rest, which the time lost counts as starting.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 A fork inherits the handlers of its worker. The hook *shields* such a fork: it catches a *relay* signal, which the agent
 sends in place of the real one. The fork's own handler then runs at once, and an inherited one as ``forks.py`` decides.
+
+Descendants end with their round, even if they have left their session, unless the workers have succeeded. A job that a
+worker submits to a batch system is not a descendant. A worker's signal goes to its process group, except for the data
+loaders, the cleaners of shared memory, and the shielded forks.
+
+The ``/proc`` of gVisor does not tell a fork from another program. There, forks get their worker's signal and run the
+handlers that they have inherited, and a worker without a hook misses the signal of a pre-empted node.
 """
 
 from __future__ import annotations
@@ -13,7 +20,7 @@ from rallypoint.model.workers.status import Usage
 from rallypoint.model.workers.stopping import SIGKILL, SIGTERM, Leftover
 
 UNIT_OF_WORK = Usage(cpu_s=0.2, read_bytes=1 << 20, written_bytes=1 << 11)
-"""A leftover is idle while it uses less than this in ``leftover_idle_s``, as one does that logs a line each second."""
+"""A leftover is idle while it uses less than this in ``leftover_idle_s``. One that logs a line each second is idle."""
 
 
 class Process(NamedTuple):

@@ -2,6 +2,28 @@
 
 The text of an exception can excuse a worker, but it never accuses one. That takes a signal, an exception of a type that
 no collective raises, or the sight of a worker that was not waiting for anybody.
+
+A node is named as the cause of a failure, and can lose its place for it, only in these cases:
+
+* Its worker is killed, or raises anything but a ``RuntimeError``.
+* Its worker aborts, exits or raises a ``RuntimeError`` while it waits for nobody. On NCCL and HCCL, that takes a flight
+  recorder, or collectives that have advanced within ``Limits.stall_s``.
+* Its worker never enters a collective for which the others wait. On NCCL and HCCL, that takes a flight recorder, and a
+  worker that has neither captured graphs nor sent or received on HCCL.
+
+If a device or the network stalls inside a collective, the cause is unknown. NCCL includes ``nccl2``, the default from
+torch 2.15. The rules for NCCL and HCCL are tested only on simulated devices and on the emulation of CANN.
+
+The evidence that a worker waits for nobody has these limits:
+
+* A flight recorder counts only after it has shown a completed collective. Other backends than gloo, NCCL and HCCL give
+  no such evidence.
+* gloo does not show a pending send or receive. A worker whose last operation was one, or whose current function calls
+  a method ``wait``, is therefore named only if it sleeps.
+* Communication outside the process groups of ``torch.distributed``, such as a library's own kernels, is not seen.
+  A rank that waits there can be named wrongly while the others wait for it in a collective.
+* The watchdog of ``nccl2`` does not announce that it aborts a rank. Such a rank counts as a victim only if it was seen
+  waiting for ``Limits.stall_s`` before.
 """
 
 from __future__ import annotations
@@ -72,7 +94,10 @@ def is_failing(status: WorkerStatus, kind: str) -> bool:
 
 
 def has_waited_to_the_end(track: Track | None, last: WorkerStatus) -> bool:
-    """``track`` ends before the failure, and ``last`` is the worker's last status, which may be of that time, too."""
+    """Return whether a failed worker may have been waiting for a collective until it failed.
+
+    ``track`` ends before the failure. ``last`` is the worker's last status, which may also date from before it.
+    """
     if track is None or not track.may_have_waited:
         return False
     return not last.collectives or last.collectives == track.sample.status.collectives

@@ -2,6 +2,9 @@
 
 Their signal is delayed, so that the script can still use them for its last save. It is not withheld, because the script
 may wait for them to end before it saves. If the script ends first, that handler never runs.
+
+The forks get their signal once the script has been idle for the length of the *delay*. A script that is busy starts the
+delay again. While such a handler runs, ``impl/workers/startup/rallypoint_writes.py`` protects the script's files.
 """
 
 from __future__ import annotations
@@ -11,8 +14,14 @@ from typing import NamedTuple
 from rallypoint.model.workers.status import Sample
 
 DELAY_S = 5.0
-DELAY_SHARE = 1 / 6  # With a short timeout, the delay is this share of it.
-DOUBT_SHARE = 0.5  # A save may itself wait for a fork, and then needs the rest of the timeout.
+"""A script that has been idle for so long is assumed to wait for its forks."""
+DELAY_SHARE = 1 / 6
+"""The delay is at most this share of the time that the stop has left, so that a short timeout leaves time to save."""
+DOUBT_SHARE = 0.5
+"""A script that only seems busy can hold back its forks' signal for this share of the time that the stop has left.
+
+It may in fact be waiting for a fork to end, and then needs the remaining time for its save.
+"""
 COMPUTING_S = 0.2  # A script that uses so much processor time without turning to a fork does not wait for one.
 FORKS_FOLDER = "/multiprocessing/"
 JOINING_FILE = f"{FORKS_FOLDER}popen_fork.py"
@@ -25,7 +34,7 @@ class Delay(NamedTuple):
     busy_at: float
     """When the script last counted as saving or computing, or else when the delay began."""
     cpu_s: float
-    """What its main thread had used when it last counted as computing, or was seen to deal with a fork."""
+    """The processor time of the script's main thread when it was last seen computing or inside ``multiprocessing``."""
 
     def is_over(self, deadline: float, now: float) -> bool:
         return now >= self.busy_at + min(DELAY_S, DELAY_SHARE * (deadline - self.began_at))
@@ -34,7 +43,9 @@ class Delay(NamedTuple):
 def follow_delay(delay: Delay | None, script: Sample, deadline: float, now: float, *, has_files: bool) -> Delay:
     """Begin the delay anew while the script is busy. ``has_files`` says whether a checkpoint seems to be written.
 
-    Two signs of a save count for as long as they last. A single one, or a last step, counts for a share of the time.
+    At first, the script counts as busy if it computes, is in a collective or a backward pass, is in a function that
+    saves, holds the GIL, or has such a file. Once another delay would end after ``DOUBT_SHARE`` of the time, only a
+    clear save counts: a checkpoint is being written, and the script is in a function that saves or holds the GIL.
     """
     status, cpu_s = script.status, script.main.cpu_s
     delay = delay or Delay(now, now, cpu_s)

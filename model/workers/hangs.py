@@ -7,6 +7,27 @@ nodes: each has a counter in the workers' store, which a node reads when its own
 Work in the *background*, that of other threads and of descendants, counts only while it is sustained. A data loader
 or an asynchronous save works most of the time, whereas a tracker takes a sample now and then, also during a hang.
 A save that writes in short bursts differs from a tracker by its amount.
+
+The limit is ``hang_timeout`` if a worker waits for a collective and nothing is active. It is ``PATIENCE_WITH_ACTIVITY``
+times as long in these cases:
+
+* A worker's main thread computes, reads, prints or waits for a disk, or the worker is inside a function that saves.
+* Work in the background is sustained.
+* No worker is seen to wait for a collective.
+* The agent cannot see whether a device works, because the worker may replay graphs, sends or receives on HCCL, or has
+  no working flight recorder. The log warns of this case.
+
+There is no limit in these cases:
+
+* The workers have made at most ``STARTUP_COLLECTIVES`` collectives in this round, or one of them has no working hook.
+* A worker is in a long phase.
+* A worker writes faster than ``BULK_BYTES_PER_S``. Its other threads and its descendants must sustain that rate, or
+  write the same amount in shorter bursts.
+* A worker of this node has exited or destroyed its process groups, or another node has finished.
+* The agent cannot see the devices' work, and the main thread of each of its workers keeps reaching other lines of
+  Python. That is then the only sign of progress, so an endless loop on all ranks looks like training.
+
+Time in which the whole job was suspended counts toward neither limit.
 """
 
 from __future__ import annotations
@@ -21,7 +42,7 @@ from rallypoint.model.job.machine.actions import Log
 from rallypoint.model.job.progress import STARTUP_COLLECTIVES, Advances, follow_advances, follow_pace
 from rallypoint.model.workers.status import BULK_BYTES_PER_S, Track
 
-PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout.
+PATIENCE_WITH_ACTIVITY = 10  # It multiplies the timeout, because a late restart is better than a wrong one.
 SUSTAINED_SHARE = 1 / 3  # Work in the background counts once it has filled this much of the last timeout.
 EXCHANGES_PER_TIMEOUT = 8
 PROGRESS_REPORTS_PER_TIMEOUT = 3  # These are all the requests that a job which trains sends.

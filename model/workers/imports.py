@@ -4,6 +4,17 @@ A warm worker runs these imports before its script. That equals a cold start onl
 that an import could notice. So this module reads the script, and the user's modules that it imports, in the order in
 which Python will run them. It passes over what is known to be harmless, such as a definition or the reading of a
 variable, and stops at the first statement of any other kind. It runs none of the user's code.
+
+The user's modules are those beside the script, and the package that ``-m`` runs. The reader follows calls of the user's
+own functions, and also passes over constants, ``argparse`` and ``print``; ``effects.py`` has the lists. It stops at:
+
+* a statement that a later import might notice, such as one that sets a variable, patches a module, changes
+  ``sys.path`` or filters warnings;
+* any statement that is not known to be harmless, such as a call of a library, a class that derives from one of its
+  classes, a loop, or ``import *``;
+* an import that may not run on every rank, as in ``if RANK == 0: import wandb``.
+
+The warm interpreter may end the list earlier: see ``impl/workers/startup/rallypoint_spare.py``.
 """
 
 from __future__ import annotations
@@ -27,7 +38,12 @@ from rallypoint.model.workers.effects import (
 )
 
 COMPILER = "torch._dynamo"
-"""Every optimizer of torch imports it, which takes about as long as torch itself."""
+"""Every optimizer of torch imports it, which takes about as long as torch itself.
+
+It is the one import that is moved forward. It is added if the reader reaches the end of the script. It is also added if
+the script is one file that uses only torch, NumPy and harmless parts of the standard library, and that sets no
+environment variable and no attribute of anything but ``self``. Any other script can import it at its beginning.
+"""
 
 _MAY_AFFECT = "it may affect later imports"
 _TYPE_CHECKING = "typing", "TYPE_CHECKING"

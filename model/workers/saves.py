@@ -2,6 +2,16 @@
 
 The agent never touches a file of the user: on NFS that would flush it, and on gcsfuse publish it. It knows only how the
 file was opened and how it grows. A checkpoint grows fast, or is new. A log stays open while the training goes on.
+
+A worker counts as saving if it has shown one of these signs within ``Limits.save_watch_s``:
+
+* It is inside ``rallypoint.worker.saving()``, or inside one of the hook's ``SAVING_FUNCTIONS``.
+* It or a descendant has a file open that grows fast.
+* It or a descendant has a new file open for writing, which is neither opened for appending nor named like a log.
+
+So the agent can miss a save, and can take other writing for one. A download cache or an offload file that grows fast
+counts as a save. So can a tracker's log while it is new, and it stays new while the collectives stand still.
+Under gVisor, a file may not be seen to grow.
 """
 
 from __future__ import annotations
@@ -18,7 +28,7 @@ from rallypoint.model.workers.status import Sample, WorkerStatus, find_posture
 
 OTHER_FILES = re.compile(r"\.(log|out|err|txt|csv|tsv|jsonl|lock|pid|db|sqlite3?)(-\w+|\.\d+)?$")
 LOOK_INTERVAL_S = 5.0  # The files are listed this often while nobody asks, so that their age is known.
-FAST_BYTES_PER_S = 1 << 18
+FAST_BYTES_PER_S = 1 << 18  # A file that grows faster counts as a checkpoint, whatever its name and age.
 RATE_INTERVAL_S = 1.0  # In a shorter time, a log that flushes its buffer would seem fast.
 NEW_FILE_S = 10.0  # A file that has grown slowly during so much training is a log.
 PAUSE_S = 3.0  # A file that has not changed for this long holds up no stop, and no longer counts as fast.
@@ -88,7 +98,11 @@ def _follow_file(track: FileTrack | None, file: WrittenFile, trained_s: float, n
 
 
 def find_checkpoints(watch: FileWatch, patience_s: float) -> list[WrittenFile]:
-    """Return the files that may be checkpoints. A new one still counts for ``patience_s`` after its last change."""
+    """Return the files that may be checkpoints. A new one still counts for ``patience_s`` after its last change.
+
+    A file is new until the training has gone on beside it for ``NEW_FILE_S``. If no collectives are counted, nothing
+    shows the training, and the file is new for ``Limits.abandoned_file_s``.
+    """
     now, new_s = watch.looked_at, NEW_FILE_S if watch.collectives else Limits.abandoned_file_s
     return [
         track.file
@@ -99,7 +113,11 @@ def find_checkpoints(watch: FileWatch, patience_s: float) -> list[WrittenFile]:
 
 
 def follow_save(seen_at: float, statuses: Iterable[WorkerStatus], watch: FileWatch) -> tuple[float, bool]:
-    """Return when a save was last seen, and whether it may go on. A checkpoint has pauses between its files."""
+    """Return when a save was last seen, and whether it may go on. A checkpoint has pauses between its files.
+
+    A node that joins waits for such a save. For that node, a new file counts until it has not changed for
+    ``Limits.abandoned_file_s``.
+    """
     is_in_save = any(status.is_saving and not status.is_exiting for status in statuses)
     if is_in_save or find_checkpoints(watch, Limits.abandoned_file_s):
         seen_at = watch.looked_at
@@ -117,7 +135,12 @@ class Writer(NamedTuple):
 
 
 def follow_writer(writer: Writer, local_rank: int, sample: Sample, watch: FileWatch) -> Writer:
-    """A stop waits only for a save that goes on. Once the training is over, whatever a worker writes is its result."""
+    """Note whether a worker is writing something that a stop should wait for.
+
+    A stop needs clearer signs of a save than a node that joins. A file counts only if it has changed within ``PAUSE_S``
+    or may be in one long call, such as a sync. A function that saves does not count while it waits in a collective.
+    But any writing counts once the worker has destroyed its process groups, because that is the training's result.
+    """
     status, written_bytes = sample.status, sample.own.written_bytes
     if status.is_exiting:  # After a save it may end by itself, because a signal would also hit a child that uploads.
         has_saved = writer.is_writing(watch.looked_at) and not status.errors

@@ -6,6 +6,16 @@ When all have ended, their *leftovers* remain: the descendants that are still al
 works, because they may be writing a checkpoint or freeing shared memory. At the timeout, everything is killed.
 
 Nothing is killed before the timeout, except on a Ctrl-C that comes after the log has offered that.
+
+A signal that the agent has received is passed on at once. Otherwise the stop waits up to ``SILENCE_IS_KNOWN_S`` for the
+answers of the hooks, and then signals all workers but these:
+
+* A worker that saves (see ``saves.py``), after a failure, a lost node or an operator's command.
+* A worker that is cleaning up, whatever the reason for the stop.
+* A worker that holds the GIL, after a lost node, an operator's command, or a failure elsewhere that ends the job.
+  If it has a new file open, it counts as saving.
+
+These get their signal when they have finished, and at the latest after ``CLEAN_UP_SHARE`` of the timeout.
 """
 
 from __future__ import annotations
@@ -22,9 +32,13 @@ from rallypoint.model.workers.status import Sample, WorkerStatus
 
 SIGINT, SIGKILL, SIGTERM = 2, 9, 15
 CLEAN_UP_SHARE = 0.9  # After this share of the timeout, no process is spared its signal any longer.
-SHARE_BEFORE_HANDLER = 0.5  # A save under way leaves the rest to a handler that PyTorch would have run at once.
+SHARE_BEFORE_HANDLER = 0.5
+"""After a failure on its own node, a worker that saves and has a handler gets its signal after this share of the time.
+
+PyTorch's agent would have run that handler at once, so the rest of the timeout is left to it.
+"""
 STOP_POLL_INTERVAL_S = 0.05
-UPLOAD_BYTES = 1 << 13  # The requests of a tracker are smaller.
+UPLOAD_BYTES = 1 << 13  # A leftover works while its TCP queues change by this much. A tracker's requests are smaller.
 SILENCE_IS_KNOWN_S = 2 * Limits.stall_s  # A hook's silence counts from the stop's first question, which may come late.
 
 
@@ -224,6 +238,10 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
 def is_cleaning_up(worker: LivingWorker, stop: Stop) -> bool:
     """Should this worker finish its ``except`` and ``finally`` blocks before it gets its signal?
 
+    It should if its exception is uncaught or comes from a collective. After a failure, any exception counts if the
+    worker has lost a connection, has destroyed its process groups, or has no handler for the signal. Only a handler in
+    Python counts, and not a native one such as CANN's.
+
     A script can also train inside such a block. In doubt, a worker with a handler gets its signal, as from PyTorch.
     """
     status = worker.status
@@ -259,6 +277,9 @@ def _time_to_write_s(worker: LivingWorker, stop: Stop) -> float:
 
 def _choose_leftovers(state: StopState, survey: Survey, now: float, is_late: bool) -> tuple[StopState, frozenset[int]]:
     """Choose the descendants to signal now, and return them with the new state.
+
+    The processes of a ``DataLoader`` get SIGTERM as soon as the workers have ended. The others get it when none has
+    saved, uploaded or computed for ``Limits.leftover_idle_s``, or after ``CLEAN_UP_SHARE`` of the timeout.
 
     A shell around a script dies of the signal at once, and the script then counts as the worker.
     """

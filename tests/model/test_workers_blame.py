@@ -1,4 +1,4 @@
-"""The rules for naming the worker that has caused a failure, as docs/guides/workers.md states them."""
+"""The rules for naming the worker that has caused a failure, as model/workers/failures.py states them."""
 
 from __future__ import annotations
 

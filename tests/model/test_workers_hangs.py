@@ -1,4 +1,4 @@
-"""The rules for noticing a hang, as docs/guides/workers.md states them."""
+"""The rules for noticing a hang, as model/workers/hangs.py states them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules for telling a save from other writing, as docs/guides/workers.md states them."""
+"""The rules for telling a save from other writing, as model/workers/saves.py states them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules for stopping workers and starting the next ones, as docs/guides/workers.md states them."""
+"""The rules for stopping workers and starting the next ones, as model/workers/stopping.py states them."""
 
 from __future__ import annotations
 

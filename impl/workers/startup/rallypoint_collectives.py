@@ -1,6 +1,13 @@
 """Reads from torch and torch_npu how far a worker's collectives have come. The hook's native calls are all here.
 
 Each call says why it is safe beside the training. Where that is not known, it is left out, and its evidence is unknown.
+
+The hook reads only the counters of the process groups and of the flight recorders, and asks no device. It leaves a
+recorder alone while a thread is in a call that may create a group or begin its first collective. It knows such calls by
+their names, so it can miss one that a native extension of the user makes.
+
+From ROCm 7 on, it does not read the recorder of ``nccl``. A script that calls ``gc.freeze()`` hides its graphs, so it
+is assumed to have some.
 """
 
 import gc

@@ -1,6 +1,15 @@
 """Shields a fork of a worker from the signal handlers that it has inherited. ``model/workers/forks.py`` has the rule.
 
 The agent sees in ``/proc`` that a fork catches the relay signals, and sends those. Other senders notice no difference.
+
+So a signal that the script or a scheduler sends to a fork arrives unchanged. In a stop, the files from that stop are
+then still protected from the inherited handler, and in a ``Pool`` the older ones, too. That needs a fork that has run
+Python code since the stop began. The delayed signal is dropped if that handler or its exception is still under way.
+
+A handler that exits ends the fork's work, as it does under torchrun. Only a process of a ``Pool`` does not exit,
+because its task would be lost.
+
+With ``hook=off``, no fork is shielded, except those of a worker that ``keep_workers`` has started in advance.
 """
 
 import atexit

@@ -7,6 +7,10 @@ holds the GIL. A question that comes at a bad moment gets the answer None, and t
 A frame or an exception that this thread refers to keeps the tensors of the training alive. Python can switch threads
 between any two lines, so no variable here ever holds one. Instead, a chain of built-in iterators finds them and reduces
 them to plain values within one call, during which no other thread runs.
+
+``sitecustomize.py`` starts the hook, restores PYTHONPATH, and runs the user's own ``sitecustomize``. That also works
+across ``os.exec``, and through a shell script that keeps PYTHONPATH. ``rallypoint_collectives.py`` says what the hook
+reads from torch, and when it reads nothing.
 """
 
 # ruff: noqa: SIM105 (contextlib is not loaded yet)

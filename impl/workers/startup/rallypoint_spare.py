@@ -5,6 +5,25 @@ imports in their order. Its one message has the worker's environment and what ha
 output and standard error.
 
 An import that cannot be done in advance may have left traces. So the spare then starts again, and ends before that one.
+That happens at a library that:
+
+* is not installed in ``site-packages`` or by ``pip install --target``, as with an editable installation, or imports
+  such a module;
+* uses a variable of the round or keeps a copy of the environment, as torch-npu's ``transfer_to_npu`` reads ``RANK``;
+* fails, or would initialize a device through torch, as with ``torch.cuda.current_device()`` at its top level;
+* changes a name or a variable that the script has taken before, as by a patch after ``from time import sleep``.
+
+Imports may read ``LOCAL_RANK``. Lightning is preloaded although it reads ``RANK``, and gets its rank when the round
+starts. Modules that the user has named need not be installed, and the worker warns if its script sets a variable that
+they have already read in Python.
+
+These differences from a cold start remain:
+
+* Native code, or a child process, that reads a variable of the round during an import finds it unset.
+* A library that opens a device without torch does so in every warm interpreter, beside the running training.
+* Under ``-m``, an import finds no ``__file__`` in ``__main__``, and finds ``-m`` in ``sys.argv[0]``.
+* An import sees files other than modules as they were when it ran. Its output is not a terminal, and appears before
+  the script's own.
 """
 
 import _socket

@@ -1,11 +1,24 @@
 """Keeps a fork whose signal has come late from replacing or removing a checkpoint with its stale model.
 
-The rule is that such a fork leaves the *protected* files as they are. Inside the inherited handler, those are the files
-of others, and new ones that look like a checkpoint. Outside it, the fork may be doing its proper work, so they are only
-the files with content from the time of the stop that the fork has not used.
+The rule is that such a fork leaves the *protected* files as they are. It can always append to a file, and can open
+empty files and those named ``*.lock`` or ``*.pid``.
+
+Inside the inherited handler, every file is protected that the handler has not created, and so is a new file whose name
+suggests a checkpoint. ``torch.save``, TorchScript and safetensors save nothing there. Once a write is discarded, the
+handler's new files and markers are removed and it creates no more, so that the script does not take its own save for
+done. Logs stay, and so does a file with the fork's process ID in its name, unless that is named like a model.
+Another process could write the stale model for the handler. So the programs that it runs, the queues of
+``multiprocessing`` and the script's sockets do nothing there, and a new connection raises a ``PermissionError``.
+After a bare ``os.fork()``, exit handlers count as part of the handler, and so does all that follows its exception.
+
+After the handler, the fork may be doing its proper work. A file is then protected only if another process has written
+it during the stop, and the fork has not used it. Once the fork has tried to change such a file, older ones are
+protected, too. After a discarded checkpoint, the fork creates no other.
 
 A change of a protected file seems to succeed, so that the fork goes on. For that, the functions that change files are
 wrapped. An audit hook notes which files the fork uses, and refuses a change that has passed by the wrappers.
+This covers Python's file functions, ``torch.save``, TorchScript, safetensors and h5py, but no other native code.
+``io.FileIO`` is not wrapped, so it raises a ``PermissionError`` on a protected file.
 """
 
 # ruff: noqa: SIM105 (contextlib may not be loaded)
