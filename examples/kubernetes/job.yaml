@@ -1,4 +1,6 @@
 # The example training on two to four pods. Use your own image, with rallypoint and examples/train.py in it.
+# After the training has ended, new pods exit at once with its outcome.
+# Without terminationGracePeriodSeconds, Kubernetes kills an evicted pod after 30 s.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -52,4 +54,4 @@ spec:
         - name: checkpoints
           persistentVolumeClaim: {claimName: checkpoints}
         - name: shared-memory  # NCCL and data loaders need more than a container's default of 64 MB.
-          emptyDir: {medium: Memory}
+          emptyDir: {medium: Memory}  # What it holds counts towards the pod's memory limit.

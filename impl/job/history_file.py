@@ -1,6 +1,7 @@
-"""Appends an agent's events to its file under ``--log-dir``. docs/reference/history.md describes the format.
+"""Appends an agent's events to its file under ``--log-dir``. spec/HISTORY_FORMAT.md describes the format.
 
 Only a thread of its own touches the disk, so a full or hanging one costs the job nothing but its history.
+If the disk is full, the agent warns once and tries again later. If it hangs, the exit waits ``CLOSE_TIMEOUT_S`` for it.
 """
 
 from __future__ import annotations

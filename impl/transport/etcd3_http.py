@@ -3,7 +3,8 @@
 An attempt ends in a reply, a refusal or an unknown result. The caller decides whether to repeat it.
 
 The API is spoken over etcd's JSON gateway, which etcd serves unless it is started with --enable-grpc-gateway=false.
-docs/guides/etcd.md says why. Source: etcd documentation, "gRPC gateway" and "API reference".
+A gRPC client would add threads to a process that forks.
+Source: etcd documentation, "gRPC gateway" and "API reference".
 """
 
 from __future__ import annotations

@@ -82,10 +82,13 @@ class Endpoints:
     """The configured endpoints, one of which is the current one: after a failure it is the next, in a circle.
 
     The addresses of one name take turns in the same way. An address that answers but cannot serve counts as
-    unavailable, unless none has ever served and all are like that.
+    unavailable, unless none has ever served and all are like that. Examples are a member without a leader, a learner,
+    a proxy without a server, and another service. A redirect is not followed, and its error names the target.
 
     After ``learn_members``, another member of the cluster gets an attempt whenever all configured endpoints have failed
-    in a row. It stays the current endpoint until it fails.
+    in a row. It stays the current endpoint until it fails. Its address must have the same protocol, and gets no write
+    and no credentials before it has shown the cluster's id. A member that hides the list of members from anonymous
+    clients is not used. ``etcd_members.py`` says which other advertised addresses are left out.
 
     ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
     Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a

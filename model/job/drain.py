@@ -51,6 +51,8 @@ def await_steady_nodes(command: Command, progress: Progress, first: Observation,
 
     Between two rounds, a node has no lease for a moment. So the drain is also meant for those that appear meanwhile.
     Only the command's first two rounds count, so that workers which fail again and again do not hold it up.
+    The drain can therefore overlook a standby of a job that restarts twice. It can also overlook an agent that is cut
+    off meanwhile.
     """
     membership = seen.record.round, seen.living
     if membership != progress.membership and seen.record.round <= first.record.round + 1:

@@ -2,9 +2,10 @@
 
 A script makes a few collectives while it sets up, and may then load a checkpoint for a long time. So the training is
 recognized only after more collectives than a start-up takes. Its beginning is then dated back to the end of the last
-pause that was longer than a step.
+pause that was longer than a step. So a start-up with more than ``STARTUP_COLLECTIVES`` collectives looks like training.
 
-A *standstill* is a pause of the collectives that is much longer than those which the training keeps making.
+A *standstill* is a pause of the collectives that is much longer than those which the training keeps making. A job
+stands still if none of its members makes progress, and the standstill counts from the last progress on.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import NamedTuple
 STARTUP_COLLECTIVES = 10  # Barriers and the set-up of a model take a few, with long pauses between them.
 STEP_TOLERANCE = 1.4
 MAX_SAMPLE_AGE_S = 3.0  # An agent takes no samples while it waits for its store.
+# A standstill is longer than MIN_STANDSTILL_S, and than STANDSTILL_FACTOR times the usual pause. The usual pause is the
+# second longest of the last REMEMBERED_PAUSES, so very slow steps count as training from the third one on.
 MIN_STANDSTILL_S = 10.0
 STANDSTILL_FACTOR = 2.0
 REMEMBERED_PAUSES = 60

@@ -2,7 +2,19 @@
 
 Every member measures on its own clock, so the clocks of the hosts need not agree. It sends its total with its offer.
 The coordinator puts the best one into the assignments, and all members, newcomers too, count on from there.
-No decision depends on these figures.
+No decision depends on these figures, and measuring them takes no request. The agent samples its workers' progress once
+a second, which limits their precision.
+
+Work without collectives is no progress unless the script marks it as a long phase, so it counts as noticing if a fault
+ends it. If a job has failed or is between two rounds, the time since its last progress counts, too.
+
+The total that the nodes pass on is an estimate, which differs from node to node. It misses the time in which they wait
+for their ranks, and each node ends it at the first progress of its own workers. On a slow store or a busy machine, it
+is too low by several seconds for each restart. ``rallypoint status`` computes a better total from the history files,
+by adding up the longest measurement of each interruption.
+
+The ``down`` in a round's log line is another figure. It runs from when an agent noticed the fault until the new round
+had its ranks. It includes one heartbeat timeout for a silent machine, but no wait for devices, which has its own line.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""``rallypoint gc``: remove the keys of runs that have no living node."""
+"""``rallypoint gc``: remove the keys of runs that have no living node.
+
+Only runs on etcd's v2 API leave keys. A run stays while one of its nodes is alive or its id is blocked.
+
+On ``etcd`` and ``rallypoint-etcd``, a removal keeps new nodes out for ``setup_ttl`` seconds. If etcd carries it out
+later than that, it may delete the keys of a new node, which then joins again.
+
+On both ``etcd-v2`` backends, the state of a run expires, but the keys of its rounds never do. The command removes these
+once the state is gone. It skips a run whose id has one of ``/?#%``, or begins with ``_`` or ``.``.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,15 @@
 """``rallypoint status``: shows a live run to its operator, as text or as JSON.
 
 ``cli/shared/sight.py`` reads the run, and ``report.py`` has what is said about it. This module lays that out.
+
+The report shows less for a run of ``c10d`` or ``etcd-v2``, whether its nodes are PyTorch's or ours:
+
+* ``missing`` is only a count, which can be too low if all nodes are PyTorch's. The id of such a node ends with
+  ``/plain``.
+* Heartbeats are compared with this machine's clock and PyTorch's timeout. Slower ones need ``--keep-alive-ttl``.
+* The model does not validate these runs, so there is no table of next steps.
+* The store of an old torch cannot list its runs, so the command then needs ``--run-id``.
+* For a TCPStore on a port other than the default, the command takes longer, because it first looks for an etcd.
 """
 
 from __future__ import annotations

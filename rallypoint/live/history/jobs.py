@@ -2,6 +2,9 @@
 
 The clocks of the hosts may differ. But all members of a round learn of it at the same moment, so each agent's uptime
 is aligned with that of the others at the first round that they share.
+
+An agent that starts after a job's outcome belongs to the next launch, unless it exits with 0 as not needed. To tell
+that on a host which was not in the job, the hosts' clocks must agree.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from rallypoint.model.job.record import Label
 from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.job.time_lost import Interruption, TimeLost
 
-CLOCK_TOLERANCE_S = 60.0
+CLOCK_TOLERANCE_S = 60.0  # A killed agent also counts as gone when its next line "alive" is this late.
 WRITE_DELAY_S = 5.0
 RUNNING, EXITED, SILENT = "running", "exited", "silent"
 Kind = Literal["launch", "training", "unseen", "standstill", "stalled", "starting", "unknown"]

@@ -18,7 +18,9 @@ GUIDE = Path(__file__).parents[3] / "docs/guides/production.md"
 
 
 def commands_of(program):
-    return re.findall(rf"^{program} (.*)", GUIDE.read_text().replace("\\\n", ""), re.M)
+    """Return the arguments of the guide's commands for several hosts. test_docs.py runs the trial before them."""
+    _, deployment = GUIDE.read_text().split("## Deploy without an essential node")
+    return re.findall(rf"^{program} (.*)", deployment.replace("\\\n", ""), re.M)
 
 
 class GuideJob(Job):
