@@ -24,7 +24,7 @@ from launchers import TORCHFT
 from plan import AGAINST_TORCHFT, FAULTS, TURNS
 from results import TORCHFT_RESULTS, Results, surroundings
 
-NOT_INSTALLED = "torchft is not on PYTHONPATH: docs/reference/benchmarks.md says how to install it"
+NOT_INSTALLED = "torchft is not on PYTHONPATH: benchmarks/README.md says how to install it"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -29,6 +29,7 @@ from typing import Any
 os.environ.setdefault("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
 
 import etcd_report
+import report
 from etcd_report import DURABLE, FIRST, NEXT, OURS, PYTORCH
 from results import NotReachedError, Record, Results, Values, current_origin, surroundings
 from torch.distributed.elastic.rendezvous import RendezvousParameters
@@ -207,10 +208,10 @@ def main() -> int:
     for durable in (False, True):
         results.records += measure_calls(options.runs, durable=durable)
     results.save(options.out or etcd_report.RESULTS)
-    print(etcd_report.tables(results))
-    if not options.out:
-        etcd_report.main()
-    return 0
+    for part in etcd_report.ROUNDS:
+        print(f"\n{part}\n{etcd_report.rounds_table(results, part)}")
+    print(f"\n{etcd_report.calls_table(results)}")
+    return 0 if options.out else report.main()
 
 
 if __name__ == "__main__":

@@ -1,27 +1,19 @@
-"""Write the figures of docs/reference/etcd_benchmarks.md, its plot and the READMEs' headline from stored results."""
+"""The tables, the headline and the plot of the etcd classes, which ``report.py`` writes."""
 
 from __future__ import annotations
 
 import re
 import statistics
 from collections.abc import Sequence
-from pathlib import Path
+from typing import Any
 
-from report import PLOTS, digits, spread, table
 from results import ROOT, Record, Results
+from tables import digits, spread, table
 
 RESULTS = ROOT / "benchmarks/results/etcd_classes.json"
-PAGE = ROOT / "docs/reference/etcd_benchmarks.md"
-BLOCK = re.compile(r"(?<=<!-- python benchmarks/etcd_report.py -->\n).*?(?=<!-- end -->)", re.S)
 PYTORCH, OURS = SIDES = ("PyTorch", "rallypoint")
 FIRST, NEXT = ROUNDS = ("the first rendezvous", "after a lost node")
 DURABLE = ", with fsync"
-HEADLINES = {
-    ROOT / "README.md": "{size} nodes get their ranks in **{ours} s, against {theirs} s** with PyTorch's handler "
-    "(medians, all nodes on {cores} cores).\n",
-    ROOT / "README.zh.md": "{size} 个节点得到各自的 rank 需要 **{ours} 秒，而 PyTorch 的 handler 需要 {theirs} 秒**"
-    "（中位数，所有节点共用 {cores} 个核）。\n",
-}
 
 
 def values_of(records: Sequence[Record], name: str) -> list[float]:
@@ -55,23 +47,17 @@ def _sizes(results: Results) -> list[int]:
     return sorted({record.size for record in results.records if record.part == FIRST})
 
 
-def tables(results: Results) -> str:
-    versions = ", ".join(f"{name} {version}" for name, version in results.versions.items())
-    parts = [
-        "## Results",
-        f"They were measured on {results.date}, on {results.machine['cores']} cores of {results.origin().cpu}, "
-        f"with {versions}.",
-        "![Seconds for a rendezvous, by the number of nodes](performance/etcd_classes.svg)",
-    ]
-    for part in ROUNDS:
-        rows = [[str(size), *_cells(results, part, size, "ms", "requests")] for size in _sizes(results)]
-        parts += [f"### {part.capitalize()}", table(_head("nodes", "ms", "requests"), rows)]
+def rounds_table(results: Results, part: str) -> str:
+    rows = [[str(size), *_cells(results, part, size, "ms", "requests")] for size in _sizes(results)]
+    return table(_head("nodes", "ms", "requests"), rows)
+
+
+def calls_table(results: Results) -> str:
     calls = dict.fromkeys(record.part.removesuffix(DURABLE) for record in results.records if record.part not in ROUNDS)
     rows = [
         [call, *_cells(results, call, 1, "ms", "requests"), *_cells(results, call + DURABLE, 1, "ms")] for call in calls
     ]
-    parts += ["### The backend and the store", table(_head("call", "ms", "requests", "ms with fsync"), rows)]
-    return "\n" + "\n\n".join(parts) + "\n\n"
+    return table(_head("call", "ms", "requests", "ms with fsync"), rows)
 
 
 def headline(results: Results, template: str) -> str:
@@ -85,20 +71,8 @@ def headline(results: Results, template: str) -> str:
     return ""
 
 
-def blocks() -> dict[Path, str]:
-    """Return the generated text of each file. Without stored results, no file shows a figure."""
-    if not RESULTS.exists():
-        return dict.fromkeys([PAGE, *HEADLINES], "")
-    results = Results.load(RESULTS)
-    return {PAGE: tables(results), **{readme: headline(results, text) for readme, text in HEADLINES.items()}}
-
-
-def write_plot(results: Results) -> None:
-    import matplotlib
-    from matplotlib.figure import Figure
-
-    matplotlib.rcParams.update({"svg.hashsalt": "rallypoint", "svg.fonttype": "none", "font.size": 9})
-    figure, sizes = Figure(figsize=(8, 3), layout="constrained"), _sizes(results)
+def draw(results: Results, figure: Any) -> None:
+    sizes = _sizes(results)
     for part, axes in zip(ROUNDS, figure.subplots(1, 2, sharey=True), strict=True):
         for side in SIDES:
             runs = {size: results.runs(part, side, size) for size in sizes}
@@ -112,14 +86,3 @@ def write_plot(results: Results) -> None:
         axes.yaxis.set_major_formatter("{x:g}")
         axes.label_outer()
     figure.legend(*axes.get_legend_handles_labels(), loc="outside right center", frameon=False)
-    figure.savefig(PLOTS / "etcd_classes.svg", metadata={"Date": None})
-
-
-def main() -> None:
-    write_plot(Results.load(RESULTS))
-    for file, block in blocks().items():
-        file.write_text(BLOCK.sub(block, file.read_text(encoding="utf-8")), encoding="utf-8")
-
-
-if __name__ == "__main__":
-    main()

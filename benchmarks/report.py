@@ -1,4 +1,8 @@
-"""Write docs/reference/benchmarks.md, its plots and the figures in the READMEs from the stored results."""
+"""Write the stored results into the manual, the READMEs and the plots.
+
+A page marks a place with ``<!-- figures: NAME -->`` and ``<!-- end of figures -->``. ``figures`` has the text for each
+name, and all text outside these marks is edited in the page itself.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +11,23 @@ import re
 import statistics
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import etcd_report
 import machine
 import plan
 import restart_traffic
 from launchers import OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
 from results import RESULTS, ROOT, TIME_LOST_RESULTS, TORCHFT_RESULTS, Results, Values
+from tables import digits, spread, table
 
 from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
 
-PAGE = ROOT / "docs/reference/benchmarks.md"
-PLOTS = PAGE.parent / "performance"
-TEMPLATE = Path(__file__).with_name("page.md.in")
-README_BLOCK = re.compile(r"(?<=<!-- figures: python benchmarks/report.py -->\n).*?(?=<!-- end of figures -->)", re.S)
+PAGES = [ROOT / name for name in ("docs/reference/benchmarks.md", "benchmarks/README.md", "README.md", "README.zh.md")]
+PLOTS = ROOT / "docs/reference/performance"
+REGION = re.compile(r"^(<!-- figures: (\S+) -->\n).*?^(?=<!-- end of figures -->)", re.S | re.M)
 DEFAULT_TIMEOUT_S = HEARTBEAT_INTERVAL_S * MAX_MISSED_HEARTBEATS
 COLUMNS = ("`c10d`", "`ft_launcher`", "`rallypoint-c10d`", "with `preload`")
 REAL_MODEL_SCRIPTS = {plan.REAL_MODEL: "DDP", plan.REAL_TRAINER: "Trainer"}
@@ -48,33 +52,20 @@ HEADLINES = {
     SILENT: "a node falls silent",
     HANG: "a worker hangs",
 }
-ENGLISH = (
-    "A killed node delays distilgpt2 with DDP by {kept} steps with [`keep_workers`](docs/guides/survivors.md), and by "
-    "{preload} with `preload`, against {c10d} with a tuned `c10d` (one fault) and {ft} with `ft_launcher` "
-    "(medians of version {version} on {cores} cores, with a checkpoint every {steps} steps). "
-    "Side by side with torchft, over {faults} faults each, "
-    "`keep_workers` of {compared_version} loses {ours} steps and torchft {theirs}. "
-    "[The benchmarks](docs/reference/benchmarks.md) have ranges, other faults, and up to 1,024 nodes.\n"
-)
-CHINESE = (
-    "一个节点被杀死后，distilgpt2 的 DDP 训练在使用 [`keep_workers`](docs/guides/survivors.md) 时延误 {kept} 步，"
-    "使用 `preload` 时延误 {preload} 步；调优后的 `c10d` 为 {c10d} 步（仅一次故障），`ft_launcher` 为 {ft} 步"
-    "（{version} 版在 {cores} 核上的中位数，每 {steps} 步保存一次 checkpoint）。"
-    "与 torchft 直接对比（各 {faults} 次故障）时，"
-    "{compared_version} 版的 `keep_workers` 延误 {ours} 步，torchft 延误 {theirs} 步。"
-    "范围、其他故障以及多达 1,024 个节点的结果见[性能测试](docs/reference/benchmarks.md)。\n"
-)
-READMES = {ROOT / "README.md": ENGLISH, ROOT / "README.zh.md": CHINESE}
-
-
-def digits(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 1 else f"{value:.2f}"
-
-
-def spread(values: Sequence[float]) -> str:
-    middle, lowest, highest = (digits(pick(values)) for pick in (statistics.median, min, max))
-    dash = " to " if min(values) < 0 else "–"
-    return middle if lowest == highest else f"{middle} ({lowest}{dash}{highest})"
+RENDEZVOUS_SENTENCES = {
+    "rendezvous": "{size} nodes get their ranks in **{ours} s, against {theirs} s** with PyTorch's handler "
+    "(medians, all nodes on {cores} cores).",
+    "rendezvous-zh": "{size} 个节点得到各自的 rank 需要 **{ours} 秒，而 PyTorch 的 handler 需要 {theirs} 秒**"
+    "（中位数，所有节点共用 {cores} 个核）。",
+}
+KILLED_NODE_SENTENCES = {
+    "killed-node": "With [`keep_workers`](docs/guides/survivors.md), a killed node delays the training of distilgpt2 "
+    "by **{ours} steps, against {theirs}** with PyTorch's tuned `c10d` "
+    "([measured]({link}) with version {version} on {cores} cores).",
+    "killed-node-zh": "使用 [`keep_workers`](docs/guides/survivors.md) 时，一个节点被杀死会使 distilgpt2 的训练"
+    "延误 **{ours} 步，而调优后的 PyTorch `c10d` 延误 {theirs} 步**"
+    "（{version} 版在 {cores} 核上的[测量结果]({link})）。",
+}
 
 
 def planned(part: str, launcher: Launcher | None, size: int = TRAINING_NODES) -> Run | None:
@@ -94,11 +85,6 @@ def cell(results: Results, run: Run | None, name: str = "seconds", *, brief: boo
     if len(records) < run.faults and not problems:
         texts.append(f"only {len(records)} of {run.faults} faults")
     return "; ".join(texts)
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[str]], align: str = "---:") -> str:
-    lines = [head, ["---", *[align] * (len(head) - 1)], *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def label(launcher: Launcher) -> str:
@@ -161,23 +147,61 @@ def torchft_table(results: Results) -> str:
     return table(["", *plan.AGAINST_TORCHFT], rows)
 
 
-def _torchft_section() -> str:
-    results = Results.load(TORCHFT_RESULTS)
-    theirs, ours, _ = (_median(results, run, "lost_steps") for run in plan.AGAINST_TORCHFT.values())
+def _provenance(results: Results, command: str) -> str:
+    """Return the sentence that says where the results come from. Raise ValueError if they have several origins."""
+    cpu, host = results.origin().cpu, results.machine
+    versions = ", ".join(f"{name} {version}" for name, version in results.versions.items() if name != "rallypoint")
     return (
-        f"{torchft_table(results)}\n\nThis is torchft {results.versions['torchft']} on {results.date}, "
-        f"on {results.machine['cores']} cores of {results.origin().cpu}. By the medians, a fault costs "
-        f"{digits(abs(ours - theirs))} steps {'more' if ours > theirs else 'less'} with `keep_workers` and DDP "
-        "than under torchft."
+        f"`{command}` measured rallypoint {results.versions['rallypoint']} on {results.date}, on {host['cores']} cores "
+        f"of {cpu} ({host['architecture']}, {host['system']}), with {versions}."
     )
 
 
-def page(results: Results) -> str:
-    real_model = Results.load(TIME_LOST_RESULTS)
-    if not (records := real_model.runs(*plan.ON_REAL_MODEL["kept"].key)):
+def _etcd_figures(results: Results) -> dict[str, str]:
+    return {
+        "etcd-machine": _provenance(results, "make figures-etcd"),
+        "etcd-first": etcd_report.rounds_table(results, etcd_report.FIRST),
+        "etcd-next": etcd_report.rounds_table(results, etcd_report.NEXT),
+        "etcd-calls": etcd_report.calls_table(results),
+        **{name: etcd_report.headline(results, sentence) for name, sentence in RENDEZVOUS_SENTENCES.items()},
+    }
+
+
+def _real_model_figures(results: Results) -> dict[str, str]:
+    """A row that was not measured gets a question mark in the READMEs."""
+    kept, c10d = (results.runs(*plan.ON_REAL_MODEL[name].key) for name in ("kept", "c10d"))
+    if not kept:
         raise ValueError(f"{TIME_LOST_RESULTS} lacks the row of keep_workers")
-    commit_s = records[-1].values["commit_s"]  # Each record has the mean of all commits so far.
-    step_s = statistics.median(record.values["step_s"] for record in records)
+    commit_s = kept[-1].values["commit_s"]  # Each record has the mean of all commits so far.
+    step_s = statistics.median(record.values["step_s"] for record in kept)
+    delays = [[record.values["lost_s"] / record.values["step_s"] for record in records] for records in (kept, c10d)]
+    ours, theirs = (digits(statistics.median(steps)) if steps else "?" for steps in delays)
+    where = {"version": results.versions["rallypoint"], "cores": results.machine["cores"]}
+    link = "docs/reference/benchmarks.md#the-delay-on-a-real-model"
+    return {
+        "real-model": f"{_real_model_table(results)}\n\n{_provenance(results, 'make figures')} "
+        f"The jobs wrote a checkpoint every {_checkpoint_steps(results)} steps.",
+        "commit": f"Without faults, each commit of `keep_workers` takes {digits(1000 * commit_s)} ms on average, "
+        f"or {digits(100 * commit_s / step_s)} % of a step with DDP.",
+        **{
+            name: sentence.format(ours=ours, theirs=theirs, link=link, **where)
+            for name, sentence in KILLED_NODE_SENTENCES.items()
+        },
+    }
+
+
+def _torchft_figures(results: Results) -> dict[str, str]:
+    theirs, ours, _ = (_median(results, run, "lost_steps") for run in plan.AGAINST_TORCHFT.values())
+    return {
+        "torchft": f"{torchft_table(results)}\n\n{_provenance(results, 'python benchmarks/against_torchft.py')} "
+        f"Each job had {plan.FAULTS} faults.",
+        "torchft-difference": f"In a separate run of version {results.versions['rallypoint']}, a fault cost "
+        f"{digits(abs(ours - theirs))} steps {'more' if ours > theirs else 'less'} with `keep_workers` and DDP "
+        "than [under torchft](../../benchmarks/README.md#side-by-side-with-torchft).",
+    }
+
+
+def _job_figures(results: Results) -> dict[str, str]:
     scripts = [f"`train_{recipe}.py`" for recipe in RECIPES]
     recipes = [
         [label(one), *(cell(results, planned(part, one)) for part in RECIPES)] for one in TRAININGS[TRAINER] if one
@@ -186,58 +210,43 @@ def page(results: Results) -> str:
         [title, *(cell(results, planned(part, OUR_PRELOAD), name, brief=True) for part in RECIPES)]
         for name, title in {"worker_mib": "a worker", "warm_mib": "a warm interpreter"}.items()
     ]
+    return {
+        "jobs-machine": _provenance(results, "make figures"),
+        "killed": _training_table(results, KILL, lost_s="delay"),
+        "silent": f"{_training_table(results, SILENT)}\n\nEvery launcher is tuned to a timeout of {TIMEOUT_S} s. "
+        f"The default is {DEFAULT_TIMEOUT_S:g} s for rallypoint, and 15 s for `c10d`.",
+        "hung": _training_table(results, HANG),
+        "recipes": table(["seconds until the next step", *scripts], recipes),
+        "memory": table(["MiB", *scripts], memory),
+        "scale": f"{_scale_table(results)}\n\n"
+        f"The idle traffic is that of {plan.IDLE_NODES} whole agents over {machine.IDLE_S:g} s.",
+    }
+
+
+def _settings_table() -> str:
     launchers = [run.launcher for run in (*PLAN, *plan.ON_REAL_MODEL.values())]
     settings = {label(one): " ".join(f"`{word}`" for word in one.settings) for one in launchers}
-    return TEMPLATE.read_text(encoding="utf-8").format(
-        date=results.date,
-        origin=results.origin(),
-        machine=results.machine,
-        versions=", ".join(f"{name} {version}" for name, version in results.versions.items()),
-        faults=plan.FAULTS,
-        minutes=plan.MINUTES,
-        idle_nodes=plan.IDLE_NODES,
-        idle_s=machine.IDLE_S,
-        timeout_s=TIMEOUT_S,
-        default_timeout_s=DEFAULT_TIMEOUT_S,
-        checkpoint_steps=_checkpoint_steps(real_model),
-        real_model_date=real_model.date,
-        real_model_cpu=real_model.origin().cpu,
-        real_model=_real_model_table(real_model),
-        torchft=_torchft_section(),
-        commit_ms=digits(1000 * commit_s),
-        commit_percent=digits(100 * commit_s / step_s),
-        killed=_training_table(results, KILL, lost_s="delay"),
-        silent=_training_table(results, SILENT),
-        hung=_training_table(results, HANG),
-        recipes=table(["seconds until the next step", *scripts], recipes),
-        memory=table(["MiB", *scripts], memory),
-        scale=_scale_table(results),
-        traffic=_traffic_table(),
-        aftermath_s=restart_traffic.AFTERMATH_S,
-        settings=table(
-            ["launcher", "settings"], [(name, text) for name, text in sorted(settings.items()) if text], "---"
-        ),
-    )
+    return table(["launcher", "settings"], [(name, text) for name, text in sorted(settings.items()) if text], "---")
 
 
-def summary(template: str) -> str:
-    """Return the block of a README. A row of the real model that was not measured gets a question mark."""
-    real, delays = Results.load(TIME_LOST_RESULTS), {}
-    for name, run in plan.ON_REAL_MODEL.items():
-        steps = [record.values["lost_s"] / record.values["step_s"] for record in real.runs(*run.key)]
-        delays[name] = digits(statistics.median(steps)) if steps else "?"
-    compared = Results.load(TORCHFT_RESULTS)
-    theirs, ours, _ = plan.AGAINST_TORCHFT.values()
-    return template.format(
-        steps=_checkpoint_steps(real),
-        cores=real.machine["cores"],
-        version=real.versions["rallypoint"],
-        compared_version=compared.versions["rallypoint"],
-        faults=len(compared.runs(*ours.key)),
-        ours=cell(compared, ours, "lost_steps", brief=True),
-        theirs=cell(compared, theirs, "lost_steps", brief=True),
-        **delays,
-    )
+def figures(jobs: Results) -> dict[str, str]:
+    """Return the text of each marked region, by its name. ``jobs`` are the results of ``run.py``."""
+    return {
+        **_job_figures(jobs),
+        **_etcd_figures(Results.load(etcd_report.RESULTS)),
+        **_real_model_figures(Results.load(TIME_LOST_RESULTS)),
+        **_torchft_figures(Results.load(TORCHFT_RESULTS)),
+        "traffic": f"{_traffic_table()}\n\nA restart counts from the fault until "
+        f"{restart_traffic.AFTERMATH_S} s after the new workers have connected.",
+        "settings": _settings_table(),
+    }
+
+
+def fill(page: str, texts: Mapping[str, str]) -> str:
+    """Return the page with the given text in each of its marked regions."""
+    if unknown := {name for _, name in REGION.findall(page)} - texts.keys():
+        raise LookupError(f"there are no figures with the name {', '.join(sorted(unknown))}")
+    return REGION.sub(lambda region: f"{region[1]}\n{texts[region[2]]}\n\n", page)
 
 
 def _median(results: Results, run: Run | None, name: str) -> float:
@@ -247,7 +256,8 @@ def _median(results: Results, run: Run | None, name: str) -> float:
     return statistics.median(record.values[name] for record in records) if is_complete else math.nan
 
 
-def draw_recovery(results: Results, axes: Any) -> None:
+def draw_recovery(results: Results, figure: Any) -> None:
+    axes = figure.subplots()
     width = 1 / (len(COLUMNS) + 1)
     for column, title in enumerate(COLUMNS):
         seconds = [_median(results, planned(part, TRAININGS[part][column]), "seconds") for part in HEADLINES]
@@ -257,9 +267,11 @@ def draw_recovery(results: Results, axes: Any) -> None:
     axes.text(hang_of_c10d, 0, " not noticed", rotation=90, ha="center", va="bottom", fontsize=8, color="C0")
     axes.set_xticks(range(len(HEADLINES)), HEADLINES.values())
     axes.set(ylabel="seconds until the next step", ymargin=0.1)
+    figure.legend(loc="outside right center", frameon=False)
 
 
-def draw_scale(results: Results, axes: Any) -> None:
+def draw_scale(results: Results, figure: Any) -> None:
+    axes = figure.subplots()
     for launcher in AT_SCALE:
         seconds = [_median(results, planned(RENDEZVOUS, launcher, size), "rendezvous_s") for size in SIZES]
         axes.loglog(SIZES, seconds, "o-", label=launcher.name)
@@ -267,33 +279,35 @@ def draw_scale(results: Results, axes: Any) -> None:
     axes.set_xticks(SIZES, map(str, SIZES))
     axes.set_xticks([], minor=True)
     axes.yaxis.set_major_formatter("{x:g}")
+    figure.legend(loc="outside right center", frameon=False)
 
 
-def write_plots(results: Results) -> None:
+def write_plots(jobs: Results) -> None:
     import matplotlib
     from matplotlib.figure import Figure
 
     matplotlib.rcParams.update({"svg.hashsalt": "rallypoint", "svg.fonttype": "none", "font.size": 9})
-    for name, draw in {"recovery": draw_recovery, "scale": draw_scale}.items():
+    for name, draw, results in (
+        ("etcd_classes", etcd_report.draw, Results.load(etcd_report.RESULTS)),
+        ("recovery", draw_recovery, jobs),
+        ("scale", draw_scale, jobs),
+    ):
         figure = Figure(figsize=(8, 3), layout="constrained")
-        draw(results, figure.subplots())
-        figure.legend(loc="outside right center", frameon=False)
+        draw(results, figure)
         figure.savefig(PLOTS / f"{name}.svg", metadata={"Date": None})
 
 
 def main() -> int:
     try:
-        results = Results.load(RESULTS)
-        text = page(results)
+        jobs = Results.load(RESULTS)
+        texts = figures(jobs)
     except (OSError, ValueError) as error:
         print(f"report.py: {error}: run `make figures`", file=sys.stderr)
         return 2
-    PAGE.write_text(text, encoding="utf-8")
-    for readme, template in READMES.items():
-        text = README_BLOCK.sub(summary(template), readme.read_text(encoding="utf-8"))
-        readme.write_text(text, encoding="utf-8")
+    for page in PAGES:
+        page.write_text(fill(page.read_text(encoding="utf-8"), texts), encoding="utf-8")
     try:
-        write_plots(results)
+        write_plots(jobs)
     except ImportError as error:
         print(f"report.py: the text is written, but the plots stay as they were: {error}", file=sys.stderr)
     return 0

@@ -99,7 +99,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"run.py: {error}", file=sys.stderr)
         return 2
     if not FT.is_installed:
-        print(f"not measured: {FT.name} (docs/reference/benchmarks.md says how to install it)")
+        print(f"not measured: {FT.name} (benchmarks/README.md says how to install it)")
     done = {record.key for record in results.records if args.resume}
     runs = [run for run in runs if run.key not in done and run.launcher.is_installed]
     for run in runs:

@@ -220,7 +220,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     results, code = Results(**surroundings()), 0
     for name in args.rows:
         if not (run := ROWS[name]).launcher.is_installed:
-            print(f"not measured: {name} (docs/reference/benchmarks.md says how to install it)")
+            print(f"not measured: {name} (benchmarks/README.md says how to install it)")
         elif records := record_job(name, run):
             results.add(records)
             results.save(args.out)

@@ -2,6 +2,12 @@
 
 The state machine in ``model/register`` chooses each request and the result of each call. This module performs them.
 
+etcd v2 does not record who has made a change, so after a lost message ``set_state`` looks for its bytes in etcd's
+history. Two backends that set the same state with the same token can therefore both report success. That history is
+gone if etcd has had 1,000 events since the token's state was replaced, or since a call without a token began. The call
+then reports success if the state has its bytes, and otherwise raises an error. The header of ``tla/Register.tla`` lists
+all rare exceptions to ``tla/AtomicRegister.tla``.
+
 On the wire as upstream: ``PREFIX/RUN-ID`` holds the base64 of the state, with a TTL; the token is its modifiedIndex.
 Upstream's state is a pickle, and upstream's handler loads whatever it finds: who can write this key runs code in every
 agent, defect D-L. Give the key to nobody else: etcd users, a network of its own. Agents of
@@ -119,7 +125,8 @@ class EtcdRendezvousBackend(RendezvousBackend):
     def set_state(self, state: bytes, token: Any = None) -> tuple[bytes, int, bool] | None:
         """Write the state, unless another client has changed it.
 
-        If the reply is lost, the backend finds out whether its write has taken effect (defect B-A).
+        If the reply is lost, the backend finds out whether its write has taken effect (defect B-A). A call that
+        raises an error may still take effect. A call with a token never creates a state.
 
         Args:
             state: The new state.

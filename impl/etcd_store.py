@@ -2,6 +2,24 @@
 
 It has the keys and values of upstream's store in etcd (see ``store/v2.py``), the whole of torch's Store interface, and
 one read per ``get`` instead of a listing of the directory (defect S-I). ``model/store`` chooses each request of a call.
+``rallypoint tlc store-late-write`` checks for two clients that each call takes effect once.
+
+On the v2 API, a call whose message was lost can be *in doubt*. It then raises ``DistStoreError``. There are two cases:
+
+* Another client changes the key during the call, and etcd's history cannot tell what has happened, because etcd has had
+  more than 1,000 events or a proxy lets no watch through. The deletion of one of the few keys with the same hash counts
+  as a change, and so does a late request of a deletion, even one of the same call. So does the record that an overtaken
+  ``delete_key`` leaves if it does not end well. ``rallypoint explore store-in-doubt`` prints such a run.
+* A ``delete_key`` that others have overtaken twice goes on with fewer requests. It is in doubt if it then loses a
+  message while another such call deletes the key (``store-unclaimed-in-doubt``).
+
+The v2 API cannot refuse a late request that creates a key again after its deletion. This store ignores that value, but
+PyTorch's store and rallypoint 0.5.0 or earlier see it (``store-void-value``). After a lost message, a deletion by such
+a release can also be taken for that of our call, or make our call create the key twice.
+
+On the v2 API, the store keeps small records below its prefix, which go only with the prefix. Deletions leave up to
+1,024 of each of two kinds. Each creation without a reply leaves one, and so does each overtaken ``delete_key`` that
+does not end well. Most values end with characters outside the base64 alphabet, which PyTorch's store skips.
 """
 
 from __future__ import annotations
@@ -79,7 +97,11 @@ class EtcdStore(Store):
 
     Keys and values are str, bytes or bytearray. Each call takes effect once, between its start and its return, even if
     a message is lost or late. A call for several keys is one call for each of them. ``check`` and ``wait`` do not see
-    queues, and a ``PrefixStore`` forwards neither the queues nor ``list_keys``.
+    queues, and a ``PrefixStore`` forwards neither the queues nor ``list_keys``. On the v2 API, ``check`` and ``wait``
+    also read the values of their keys, because that API has no other way.
+
+    A write is repeated until no other client comes between it and its read, so faster clients can make it time out. On
+    the v2 API, that also holds for a ``set`` among calls of ``add``, ``append`` or ``compare_set``.
 
     All methods can raise the errors below. Each is also an instance of the class that PyTorch's store raises.
 
@@ -117,7 +139,10 @@ class EtcdStore(Store):
         _kept_for_torch[id(self)] = self
 
     def unpin(self) -> None:
-        """Let this store be freed with its last reference in Python. A PrefixStore around it is no such reference."""
+        """Let this store be freed with its last reference in Python. A PrefixStore around it is no such reference.
+
+        Without this call, a store stays until its process ends. torchrun's agent keeps no store of an earlier round.
+        """
         _kept_for_torch.pop(id(self), None)
 
     @pytorch_errors()

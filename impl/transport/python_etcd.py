@@ -1,4 +1,9 @@
-"""Takes over the settings of python-etcd's ``etcd.Client``, and warns of those that cannot be obeyed."""
+"""Takes over the settings of python-etcd's ``etcd.Client``, and warns of those that cannot be obeyed.
+
+The client's addresses, certificates, user, ``version_prefix``, ``allow_reconnect`` and ``use_proxies`` are obeyed.
+``expected_cluster_id`` counts only if the client has made no call yet, because python-etcd overwrites it at each reply.
+If that cluster is replaced after it has served, one request fails.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,11 @@
 
 PyTorch's modules check few arguments, and let the errors of python-etcd pass. Ours raise errors of their own, which
 programs rely on, too. So an error that leaves one of our modules is an instance of both classes. It keeps its name, its
-message and its attributes.
+message and its attributes. For example, a wrong argument is a ``TypeError``, a ``ValueError`` and an ``AttributeError``
+at once, and an unreachable etcd is also python-etcd's ``EtcdConnectionFailed``.
+
+There are two differences. Our constructors refuse some wrong arguments that PyTorch notices only later. For a value
+that another program has corrupted, our modules raise only their own errors.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ def as_markdown(results: Mapping[str, Result], command: str) -> str:
         "",
         f"`{command}` makes this page, here with {_versions()}, on {os.cpu_count()} cores of {platform.machine()}.",
         "Real agents ran fixed and random jobs with a last call of 1 s, and workers that fail when a peer dies.",
-        '"holds" means that none of these few jobs violated the [invariant](../invariants.md), which is no proof.',
+        '"holds" means that none of these few jobs violated the invariant, which is no proof.',
         '"unequal nodes" means that the smallest violating job has nodes with different numbers of workers, '
         "which that launcher does not expect.",
         "The other backends do not make rallypoint's promises, so there a violation is only a difference.",

@@ -157,7 +157,7 @@ def test_figures_of_two_origins_are_never_mixed(run: ModuleType, change: dict[st
     results = Results(**surroundings(), records=[ours, dataclasses.replace(ours, **change)])
     results.save(file)
     with pytest.raises(ValueError, match="not all of one commit"):
-        report.page(results)
+        report.figures(results)
     with pytest.raises(ValueError, match="measure everything"):
         run.open_results(file, is_partial=True)
     assert run.open_results(file, is_partial=False).records == []
@@ -180,9 +180,18 @@ def test_a_foreign_file_is_refused_and_stays(
 def test_the_documentation_shows_the_stored_figures() -> None:
     results, advice = Results.load(RESULTS), "run python benchmarks/report.py"
     assert {one.key for one in results.records} == {one.key for one in PLAN}, "run make figures, with ft_launcher"
-    assert report.PAGE.read_text() == report.page(results), advice
-    for readme, template in report.READMES.items():
-        assert report.summary(template) in readme.read_text(), advice
+    texts, pages = report.figures(results), [page.read_text(encoding="utf-8") for page in report.PAGES]
+    for page in pages:
+        assert report.fill(page, texts) == page, advice
+    assert sorted(name for page in pages for _, name in report.REGION.findall(page)) == sorted(texts)
+
+
+def test_only_the_marked_regions_of_a_page_are_written() -> None:
+    page = "before\n<!-- figures: a -->\n{}<!-- end of figures -->\nafter\n"
+    for old in ("", "old\n"):
+        assert report.fill(page.format(old), {"a": r"new \1"}) == page.format("\nnew \\1\n\n")
+    with pytest.raises(LookupError, match="no figures with the name a"):
+        report.fill(page.format(""), {})
 
 
 def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_path: Path) -> None:
@@ -192,7 +201,7 @@ def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_p
     results = Results.load(tmp_path / "old.json")
     assert results.records[0].values == {"seconds": 0.05}
     with pytest.raises(ValueError, match="not all of one commit"):
-        report.page(results)
+        report.figures(results)
 
 
 @pytest.mark.slow

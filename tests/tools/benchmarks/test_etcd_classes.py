@@ -1,4 +1,4 @@
-"""The benchmark of the etcd classes hides no failure, and the documentation shows only its stored figures."""
+"""The benchmark of the etcd classes measures both sides, and hides no failure."""
 
 import subprocess
 import sys
@@ -14,11 +14,6 @@ from etcd_report import FIRST, NEXT, OURS, PYTORCH  # noqa: E402
 from results import Record, Results  # noqa: E402
 
 
-def test_the_documentation_shows_the_stored_figures_and_no_others() -> None:
-    for file, block in etcd_report.blocks().items():
-        assert etcd_report.BLOCK.findall(file.read_text()) == [block], "run python benchmarks/etcd_report.py"
-
-
 def test_a_failed_run_is_in_the_table_and_its_size_is_not_the_headline() -> None:
     times = {(PYTORCH, 2): (3000, 5000), (OURS, 2): (1000, 1000), (PYTORCH, 8): (9000,), (OURS, 8): (2000, 2000)}
     records = [
@@ -28,8 +23,8 @@ def test_a_failed_run_is_in_the_table_and_its_size_is_not_the_headline() -> None
     ]
     failed = Record(FIRST, PYTORCH, 8, 1, 0, {}, "wrong ranks", commit="new")
     results = Results({"cores": 2}, {}, records=[*records, failed])
-    assert "| 2 | 4,000 (3,000–5,000) | 1,000 | 7 | 7 |" in etcd_report.tables(results)
-    assert "| 8 | 9,000; one run; wrong ranks | 2,000 | 7 | 7 |" in etcd_report.tables(results)
+    assert "| 2 | 4,000 (3,000–5,000) | 1,000 | 7 | 7 |" in etcd_report.rounds_table(results, FIRST)
+    assert "| 8 | 9,000; one run; wrong ranks | 2,000 | 7 | 7 |" in etcd_report.rounds_table(results, FIRST)
     assert etcd_report.headline(results, "{size}: {ours} and {theirs}") == "2: 1.0 and 4.0"
 
 

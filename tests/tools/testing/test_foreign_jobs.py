@@ -116,9 +116,9 @@ def test_live_says_what_it_cannot_do(capsys):
 
 
 def test_each_stored_schedule_is_that_of_its_cell():
-    files = sorted((ROOT / "docs/verification/comparison").glob("*.json"))
+    files = sorted((ROOT / "benchmarks/results/comparison").glob("*.json"))
     assert files
-    page = (ROOT / "docs/verification/comparison/README.md").read_text()
+    page = (ROOT / "benchmarks/results/comparison/README.md").read_text()
     for file in files:
         schedule = load_schedule(file.read_text())
         assert file.stem == f"{schedule.job.backend}-{schedule.only[0]}"
