@@ -5,6 +5,17 @@ strategies of them, so that each move is also one of its rules.
 
 The timing of a real job is not repeatable, and hypothesis has to repeat its draws. So what a move for real jobs draws
 never depends on the state of the job.
+
+Each simulated job has its own mix of these events:
+
+* A node is killed, terminated, paused or blocked, or it loses power or its guard. It fails its health command, has
+  other options, or comes after the end. A guard is killed only while its agent can act, as the proofs assume.
+* A worker fails, hangs, saves, cleans up, leaves children behind, or is slow.
+* The network cuts a node off, rejects its connections, or loses or delays replies. A firewall stalls the workers' own
+  connections, and does not reset them.
+* The store is slow, paused, full or restarted. One job in four on etcd has an ``EtcdRoute`` with a lasting fault.
+* The store is erratic while the nodes start or several changes race. Then one message in ten fails, others are late,
+  and notifications lag by up to 2 s. The store may also perform a request after its retry.
 """
 
 from __future__ import annotations

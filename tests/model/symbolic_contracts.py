@@ -1,4 +1,4 @@
-"""The contracts of the models as functions that ``crosshair check`` finds. docs/verification/tests.md has the command.
+"""The contracts of the models as functions that ``crosshair check`` finds. tests/README.md has the command.
 
 CrossHair makes the arguments of a function from their types, whereas a contract has strategies. So each argument gets a
 type of its own, whose values come from its strategy, with a symbolic number or truth value for each random choice.

@@ -106,7 +106,7 @@ def test_the_manuals_crosshair_line_checks_each_contract_and_reports_only_a_plan
     with (tmp_path / "rallypoint/model/workers/hangs.py").open("a") as file:
         file.write("_right = count_time\n")
         file.write("count_time = lambda seconds, timeout: timeout if seconds == 7351 else _right(seconds, timeout)\n")
-    [line] = re.findall(r"^crosshair check .*", (ROOT / "docs/verification/tests.md").read_text(), re.M)
+    [line] = re.findall(r"^crosshair check .*", (ROOT / "tests/README.md").read_text(), re.M)
     command, environment = [sys.executable, "-m", *line.split()], {**os.environ, "PYTHONPATH": str(tmp_path)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     reports = done.stdout.splitlines()

@@ -2,7 +2,24 @@
 
 Each rule here starts one public call, with any faults at any of its requests. While a request is held, the next rules
 run. rallypoint/testing/calls/machine.py has the rules for etcd and the checks, and store_specification.py says what the
-calls mean.
+calls mean. A call for several keys counts as one call for each key, and a history with too many of them at once is
+checked only key by key. store_oracles.py has the few exceptions that the manual names.
+
+The caller is one of three clients, a second thread of one, a new process, or PyTorch's own class on the v2 API. A
+request can be lost, lose its reply, be held, or arrive even after the call has ended. etcd has one member or three, of
+which one may hang, lag or be down. It may have leftovers or have forgotten its history, and any member may answer a
+read without a quorum from old keys.
+
+A failure prints the calls with their times and results, and then steps like these::
+
+    state = V2StoreMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses='reset', timeout=60, seed=0)
+    state.set(client='A', key='a', value=b'1', faults=['write: late by 10 requests'])
+    state.key_is_deleted(key='a')
+    state.teardown()
+
+Paste them into a test in tests/stateful/test_store_and_backend.py. Add ``real=True`` to ``etcd_starts``, and they run
+on a real etcd, where every stall of a member is a pause.
 """
 
 from hypothesis import strategies as st

@@ -6,6 +6,9 @@ has been called, or the constant has been read.
 Any other line counts if a part of it has run, and a deletion within a definition if the line beside it has. Deleted
 definitions, imports under ``TYPE_CHECKING`` and the empty methods of interfaces have no lines to execute. A function
 that has only moved within its folder is no change, and a generated file only has to be up to date.
+
+If lines remain after the checks, a few test files run again, and the Python programs that they start are measured, too.
+Without coverage.py, no changed line of Python counts.
 """
 
 from __future__ import annotations

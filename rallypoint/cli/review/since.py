@@ -16,6 +16,8 @@ The checks run in this order, and the first failure ends them:
 9. If a property has changed, each case of each premise must be reached.
 10. TLC checks all other configurations that must hold, and their graphs are compared.
 11. The protocol's proof is reported. It has run in the background since the start, or is reused.
+
+The first failure is printed at once. With ``--json -``, that line and the report go to stderr.
 """
 
 from __future__ import annotations

@@ -61,7 +61,11 @@ class NeedlessFailureError(AssertionError):
 
 
 class OverdueError(AssertionError):
-    """A call has taken longer than its faults or its timeout allow."""
+    """A call has taken longer than its faults or its timeout allow.
+
+    Without faults, it must end within the testbed's ``prompt_s``. After its last fault it gets ``RECOVERY_S`` more,
+    even if one of three members still hangs.
+    """
 
 
 class FloodError(AssertionError):

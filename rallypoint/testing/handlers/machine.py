@@ -2,11 +2,16 @@
 
 Each node has a real handler, and reaches etcd through a gate that holds its requests, so the rules decide their
 order. The same rules and invariants run on two clusters. On the real one, nodes are processes on a real etcd, and
-the workers of each round exchange their ranks by gloo or hccl. On the simulated one, no time is spent waiting.
+the workers of each round exchange their ranks by gloo or hccl. On the simulated one, no time is spent waiting, and
+the workers exchange their ranks through the round's store.
+
+A real example applies each rule that is not ``only_simulated`` once, in a random order, and closes the run last. In a
+simulated example, half of the steps are races, and it ends when a node tries to close the run. It also begins in a
+random world, which the arguments of ``run_begins`` describe.
 
 There are two oracles. The pure model must accept every request and result. ``monitor.py`` and ``interface.py`` compare
 the results with the store and the manual, without the model. A failure prints the calls of the rules, which you can
-paste into a test.
+paste into a test. It may also print a line ``schedule:``, which ``rallypoint replay`` repeats request by request.
 """
 
 from __future__ import annotations
@@ -132,7 +137,11 @@ class RendezvousMachine(MachineBase):
         earlier_job: str = "none",
         turns: str = "oldest first",
     ) -> Any:
-        """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict."""
+        """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict.
+
+        etcd has so many ``members``, and the nodes are given so many ``endpoints``. ``HostKind`` explains ``hosts``,
+        which together with the order of ``turns`` can give PyTorch's node any rank.
+        """
         check_word("ending of an earlier job", earlier_job, EARLIER_JOBS)
         check_word("order of turns", turns, ORDERS)
         check_word("number of members", members, (1, 3))
@@ -241,7 +250,10 @@ class RendezvousMachine(MachineBase):
     @rule(node=nodes | st.none(), how=HOW, after_pause=st.booleans())
     @has_effect("closings")
     def run_is_closed(self, node: str | None, how: str = "set_closed", after_pause: bool = False) -> None:
-        """The node, or one that has never joined, tries to end the run. Not every node may do so in every way."""
+        """The node, or one that has never joined, tries to end the run. Not every node may do so in every way.
+
+        A standby is first interrupted, because no second thread may call these methods.
+        """
         self.uses_left.clear()  # No other rule follows.
         if node and after_pause and self.node_is_paused_beyond_its_lease is not None:
             self._go_on(ROUND)
@@ -415,7 +427,10 @@ class RendezvousMachine(MachineBase):
     @precondition(lambda self: not self.cluster.is_simulated)  # A simulated run is compared once, at its end.
     @invariant()
     def live_code_follows_model(self) -> None:
-        """Given the same replies, the model sends the same requests and returns the same ranks and world sizes."""
+        """Given the same replies, the model sends the same requests and returns the same ranks and world sizes.
+
+        Until a node of PyTorch joins, the model of etcd must also give the same replies.
+        """
         deviation = self.run.compare_with_model()
         assert not deviation, deviation
 
@@ -480,7 +495,10 @@ class CreateBackendMachine(RendezvousMachine):
 
 
 class PyTorchEtcdMachine(RendezvousMachine):
-    """PyTorch's own ``EtcdRendezvousHandler``, which fails this test. It records nothing to compare with the model."""
+    """PyTorch's own ``EtcdRendezvousHandler``, which fails this test. It records nothing to compare with the model.
+
+    Its recovery after the faults is not checked either.
+    """
 
     kind = NodeKind.PYTORCH_HANDLER
     conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0", "keep_alive_ttl": "2", "closed_ttl": "3600"}

@@ -114,13 +114,23 @@ def by_cluster(simulated: st.SearchStrategy[Any], real: st.SearchStrategy[Any]) 
 
 
 class MachineBase(RuleBasedStateMachine):
+    """The attributes that a derived machine can set, and the methods that its own rules and invariants can call.
+
+    A rule that needs a living node takes it from the bundle, as in ``@rule(node=RendezvousMachine.nodes)``. Each added
+    rule gets steps of its own, as many as ``USES`` says, so it displaces no fault. ``run_machine`` warns if it has
+    never run.
+    """
+
     backend: ClassVar[str] = "rallypoint-etcd"
     kind: ClassVar[NodeKind] = NodeKind.HANDLER
     conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0.3", "keep_alive_ttl": "2", "closed_ttl": "3600"}
     handler_class: ClassVar[type | None] = None
     """A subclass of the handler, of ``EtcdRendezvous`` or of the backend, which the nodes create instead."""
     known_defects: ClassVar[Collection[str]] = ()
-    """The ids of the defects of PyTorch that do not fail the test, such as "L-M"."""
+    """The ids of the defects of PyTorch that do not fail the test, such as "L-M".
+
+    An example goes on after a wrong count or a missed notification. After any other known defect, it stops there.
+    """
     max_standbys: ClassVar[int] = 2
     """How many nodes there may be beyond the maximum of a round."""
     bug: ClassVar[str] = ""
@@ -200,7 +210,11 @@ class MachineBase(RuleBasedStateMachine):
         return violation.defect if violation and violation.defect in self.known_defects else ""
 
     def assigned_ranks(self) -> list[AssignedRank]:
-        """Return each result of ``next_rendezvous`` in this example so far, the oldest first."""
+        """Return each result of ``next_rendezvous`` in this example so far, the oldest first.
+
+        Each has ``node``, ``round``, ``rank`` and ``world_size``. ``is_current`` is true while its round is the final
+        one in etcd, and its node has not died, left or begun to join again.
+        """
         return self.cluster.monitor.assigned_ranks()
 
     def complete_round(self) -> None:

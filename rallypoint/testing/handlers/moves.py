@@ -4,6 +4,10 @@
 ``set_closed``. Two requests pass, the third loses its reply, and the next write waits until the next move is over.
 ``(0, "dies")`` is an event. In place of a position, ``"all"`` names every node, ``"same"`` that of the previous move,
 ``"new"`` and ``"pytorch"`` start a node, and ``"left behind"`` is a member without which the others have gone on.
+
+A fault whose request never comes has no effect. ``CALLS`` and ``EVENTS`` list what can happen, and ``Fate`` and
+``Symptom`` in ``calls/wire.py`` list the faults and what a node sees of them. To keep a kind of fault out of the races,
+set its name in ``LEFT_OUT`` to None in your machine.
 """
 
 from __future__ import annotations

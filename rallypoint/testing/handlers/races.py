@@ -2,6 +2,9 @@
 
 A race is a series of calls. While a request of one is held, the next ones begin. When all have ended, their results
 must fit some order of the calls, and a round that has had no reason to end must still be there.
+
+A call may fail only at its time limit. A complete round must survive faults that add up to less than the interruption
+that the heartbeat timeout allows. No node may send more than ``MAX_REQUESTS_PER_S`` after a burst of ``MAX_BURST``.
 """
 
 from __future__ import annotations

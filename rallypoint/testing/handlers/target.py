@@ -1,4 +1,8 @@
-"""Bare handlers as the target of a campaign: what their jobs share, and how much has to happen in them."""
+"""Bare handlers as the target of a campaign: what their jobs share, and how much has to happen in them.
+
+In each job, the nodes advance by one request at a time with faults in between, or they race. Each group also runs
+collectives, and after the faults the nodes must form a round again. ``FLOORS`` explains the counts that are printed.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,13 @@ FLOORS = {
     "events validated": (1, 400, 8000, 40_000),
     "kinds of steps": (0, 45, 62, 65),
 }
-"""The minimum of each count in each of the profiles."""
+"""The minimum of each count in each of the profiles. A campaign below it gets more jobs, and then fails.
+
+"stops" counts pauses by SIGSTOP, and "cuts" counts ended connections. "restarts" counts restarts of the server, after
+which an etcd has its data and a TCPStore is empty. "cleared" counts how often etcd has lost its history of events, and
+"reuses" how often the id of a closed run was used again. No minimum applies with ``--examples``, ``--endpoint`` or
+``--device``.
+"""
 
 
 class Session:

@@ -28,7 +28,5 @@ def test_a_known_violation_still_fails(file):
     schedule = load_schedule(file.read_text())
     jobs = (replace(schedule.job, seed=schedule.job.seed + offset) for offset in range(60))
     violation = next(filter(None, (simulate(replace(schedule, job=job)) for job in jobs)), None)
-    assert violation, (
-        "if this is fixed, move the file to schedules/, and remove it from docs/verification/simulation.md"
-    )
+    assert violation, "if this is fixed, move the file to schedules/, and remove it from tests/README.md"
     assert f"-{violation.invariant}-" in file.name, violation.summary
