@@ -25,7 +25,7 @@ The property tests check two kinds of invariants, and their reports keep them ap
 An invariant does not apply where one of its [exceptions](#exceptions) does.
 
 A *group* is the workers that have formed one process group.
-Invariants marked † are checked only [under simulation](../../../docs/verification/simulation.md),
+Invariants marked † are checked only [under simulation](../../../tests/README.md#the-simulation),
 never on real agents.
 
 An invariant that never applied is reported as "not checked".
@@ -35,7 +35,7 @@ and `rallypoint check` demands a minimum. `python -m tools.generate` generates t
 ## Promises
 
 A violation of a promise is a bug. Those of the last section are checked on
-[handlers without an agent](../../../docs/verification/tests.md#jobs-of-handlers), and all others on whole jobs.
+[handlers without an agent](../../../tests/README.md#the-parts-of-rallypoint-live), and all others on whole jobs.
 
 {promises}
 

@@ -167,7 +167,7 @@ def job_has_one_port(history: History, situation: Any) -> bool:
     return history.has_one_port
 
 
-@excuse("docs/guides/workers.md#hangs-that-are-not-noticed")
+@excuse("docs/guides/script.md#notice-hung-workers-hang_timeout")
 def workers_were_starting(history: History, hang: Reaction) -> bool:
     """A hang may go unnoticed within the first ten collectives, because ``hang_timeout`` does not limit a script's
     start-up.
@@ -175,7 +175,7 @@ def workers_were_starting(history: History, hang: Reaction) -> bool:
     return hang.incident.time <= hang.before.connected_at + START_UP_S
 
 
-@excuse("docs/guides/etcd.md#proxies-and-load-balancers")
+@excuse("docs/guides/production.md#proxies-and-load-balancers")
 def watches_were_hindered(history: History, situation: Any) -> bool:
     """A job may be slower and send more requests if its watches do not get through to etcd, because its nodes have to
     find that out, and then poll.

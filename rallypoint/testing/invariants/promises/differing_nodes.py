@@ -83,7 +83,7 @@ def last_activities(history: History) -> list[Activity]:
     return _activities(history, Habit.HANDLER, Habit.CLEAN_UP, Habit.BUSY_CHILD)
 
 
-@excuse("docs/guides/workers.md#when-the-agent-dies")
+@excuse("docs/guides/migration.md#a-guard-process-beside-each-agent")
 def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
     """A worker's last work may be cut short if its agent has died, or if faults took half of ``--shutdown-timeout``.
     The guard then kills the workers, or their time has run out.
@@ -93,7 +93,7 @@ def agent_was_dead_or_held_up(history: History, activity: Activity) -> bool:
     return is_dead or sum(fault.seconds for _, fault in faults) >= limits.SHUTDOWN_TIMEOUT_S / 2
 
 
-@excuse("docs/guides/workers.md#when-a-worker-gets-its-signal")
+@excuse("docs/guides/migration.md#how-workers-are-stopped")
 def signal_was_passed_on(history: History, activity: Activity) -> bool:
     """A clean-up may be cut short if the worker's own agent was told to leave, because the agent passes its signal on
     at once.

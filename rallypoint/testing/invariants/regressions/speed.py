@@ -124,7 +124,7 @@ def _linger_s(history: History, name: str, time: float) -> float:
     return limits.STORE_LINGER_S if is_unnoticed and history.hosts_store(name) else 0
 
 
-@excuse("docs/guides/workers.md#stopping")
+@excuse("docs/guides/migration.md#how-workers-are-stopped")
 def older_workers_were_stopping(history: History, due: DueExit) -> bool:
     """A former member may exit later if it still stops the workers of an earlier round, because they get
     ``--shutdown-timeout``.
