@@ -27,12 +27,16 @@ def rounds(
     A round begins with the newest state that any of its workers holds. Without ``--rdzv-conf=keep_workers=true``, a
     process has one round, and a lost peer ends it as always.
 
+    Once that block has run to its end on all ranks, the loop ends and the process group is destroyed. Before that, it
+    waits for any asynchronous save of PyTorch.
+
     Args:
         state: What the training changes, and what is equal on all ranks. An entry is an object with ``state_dict`` and
-            ``load_state_dict``, or a plain value, which the script reads and assigns in this dictionary.
+            ``load_state_dict``, or a plain value, which the script reads and assigns in this dictionary. Plain values
+            are numbers, text, tensors, and containers of these. They can be added later, unless the state was empty.
         check: Whether to compare the ranks' states, and to look for changes that a hand-over would lose.
         may_differ: The names of entries that are not compared, such as a timer.
-        options: The arguments of ``init_process_group``.
+        options: The arguments of ``init_process_group``. A group that the script has created before is replaced.
 
     Yields:
         Each round. The body of the loop must be one block ``with round:``.
@@ -116,7 +120,11 @@ class Round:
         """Yield ``step`` until it reaches ``total``. Each step must commit once. Planned changes fall between steps.
 
         All ranks call ``after_step`` with this round after each step, to validate, to save or to ``stop``. If a fault
-        interrupts that on any rank, its changes of the state are undone, and the next round calls it again.
+        interrupts that on any rank, its changes of the state are undone, and the next round calls it again. That
+        costs one more small collective in each step.
+
+        This method also frees what the script had built for the last round. As in plain PyTorch, a collective that
+        still runs when its ``DistributedDataParallel`` is freed can hang the worker.
 
         Args:
             total: The number of steps of the whole training.
@@ -189,7 +197,8 @@ class Round:
     def discard_state(self, reason: str) -> NoReturn:
         """End this round, and let all workers start anew from the checkpoint. Any rank can call this.
 
-        It counts as a failure of the workers, so it uses up a restart.
+        It counts as a failure of the workers, so it uses up a restart. It uses up two if rank 0 serves the workers'
+        store and another worker is new.
 
         Args:
             reason: What the log shows.

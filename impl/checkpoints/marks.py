@@ -6,6 +6,10 @@
 A mark begins with a line of text, because some copies drop empty files. When all ranks have marked, one of them adds
 the *file list* to its mark: a line of JSON with the name and the size of each file. Earlier releases read only the
 names of the marks, and write them empty. A checkpoint without a file list cannot be checked, and counts as it is.
+
+The list is also missing if the user has accepted the checkpoint, if rank 0 or a late rank ran release 0.4.0 or an
+earlier one, if the job was killed directly after the last mark, or if a full volume has left the mark empty. It leaves
+out empty files, links, and names that end in ``.tmp``, ``.temp`` or ``.partial``.
 """
 
 from __future__ import annotations
@@ -85,6 +89,9 @@ def is_only_edited(checkpoint: Path, other: Path) -> bool:
 
     The latter counts only where a list can mislead. If ``other`` has none, it may have been edited in the same way.
     And with several ranks, a fast one may have added a temporary file before the list was written.
+
+    So a missing file is then no damage if this checkpoint has all kinds of files that ``other`` has. Names are compared
+    without their digits.
     """
     try:
         sizes, other_sizes, other_list = _read_sizes(checkpoint), _read_sizes(other), _read_file_list(other)

@@ -2,6 +2,14 @@
 
 A published checkpoint leaves an alias at ``start-N/checkpoint-STEP``, with a hard link to each file and each mark.
 So programs can still load, copy and remove that path. Saving and resuming need no alias.
+
+Beside Trainer's files, a checkpoint has ``batching.json`` and the marks. It replaces an earlier save of its step, and a
+broken one moves to ``_superseded``. If the user removes ``checkpoint-STEP``, the next save removes its alias. In a
+folder that was copied, or whose permissions were changed, the alias counts as a checkpoint instead.
+
+On a mounted bucket, a rename copies the files one by one. Each checkpoint is renamed once, and if the job dies
+meanwhile, the next start finishes the move. On a file system that cannot rename a folder, the checkpoints stay in
+``start-N``, with a warning.
 """
 
 from __future__ import annotations

@@ -3,6 +3,19 @@
 Such a worker has no rank yet. A script that looked for one and found none might train alone, or take itself for rank 0.
 Nor does it have the job's state, which only ``rounds`` hands over. So it must not save its own, and it starts anew if
 it needs its round, or ends, before it has called ``rounds``.
+
+A worker starts in advance if ``from rallypoint.worker import rounds`` is among the script's first imports, and
+torchrun's own Python runs the script. That does not happen before a job's first round, or in a job with PyTorch's
+agent. It needs no ``preload``, although that option still speeds up the replacement of a worker on a node that stays.
+Until the node has a round, the script's output goes to that of the agent, and not into ``--log-dir``.
+
+The script needs its round where it, a library or a child process creates a process group, or reads a variable such as
+``RANK``. It also starts anew if its code has changed on disk, or if no worker holds a state. That is no failure, and
+the log says why. The first run may skip its ``finally`` blocks and ``atexit`` functions. Its forks and processes of
+``multiprocessing`` are usually killed, but other programs and daemons may go on.
+
+A script must read ``RANK`` itself if another program needs it. The variable may otherwise be missing there, in a copy
+of the whole environment, and in the imports of ``set_forkserver_preload``.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ SCALARS = {type(None), bool, int, float, complex, str, bytes}
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 MARSHAL_VERSION = 2  # Later versions also record which objects are shared.
 PIECE_BYTES, ROW_BYTES = 1 << 26, 1 << 13
-WINDOW = 64
+WINDOW = 64  # Each commit compares this many values of every weight.
 CHECKSUM_ROW = 1021  # It is odd, so that a row of equal changes cannot add up to zero.
 GOLDEN_RATIO = (1 + 5**0.5) / 2  # Its multiples spread evenly.
 

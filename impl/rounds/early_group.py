@@ -1,7 +1,13 @@
 """A process group that the script has created before ``rounds``, as Hugging Face's ``TrainingArguments`` does.
 
-Every new worker creates that group again, and waits in it for all ranks. So a kept worker joins it before it meets its
+Every new worker creates that group again, and waits in it for all ranks. So a kept worker joins it first, and then its
 peers. The round's own group then replaces it.
+
+With such a group, the workers are not kept in these cases, and the log says so:
+
+* The script communicates in that group, creates further groups, or passes a store or a ``device_id``.
+* The worker starts as the only one of its job.
+* The group uses gloo, and torch is older than 2.9 or ``TORCH_GLOO_LAZY_INIT`` is set.
 """
 
 from __future__ import annotations

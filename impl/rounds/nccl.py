@@ -2,6 +2,14 @@
 
 Left to itself, that watchdog ends the process a minute after an error, even if the groups have been aborted meanwhile.
 So it is told only to record errors and timeouts, and a thread of this module acts on them.
+
+A group's ``timeout`` still applies, and the user sets none of ``VARIABLES``. The tests use gloo behind a stand-in for
+NCCL, on torch 2.7.1, 2.13.0 and 2.16.0. Two cases cannot be aborted, so the workers are replaced:
+
+* A peer is lost while NCCL sets up a communicator. NCCL's nonblocking mode does not help, because PyTorch waits for the
+  set-up with the lock that an abort needs.
+* A CUDA graph with one of the group's collectives still exists. NCCL cannot destroy such a group either. This follows
+  from NCCL's source, and has not run on a GPU.
 """
 
 from __future__ import annotations

@@ -2,6 +2,15 @@
 
 That is so in a process that waits for a round, until it has that round's state: others may have trained meanwhile. A
 script saves in a signal handler, in a ``finally`` block or at its exit, so these are *suspended* in that time.
+
+* ``ENDING_SIGNALS`` end the process without running the script's handlers.
+* The handlers of ``DELAYED_SIGNALS`` run after the next committed step. A signal from before the hand-over is dropped,
+  unless this worker's own state wins. So such a handler may run on some ranks only.
+* An exception during the wait or the hand-over ends the process without ``finally`` blocks or ``atexit`` functions.
+* If the agent exits or dies, the process gets SIGKILL.
+
+Only the main thread can suspend the handlers, and saves by a thread or a timer are not suspended. Nor is a worker that
+was started for its round, or one that has yet to load its round's checkpoint.
 """
 
 from __future__ import annotations

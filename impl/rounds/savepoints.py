@@ -3,6 +3,23 @@
 A step moves a loader, a generator or the statistics of BatchNorm before it commits. The copy undoes that when the step
 is interrupted. The sample shows whether the weights have changed, and whether they are the same on all ranks.
 Taking a savepoint does not wait for the device, so the digests are computed only when they are needed.
+
+Each commit compares that sample between the ranks, and the rest of the state except for buffers, the optimizers'
+moments and the tensors of large entries. An entry is *large* above ``MAX_SMALL_BYTES`` of ``state.py``, or above
+``MAX_COPIED_TENSORS``. A hand-over compares all values but the buffers. Differences of the size of float32's rounding
+raise no alarm.
+
+When a round breaks, ``zero_grad`` is called, and each ``GradScaler`` forgets its ``unscale_``. The worker undoes the
+changes since the last commit, and gives up its state if it finds one that it cannot undo:
+
+* Changes of small entries, of the optimizers' rates, of the modules' modes and of small persistent buffers are undone,
+  unless a buffer has a new shape.
+* A checksum finds those of other buffers, of a module's extra state and of the tensors of large entries. It reads them
+  two or three times in each step.
+* The sample finds those of weights, and of the tensors with their shapes in a large entry of over ``WATCHED_TENSORS``
+  tensors. It can miss a change of a few rows, so an embedding with ``max_norm`` always counts as changed.
+* Nothing finds those of the optimizers' moments, or of an entry whose ``state_dict`` copies over ``MAX_SMALL_BYTES``.
+  Apart from these and the modules, every entry's ``state_dict`` is called in each step.
 """
 
 from __future__ import annotations

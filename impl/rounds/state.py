@@ -28,7 +28,7 @@ from rallypoint.impl.rounds.libraries import LibraryEntry
 from rallypoint.impl.rounds.transfer import SHARDED, take_snapshot
 from rallypoint.model.workers.trust import Doubt
 
-MAX_SMALL_BYTES = 1 << 20
+MAX_SMALL_BYTES = 1 << 20  # A savepoint copies an entry or a buffer up to this size, and so can undo its changes.
 
 
 class StateError(RuntimeError):

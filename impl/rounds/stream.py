@@ -1,4 +1,15 @@
-"""Sends a state along a chain of receivers, in pieces of a bounded size. A header comes first, and then each tensor."""
+"""Sends a state along a chain of receivers, in pieces of a bounded size. A header comes first, and then each tensor.
+
+The stream uses the host's memory and the TCP connections of ``chain.py``, so it gains nothing from RDMA. It takes the
+interface whose full name comes first in ``GLOO_SOCKET_IFNAME``, ``NCCL_SOCKET_IFNAME`` or ``HCCL_SOCKET_IFNAME``, or
+else the one that leads to ``MASTER_ADDR``. It may take any time, and fails after the chain's ``PROGRESS_TIMEOUT_S``
+without progress. If a receiver dies, stalls or has another script, the holders keep their state.
+
+A new worker loads in place. It needs further room only for tensors that a ``state_dict`` clones, and for those of the
+script's own entries that the training replaces. A worker with an older state keeps it until the whole copy is in its
+host's memory. If the copy would take more than ``COPY_SHARE`` of its share of the free memory, it gives up that state
+and loads in place. The holders call ``load_state_dict``, too, so that its side effects are the same on all ranks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,25 @@
-"""Follows a script's state from step to step, and gathers the facts on which ``model/workers/trust.py`` decides."""
+"""Follows a script's state from step to step, and gathers the facts on which ``model/workers/trust.py`` decides.
+
+Rank 0 usually warns within two steps of a state that cannot be kept. The findings have these results:
+
+* Weights or plain values differ between the ranks: every change of the nodes sends the job back to its checkpoint. In a
+  round that began with a kept state, the job ends instead. That also hits local SGD if the job grows from one worker,
+  or has a fault before its second commit.
+* Another entry differs, such as a generator with a seed for each rank: the job goes back at a fault or a drain that
+  leaves its size as it is.
+* An entry is unreadable, added, replaced or missing on some ranks, or a model has new keys or shapes: every change of
+  the nodes sends the job back.
+* A buffer that is not persistent has changed since the worker's first step: the job goes back, because a new worker
+  would not get it.
+* A new worker cannot load the state, or differs afterwards: that costs one restart, and the job goes back. If that
+  worker has built other entries or weights than the sender once did, it fails alone, and the state stays.
+* The training has changed an object outside the state: after a fault, the job ends for an optimizer or an
+  ``AveragedModel``, and goes back for a scheduler or other weights. An object that cannot be read is passed over.
+* A fault loses accumulated gradients, or a loader does not go on where it was: the job goes back.
+* Weights or moments are not finite: the worker gives up its state.
+* A step does not commit exactly once, the script leaves the loop of ``rounds`` early, or ``DistributedDataParallel``
+  takes the model's name: the worker fails.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 After a plain restart, a Trainer's constructor sees the first weights, because the checkpoint is loaded later. In a kept
 worker it sees trained ones, and may take them for a teacher or a reference. So only tested constructors keep a worker.
+
+A subclass may override other methods than ``METHODS_BEFORE_LOADING``, such as ``compute_loss``. The workers are not
+kept in these further cases:
+
+* A callback of the script defines ``on_init_end``.
+* TRL has another version than ``TESTED_TRL``, a quantized model, or one of ``UNTESTED_TRL_SETTINGS``.
+* ``DPOTrainer`` has another adapter than LoRA with ``bias="none"``, or the script has named an adapter ``ref``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Refuses a Trainer that could not go on rightly after a fault, before it takes its first step."""
+"""Refuses a Trainer that could not go on rightly after a fault, before it takes its first step.
+
+The refused settings are DeepSpeed, FSDP, ``model_init``, ``auto_find_batch_size``, ``enable_jit_checkpoint``,
+``ignore_data_skip``, ``use_seedable_sampler=False``, and TRL's ``peft_config``, which gives the Trainer another model.
+An optimizer is refused if it has a ``state_dict`` of its own, or weights outside the model.
+"""
 
 from __future__ import annotations
 

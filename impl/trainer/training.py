@@ -6,6 +6,18 @@ the next round finds the first copy, it repeats the work between them.
 
 That round's Trainer resumes from a checkpoint without weights, whose note has its position in the data.
 Each replacement of a method gets the plain method as its first argument.
+
+A user sees the following:
+
+* Each round's block begins with the random generators as they were at the call of ``rounds``, so it can split the data
+  at random. To restore them for the steps, the ranks exchange their states twice in each step.
+* A stream is read again up to its position, also in a later pass, or after a callback has ended an epoch early.
+* If the job changes its size, it keeps its position and its global batch as after ``prepare_trainer``.
+* If all workers are lost, or a fault comes after ``load_best_model_at_end`` has replaced the weights, the job goes back
+  to the newest checkpoint. It takes no further step if the training had ended there, even by an early stop. The result
+  then covers only the steps since that checkpoint, so its loss can be 0.
+* DPO keeps its first reference, although each round still spends the time for ``precompute_ref_log_probs``. If a later
+  round has another ``ref_model``, the job goes back, which uses up one more restart.
 """
 
 from __future__ import annotations
@@ -64,7 +76,7 @@ class Training:
         self._log_length = -1
         self._generators: dict[str, bytes] = {}
         self._at_first_batch: dict[str, Any] | None = None
-        """The ranks' generators when this epoch began. A sampler may have drawn its order from them."""
+        """The ranks' generators when this epoch began. A sampler may have taken its order from them."""
         self._resumes_epoch = False
         self._counters: tuple[str, ...] = LOSS_COUNTERS
         self._keeps_reference = False

@@ -49,7 +49,11 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class Rollback:
-    """Abandons what the starts before ``start`` have saved, or will save, from ``first_step`` on."""
+    """Abandons what the starts before ``start`` have saved, or will save, from ``first_step`` on.
+
+    A launch that loads an earlier checkpoint by itself is a rollback, too, from its first complete save on. If that is
+    only inferred from the step of the save, it could be a mistake, so what it abandons is never deleted.
+    """
 
     start: int
     first_step: int

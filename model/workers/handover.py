@@ -4,6 +4,11 @@ A worker's weights change only in a *commit*, which begins with a collective of 
 from a peer. A ``Version`` names the last commit, and a ``Mark`` what has followed it, such as ``after_step``. Workers
 with equal versions and marks hold equal states. When a round begins, each worker tells all others its ``Claim`` and its
 mark, and each of them computes the same ``HandoverPlan``, with ``plan_handover`` and ``trust.prefer_furthest``.
+
+The state of the latest round wins, and within that round the one with the most commits. So a node that returns after a
+long silence never overrides the others. Among equal versions, a state whose ``after_step`` is complete wins, and of two
+such results the later one. A worker of 0.4.0 cannot tell those two apart, so in a round with one, only the comparison
+of the ranks notices a difference.
 """
 
 from __future__ import annotations
@@ -100,6 +105,8 @@ def must_build_again(*, was_started_before_round: bool, does_anybody_hold_state:
     Without a holder, a fresh state wins, and it may come from a checkpoint. While a process waited for this round,
     others may have trained and written a newer one. Nothing can rule that out: the store may have lost their rounds,
     and another job may have used the same checkpoints.
+
+    The process runs its script again from the top. It keeps its process id, and the children of a kept worker go on.
     """
     return was_started_before_round and not does_anybody_hold_state
 

@@ -3,6 +3,10 @@
 A worker *parks* when it has destroyed its process groups and waits for its next round. It then takes part in no
 collective and runs none of its script, so for the job it counts as stopped. Only its own word shows that. A worker
 that does not say it in time gets its signal from ``stopping.py``, as every worker does without the option.
+
+A kept worker keeps its child processes, and writes into the new round's log files. Between two rounds it waits for as
+long as its agent does. In a round, the guard and ``outage_timeout`` apply to it as to any worker. Restarts are counted,
+and nodes are blamed, as without the option.
 """
 
 from __future__ import annotations
@@ -102,6 +106,9 @@ def may_be_due_to_keeping(
     An interrupted step can leave a flag in any object. If only this worker ended, it would interrupt its peers at the
     same place, and they would be kept into the same error. Neither a newly lost peer nor what follows from one is
     such an error.
+
+    The workers then start anew as after ``Round.discard_state``, and the log has the traceback. The exception leaves
+    ``with round:`` only if no restart is left.
     """
     is_own = symptom is Symptom.OTHER or is_error_old
     return is_own and is_first_step_after_recovery and not has_anything_else_failed
@@ -145,6 +152,16 @@ def choose_fate(worker: Candidate, stop: Stop, root_cause: Failure | None, elaps
     """Decide anew at each look, ``elapsed_s`` after the stop has begun.
 
     A worker that has got a signal is never kept: its handler may have set a flag that ends the script with 0.
+
+    * At a join, a drain, or a signal that the script does not handle, the workers finish their step and park. After
+      ``STEP_SHARE`` of the timeout they give up that step, and after ``PARKING_SHARE`` they are replaced. A drain
+      gives them half of what remains of its ``--timeout`` for the step, and runs no handler on the nodes that stay.
+    * If a peer is silent or hung, the others break the connections of their groups, and park.
+    * A script that handles SIGTERM and passes no state to ``rounds`` gets that signal at every change, so that it can
+      save.
+    * If no restart is left, a parked worker ends with the error of its collective.
+    * A collective of HCCL cannot be aborted, so its worker is replaced when a peer is lost. That happens after
+      ``WAKING_S``, or after ``PARKING_SHARE`` of the timeout if the collective belongs to the hand-over.
     """
     is_hung = root_cause is not None and root_cause.kind == HUNG and root_cause.rank == worker.rank
     is_unfit = worker.was_signalled or is_hung

@@ -4,6 +4,15 @@ A version names the state at the end of a commit. But a script also works betwee
 validates, saves, or decides to stop. ``Progress`` says how far that work had come. If the next round can neither repeat
 it nor do without it, the worker has a ``Doubt`` and gives up its state. In ``tla/Handover.tla``, that is the action
 ``GiveUp``. So the job goes on from another holder, or from its checkpoint, as it would without ``keep_workers``.
+
+Only ``after_step`` is repeated. For other work, the job goes back if it seems to have lost the end of the last step, a
+change of an entry, a ``break``, or the last regular save. A save is assumed when the script's thread writes
+``MIN_SHARE_OF_WEIGHTS`` of the size of the trained weights (``impl/rounds/writes.py``). These guesses err in both
+directions:
+
+* A validation or a save is skipped if it is irregular or leaves no trace. ``async_save`` leaves none, because another
+  thread writes. The log names the step if a survivor has noticed the interruption.
+* A finished training goes back without need if another large file, such as a profiler's trace, was taken for a save.
 """
 
 from __future__ import annotations
