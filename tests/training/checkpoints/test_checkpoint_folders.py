@@ -11,7 +11,8 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from test_complete_checkpoints import PACKAGED, RELEASED, latest_parts, parts, save, start, stored
+from checkpoint_releases import PACKAGED, RELEASED
+from test_complete_checkpoints import latest_parts, parts, save, start, stored
 
 from benchmarks.checkpoint_operations import count_operations
 from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, roll_back, step_of
@@ -301,7 +302,7 @@ def test_one_step_can_be_saved_any_number_of_times(is_child, tmp_path):
     for number in range(50):
         worker.save(1, str(number))
         if is_child:  # What a forked child saves, its parent does not remember.
-            worker.module["_starts"][tmp_path].saves.clear()
+            worker.module._starts[tmp_path].saves.clear()
         assert parts(newest_checkpoint(tmp_path)) == [str(number)]
     assert sorted(part.read_text() for part in tmp_path.rglob("part-0")) == ["48", "49"]
 

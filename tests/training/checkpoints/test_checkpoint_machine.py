@@ -1,18 +1,12 @@
-"""No fault loses a checkpoint, and the state machine that shows this finds planted and released faults."""
-
-import shutil
-from unittest import mock
+"""No fault loses a checkpoint. test_checkpoint_oracle.py shows that the state machine would notice a loss."""
 
 import pytest
-from checkpoint_machine import RELEASED, CheckpointMachine
-from hypothesis import Phase, settings
+from checkpoint_machine import CheckpointMachine
+from hypothesis import settings
 from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from samples import sized
-
-from rallypoint.impl.checkpoints import files, marks, owner
-from rallypoint.model.checkpoints.choice import Status
 
 pytestmark = pytest.mark.ci
 
@@ -45,8 +39,6 @@ def save_one_step_many_times(state):
 
 def test_a_step_that_is_saved_many_times_always_has_a_whole_checkpoint():
     save_one_step_many_times(CheckpointMachine())
-    with pytest.raises(AssertionError, match="deleted too early"):
-        save_one_step_many_times(CheckpointMachine(RELEASED))
 
 
 def test_a_protected_checkpoint_keeps_its_best_one_when_its_step_is_saved_again():
@@ -103,48 +95,3 @@ def test_an_ordinary_program_loses_neither_progress_nor_space(size, uses_trainer
 def test_no_fault_loses_a_checkpoint_or_fills_the_volume():
     size = settings(max_examples=sized(ci=8, slow=300), stateful_step_count=25)
     run_state_machine_as_test(CheckpointMachine, settings=size)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("fault", "finding"),
-    [
-        ("move", "the best checkpoint is lost"),
-        ("rollback", "is of an abandoned history"),
-        ("power", "is not complete|the last complete checkpoint is lost"),
-        ("kill", "the space is not bounded"),
-        ("damage", "is not complete"),
-        ("copy", "is not complete|deleted too early|is lost"),
-    ],
-)
-def test_the_machine_finds_the_faults_of_the_earlier_release(fault, finding):
-    search = settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
-    with pytest.raises(AssertionError, match=finding):
-        run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, [fault]), settings=search)
-
-
-def take_unmarked_for_unfinished(checkpoint, read_status=marks.read_status):
-    status = read_status(checkpoint)
-    return Status.UNFINISHED if status in (Status.UNKNOWN, Status.DAMAGED) else status
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("faults", "planted", "finding"),
-    [
-        (["copy"], (marks, "read_status", take_unmarked_for_unfinished), "deleted too early"),
-        (["damage"], (marks, "find_damage", lambda _: None), "is not complete"),
-        (["power"], (files, "sync_local_writes", lambda _: None), "is not complete|is lost"),
-        (["bucket"], (owner, "_move_remaining_files", lambda *_: None), "is lost|cannot resume"),
-        (["protection", "move"], (marks, "erase", shutil.rmtree), "is not complete|deleted too early"),
-    ],
-)
-def test_the_machine_finds_a_planted_fault(faults, planted, finding):
-    search = settings(max_examples=500, phases=[Phase.generate], report_multiple_bugs=False)
-    with mock.patch.object(*planted), pytest.raises(AssertionError, match=finding):
-        run_state_machine_as_test(lambda: CheckpointMachine(faults=faults), settings=search)
-
-
-@pytest.mark.slow
-def test_the_earlier_release_passes_without_those_faults():
-    run_state_machine_as_test(lambda: CheckpointMachine(RELEASED, []), settings=settings(max_examples=20))

@@ -1,12 +1,7 @@
-"""Neither a kill nor a worker that outlives its round can spoil or delete the checkpoint that a later start needs.
-
-Beside this file, complete_checkpoints.py is what users have copied from earlier releases, and released_checkpoints.py
-is the module of 0.3.6. Both must stay as they are.
-"""
+"""Neither a kill nor a worker that outlives its round can spoil or delete the checkpoint that a later start needs."""
 
 import errno
 import os
-import runpy
 import shutil
 import subprocess
 import sys
@@ -17,9 +12,9 @@ from unittest import mock
 
 import pytest
 import torch.distributed as dist
+from checkpoint_releases import COPIED, PACKAGED, RELEASED, load_module
 from samples import slow_except
 
-from rallypoint import checkpoints
 from rallypoint.checkpoints import (
     find_checkpoint,
     new_checkpoint,
@@ -31,9 +26,6 @@ from rallypoint.checkpoints import (
 from rallypoint.impl.workers.startup.rallypoint_hook import SAVING_FUNCTIONS
 from rallypoint.live.processes.network import isolated
 
-PACKAGED, COPIED = checkpoints.__file__, Path(__file__).with_name("complete_checkpoints.py")
-RELEASED = COPIED.with_name("released_checkpoints.py")
-
 
 class Worker:
     """One rank with its own copy of the module. Nothing in its environment tells it from a worker of another start."""
@@ -41,7 +33,7 @@ class Worker:
     def __init__(self, folder, name, rank, size, source):
         self.folder, self.name, self.rank, self.size = folder, name, rank, size
         with mock.patch.dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size)):
-            self.module = runpy.run_path(str(source))
+            self.module = load_module(source)
 
     def resume(self, broadcasts):
         def broadcast(values):
@@ -52,10 +44,10 @@ class Worker:
 
         group = {"is_initialized": lambda: True, "get_rank": lambda: self.rank, "get_world_size": lambda: self.size}
         with mock.patch.multiple(dist, broadcast_object_list=broadcast, **group):
-            self.resumed = self.module["find_checkpoint"](self.folder)
+            self.resumed = self.module.find_checkpoint(self.folder)
 
     def saving(self, step, **options):
-        return self.module["new_checkpoint"](self.folder, step, **options)
+        return self.module.new_checkpoint(self.folder, step, **options)
 
     def save(self, step, text=None, **options):
         with self.saving(step, **options) as checkpoint:

@@ -3,7 +3,6 @@
 import gc
 import json
 import os
-import runpy
 import shutil
 import signal
 import sys
@@ -23,6 +22,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
+from checkpoint_releases import RELEASED, load_module
 from huggingface_hub import HfApi
 from huggingface_hub.utils import filter_repo_objects
 from hypothesis import HealthCheck, example, given, seed, settings
@@ -34,13 +34,17 @@ from transformers.trainer_utils import get_last_checkpoint
 from rallypoint.checkpoints import find_checkpoint, newest_checkpoint, prepare_trainer, roll_back, step_of
 from rallypoint.impl.checkpoints import group
 
-RELEASED = runpy.run_path(str(Path(__file__).with_name("released_checkpoints.py")))["prepare_trainer"]
 BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2}
 TIMEOUT_S = 300
 
 
 class Killed(BaseException):
     pass
+
+
+def prepare_as_released(trainer):
+    """Call this directly in a case, so that test_trainer_checkpoints.py skips it in a clone without that release."""
+    return load_module(RELEASED).prepare_trainer(trainer)
 
 
 class Model(torch.nn.Module):
@@ -232,13 +236,13 @@ def case_the_newest_and_the_best_checkpoint_are_whole_at_every_moment():
 
 
 def case_a_moved_folder_of_the_earlier_release_keeps_its_best_model_and_its_paths():
-    train("old", RELEASED, killed_after=7, **BEST)
+    train("old", prepare_as_released, killed_after=7, **BEST)
     os.rename("old", "out")
     result = train(**BEST)
     assert (result["first_step"], result["weights"]) == (6, train("plain", plain, **BEST)["weights"])
     assert Path("out/start-000001/checkpoint-4/model.safetensors").exists()
     assert Path("out/start-000002/checkpoint-8/model.safetensors").samefile("out/checkpoint-8/model.safetensors")
-    assert train(prepare=RELEASED, max_steps=10)["first_step"] == 8
+    assert train(prepare=prepare_as_released, max_steps=10)["first_step"] == 8
 
 
 def case_an_archive_of_the_earlier_releases_path_has_the_data():
@@ -275,7 +279,7 @@ def case_removing_the_newest_checkpoint_goes_back_to_the_one_before():
 
 def case_a_checkpoint_that_the_earlier_release_has_deleted_as_a_duplicate_resumes_from_its_alias():
     train(killed_after=3)
-    RELEASED(build())
+    prepare_as_released(build())
     shutil.rmtree("out/checkpoint-2")
     assert train()["first_step"] == 2
 
@@ -356,14 +360,14 @@ def case_a_copy_that_follows_the_links_resumes_and_shrinks_again():
 
 def case_a_checkpoint_that_the_earlier_release_has_ignored_is_neither_resumed_nor_deleted():
     train(prepare=plain, save_total_limit=1)
-    train(prepare=RELEASED, killed_after=3)
+    train(prepare=prepare_as_released, killed_after=3)
     assert train(save_total_limit=1)["first_step"] == 2
     assert list(map(step_of, Path("out").glob("_superseded/*/*"))) == [8]
 
 
 def case_the_best_checkpoint_is_that_of_the_resumed_training():
     expected = train("alone", **BEST)["weights"]
-    for folder, other, resumed in [("released", plain, RELEASED), ("plain", RELEASED, plain)]:
+    for folder, other, resumed in [("released", plain, prepare_as_released), ("plain", prepare_as_released, plain)]:
         train(folder, other, killed_after=5, learning_rate=0.5)
         train(folder, resumed, killed_after=7, **BEST)
         assert train(folder, **BEST)["weights"] == expected
@@ -424,7 +428,7 @@ def case_a_grown_job_trains_on_all_of_its_data():
 
 def case_any_sizes_train_on_all_of_the_data():
     for sizes in ([1, 3, 2], [3, 2, 1], [2, 1, 3]):
-        for first in (prepare_trainer, plain, RELEASED):
+        for first in (prepare_trainer, plain, prepare_as_released):
             seen, _ = train_at_sizes(sizes, first, samples=37, per_device_train_batch_size=2)
             assert set(seen) == set(range(37)), (sizes, first)
             assert seen.total() < 37 + 3 * 8  # Each change, and the last batch, may repeat a part of one step.
@@ -457,18 +461,18 @@ def case_a_position_that_cannot_be_converted_is_refused():
 
 def case_ranks_of_the_earlier_release_share_a_training():
     options = BEST | {"save_total_limit": 1}
-    launch(2, lambda rank: train(prepare=[RELEASED, prepare_trainer][rank], killed_after=5, **options))
-    results = launch(2, lambda rank: train(prepare=[prepare_trainer, RELEASED][rank], **options))
+    launch(2, lambda rank: train(prepare=[prepare_as_released, prepare_trainer][rank], killed_after=5, **options))
+    results = launch(2, lambda rank: train(prepare=[prepare_trainer, prepare_as_released][rank], **options))
     assert [(result["first_step"], result["weights"][0]) for result in results] == [(4, 4)] * 2
     assert step_of(newest_checkpoint("out")) == 8
 
 
 def case_the_best_checkpoint_stays_if_rank_0_passes_to_the_earlier_release():
     options = BEST | {"save_total_limit": 1}
-    launch(2, lambda rank: train("mixed", [prepare_trainer, RELEASED][rank], killed_after=5, **options))
-    train("upgraded", RELEASED, killed_after=5, **options)
+    launch(2, lambda rank: train("mixed", [prepare_trainer, prepare_as_released][rank], killed_after=5, **options))
+    train("upgraded", prepare_as_released, killed_after=5, **options)
     prepare_trainer(build("upgraded"))
-    assert [train(folder, RELEASED, **options)["weights"][0] for folder in ("mixed", "upgraded")] == [4, 4]
+    assert [train(folder, prepare_as_released, **options)["weights"][0] for folder in ("mixed", "upgraded")] == [4, 4]
 
 
 def case_a_subclass_may_build_its_paths_from_output_dir():
