@@ -96,7 +96,7 @@ lint: environment
 	$(BIN)/python -m ruff format --check .
 	$(BIN)/python -m mypy --strict -p rallypoint -p tools
 
-# MkDocs reads the docstrings without importing the package, so it needs neither .venv nor torch.
+# MkDocs reads the docstrings without importing them, so it needs neither .venv nor torch.
 docs:
 	@cmp -s docs/requirements.txt $(SITE_TOOLS)/ready || { '$(PYTHON)' -m venv --clear $(SITE_TOOLS) && \
 	    $(SITE_TOOLS)/bin/python -m pip install -q --no-deps --no-compile -r docs/requirements.txt && \

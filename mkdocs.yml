@@ -58,14 +58,7 @@ nav:
       - More on verification:
           - verification/from_pytorch.md
           - verification/proofs.md
-          - verification/job.md
           - verification/tests.md
-          - verification/simulation.md
-          - verification/invariants.md
-          - verification/properties.md
-          - guides/testing.md
-          - verification/pytorch.md
-          - verification/comparison/README.md
           - guides/ascend.zh.md
   - Run jobs:
       - The path:
@@ -74,35 +67,17 @@ nav:
           - 3. Deploy: guides/production.md
           - 4. Failures: guides/jobs.md
           - 5. Operate a job: guides/operating.md
-          - 6. Recover faster: guides/recovery.md
       - Further guides:
           - guides/troubleshooting.md
+          - guides/migration.md
+          - guides/launchers.md
           - guides/checkpoints.md
           - guides/survivors.md
-          - guides/trainer.md
-          - guides/etcd.md
-          - guides/slurm.md
-          - guides/kubernetes.md
-          - guides/launchers.md
-          - guides/npu.md
-          - guides/migration.md
   - Reference:
       - reference/options.md
-      - reference/time_limits.md
       - reference/versions.md
-      - reference/commands.md
-      - reference/exit_codes.md
-      - reference/log.md
-      - reference/status.md
-      - reference/history.md
-      - reference/metrics.md
-      - guides/workers.md
-      - reference/preload.md
-      - reference/kept_workers.md
-      - reference/rare_cases.md
-      - reference/etcd_benchmarks.md
       - reference/benchmarks.md
-      - reference/glossary.md
-      - architecture.md
+      - Invariants: source/rallypoint/testing/invariants/README.md
+      - Configurations: source/tla/configurations.md
   - Python API:
       - reference/python_api.md

@@ -1,8 +1,7 @@
 """``python -m tools.generate`` rewrites everything that is generated from the models, the manifests and the code.
 
-That is the defaults and the numbers in the manifests, the MC files, the list of configurations, the manual's diagrams
-and tables, including that of the options, the page of invariants, and the scenarios. The standard output lists the
-files that were out of date.
+That is the defaults and the numbers in the manifests, the MC files, the manual's diagrams and tables, including that
+of the options, the page of invariants, and the scenarios. The standard output lists the files that were out of date.
 """
 
 from __future__ import annotations

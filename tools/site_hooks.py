@@ -1,6 +1,7 @@
 """The hooks by which MkDocs turns the manual's plain Markdown into a site that needs no other host.
 
 They add a page for each module of the Python API, and for each file or folder outside docs/ that a page links to.
+A module that the manual links to gets its docstrings rendered, because they hold the thresholds and the rare cases.
 They also draw the diagrams if Graphviz is installed, and translate what MkDocs reads differently from CommonMark.
 """
 
@@ -13,6 +14,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +30,8 @@ LINK = re.compile(r"(?<=\]\()(?!https?:)[^)\s#]+")
 DIAGRAM = re.compile(r"^```mermaid\n(.*?)^```$", re.M | re.S)
 LIST_ITEM = re.compile(r"^(\* |\d\. ).*\n(?:\n* .*\n)+", re.M)
 NOT_SEARCHED = "---\nsearch: {exclude: true}\nhide: [navigation, toc]\n---\n"
+WITH_DOCSTRINGS = "{filters: ['!^__'], docstring_style: null, show_root_heading: false, skip_local_inventory: true}"
+PRINT_CONFIGURATIONS = "from tools.tla_configurations import page; print(page())"
 
 
 def on_config(config: Any) -> None:
@@ -37,7 +41,11 @@ def on_config(config: Any) -> None:
 
 def on_files(files: Any, config: Any) -> None:
     """Replace each page by its translation, and add the generated files."""
-    for uri, content in {**dict(_linked_pages()), **dict(_api_pages())}.items():
+    configurations = subprocess.check_output(
+        [sys.executable, "-c", PRINT_CONFIGURATIONS], cwd=ROOT, encoding="utf-8", timeout=120
+    )
+    pages = {**dict(_linked_pages()), **dict(_api_pages()), "source/tla/configurations.md": configurations}
+    for uri, content in pages.items():
         if file := files.get_file_from_path(uri):
             file.content_string = content
         else:
@@ -65,8 +73,10 @@ def _inherited(name: str) -> list[str]:
 def _linked_pages() -> Iterator[tuple[str, str]]:
     """Yield the pages of docs/, all that they lead to, and their diagrams. MkDocs reports a link to a missing file."""
     paths = sorted(DOCS.rglob("*.md"))
+    in_manual = {(page.parent / link).resolve() for page in paths for link in LINK.findall(_read_as_markdown(page))}
     for path in paths:
-        uri, text = _uri_of(path), _read_as_markdown(path)
+        is_rule = path in in_manual and path.suffix == ".py" and path.relative_to(ROOT).parts[0] in ("model", "impl")
+        uri, text = _uri_of(path), _read_with_docstrings(path) if is_rule else _read_as_markdown(path)
         if path.is_dir() or path.suffix == ".md":
             targets = {link: (path.parent / link).resolve() for link in LINK.findall(text)}
             paths += sorted({one for one in targets.values() if one.exists() and DOCS not in one.parents} - {*paths})
@@ -94,7 +104,17 @@ def _read_as_markdown(path: Path) -> str:
     if path.is_dir():
         names = sorted(one.name for one in path.glob("[!._]*") if one.suffix != ".egg-info")
         return head + "".join(f"* [`{name}`]({path.name}/{name})\n" for name in names)
-    return f"{head}``````{path.suffix[1:]}\n{path.read_text(encoding='utf-8', errors='replace')}\n``````\n"
+    return head + _as_block(path)
+
+
+def _read_with_docstrings(path: Path) -> str:
+    name = path.relative_to(ROOT)
+    module = ".".join(("rallypoint", *name.with_suffix("").parts)).removesuffix(".__init__")
+    return f"# `{name}`\n\n::: {module}\n    options: {WITH_DOCSTRINGS}\n\n## Source\n\n{_as_block(path)}"
+
+
+def _as_block(path: Path) -> str:
+    return f"``````{path.suffix[1:]}\n{path.read_text(encoding='utf-8', errors='replace')}\n``````\n"
 
 
 def _draw(diagram: str) -> str:

@@ -66,6 +66,10 @@ def _verdict(config: Config) -> str:
     return f"{text}{formula}{'' if config.time == 'quick' else f' ({config.time})'}."
 
 
+def page() -> str:
+    return f"{INTRODUCTION}\n{configurations()}"
+
+
 def generated() -> dict[str, str]:
     """Return the text of each generated file, by its name."""
     texts: dict[str, str] = {}

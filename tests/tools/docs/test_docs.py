@@ -38,7 +38,7 @@ from tools.diagrams import mermaid
 
 ROOT = Path(__file__).resolve().parents[3]
 BIN = Path(sys.executable).parent
-FOLDERS = (".", "docs/**", "spec", "model", "tla", "rallypoint/npu")
+FOLDERS = (".", "docs/**", "spec", "model/**", "tla", "rallypoint/[nt]*/**", "tests", "benchmarks", "examples/*")
 PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
 MANIFESTS = sorted((ROOT / "examples/kubernetes").glob("*.yaml"))
 HERE = "localhost:2379"  # where the pages have their etcd
@@ -207,7 +207,7 @@ def test_a_command_in_the_text_exists(page: Path) -> None:
 
 
 def test_every_command_is_listed() -> None:
-    named = set(re.findall(r"^\| `rallypoint ([a-z]+)", (ROOT / "docs/reference/commands.md").read_text(), re.M))
+    named = set(re.findall(r"^\| `rallypoint ([a-z]+)", (ROOT / "docs/reference/options.md").read_text(), re.M))
     assert named == set(SUB_COMMANDS)
 
 
@@ -357,7 +357,7 @@ def test_the_picture_is_generated_from_the_transition_table() -> None:
 
 
 def test_the_track_record_gives_the_steps_that_the_manifest_expects() -> None:
-    text = (ROOT / "docs/verification/pytorch.md").read_text()
+    text = (ROOT / "docs/verification/from_pytorch.md").read_text()
     rows = re.findall(r"^\| (.+?) \| .+? \| (\d+) \| `rallypoint explore (\S+)` \|$", text, re.M)
     assert len(rows) >= 5
     assert {name: int(steps) for _, steps, name in rows} == {name: CONFIGS[name].expected.steps for _, _, name in rows}
@@ -376,7 +376,7 @@ def test_the_table_of_assumptions_gives_true_verdicts_and_tests_that_exist() -> 
 
 def test_the_reference_gives_the_derived_time_limits() -> None:
     """The defaults themselves are in the table of options, which is generated."""
-    page = (ROOT / "docs/reference/time_limits.md").read_text()
+    page = (ROOT / "docs/guides/jobs.md").read_text().partition("\n## Time limits")[2].partition("\n## ")[0]
     derived = [int(seconds) for seconds in re.findall(r"\| (\d+) \|$", page, re.M)]
     assert derived == [DEFAULT_LIMITS.lifetime_s, DEFAULT_LIMITS.save_s, DEFAULT_LIMITS.blocked_s]
 
@@ -384,19 +384,9 @@ def test_the_reference_gives_the_derived_time_limits() -> None:
 QUOTED_LIMITS = {
     "stop_s": "`--shutdown-timeout`, which is {} s",
     "grace_s": "grace period is {} s",
-    "survivors_s": "fails within {} s",
-    "store_grace_s": "code, gives up after {} s",
-    "announce_s": "up to {} s with more",
-    "abandoned_file_s": "not changed for {} s",
-    "save_answer_s": "does not answer for {} s",
     "barrier_s": "more than {} s longer",
-    "cut_off_reader_s": "{} s for finished nodes",
-    "partition_s": "reached it gives up after {} s",
-    "return_s": "return within {} s",
-    "leftover_idle_s": "computed for {} s",
     "device_wait_s": "After {} s, the new workers",
     "npu_recovery_s": "{} s (EJ0001)",
-    "guard_answer_s": "delays a round by {} s",
 }
 
 
@@ -451,3 +441,30 @@ def test_every_page_is_two_clicks_from_the_readme(readme: str) -> None:
     index = ROOT / "docs/README.md"
     assert index in pages_linked_from(ROOT / readme)
     assert set(ROOT.glob("docs/**/*.md")) - pages_linked_from(index) == {index}
+
+
+NAMED_BY_RELEASES = {
+    "docs/guides/survivors.md": ("## The rules for a script", "### Test `keep_workers` on your devices"),
+    "docs/reference/benchmarks.md": ("cores",),
+    "docs/reference/versions.md": ("| torch |",),
+    "docs/verification/from_pytorch.md": ("join_phase",),
+    "docs/verification/proofs.md": ("operators",),
+    "docs/verification/tests.md": ("rallypoint replay",),
+    "spec/TRACE_FORMAT.md": ("RALLYPOINT_TRACE",),
+    "CONTRIBUTING.md": ("### Stored traces",),
+}
+"""The pages to which the messages of released versions lead, and what their readers look for there."""
+
+
+@pytest.mark.parametrize("page", NAMED_BY_RELEASES)
+def test_a_page_that_a_released_message_names_keeps_its_answer(page: str) -> None:
+    assert [text for text in NAMED_BY_RELEASES[page] if text not in (ROOT / page).read_text()] == []
+
+
+def test_each_page_that_the_code_names_exists() -> None:
+    sources = (
+        file for folder in ("model", "impl", "spec", "tla", "rallypoint") for file in ROOT.glob(f"{folder}/**/*.py")
+    )
+    named = {page for file in sources for page in re.findall(r"\bdocs/[\w/]+\.md", file.read_text(encoding="utf-8"))}
+    assert named
+    assert [page for page in named if not (ROOT / page).is_file()] == []

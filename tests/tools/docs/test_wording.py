@@ -14,7 +14,8 @@ from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.defects.scenarios import DEFECTS
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = sorted(page for folder in ("docs/**", "spec", "model", "tla") for page in ROOT.glob(f"{folder}/*.md"))
+FOLDERS = ("docs/**", "spec", "model/**", "tla", "rallypoint/testing/invariants", "tests", "benchmarks", "examples/*")
+PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
 CODE = re.compile(r"```.*?```|`[^`\n]*`|^    .*?$", re.S | re.M)
 UNWANTED = re.compile(r"\b(?:play(?:s|ed)?|judge[sd]?|drawn|spare|meets?|met|for ever)\b", re.I)
 """Write run, validate or check, random or generated, standby, join, and forever."""
@@ -27,7 +28,7 @@ def test_a_page_has_the_standard_terms(page: Path) -> None:
 
 def test_no_guide_or_reference_defines_a_term_of_the_glossary_again() -> None:
     """A page introduces a term of its own in italics."""
-    glossary = (ROOT / "docs/reference/glossary.md").read_text(encoding="utf-8")
+    glossary = (ROOT / "docs/README.md").read_text(encoding="utf-8").partition("## Terms")[2]
     terms = [term for term in re.findall(r"^\| (?:the )?([^|]+) \|", glossary, re.M) if term != "term"]
     assert len(terms) == len(set(terms)) > 20
     definition = re.compile(rf"(?<!\*)\*(?:{'|'.join(map(re.escape, terms))})s?\*", re.I)

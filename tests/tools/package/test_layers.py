@@ -61,7 +61,7 @@ LAYERS = {
         *("impl.checkpoints", "impl.rounds", "impl.trainer", "checkpoints", "worker"),
     ),
 }
-"""The three layers of docs/architecture.md. A module belongs to the last one that names it or its folder."""
+"""The three layers of the README. A module belongs to the last one that names it or its folder."""
 WORKER_STARTUP = ("impl.workers.startup.sitecustomize", "impl.rounds.advance.prepare_to_wait")
 """This import runs in a worker whose script imports ``rounds`` anyway, and never in an agent."""
 
