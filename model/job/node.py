@@ -230,7 +230,8 @@ def gives_up_without_store(node: Node, restarts_left: int, barrier_over: bool, *
     A success is recorded for the other nodes, which would repeat the work. A run's only node has nobody to tell.
 
     A node whose workers have failed with no restart left, or with a fatal exit code, gives up too. In these cases the
-    node still tries for ``Limits.store_grace_s``.
+    node still tries for ``Limits.store_grace_s``. But workers that fail shortly before ``outage_timeout`` may only have
+    lost a peer that has reached that limit first, so ``machine/running.py`` lets their node wait for the store.
     """
     cannot_restart = node.workers == FAILED and (restarts_left <= 0 or node.fatal_exit is not None)
     is_done = (barrier_over and not node.serves) or (is_only_node and node.workers == SUCCEEDED)
