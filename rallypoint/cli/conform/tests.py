@@ -1,6 +1,7 @@
 """Finds PyTorch's own rendezvous tests, repairs a known bug in one of them, and classifies their failures.
 
-The test files are read from the user's checkout. This package contains no part of them.
+The test files are read from the user's checkout. This package contains no part of them. They need the package
+``expecttest``, because PyTorch's test helpers import it.
 """
 
 from __future__ import annotations

@@ -140,7 +140,9 @@ class RendezvousMachine(MachineBase):
         """The minimum of nodes start at the same time. The late ones follow together, so their writes conflict.
 
         etcd has so many ``members``, and the nodes are given so many ``endpoints``. ``HostKind`` explains ``hosts``,
-        which together with the order of ``turns`` can give PyTorch's node any rank.
+        which together with the order of ``turns`` can give PyTorch's node any rank. ``EtcdRoute`` explains ``route``.
+        With ``is_old``, etcd has forgotten its history. ``earlier_job`` says how a job with the same run id has ended.
+        ``heartbeat`` chooses a "short" heartbeat timeout or the "default" one.
         """
         check_word("ending of an earlier job", earlier_job, EARLIER_JOBS)
         check_word("order of turns", turns, ORDERS)

@@ -27,6 +27,7 @@ MAY_IMPORT = {
     "impl/agent": (*BASE, "model.workers", "impl.job", "impl.workers"),
     "impl/job": (*BASE, "impl.workers.guard"),  # The agent reuses the guard's tell_watchers.
     # Workers have a TCPStore on every backend, and one that starts in advance waits for its round.
+    # That import of impl.rounds is the one exception to the three layers. Such a worker's script uses it anyway.
     "impl/workers": (*BASE, "model.workers", "impl.transport.tcpstore", "impl.rounds.advance"),
     "impl/rounds": (*BASE, "model.workers", "impl.workers"),
     "impl/checkpoints": ("model.checkpoints",),
