@@ -51,7 +51,7 @@ class Launcher:
         importlib.import_module("torch.distributed.run")
         for module in FT_MODULES if self.is_ft else ():
             importlib.import_module(module)
-        for module in ("dynamic_rendezvous", "etcd_rendezvous", "agent.selection") if self.is_ours else ():
+        for module in ("dynamic_rendezvous", "etcd_rendezvous", "agent.elastic_agent") if self.is_ours else ():
             importlib.import_module(f"rallypoint.impl.{module}")
 
     def prepare_agent(self) -> None:

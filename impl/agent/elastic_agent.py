@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 from torch.distributed.elastic.agent.server.api import RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
-from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.metrics.api import put_metric
 from torch.distributed.elastic.multiprocessing import api as multiprocessing_api
 from torch.distributed.elastic.multiprocessing.api import SignalException
@@ -42,6 +41,7 @@ from rallypoint.impl.agent.patches import (
     starting_from,
     take_process,
 )
+from rallypoint.impl.agent.selection import AgentSelector
 from rallypoint.impl.agent.signals import Signals
 from rallypoint.impl.agent.version import VERSION
 from rallypoint.impl.core.errors import UnhealthyNodeError
@@ -101,7 +101,7 @@ from rallypoint.model.workers.parking import is_restart_ordered
 from rallypoint.model.workers.stopping import plan_stop
 
 
-class RallypointAgent(LocalElasticAgent):
+class RallypointAgent(AgentSelector):
     """A ``LocalElasticAgent`` for a handler of rallypoint, with the same arguments."""
 
     _workers: LocalWorkers | None = None

@@ -9,28 +9,31 @@ from typing import Any
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.launcher import api as launcher
 
-from rallypoint.impl.agent.elastic_agent import RallypointAgent
 from rallypoint.impl.agent.patches import find_foreign_methods
 from rallypoint.impl.core.handler import Handler
 
-logger = logging.getLogger(RallypointAgent.__module__)  # Programs configure the logger of that name.
+logger = logging.getLogger("rallypoint.impl.agent.elastic_agent")  # Programs may filter by this name.
 
 
 class AgentSelector(LocalElasticAgent):
     """Stands for ``LocalElasticAgent`` in PyTorch's launcher, and creates our agent for our handlers only.
 
-    Our agent would skip or break a patch of PyTorch's, so a patched agent runs as it is.
+    Our agent would skip or break a patch of PyTorch's, so a patched agent runs as it is. Our agent derives from this
+    class, so that whatever a program sets on the launcher's class reaches it.
     """
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        if cls is AgentSelector and isinstance((args[0] if args else kwargs["spec"]).rdzv_handler, Handler):
-            if not (methods := find_foreign_methods(cls)):
-                return RallypointAgent(*args, **kwargs)
+        is_ours = cls is AgentSelector and isinstance((args[0] if args else kwargs["spec"]).rdzv_handler, Handler)
+        if is_ours and (methods := find_foreign_methods(cls)):
             _warn_of_other_agent(f"another package has patched {', '.join(methods)}, and that agent runs in our place")
-        return super().__new__(cls)
+            is_ours = False
+        return super().__new__(_our_agent() if is_ours else cls)
 
 
-AgentSelector.register(RallypointAgent)  # Each agent is then an instance of the class that the launcher has called.
+def _our_agent() -> type[AgentSelector]:
+    from rallypoint.impl.agent.elastic_agent import RallypointAgent  # That module imports this one.
+
+    return RallypointAgent
 
 
 def install_agent() -> None:
@@ -43,7 +46,7 @@ def install_agent() -> None:
     if kind is LocalElasticAgent:
         selector = partial(AgentSelector, **current.keywords) if isinstance(current, partial) else AgentSelector
         vars(launcher)["LocalElasticAgent"] = selector
-    elif not (kind is AgentSelector or (isinstance(kind, type) and issubclass(kind, RallypointAgent))):
+    elif not (kind is AgentSelector or (isinstance(kind, type) and issubclass(kind, _our_agent()))):
         _warn_of_other_agent("PyTorch's launcher has been given an agent that is not a RallypointAgent")
 
 

@@ -106,7 +106,7 @@ def find_listed(case, fact):
 def compare(chosen, release):
     """Run each case under both agents. Return its differences, each with the log of our agent."""
     isolated(60)(str)()  # Raise NoNetworkError here, and not in each fork.
-    importlib.import_module("rallypoint.impl.agent.selection")  # The forks need not import it.
+    importlib.import_module("rallypoint.impl.agent.elastic_agent")  # The forks need not import it.
     runs = [(case, backend) for case in chosen for backend in ("c10d", C10D)]
     outcomes = dict(run_in_forks(lambda run: run_case(*run, release), runs, JOBS_AT_ONCE))
     return {case: differences(case, outcomes[case, "c10d"], outcomes[case, C10D]) for case in chosen}
