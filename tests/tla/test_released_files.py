@@ -10,6 +10,7 @@ from samples import slow_except
 from rallypoint.cli.shared import spaces
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
+from rallypoint.tla.tools.editor import select_in
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.modules import declared
 
@@ -68,3 +69,29 @@ def test_the_configurations_of_a_released_manifest_keep_their_verdicts(name, tmp
     assert {name: result.verdict for name, result in results.items()} == {
         config.name: config.expected.verdict for config in configs
     }
+
+
+@pytest.fixture(scope="module")
+def released_modules(tmp_path_factory):
+    """The folder that ``rallypoint tlc --write`` of 0.5.0 has given to a user."""
+    folder = tmp_path_factory.mktemp("modules")
+    for name in released("tla", "9281c90b").split():
+        if name.endswith(".tla") and not name.startswith("MC"):
+            (folder / name).write_text(released(f"tla/{name}", "9281c90b"))
+    return folder
+
+
+def test_a_released_copy_of_the_modules_defines_all_that_its_configurations_name(released_modules):
+    manifests = [released(f"tla/{name}", "9281c90b") for name in released("tla", "9281c90b").split() if ".toml" in name]
+    names = set(re.findall(r'^name = "(.+)"', "".join(manifests), re.M))
+    names.remove("v3-late-grant-revives-lease")  # Its verdict has been corrected, with a property of its own.
+    for config in select_in(released_modules, load_manifest(), sorted(names), []):
+        named, source = {*config.invariants, *config.tlc_properties, *config.replaced.values()}, config.source()
+        assert [name for name in named if name not in source] == [], config.name
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", ["lost-reply", "lost-reply-upstream"])
+def test_a_released_copy_of_the_modules_keeps_its_verdicts(released_modules, name):
+    [config] = select_in(released_modules, load_manifest(), [name], [])
+    assert config.surprises(tlc.run(replace(config.job(), coverage=False))) == []

@@ -17,6 +17,9 @@ from rallypoint.tla.tools.manifest import Config, Counts, Expected, select
 from rallypoint.tla.tools.modules import read_source, settable, uncommented
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
+_LATER_DEFINITIONS = ("StopHasCause", "ResultsOf")
+"""The manifests name these, but a copy of an earlier release's modules lacks them, and is checked without them."""
+
 _SECTION = re.compile(
     r"\b(SPECIFICATION|INIT|NEXT|CONSTANTS?|INVARIANTS?|PROPERTY|PROPERTIES|SYMMETRY|VIEW|ALIAS|POSTCONDITION"
     r"|(?:ACTION_)?CONSTRAINTS?|CHECK_DEADLOCK)\b"
@@ -102,7 +105,10 @@ def _in_folder(config: Config, folder: Path) -> Config:
     moved = replace(config, spec_dir=folder, counts=Counts(), expected=replace(config.expected, steps=None))
     if (folder / f"{module_name(config)}.cfg").is_file():
         return _read(moved, module_name(config))
-    return moved
+    missing = {name for name in _LATER_DEFINITIONS if name not in moved.source()}
+    invariants = tuple(name for name in moved.invariants if name not in missing)
+    replaced = {name: other for name, other in moved.replaced.items() if name not in missing}
+    return replace(moved, invariants=invariants, replaced=replaced)
 
 
 def _read(entry: Config, module: str) -> FileConfig:
