@@ -28,7 +28,7 @@ from rallypoint.tla.tools.manifest import load_manifest, select
 
 MANIFEST = load_manifest()
 SOURCES = f'<properties><property name="sources" value="{sources.tests_checksum()}"/></properties>'
-CASE = '<testcase classname="tests.impl.core.test_handler" name="{}">' + SOURCES + "{}</testcase>"
+CASE = '<testcase classname="tests.rendezvous.core.test_handler" name="{}">' + SOURCES + "{}</testcase>"
 RESULTS = f"""<testsuites><testsuite>
 {CASE.format("test_nothing_is_left_behind[one]", "")}
 {CASE.format("test_nothing_is_left_behind[two]", "{two}")}
