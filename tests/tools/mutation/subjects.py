@@ -178,7 +178,7 @@ ETCD_THOROUGH = frozenset(
         "etcd.worker.notice",  # a member that sees its version closed
         "etcd.worker.reenter",  # mixed groups
         "etcd.system.told",
-        "etcd.system.keys_of",
+        "etcd.system._list_round",
     }
 )
 
