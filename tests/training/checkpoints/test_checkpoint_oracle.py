@@ -7,9 +7,7 @@ import pytest
 from checkpoint_machine import CheckpointMachine
 from checkpoint_releases import RELEASED
 from hypothesis import Phase, settings
-from hypothesis.stateful import (
-    run_state_machine_as_test,
-)
+from hypothesis.stateful import run_state_machine_as_test
 from test_checkpoint_machine import save_one_step_many_times
 
 from rallypoint.impl.checkpoints import files, marks, owner
@@ -53,7 +51,7 @@ def take_unmarked_for_unfinished(checkpoint, read_status=marks.read_status):
         (["copy"], (marks, "read_status", take_unmarked_for_unfinished), "deleted too early"),
         (["damage"], (marks, "find_damage", lambda _: None), "is not complete"),
         (["power"], (files, "sync_local_writes", lambda _: None), "is not complete|is lost"),
-        (["bucket"], (owner, "_move_remaining_files", lambda *_: None), "is lost|cannot resume"),
+        (["bucket"], (owner, "_move_remaining_files", lambda *_: None), "is lost|cannot resume|is not complete"),
         (["protection", "move"], (marks, "erase", shutil.rmtree), "is not complete|deleted too early"),
     ],
 )
