@@ -157,12 +157,15 @@ class ConnectionPool:
     def stream(
         self, path: str, headers: Headers, body: bytes, deadline: float, greeting: Greeting | None = None
     ) -> Stream | Reply:
-        """Send a POST over a new connection. Return a stream of its lines if the status is OK, or else the reply."""
+        """Send a POST over a new connection. Return a stream of its lines, or the reply if that is no stream.
+
+        A reply with a length is none: it may be a proxy's own page, after which the connection stays open and silent.
+        """
         line = self._connect_and_greet(deadline, greeting)
         try:
             # In HTTP/1.0 the content is what comes until the connection ends: there is no other framing to wait for.
             incoming = _ask(line, self._request("POST", path, headers, body, "1.0"), deadline)
-            if incoming.status == OK:
+            if incoming.status == OK and "content-length" not in incoming.headers:
                 return Stream(line, incoming.begun())
             reply = incoming.whole()
         except BaseException:

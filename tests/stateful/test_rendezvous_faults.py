@@ -17,7 +17,7 @@ from rallypoint.testing.calls.wire import Request
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.simulated_hosts import _load_program
-from rallypoint.testing.schedule import Leave, Recover, Wait
+from rallypoint.testing.schedule import Absence, Act, Begin, Conclude, Leave, Recover, Wait
 
 pytestmark = pytest.mark.ci
 DRIVER, V2_CLIENT, V3_CLIENT = "core.driver:ProtocolDriver", "etcd.client:EtcdV2", "etcd3.client:EtcdV3"
@@ -271,6 +271,21 @@ def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():
         state.old_writes_arrive(ROUND)
 
     play(EtcdMachine, example)
+
+
+@pytest.mark.parametrize("losses", ["foreign page", "cut off"])
+def test_a_loss_is_noticed_in_time_after_a_proxy_has_answered_a_watch_with_a_page_of_its_own(losses):
+    def example(state):
+        watcher = next(node for node in state.cluster.living if node.member.rank == 0)
+        other = next(node for node in state.cluster.living if node is not watcher)
+        state.run.perform(Begin(watcher.name, Act.RENEW, faults="next: lost, watch: lost", losses=losses))
+        state.run.perform(Wait(1))
+        state.run.perform(Conclude())
+        state.run.perform(Absence(other.name, FaultKind.CUT_STORE, is_brief=False))
+        assert watcher.strikes[-1][1].fault.target == "watch"
+        assert state.cluster.counts["absences"]
+
+    play(Etcd3Machine, example, heartbeat="short", endpoints=2)
 
 
 def test_a_standby_does_not_flood_a_proxy_that_refuses_watches(monkeypatch):
