@@ -49,3 +49,13 @@ def test_a_creation_may_raise_if_its_history_is_gone_although_another_one_follow
     state.pytorch_sets_state(state=b"y")
     state.teardown()
     assert [call.client for call in state.calls if call.error] == ["A"]
+
+
+def test_the_first_reply_to_a_store_on_a_client_of_python_etcd_is_never_not_found():
+    state = V2StoreMachine()
+    state.etcd_starts(
+        members=1, is_old=False, has_leftovers=False, losses="not found", timeout=60, seed=0, one_endpoint=True
+    )
+    state.set(client="C", key="a", value=b"2", faults=["next: reply lost"])
+    state.teardown()
+    assert not any(call.error for call in state.calls)

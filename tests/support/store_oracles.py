@@ -121,6 +121,7 @@ class StoreOracle(CallMachine):
         http = self.open_http([endpoint])
         http.check(PREFIX, math.inf)
         http.learn_members()
+        self.testbed.wire.connected.add(client)
         return self.open_store(client, http)
 
     def open_http(self, endpoints):
@@ -256,6 +257,7 @@ class BackendOracle(CallMachine):
         return backends.open_backend(self.parameters(",".join(endpoints)))
 
     def connect_and_learn_members(self, client, endpoint):
+        self.testbed.wire.connected.add(client)
         return self.testbed.module("rallypoint.impl.etcd_rendezvous_backend").create_backend(self.parameters(endpoint))
 
     def parameters(self, endpoint):

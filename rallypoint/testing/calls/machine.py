@@ -169,7 +169,7 @@ class CallMachine(RuleBasedStateMachine):
         raise NotImplementedError
 
     def connect_and_learn_members(self, client: str, endpoint: str) -> Any:
-        """Like ``connect``, for a client that asks etcd for its other members."""
+        """Like ``connect``, for a client that asks etcd for its other members. See ``Wire.connected``."""
         raise NotImplementedError
 
     def leave_leftovers(self) -> None:
@@ -333,7 +333,6 @@ class CallMachine(RuleBasedStateMachine):
         endpoints = self.testbed.endpoints(client, CLIENTS.index(client))
         self.testbed.start_thread(Call(client, "connect", ()), connect)
         self.testbed.run_until(lambda: client in self._objects, self.testbed.prompt_s)
-        self.testbed.wire.connected.add(client)
 
     def _start(self, call: Call) -> None:
         testbed = self.testbed
