@@ -148,9 +148,12 @@ def log_explains_restarts(history: History, restart: Restart) -> Iterator[str]:
 
 
 def _is_down_time_right(history: History, restart: Restart, logged_s: float) -> bool:
-    """Nobody knows when a silent machine has stopped. Workers that hang or stop for a signal count as running."""
+    """The down time ends with the first worker's start, because one slow reply can delay a later one.
+
+    Nobody knows when a silent machine has stopped. Workers that hang or stop for a signal count as running.
+    """
     (time, fault), before, after = restart
-    longest_s = after.started_at - time
+    longest_s = min(worker.started_at for worker in after.workers) - time
     is_noticed_at_once = fault.kind is FaultKind.FAIL_WORKER and not history.cluster.job.route.hinders_watches
     shortest_s = longest_s if is_noticed_at_once else 0
     has_newcomer = any(0 <= time - start < limits.REGISTRATION_S for start in history.starts)
