@@ -15,6 +15,7 @@ from itertools import combinations
 from rallypoint.model.dynamic import agent, fair, system
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
+from rallypoint.model.dynamic.membership import may_finish
 from rallypoint.model.dynamic.participant import LEAVING, MEMBER, REJOIN, NodeState, Worker
 from rallypoint.model.dynamic.store import GONE
 from rallypoint.model.dynamic.system import Config, State
@@ -215,9 +216,14 @@ def somebody_fails(config: Config, state: State) -> bool:
 
 
 def barrier_stands(config: Config, state: State) -> bool:
-    """An agent waits at the exit barrier, although no workers of its round are running."""
+    """An agent waits at the exit barrier, although no workers of its round are running.
+
+    Once a peer has closed the run without a failure, a lost node looks like one that has finished, and only the
+    barrier's own timeout ends the wait.
+    """
     running = {worker.version for worker in state.workers if worker.pc in (MEMBER, "closed")}
-    return any(worker.pc == agent.BARRIER and worker.version not in running for worker in judged(state))
+    waiting = (worker for worker in judged(state) if worker.pc == agent.BARRIER and worker.version not in running)
+    return any(not may_finish(worker, state.store.document) for worker in waiting)
 
 
 def too_many_rounds(config: Config, state: State) -> bool:

@@ -1058,10 +1058,12 @@ SomebodyWaits ==
         /\ \E i \in Judged \cap (trying \cup (AllMembers \ running)) :
               Cardinality(running) < Max \/ w[i].id \notin store.document.spares
 
-\* An agent waits at the exit barrier, although no workers of its round run any more.
+\* An agent waits at the exit barrier, although no workers of its round run any more. Once a peer has closed the run
+\* without a failure, a lost node looks like one that has finished, and only the barrier's own timeout ends the wait.
 BarrierStands ==
     \E i \in Members :
         /\ w[i].pc = "barrier"
+        /\ ~MayFinish(w[i], store.document)
         /\ \A j \in Slots : w[j].pc \in {"member", "closed"} => w[j].version # w[i].version
 
 \* No member goes on forever with a peer missing.

@@ -23,7 +23,7 @@ def without_lost(rules: Rules, worker: Worker, view: View) -> Document:
     return docs.remove_nodes(view.document, set(view.lost) - {worker.id}, rules.min_workers)
 
 
-def _may_finish(worker: Worker, document: Document) -> bool:
+def may_finish(worker: Worker, document: Document) -> bool:
     """Return whether the run was closed in this member's own round and without a failure, so that it may finish."""
     is_own_round = document.round == worker.version and worker.id in docs.participant_names(document)
     return document.closed and document.outcome != FAILED and is_own_round
@@ -31,7 +31,7 @@ def _may_finish(worker: Worker, document: Document) -> bool:
 
 def notice(rules: Rules, worker: Worker, view: View) -> Worker:
     """Update a member that has read the shared state. It remembers that it may finish, even if the store is lost."""
-    if worker.pc == MEMBER and _may_finish(worker, view.document):
+    if worker.pc == MEMBER and may_finish(worker, view.document):
         return replace(worker, pc="closed")
     return worker
 
@@ -44,7 +44,7 @@ def membership_status(rules: Rules, worker: Worker, view: View) -> MembershipSta
     if worker.then == REJOIN:
         reason = f"the exchange of ranks in round {worker.version} was broken off"
         return MembershipStatus(waiting=1, stale=True, reason=reason)
-    if worker.pc == "closed" or _may_finish(worker, document):
+    if worker.pc == "closed" or may_finish(worker, document):
         return MembershipStatus(waiting=0, stale=False, reason="")
     if document.closed or rules.must_rejoin(worker, document):
         return MembershipStatus(waiting=1, stale=True, reason=_describe_loss(worker, document))
@@ -64,8 +64,8 @@ def should_abort_wait(rules: Rules, worker: Worker, view: View) -> bool:
     """Return whether this member waits for peers that will not come, because its round is over."""
     if worker.then == REJOIN:
         return True
-    if view.document.closed:
-        return not _may_finish(worker, view.document)
+    if view.document.closed:  # Peers that have finished leave a closed run, so a missing one need not be lost.
+        return not may_finish(worker, view.document)
     return rules.should_stop_waiting(worker, view.document)
 
 

@@ -39,6 +39,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 
 from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.worker_store import WorkerStore
+from rallypoint.impl.dynamic.kv import ABORT_CHECK_INTERVAL_S
 from rallypoint.impl.dynamic.wire import unpickle_state
 from rallypoint.live.processes.child import wait_until
 from rallypoint.live.processes.network import isolated
@@ -332,6 +333,22 @@ def test_pytorchs_agents_learn_that_the_job_has_failed_and_finish_one_that_succe
                 members[1].next_rendezvous()
         with pytest.raises(RendezvousClosedError):
             plain.next_rendezvous()
+
+
+@pytest.mark.ci
+@both
+@isolated(200)
+def test_a_member_still_waits_for_a_living_peer_after_another_has_finished(backend: str) -> None:
+    with stage(backend) as run:
+        members = [run.make(f"127.0.0.{number}", (3, 3), **STEADY) for number in (1, 2, 3)]
+        waiting, slow, _ = (info.store for info in meet(*members))
+        end(members[2])
+        assert wait_until(members[0].is_closed, SOON)
+        with ThreadPoolExecutor() as pool:
+            result = pool.submit(waiting.get, "result")
+            time.sleep(3 * ABORT_CHECK_INTERVAL_S)
+            slow.set("result", "1")
+            assert result.result(SOON) == b"1"
 
 
 @pytest.mark.ci
