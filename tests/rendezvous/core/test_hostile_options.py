@@ -46,8 +46,9 @@ def assert_is_used_or_named(name, value, backend):
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_every_option_uses_an_odd_value_or_is_named_in_a_message(backend):
+    huge = "9" * 5000, " " * 5000, 10**400, 1e300
     for name in (*OWN_NAMES, *UNUSED_OPTIONS):
-        for value in (*WORDS, "", " ", "a\nb", "\udcff", "9" * 5000, " " * 5000, 10**400, b"1", [], [[]], {}, 1j):
+        for value in (*WORDS, *huge, "", " ", "a\nb", "\udcff", b"1", [], [[]], {}, 1j):
             assert_is_used_or_named(name, value, backend)
 
 
