@@ -85,8 +85,9 @@ def trace_a_host_that_keeps_being_killed():
         texts = cluster.record_traces()
         start(cluster, "AB")
         for old, new in ("BC", "CD", "DE", "EF"):
+            cluster.start_node(new, NodeSpec(host="B"))  # Without a standby, the last loss could end the job at once.
+            cluster.advance(5)
             cluster.inject(Fault(FaultKind.KILL, old))
-            cluster.start_node(new, NodeSpec(host="B"))
             cluster.advance(15)
         return [parse_trace(node, bytes(text)) for node, text in texts.items()]
 
