@@ -75,7 +75,7 @@ def clone(tmp_path: Path) -> Path:
     """A repository whose branch main has today's files, committed or not."""
     for folder in ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "docs", "benchmarks", "examples"):
         shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True, ignore=shutil.ignore_patterns(".*"))
-    for file in (*ROOT.glob("*.md"), ROOT / "pyproject.toml", ROOT / ".gitignore"):
+    for file in (*ROOT.glob("*.md"), ROOT / "Makefile", ROOT / "pyproject.toml", ROOT / ".gitignore"):
         shutil.copy(file, tmp_path)
     commit = "git init -qb main; git add .; git -c user.name=test -c user.email=test@localhost commit -qm before"
     subprocess.run(["sh", "-ec", f"{commit}; git switch -qc change"], cwd=tmp_path, check=True, timeout=60)
