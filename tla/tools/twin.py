@@ -66,11 +66,11 @@ def model_graph(config: Any, tla_state: Callable[[Any, Any], State], specificati
     edges = Counter(
         (states[source], action, states[target]) for source, (_, steps) in enumerate(found) for action, target in steps
     )
-    results = dict(zip(states, _public_results(config, [state for state, _ in found]), strict=True))
+    results = dict(zip(states, public_results(config, [state for state, _ in found]), strict=True))
     return replace(Graph.from_edges(states[:1], edges), results=results)
 
 
-def _public_results(config: Any, states: Sequence[Any]) -> list[Value]:
+def public_results(config: Any, states: Sequence[Any]) -> list[Value]:
     """Return the value of the operator ``graph.RESULTS`` in each state, or () if the model has no ``results_of``."""
     results_of = getattr(relation(config), "results_of", None)
     if results_of is None:

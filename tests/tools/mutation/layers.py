@@ -1,6 +1,6 @@
 """Finds out which layer of checks kills a mutant of the model.
 
-* ``graph``: in some state of a small space, the mutant's steps differ from those in TLC's graph.
+* ``graph``: in some state of a small space, the mutant's steps or public results differ from those in TLC's graph.
 * ``contracts``: a function breaks its contract on one of the arguments that hypothesis has generated.
 * ``tests``: one of the protocol's examples in tests/model fails.
 * ``counts``, ``invariants`` (with liveness) and ``hypothesis`` (random jobs, on etcd v2 only) need a search for each
@@ -41,7 +41,7 @@ from rallypoint.model.explorer import Explorer
 from rallypoint.model.relation import fair_steps, relation, steps
 from rallypoint.spec import liveness
 from rallypoint.spec.protocols import of_module
-from rallypoint.tla.tools.twin import TTLS_RUN_OUT, model_graph, numbered
+from rallypoint.tla.tools.twin import TTLS_RUN_OUT, model_graph, numbered, public_results
 
 QUICK_LAYERS = ("graph", "contracts", "tests")
 LAYERS = (*QUICK_LAYERS, "counts", "invariants", "hypothesis")
@@ -101,6 +101,11 @@ class Space:
             return True
         named = Counter((action, self._twin.tla_state(self.config, target)) for action, target in found)
         return named == self.reference.moves.get(self._twin.tla_state(self.config, state)) and self._has_tlcs_graph
+
+    def returns_as_in_tlc(self, state: Any) -> bool:
+        """Do the public calls return in this state what they return in TLC's?"""
+        expected = self.reference.graph.results[self._twin.tla_state(self.config, state)]
+        return public_results(self.config, [state]) == [expected]
 
     @cached_property
     def _has_tlcs_graph(self) -> bool:
@@ -173,6 +178,9 @@ class Judge:
             space.right_steps[state] = [(action, known.setdefault(target, target)) for action, target in found]
             queue += list(islice(reversed(known), len(known) - len(queue)))
         assert space.is_as_in_tlc(), f"the right model differs from TLC in {space.name}"
+        for state in queue:
+            with self._recording("graph", space.name, partial(space.returns_as_in_tlc, state)):
+                assert space.returns_as_in_tlc(state), f"the right model's results differ from TLC's in {space.name}"
 
     def _record_check(self, layer: str, name: str, check: Callable[[], None]) -> None:
         self._clear_caches()
