@@ -157,9 +157,10 @@ class ConnectionPool:
     def stream(
         self, path: str, headers: Headers, body: bytes, deadline: float, greeting: Greeting | None = None
     ) -> Stream | Reply:
-        """Send a POST over a new connection. Return a stream of its lines, or the reply if that is no stream.
+        """Send a POST over a new connection. Return a stream of its lines, or else the whole reply.
 
-        A reply with a length is none: it may be a proxy's own page, after which the connection stays open and silent.
+        A reply with a Content-Length is not a stream. It may be a proxy's own page, after which the connection
+        stays open and silent.
         """
         line = self._connect_and_greet(deadline, greeting)
         try:
