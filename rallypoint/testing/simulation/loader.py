@@ -135,7 +135,7 @@ class Program:
     def _load_copy(self, name: str) -> None:
         parent, _, last = name.rpartition(".")
         module = self._modules[name] = sys.modules[self._prefix + name] = ModuleType(self._prefix + name)
-        if name == "rallypoint":  # The real package only adds the names of earlier releases.
+        if name == "rallypoint":
             return
         is_ours, file = name not in self.copied_modules, self._file_of(name)
         if is_ours:
