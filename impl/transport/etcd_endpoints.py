@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 import ssl
 import time
@@ -27,6 +28,8 @@ from rallypoint.impl.transport.etcd_tls import watch_certificates
 from rallypoint.impl.transport.latency import LATENCY_AFTER_TIMEOUT_S, Latency
 from rallypoint.impl.transport.watches import WatchHealth
 from rallypoint.model.errors import Unavailable, UnusableError
+
+logger = logging.getLogger(__name__)
 
 ATTEMPT_TIMEOUT = 5.0  # seconds for one request
 MIN_BYTES_PER_SECOND = 500_000  # bytes of a large request that etcd may take in a second
@@ -66,6 +69,7 @@ class Endpoint(NamedTuple):
     """``name`` is for messages. An endpoint that ``is_advertised`` must show the cluster id on each new connection."""
 
     connections: ConnectionPool
+    address: tuple[str, int]
     name: str
     is_advertised: bool = False
 
@@ -88,7 +92,7 @@ class Endpoints:
     After ``learn_members``, another member of the cluster gets an attempt whenever all configured endpoints have failed
     in a row. It stays the current endpoint until it fails. Its address must have the same protocol, and gets no write
     and no credentials before it has shown the cluster's id. A member that hides the list of members from anonymous
-    clients is not used. ``etcd_members.py`` says which other advertised addresses are left out.
+    clients is not used. ``etcd_members.py`` says when the advertised addresses count. Each move to one is logged.
 
     ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
     Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a
@@ -108,7 +112,7 @@ class Endpoints:
         self._configured = [self._create_endpoint(address, is_advertised=False) for address in access.endpoints]
         self._connections = [endpoint.connections for endpoint in self._configured]
         self._members: dict[tuple[str, int], Endpoint] = {}
-        self._current = self._configured[0]
+        self._current = self._serving = self._configured[0]
         self.turn = self._configured_turn = self._member_turn = self._failures_in_a_row = 0
         self._cluster = ""
         """The cluster id in the last reply that had one."""
@@ -188,7 +192,7 @@ class Endpoints:
     def _create_endpoint(self, address: tuple[str, int], *, is_advertised: bool) -> Endpoint:
         host, port = address
         name = f"{self.access.protocol}://{bracketed(host)}:{port}"
-        return Endpoint(ConnectionPool(host, port, self._tls), name, is_advertised)
+        return Endpoint(ConnectionPool(host, port, self._tls), address, name, is_advertised)
 
     def _member_list_request(self, *, is_trusted: bool) -> Request:
         """Return the request for the list of members. It has credentials only for an endpoint that ``is_trusted``."""
@@ -206,14 +210,14 @@ class Endpoints:
         if members is None or self._cluster not in ("", members.cluster_id):
             endpoint.connections.close()  # A write must not take this connection for a confirmed one.
             return None
-        self._cluster = members.cluster_id
         self._remember_members(members, endpoint)
         return members
 
     def _remember_members(self, members: MemberList, source: Endpoint) -> None:
+        self._cluster, known = members.cluster_id, (source.address, *self.access.endpoints)
         self._members = {
             address: self._members.get(address) or self._create_endpoint(address, is_advertised=True)
-            for address in members.candidates(self.access.protocol, source.connections.peer)
+            for address in members.candidates(self.access.protocol, known, source.connections.peer)
             if address not in self.access.endpoints
         }
 
@@ -269,6 +273,7 @@ class Endpoints:
             if is_timed:
                 self._latency.note_reply(time.monotonic() - began)
                 self._failures_in_a_row, self._without_leader = 0, ""
+                self._log_move(endpoint)
         except (OSError, EtcdUnavailable, UnusableError) as error:
             seconds = time.monotonic() - began
             if isinstance(error, TimeoutError):
@@ -285,6 +290,16 @@ class Endpoints:
             if failure is error:
                 raise
             raise failure from error
+
+    def _log_move(self, endpoint: Endpoint) -> None:
+        """Say when the client goes to an address that the user has not named, and when it comes back."""
+        if endpoint is self._current:
+            last, self._serving = self._serving, endpoint
+            if last.name != endpoint.name and (last.is_advertised or endpoint.is_advertised):
+                which = "which that cluster advertises" if endpoint.is_advertised else "a named endpoint"
+                logger.warning(
+                    "etcd at %s has failed, so this node goes on with %s, %s", last.name, endpoint.name, which
+                )
 
     def _translate(
         self, error: OSError | EtcdUnavailable | UnusableError, endpoint: Endpoint, deadline: float
@@ -304,7 +319,7 @@ class Endpoints:
             self._without_leader = endpoint.name
         elif self._without_leader == endpoint.name:
             self._without_leader = ""
-        if endpoint in self._configured:
+        if not endpoint.is_advertised:
             self._configured_outage = error.reason
         quorum = self._without_leader and no_quorum_error(self._without_leader).reason
         reason = "; ".join(dict.fromkeys(filter(None, (quorum, self._configured_outage, error.reason))))
@@ -315,7 +330,7 @@ class Endpoints:
 
         A first failure that comes at once may be one lost connection, so it is no reason to turn to other members.
         """
-        if failed not in self._configured:
+        if failed.is_advertised:
             self._failures_in_a_row = 1
             return self._configured[self._configured_turn % len(self._configured)]
         self._configured_turn += 1

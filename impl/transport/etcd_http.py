@@ -16,7 +16,7 @@ import time
 from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, quote_plus
@@ -112,7 +112,7 @@ class EtcdHttp(Endpoints):
         """Create a client with the settings of an ``etcd.Client``, and warn of those that it cannot obey.
 
         That client is left alone. The address that it uses comes first, and then those that it would go on with
-        (``allow_reconnect``). If there are such, etcd is asked which of them it has advertised.
+        (``allow_reconnect``). Those that etcd has advertised are treated like any other advertised address.
         """
         try:
             access, read_timeout = access_of_client(client), float(client.read_timeout or READ_TIMEOUT)
@@ -121,9 +121,12 @@ class EtcdHttp(Endpoints):
         warn_of_ignored_settings(client)
         http = cls(access, attempt_timeout=min(attempt_timeout, read_timeout), read_timeout=read_timeout)
         if len(access.endpoints) > 1 and (members := http._fetch_members()) is not None:
-            advertised = members.addresses(access.protocol)
-            for place, address in enumerate(access.endpoints[1:], 1):
-                http._configured[place] = http._configured[place]._replace(is_advertised=address in advertised)
+            advertised, (first, *others) = members.addresses(access.protocol), access.endpoints
+            named = (first, *(address for address in others if address not in advertised))
+            source, access = http._current, replace(access, endpoints=named)
+            http.close()
+            http = cls(access, attempt_timeout=http.attempt_timeout, read_timeout=read_timeout)
+            http._remember_members(members, source)
         return http
 
     def check(self, key: str, deadline: float) -> None:

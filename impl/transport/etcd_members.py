@@ -1,13 +1,16 @@
 """Reads etcd's list of its members, and chooses the addresses in it that a client may try.
 
-An advertised address can be wrong from the client's point of view. So it is only a candidate, until a connection to it
-has shown the id of the client's cluster.
+From where the client is, an advertised address can lead to another cluster. That may even have the same id, because
+etcd derives the id from its options, which two clusters from one manifest share. So the list counts only if the user
+calls one of the members by the address that this member advertises. Even then an address is only a candidate, until a
+connection to it has shown the id of the client's cluster.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -26,19 +29,20 @@ class MemberList:
     urls: tuple[tuple[str, ...], ...]
 
     def addresses(self, protocol: str) -> list[tuple[str, int]]:
-        """Return the hosts and ports of the URLs with this protocol."""
-        found = (_parse_url(url, protocol) for member in self.urls for url in member)
-        return sorted({address for address in found if address is not None})
+        """Return the hosts and ports of the URLs with this protocol, once for each member that has them."""
+        members = ({_parse_url(url, protocol) for url in member} for member in self.urls)
+        return sorted(address for member in members for address in member if address is not None)
 
-    def candidates(self, protocol: str, peer: str) -> list[tuple[str, int]]:
-        """Return the addresses to try, for a client that has got this list from the address ``peer``.
+    def candidates(self, protocol: str, known: Iterable[tuple[str, int]], peer: str) -> list[tuple[str, int]]:
+        """Return the addresses to try, for a client that trusts the ``known`` ones and has this list from ``peer``.
 
-        etcd derives the cluster id from its options, so servers on two machines can have the same one, as all do that
-        run with the defaults. That is why neither a lone member nor another machine's loopback address is a candidate.
+        An address that several members advertise, such as ``localhost:2379``, says nothing about the other addresses.
+        Another machine's loopback address is never a candidate.
         """
-        if len(self.urls) < 2:
+        addresses = self.addresses(protocol)
+        if not any(addresses.count(address) == 1 for address in known):
             return []
-        return [(host, port) for host, port in self.addresses(protocol) if _is_local(peer) or not _is_local(host)]
+        return [(host, port) for host, port in dict.fromkeys(addresses) if _is_local(peer) or not _is_local(host)]
 
 
 def read_member_list(reply: Reply) -> MemberList | None:

@@ -217,11 +217,14 @@ def test_connections_that_have_gone_silent_cost_one_attempt() -> None:
         connection.close()
 
 
+@pytest.mark.parametrize("use_proxies", [False, True])
 def test_a_client_of_several_hosts_goes_on_when_one_dies(
-    proxy: FaultProxy, etcd_server: EtcdServer, prefix: str
+    use_proxies: bool, proxy: FaultProxy, etcd_server: EtcdServer, prefix: str
 ) -> None:
-    hosts = ((proxy.host, proxy.port), ("127.0.0.1", etcd_server.get_port()))
-    store = EtcdStore(etcd.Client(host=hosts, allow_reconnect=True), prefix, timedelta(seconds=5))
+    """Without ``use_proxies``, an advertised address in the client's list may be one that the user has not named."""
+    hosts = ((proxy.host, proxy.port), ("127.0.0.1" if use_proxies else "localhost", etcd_server.get_port()))
+    client = etcd.Client(host=hosts, allow_reconnect=True, use_proxies=use_proxies)
+    store = EtcdStore(client, prefix, timedelta(seconds=5))
     store.set("k", "v")
     asked = len(proxy.seen())
     proxy.refuse()

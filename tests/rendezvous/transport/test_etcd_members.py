@@ -150,6 +150,34 @@ def test_another_cluster_at_an_advertised_address_gets_no_write_and_no_credentia
     assert all(named.url in reason for reason in reasons.splitlines())
 
 
+@pytest.mark.parametrize("kind", [EtcdHttp, Etcd3Http, etcd.Client], ids=["v2", "v3", "given client"])
+def test_a_twin_cluster_with_the_same_id_gets_no_write_and_no_credentials(kind: Any, start: Start) -> None:
+    """Both clusters come from one manifest. The user names one by a published port, and it advertises inner names."""
+    [named], twins = start("a"), start("a", "a", "a")
+    named.advertised = [twin.url for twin in twins]
+    if kind is etcd.Client:
+        http = EtcdHttp.of_client(etcd.Client(*named.address, username="root", password="secret", allow_reconnect=True))
+        http.learn_members()
+    else:
+        http = connect(kind, named)
+    named.status = 502
+    write(http)
+    assert [(twin.writes, twin.credentials) for twin in twins] == [(0, 0)] * 3
+
+
+@on_either_api
+def test_each_move_is_logged_once(kind: Any, start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    named, other = start("a", "a")
+    http = connect(kind, named)
+    for failing, serving in (named, other), (other, named):
+        caplog.clear()
+        failing.status, serving.status = 502, 200
+        write(http)
+        write(http)
+        [message] = caplog.messages
+        assert f"{failing.url} has failed, so this node goes on with {serving.url}" in message
+
+
 @on_either_api
 def test_each_new_connection_to_a_member_is_confirmed(kind: Any, start: Start) -> None:
     named, other = start("a", "a")
@@ -208,16 +236,17 @@ def test_no_member_of_an_unexpected_cluster_gets_a_write(start: Start) -> None:
         (["https://a:1", "http://b:1", "unix://c:1"], "https", "192.0.2.1", ["a"]),
         (["http://a:1", "http://localhost:1", "http://[::1]:1", "http://0.0.0.0:1"], "http", "192.0.2.1", ["a"]),
         (["http://a:1", "http://localhost:1"], "http", "127.0.0.1", ["a", "localhost"]),
-        (["http://a:1"], "http", "127.0.0.1", []),
-        (["http://a:x", "http://[a:1", "http://a b:1", "http://a..b:1", "http://:1", ""], "http", "127.0.0.1", []),
+        (["http://b:1", "http://c:1"], "http", "127.0.0.1", []),
+        (["http://a:1,http://b:1", "http://a:1,http://c:1"], "http", "127.0.0.1", []),
+        (["http://a:1", "http://b:x,http://[b:1,http://a b:1,http://a..b:1,http://:1,"], "http", "127.0.0.1", ["a"]),
     ],
-    ids=["other protocols", "another machine", "this machine", "one member", "malformed"],
+    ids=["other protocols", "another machine", "this machine", "not named", "a shared address", "malformed"],
 )
 def test_only_addresses_that_can_lead_to_the_same_cluster_are_tried(
     urls: list[str], protocol: str, peer: str, hosts: list[str]
 ) -> None:
-    members = MemberList("a", tuple((url,) for url in urls))
-    assert [host for host, _ in members.candidates(protocol, peer)] == hosts
+    members = MemberList("a", tuple(tuple(member.split(",")) for member in urls))
+    assert [host for host, _ in members.candidates(protocol, [("a", 1)], peer)] == hosts
 
 
 @on_either_api
