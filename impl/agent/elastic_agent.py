@@ -43,10 +43,10 @@ from rallypoint.impl.agent.patches import (
 )
 from rallypoint.impl.agent.selection import AgentSelector
 from rallypoint.impl.agent.signals import Signals
-from rallypoint.impl.agent.version import VERSION
 from rallypoint.impl.core.errors import UnhealthyNodeError
 from rallypoint.impl.core.handler import EXIT_BARRIER_KEY, AnyHandler, Handler
 from rallypoint.impl.core.log import tell
+from rallypoint.impl.core.version import VERSION
 from rallypoint.impl.job.driver import Driver, NodeSpec
 from rallypoint.impl.workers.failures import with_root_cause
 from rallypoint.impl.workers.fencing import Guard

@@ -17,6 +17,7 @@ from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.policy import Watchdog
+from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.job.announcer import Announcer
 from rallypoint.impl.job.connections import Connections
 from rallypoint.impl.job.history import History
@@ -324,6 +325,7 @@ class Driver:
             started_at=time.monotonic(),
             wall_time=time.time(),
             is_notified=is_notified,
+            release=RELEASE,
         )
 
     def _must_stop_heartbeat(self, overdue_s: float) -> bool:

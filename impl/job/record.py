@@ -35,13 +35,14 @@ from rallypoint.model.job.fates import Fates, call_roll, find_fates, infer_evide
 from rallypoint.model.job.fencing import GivenPort, find_stopped_members
 from rallypoint.model.job.machine.values import SaveStatus
 from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import Member, Record, RollCall
+from rallypoint.model.job.record import Member, Record, RollCall, decode_record, encode_record
 from rallypoint.model.job.roster import Roster
 
 POLL_INTERVAL_S = 0.05  # Between two reads of the record, if no notification tells of its changes.
 
 _T = TypeVar("_T")
 _NEVER_STORED = b"?"
+_CANNOT_READ = "cannot read the job's state"
 
 
 class _Ports(NamedTuple):
@@ -50,7 +51,7 @@ class _Ports(NamedTuple):
 
 def decode_stored(kind: type[_T], text: bytes) -> _T:
     """Decode what the store holds. Raises RendezvousStateError."""
-    with rendezvous_errors("cannot read the job's state"):
+    with rendezvous_errors(_CANNOT_READ):
         return decode(kind, text)
 
 
@@ -69,7 +70,8 @@ class JobStore:
     def read_record(self) -> Record:
         """Return the record as it is now."""
         self._record_text = self._read(JOB_RECORD_KEY)
-        self._record = decode_stored(Record, self._record_text) if self._record_text else Record()
+        with rendezvous_errors(_CANNOT_READ):
+            self._record = decode_record(self._record_text)
         return self._record
 
     def trace(self, event: Event) -> None:
@@ -101,11 +103,11 @@ class JobStore:
     def replace_record(self, before: Record, record: Record) -> bool:
         """Write the record if it is still ``before``.
 
-        The store compares text, and another release may have written other fields. So the last read supplies that text.
+        The store compares text, and a stored record may have other fields. So the last read supplies that text.
         """
         if before != self._record:
             return False
-        text = encode(record)
+        text = encode_record(record, self._record_text)
         self.trace(Sent(self._record, record))
         with _connection_errors():
             is_written = bool(self._store.compare_set(JOB_RECORD_KEY, self._record_text, text) == text)

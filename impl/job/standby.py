@@ -12,6 +12,7 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.rendezvous import AnyRendezvous
+from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.job.liveness import LivenessWatcher
 from rallypoint.impl.job.record import JobStore
 from rallypoint.impl.job.requests import perform_on_keys
@@ -65,7 +66,7 @@ class StandbyWatch:
 
     def _watch(self, done: threading.Event) -> None:
         job, watcher = None, LivenessWatcher("", 0, "")
-        state = StandbyState(self._rules, self._name, self.witness)
+        state = StandbyState(self._rules, self._name, self.witness, release=RELEASE)
         while not done.wait(WATCH_INTERVAL_S):
             with suppress(RendezvousError):
                 job = job or JobStore(self._rendezvous.job_store())

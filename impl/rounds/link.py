@@ -13,9 +13,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
+from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.rounds import children, outdated, variables
-from rallypoint.impl.workers.channels import ADDRESS_PREFIX, CHANNEL_VARIABLE, FIRST_WORD_FIELDS, MAX_MESSAGE_BYTES
+from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, MAX_MESSAGE_BYTES, read_agents_release
 from rallypoint.impl.workers.hooks import CREDENTIALS
+from rallypoint.model.core.release import describe_conflict
 from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
 
 OUTPUTS = (1, 2)
@@ -68,6 +70,8 @@ def _open_channel() -> socket.socket | None:
         if ROUND_VARIABLE in os.environ and os.environ.get("RANK") == "0":
             tell("the script uses rounds, but its workers are kept only with --rdzv-conf=keep_workers=on")
         return None
+    if conflict := describe_conflict("the agent", read_agents_release(address), "its worker", RELEASE):
+        raise RuntimeError(conflict)
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     connection.settimeout(None)  # The script may have set a default.
     connection.connect(f"\0{address}")
@@ -96,7 +100,6 @@ class AgentLink:
         self.is_asked_to_leave = self.is_interrupted = False
         self._has_begun = False
         self._offer = Word()
-        self._is_agent_older = ADDRESS_PREFIX not in os.fsdecode(connection.getpeername())
         self._interrupt: Callable[[], None] = lambda: None
         self._round: _NextRound | None = None
         """Its present round, unless the process was started for that round."""
@@ -189,9 +192,8 @@ class AgentLink:
 
     def _say(self, word: Word) -> None:
         word = word._replace(has_begun=self._has_begun, has_trained=self.has_trained)
-        fields = word[:FIRST_WORD_FIELDS] if self._is_agent_older else word
         with suppress(OSError):
-            self._socket.send(json.dumps(fields).encode(), socket.MSG_NOSIGNAL)
+            self._socket.send(json.dumps(word).encode(), socket.MSG_NOSIGNAL)
 
     def _listen(self) -> None:
         """Obey the agent's orders, and kill this process if they end before the link is closed.

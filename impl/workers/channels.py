@@ -14,14 +14,21 @@ import socket
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
+from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.workers.hooks import CREDENTIALS
+from rallypoint.model.core.release import Release, describe_conflict
 from rallypoint.model.workers.parking import Fate, Word
 
 CHANNEL_VARIABLE = "RALLYPOINT_CHANNEL"
 MAX_MESSAGE_BYTES = 1 << 20
-ADDRESS_PREFIX = "rallypoint-v2-"
-"""It tells a worker that its agent ignores unknown fields. The package may be upgraded while an agent runs."""
-FIRST_WORD_FIELDS = 5
+
+
+def read_agents_release(address: str) -> Release:
+    """Return the release that the address of a channel names."""
+    match address.split("/"):
+        case ["rallypoint", protocol, version, _]:
+            return Release(int(protocol), version)
+    return Release()
 
 
 class Channel:
@@ -32,7 +39,7 @@ class Channel:
 
     def __init__(self) -> None:
         self.word = Word()
-        self.address = ADDRESS_PREFIX + secrets.token_hex(16)
+        self.address = f"rallypoint/{RELEASE.protocol}/{RELEASE.version}/{secrets.token_hex(16)}"
         self.fatal_error = ""
         """That of the last word, which outlasts the connection."""
         self._connection: socket.socket | None = None
@@ -55,7 +62,12 @@ class Channel:
         try:
             self._send_round(self._connection)
             while True:
-                self.word = Word(*json.loads(self._connection.recv(MAX_MESSAGE_BYTES))[: len(Word._fields)])
+                fields = json.loads(self._connection.recv(MAX_MESSAGE_BYTES))
+                if len(fields) < len(Word._fields):  # Any worker that compares protocols has refused this address.
+                    self.fatal_error = describe_conflict("the worker", Release(), "its agent", RELEASE)
+                    self._disconnect()
+                    return
+                self.word = Word(*fields[: len(Word._fields)])
                 self.fatal_error = self.word.fatal_error
         except BlockingIOError:
             pass

@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.core.node_ids import process_of
+from rallypoint.model.core.release import Release, describe_conflict
 from rallypoint.model.job import messages
 from rallypoint.model.job.fates import Fate, Fates, add_up_failures, find_failures, group_by_fate
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch, merge_launches
 from rallypoint.model.job.losses import charge_returning_nodes, keeps_being_lost, update_losses
-from rallypoint.model.job.planning import REFUSE, START, Plan, find_unit_conflict
+from rallypoint.model.job.planning import REFUSE, START, Plan, find_release_conflict, find_unit_conflict
 from rallypoint.model.job.ranks import Offer, Ranks, find_rank_conflict
 from rallypoint.model.job.record import ACTIVE, WORKER_FAILURE, Member, Record, RollCall
 from rallypoint.model.job.roster import MAX_FAILED_HOSTS, MAX_HISTORY_ROUNDS, Roster, RoundSummary
@@ -77,6 +78,8 @@ class Assignment(NamedTuple):
     """Whether that is the reason for the refusal."""
     store_host: str = ""
     """The rendezvous id of the node that hosts the store. A roster that named it would be lost with the store."""
+    release: Release = Release()
+    """That of the coordinator."""
 
 
 class LastRound(NamedTuple):
@@ -204,11 +207,15 @@ def complete_plan(
         node_unit=rules.node_unit,
         latecomers=tuple(sorted(it for it in last.living if process_of(it) in late)),
         failures=add_up_failures((*summary.failures, *before.failures))[:MAX_FAILED_HOSTS],
+        release=applications[0].offer.release,
     )
 
 
 def _explain_refusal(plan: Plan, roster: Roster, offers: Sequence[Offer], wall_time: float) -> str | None:
     """Return None if only their command speaks against the refused nodes."""
+    if (conflict := find_release_conflict(offers)) is not None:
+        first, other = conflict
+        return describe_conflict(first.member.label, first.release, other.member.label, other.release)
     if (conflict := find_rank_conflict(offers)) is not None:
         names = " and ".join(offer.member.label for offer in conflict)
         return f"{names} both have --node-rank={conflict[0].node_rank}: give every node its own rank"
@@ -254,7 +261,8 @@ def assign(
         )
     for offer in offers:
         assignments.setdefault(offer.member.node, outsider._replace(action=plan.action_of(offer)))
-    return tuple(assignments[offer.member.node]._replace(ticket=offer.member.ticket) for offer in offers)
+    release = offers[0].release
+    return tuple(assignments[it.member.node]._replace(ticket=it.member.ticket, release=release) for it in offers)
 
 
 def is_of_other_exchange(found: str, expected: str, is_round_over: Callable[[], bool]) -> bool:

@@ -65,6 +65,8 @@ def plan_round(
     ``roster`` is that of the recorded round, and ``call`` its roll call, if it is still active. ``stopped`` holds
     the ranks of its members that are known to have stopped their workers. ``new_id`` has never been used.
     """
+    if (conflict := find_release_conflict(offers)) is not None:
+        return Plan(REFUSE, record, tuple(it for it in offers if it.release.protocol != conflict[0].release.protocol))
     is_new_job = _is_new_job(record, offers)
     if record.phase in ENDED and not is_new_job:
         return Plan(EXIT, record)
@@ -133,6 +135,12 @@ def is_attended(record: Record, call: RollCall | None, stopped: Collection[int] 
     if record.phase not in ACTIVE or call is None:
         return False
     return len({*call.finished, *call.withdrawn, *call.missing, *stopped}) < len(call.members)
+
+
+def find_release_conflict(offers: Sequence[Offer]) -> tuple[Offer, Offer] | None:
+    """Return two nodes with different protocols, if there are any. The first is a member, or else the newer one."""
+    first = max(offers, key=lambda offer: (offer.known.round, offer.release.protocol))
+    return next(((first, offer) for offer in offers if offer.release.protocol != first.release.protocol), None)
 
 
 def find_unit_conflict(offers: Sequence[Offer]) -> tuple[Offer, Offer] | None:

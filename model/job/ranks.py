@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rallypoint.model.core.node_ids import natural_key
+from rallypoint.model.core.release import Release
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import Member, Record
 
@@ -35,6 +36,7 @@ class Offer(NamedTuple):
     known_launches: tuple[Launch, ...] = ()
     witnessed_round: str = ""
     node_unit: int = 1
+    release: Release = Release()
 
 
 class Ranks(NamedTuple):

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.evidence import Evidence, Failure
 
@@ -46,6 +47,10 @@ DRAIN = "drain"
 RESTART = "restart"
 STOP = "stop"
 NO_SIGNAL = 0  # If an order announces this, kept workers leave their round after its current step.
+
+HEADING = b"this job needs rallypoint 0.7.0+, not 0.6.0 or older\n"
+"""It precedes the stored record. An agent that compares no protocols cannot parse that, so it exits before it joins,
+with an error that quotes the first 60 bytes."""
 
 
 class Order(NamedTuple):
@@ -111,8 +116,19 @@ class Record(NamedTuple):
         return any(node in order.nodes for order in self.orders)
 
 
+def decode_record(text: bytes) -> Record:
+    """Parse the stored record. No text means that no job has started. Raises BrokenDocumentError."""
+    return decode(Record, text.removeprefix(HEADING)) if text else Record()
+
+
+def encode_record(record: Record, replaced: bytes) -> bytes:
+    """Return the text that is to replace another. A round without the heading keeps none, as its members may live."""
+    has_heading = replaced.startswith(HEADING) or decode_record(replaced).round_id != record.round_id
+    return HEADING + encode(record) if has_heading else encode(record)
+
+
 class Label(NamedTuple):
-    """Where a node runs. All releases store it as "HOST" or "HOST[PID]", so that form is part of the protocol."""
+    """Where a node runs. It is stored as "HOST" or "HOST[PID]"."""
 
     hostname: str
     pid: str = ""

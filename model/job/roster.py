@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from rallypoint.model.core.release import Release, describe_conflict
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.record import Member
 from rallypoint.model.job.time_lost import TimeLost
@@ -37,9 +38,8 @@ class RoundSummary(NamedTuple):
     failures: tuple[HostFailure, ...] = ()
     """The failures that have ended the round before."""
     total_lost: TimeLost | None = None
-    """What the job had lost when this round was planned. It is None if the coordinator is of an earlier release."""
+    """What the job had lost when this round was planned. A stored roster may lack it."""
     round_id: str = ""
-    """It is empty once a coordinator of an earlier release has written the history."""
 
     def __str__(self) -> str:
         size = count_nodes(self.nodes)
@@ -69,11 +69,13 @@ class Roster(NamedTuple):
     min_nodes: int = 0
     max_nodes: int = 0
     node_unit: int | None = None
-    """It is None if the coordinator is of an earlier release, which records none of these three options."""
+    """It is None if the roster does not have these three options."""
     latecomers: tuple[str, ...] = ()
     """The rendezvous ids of former members that have missed this round, although they seemed to live."""
     failures: tuple[HostFailure, ...] = ()
     """The most frequent failures of the job's earlier rounds."""
+    release: Release = Release()
+    """That of the round's coordinator. All members have its protocol."""
 
     @property
     def time_lost(self) -> TimeLost:
@@ -81,6 +83,10 @@ class Roster(NamedTuple):
         total = self.history[-1].total_lost if self.history else None
         seconds = self.total_down_s if total is None else total.seconds
         return TimeLost(seconds, is_complete=not seconds and (total is None or total.is_complete))
+
+    def describe_other_release(self, stranger: str, release: Release) -> str:
+        """Say why the ``stranger`` cannot take part in this round's job, or return "" if it can."""
+        return describe_conflict("the job", self.release, stranger, release) if self.members else ""
 
     def has_member_among(self, rendezvous_ids: Collection[str]) -> bool:
         """Return whether one of these leases or heartbeats is that of a member."""

@@ -54,7 +54,7 @@ def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) ->
             if phase.record.phase in ENDED:
                 node = node._replace(predecessor=phase.record)
             return perform(phase, node, RetriedOnce(ReadRound(phase.record, living=True)))
-        case RoundRead() if not phase.has_compared_options and describe_other_options(node.rules, event):
+        case RoundRead() if not phase.has_compared_options and describe_other_options(setup, event):
             comparing = ComparingOptions(Arriving(phase.record, has_compared_options=True), now, now)
             return enter(comparing, node, "the recorded job has other options")
         case RoundRead():
@@ -92,6 +92,9 @@ def check_for_second_job(node: NodeState, found: RoundRead) -> tuple[Log | None,
     On the member's host, a node with other arguments than a job with ``--nnodes=1`` exits after about a second.
     """
     record, roster, setup = found.record, found.roster, node.setup
+    conflict = roster.describe_other_release("this node", setup.release)
+    if conflict and roster.has_member_among(found.living):
+        return None, Problem(Trouble.INVALID, f"run {setup.run_id!r}: {conflict}")
     is_outsider = record.job_id not in (node.known.job_id, node.predecessor.job_id)
     if not (is_outsider and may_be_second_job(setup.launch, roster.launches, node.rules.max_nodes)):
         return None, None

@@ -10,6 +10,7 @@ import math
 from enum import Enum
 from typing import NamedTuple
 
+from rallypoint.model.core.release import Release
 from rallypoint.model.job.assignments import Neighbour
 from rallypoint.model.job.fencing import choose_watched_member
 from rallypoint.model.job.limits import Limits
@@ -18,6 +19,7 @@ from rallypoint.model.job.machine.events import Event, News, RecordRead, RoundRe
 from rallypoint.model.job.machine.phases import Coordinating, Exchanging, Phase, StandingAside, Starting
 from rallypoint.model.job.machine.values import Link, Witness
 from rallypoint.model.job.record import ACTIVE, ENDED, Record
+from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 
 
@@ -28,6 +30,7 @@ class StandbyState(NamedTuple):
     round_id: str = ""
     """The last round whose roster it has read."""
     watched_ticket: str = ""
+    release: Release = Release()
 
 
 def step_standby(state: StandbyState, event: Event, now: float) -> tuple[StandbyState, tuple[Action, ...]]:
@@ -40,6 +43,9 @@ def step_standby(state: StandbyState, event: Event, now: float) -> tuple[Standby
             return state, (ReadRecord(),)
         case RecordRead(record) if record.phase in ACTIVE and record.round_id != state.round_id:
             return state, (ReadRound(record),)
+        case RoundRead(record, roster) if record.round_id != state.round_id and _is_of_other_release(state, roster):
+            # The node has to leave only if that job is alive.
+            return state._replace(round_id=record.round_id), (ReadRound(record, living=True),)
         case RoundRead(record, roster):
             state, members = state._replace(round_id=record.round_id), roster.members
             if (member := choose_watched_member(state.name, members)) is not None:
@@ -47,6 +53,10 @@ def step_standby(state: StandbyState, event: Event, now: float) -> tuple[Standby
                 neighbour = Neighbour(members.index(member), member, member.host, member.liveness_port)
                 return state, (WatchNeighbour(neighbour),)
     return state, ()
+
+
+def _is_of_other_release(state: StandbyState, roster: Roster) -> bool:
+    return bool(roster.describe_other_release(state.name, state.release))
 
 
 def starts_workers_in_advance(record: Record) -> bool:

@@ -141,6 +141,7 @@ def _application(node: NodeState, now: float, host: str, keeps_workers: bool) ->
         known_launches=node.known_launches,
         witnessed_round=node.witnessed_round,
         node_unit=node.rules.node_unit,
+        release=setup.release,
     )
     application = Application(offer, setup.pid, host, setup.liveness_port, down_s=0.0, ports=node.ports.in_use)
     return _with_current_times(application, node, now)

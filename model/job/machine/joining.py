@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rallypoint.model.core.node_ids import process_of
+from rallypoint.model.core.release import describe_conflict
 from rallypoint.model.job import messages, planning
 from rallypoint.model.job.assignments import Assignment
 from rallypoint.model.job.machine.actions import (
+    BestEffort,
     CloseWorkerStore,
     CountRefusals,
     Join,
@@ -70,7 +72,7 @@ from rallypoint.model.job.machine.queuing import give_place_back, may_displace_o
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, fail, perform, sleep
 from rallypoint.model.job.machine.values import Problem, Trouble, WorkerStart
 from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import ENDED, FINISHING, WITHDRAWN
+from rallypoint.model.job.record import ENDED, FINISHING, LEFT, WITHDRAWN
 
 COUNT_AHEAD_S = 5.0  # The nodes are counted before any of them withdraws, or takes the store away.
 MAX_RETRY_PAUSE_S = 2.0
@@ -189,6 +191,10 @@ def _follow_assignment(phase: Entering, node: NodeState, assignment: Assignment)
     if assignment.action == planning.REFUSE:
         kind = Trouble.OTHER_COMMAND if assignment.runs_other_command else Trouble.INVALID
         return fail(phase, node, kind, assignment.refusal)
+    conflict = describe_conflict("the job", assignment.release, "this node", node.setup.release)
+    if conflict and assignment.action != planning.RETRY:  # This coordinator compares no protocols.
+        report = BestEffort(WriteReport(node.tickets[-1], LEFT))
+        return fail(phase, node, Trouble.INVALID, f"run {node.setup.run_id!r}: {conflict}").after(report)
     if assignment.action == planning.BENCH:
         return forget_earlier_rounds(enter(Benched(), node, "the round has no place for it"))
     if assignment.ranks is None or assignment.neighbour is None:

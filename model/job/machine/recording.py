@@ -17,7 +17,7 @@ from rallypoint.model.job.machine.events import Event
 from rallypoint.model.job.machine.state import Ready
 from rallypoint.model.job.machine.values import Link
 
-VERSION = 11
+VERSION = 12
 """Raise it when the machine decides otherwise than in the last release, so that a replay of its steps may differ."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})

@@ -1,7 +1,7 @@
 """A newcomer that does not fit a running job gets the error, and the members go on.
 
-A node of this release compares its options with the job's before it joins. A node that knows nothing of ``node_unit``
-shows only in the rank exchange, and the members then refuse it as ``model/core/refusal.py`` describes.
+Our nodes compare their release and their options with the job's before they join. A node of PyTorch knows nothing of
+``node_unit``. It shows only in the rank exchange, and the members refuse it as ``model/core/refusal.py`` describes.
 
 The members keep their workers, unless the refused node would have completed a unit. While the refusal stands, which is
 for about 15 s, ``set_closed()`` can raise an error and must then be repeated. A node of PyTorch that times out while it
@@ -24,21 +24,23 @@ from rallypoint.model.job.machine.actions import (
 )
 from rallypoint.model.job.machine.events import Entered, Event, MembershipRead, RecordRead, RoundRead, Woken
 from rallypoint.model.job.machine.phases import ComparingOptions, Refusing
-from rallypoint.model.job.machine.state import NodeState, Ready, fail, finish, perform, sleep
+from rallypoint.model.job.machine.state import NodeState, Ready, Setup, fail, finish, perform, sleep
 from rallypoint.model.job.machine.values import Trouble
 from rallypoint.model.job.record import ENDED
-from rallypoint.model.job.rules import Rules
 from rallypoint.model.text import describe_other_bounds
 
 POLL_INTERVAL_S = 0.25
 UNIT_NEEDS_AGENTS = "node_unit needs rallypoint's agent on all nodes: upgrade the others"
 
 
-def describe_other_options(rules: Rules, found: RoundRead) -> str:
-    """Say how this node's options differ from those of a job that has not ended, or return ""."""
-    roster, bounds = found.roster, (rules.min_nodes, rules.max_nodes)
-    if found.record.phase in ENDED or roster.node_unit is None:
+def describe_other_options(setup: Setup, found: RoundRead) -> str:
+    """Say how this node's release or options differ from those of a job that has not ended, or return ""."""
+    roster, rules = found.roster, setup.rules
+    if found.record.phase in ENDED:
         return ""
+    if (conflict := roster.describe_other_release("this node", setup.release)) or roster.node_unit is None:
+        return conflict
+    bounds = rules.min_nodes, rules.max_nodes
     if (roster.min_nodes, roster.max_nodes) != bounds:
         return describe_other_bounds((roster.min_nodes, roster.max_nodes), bounds)
     if roster.node_unit != rules.node_unit:
@@ -50,14 +52,14 @@ def describe_other_options(rules: Rules, found: RoundRead) -> str:
 def step_comparing_options(phase: ComparingOptions, event: Event, node: NodeState, now: float) -> Ready | None:
     """The members of a killed job seem alive for a heartbeat timeout, and living ones seem dead between two rounds.
 
-    So a node with another ``--nnodes`` or ``node_unit`` waits for both times, about 12 s by default, before it exits.
+    So a node that does not fit waits for both times, about 12 s by default, before it exits.
     """
     match event:
         case Entered() | Woken():
             return perform(phase, node, RetriedOnce(ReadRecord()))
         case RecordRead(record):
             return perform(phase, node, RetriedOnce(ReadRound(record, living=True)))
-        case RoundRead(_, roster, living) if difference := describe_other_options(node.rules, event):
+        case RoundRead(_, roster, living) if difference := describe_other_options(node.setup, event):
             members = {process_of(member.rendezvous_id) for member in roster.members}
             if not members.isdisjoint(map(process_of, living)):
                 if now >= phase.since + min(node.limits.heartbeat_s + node.settle_s, node.limits.join_s):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple
 
+from rallypoint.model.core.release import Release
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.limits import Limits
@@ -44,6 +45,7 @@ class Setup(NamedTuple):
     """The Unix time at ``started_at``."""
     is_notified: bool = False
     """Whether the store notifies the members of a change of the record."""
+    release: Release = Release()
 
 
 class Place(NamedTuple):

@@ -9,14 +9,15 @@ from contextlib import suppress
 
 from rallypoint.cli.shared.runs import TCPSTORE, Runs
 from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.store.keyspace import HistoryLostError
 from rallypoint.impl.store.v2 import UnreadableError
-from rallypoint.model.core.codec import decode, encode
+from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.etcd.document import CLOSED
 from rallypoint.model.job import commands, marks
 from rallypoint.model.job.commands import Answer, Command, Observation, Progress, Step, Verdict
-from rallypoint.model.job.record import STOPPED_BY_OPERATOR, Record
+from rallypoint.model.job.record import STOPPED_BY_OPERATOR, Record, decode_record, encode_record
 from rallypoint.model.job.roster import Roster
 
 POLL_INTERVAL_S = 0.25
@@ -72,6 +73,8 @@ class Delivery:
         """Read the job's state. The record is read first, so that replacing it fails if the job has changed since."""
         record = self._read_record()
         roster = decode(Roster, self._read(f"roster/{record.round_id}") or b"[]")
+        if conflict := roster.describe_other_release("this command", RELEASE):
+            raise UnusableError("the job takes no commands from this version", conflict, "use the job's version")
         report = self._runs.report(self._run_id)
         living = frozenset(member.who for member in report.members if member.alive) if report else frozenset()
         for process in sorted(commands.find_awaited_answers(self._progress, record, living)):
@@ -95,10 +98,10 @@ class Delivery:
 
     def _read_record(self) -> Record:
         self._record_text = self._read("record")
-        return decode(Record, self._record_text or b"[]")
+        return decode_record(self._record_text)
 
     def _replace_record(self, record: Record) -> bool:
-        return self._runs.replace_job_record(self._run_id, self._record_text, encode(record))
+        return self._runs.replace_job_record(self._run_id, self._record_text, encode_record(record, self._record_text))
 
 
 def _is_refusal(error: BaseException | None) -> bool:

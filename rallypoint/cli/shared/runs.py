@@ -18,7 +18,7 @@ from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
 from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.job.record import Record
+from rallypoint.model.job.record import decode_record
 from rallypoint.model.job.roster import Roster
 
 PATIENCE = 3.0  # The timeout of one request, in seconds.
@@ -97,7 +97,7 @@ class Runs(ABC):
         """Add the job's record and roster to the report, if the run has valid ones that this user may read."""
         with suppress(ValueError, UnusableError, UnreadableError, OutOfTimeError):
             if text := self.read_job_key(run_id, "record"):
-                record = decode(Record, text)
+                record = decode_record(text)
                 roster = decode(Roster, self.read_job_key(run_id, f"roster/{record.round_id}") or b"[]")
                 return replace(report, record=record, roster=roster)
         return report
