@@ -44,11 +44,13 @@ _Write: TypeAlias = tuple[str, bytes | None]
 
 
 class Lifetime(Protocol):
-    """The lease that a store's keys have: ``ensure`` makes it; ``number`` is etcd's for it."""
+    """The leases that a store's keys have."""
 
-    @property
-    def number(self) -> int: ...
-    def ensure(self, deadline: float) -> None: ...
+    def choose(self, keys: int) -> int:
+        """Return etcd's number of the lease for a write of so many keys."""
+
+    def ensure(self, lease: int, deadline: float) -> None:
+        """Make this lease, if need be again. Raises EtcdUnavailable."""
 
 
 class KeyValue3(KeySpace[Etcd3Http]):
@@ -142,12 +144,12 @@ class KeyValue3(KeySpace[Etcd3Http]):
         answer = self._range({**prefix_range(first), "keys_only": True}, deadline)
         return [found.key[len(first.encode()) :] for found in answer.found]
 
-    def ask(self, path: str, fields: Fields, deadline: float) -> Answer:
-        """Make one attempt at a request, and renew the store's lease if etcd misses it. Raises as ``http.call``."""
+    def ask(self, path: str, fields: Fields, deadline: float, lease: int = 0) -> Answer:
+        """Make one attempt at a request, and make its ``lease`` if etcd misses it. Raises as ``http.call``."""
         while isinstance(answer := self.http.call(path, fields, deadline), Refusal):
             if answer.code != NOT_FOUND or self.lifetime is None:
                 raise refusal_error(answer, self.root)
-            self.lifetime.ensure(deadline)
+            self.lifetime.ensure(lease, deadline)
         return answer
 
     def _range(self, fields: Fields, deadline: float) -> Answer:
@@ -185,23 +187,25 @@ class _Requests(Requests):
         self, conditions: list[Fields], writes: Sequence[_Write], fence: int, mark: int, deadline: float
     ) -> store.Answer:
         """Make the writes and put the mark into the fence, if the conditions hold and the fence is unchanged."""
+        puts = sum(value is not None for _, value in writes)
+        lease = 0 if self._space.lifetime is None else self._space.lifetime.choose(puts)
         fields = {
             "compare": [_unchanged(self._fence_name, fence), *conditions],
-            "success": [self._operation(name, value) for name, value in (*writes, (self._fence_name, b"%x" % mark))],
+            "success": [_operation(name, value, lease) for name, value in (*writes, (self._fence_name, b"%x" % mark))],
             "failure": [{"request_range": {"key": as_base64(self._fence_name)}}],
         }
-        answer = self._space.ask("/kv/txn", fields, deadline)
+        answer = self._space.ask("/kv/txn", fields, deadline, lease)
         if answer.held:
             self.fence, self._fence_mark = answer.revision, b"%x" % mark
         else:
             self.fence, self._fence_mark = next(((it.modified, it.value) for it in answer.parts[0].found), (0, b""))
         return store.Answer(answer.revision if answer.held else 0, fence=self.fence)
 
-    def _operation(self, name: str, value: bytes | None) -> Fields:
-        if value is None:
-            return {"request_delete_range": {"key": as_base64(name)}}
-        lease = 0 if self._space.lifetime is None else self._space.lifetime.number
-        return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
+
+def _operation(name: str, value: bytes | None, lease: int) -> Fields:
+    if value is None:
+        return {"request_delete_range": {"key": as_base64(name)}}
+    return {"request_put": {"key": as_base64(name), "value": b64encode(value).decode(), "lease": lease}}
 
 
 def _batches(writes: Sequence[_Write]) -> Iterator[Sequence[_Write]]:

@@ -121,7 +121,7 @@ NEVER_AWAY = (
     lambda remember, client, *given: vars(client).update(_read_at=math.inf) or remember(client, *given),
 )
 NO_SECRETS = SimpleNamespace(token_hex=lambda size: "00" * size)
-UNKEPT_STORE = "etcd3.rendezvous:StoreLease", "hold", lambda hold, lease: None
+UNKEPT_STORE = "etcd3.leases:RoundLeases", "hold", lambda hold, lease: None
 
 
 # --- examples ---------------------------------------------------------------------------------------------------

@@ -108,7 +108,10 @@ class _JobLease(NamedTuple):
 
     number: int
 
-    def ensure(self, deadline: float) -> None:
+    def choose(self, keys: int) -> int:
+        return self.number
+
+    def ensure(self, lease: int, deadline: float) -> None:
         raise Unavailable("the keys of the job have expired")
 
 

@@ -314,3 +314,27 @@ def test_a_wait_for_extra_data_takes_its_timeout(simulated, timeout):
         version = rendezvous.rendezvous_barrier()[0]
         with script.takes(3), pytest.raises(RendezvousTimeoutError):
             rendezvous.load_extra_data(version, "absent", timeout)
+
+
+# --- the store of a round on the v3 API -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("backend", [ETCD3])
+@pytest.mark.parametrize("writer", [0, 1])
+def test_keys_outlive_their_writer_until_the_last_member_has_left(simulated, writer):
+    keys = [f"key/{number}" for number in range(400)]
+
+    @simulated
+    def _(script):
+        handlers = [script.handler(2, 2) for _ in range(2)]
+        script.meet(*handlers)
+        handlers.sort(key=lambda handler: handler._rdzv_impl._worker.rank != writer)
+        stores = [handler._rdzv_impl.setup_kv_store(1) for handler in handlers]
+        stores[0].multi_set(keys, keys)
+        handlers[0]._rdzv_impl.leave()
+        script.sleep(1300)
+        handlers[1]._rdzv_impl.leave()
+        script.sleep(390)
+        assert stores[1].num_keys() == len(keys)
+        script.sleep(220)
+        assert stores[1].num_keys() == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -425,6 +426,19 @@ def test_a_store_that_has_lost_its_lease_loses_no_later_write(make: Make, v3: Et
     v3.perform(model.Revoke(handler._rdzv_impl._store_lease.name), soon())
     store.set("after", "v")
     assert (store.check(["before"]), store.check(["after"])) == (False, True)
+
+
+def test_no_lease_has_most_keys_of_a_large_store(make: Make, v3: EtcdV3) -> None:
+    """With users, etcd 3.5.30 and later check every key of a lease for each put."""
+    stores = [info.store for info in meet(*(make(3, 3) for _ in range(3)))]
+    for number in range(0, 360, 20):
+        keys = [f"{number + offset}" for offset in range(20)]
+        stores[number // 120].multi_set(keys, keys)
+    stores[0].multi_set([f"many/{number}" for number in range(1600)], ["v"] * 1600)
+    leases = Counter(node.lease for node in v3.view(stores[0].prefix, soon(), anew=True))
+    assert leases.total() > 1960
+    assert None not in leases
+    assert max(leases.values()) < 300
 
 
 def store_at(port: int, prefix: str) -> EtcdStore:
