@@ -119,7 +119,7 @@ def _explaining_errors(create: Creator, backend: str) -> Creator:
         from torch.distributed.elastic.rendezvous import RendezvousError
 
         from rallypoint.impl.agent.launch_line import torchrun_arguments
-        from rallypoint.impl.agent.mistakes import find_mistakes
+        from rallypoint.impl.agent.mistakes import check_id, find_mistakes
         from rallypoint.impl.agent.output import without_traceback
         from rallypoint.impl.agent.private_names import check_private_names
         from rallypoint.impl.core.log import tell
@@ -128,6 +128,7 @@ def _explaining_errors(create: Creator, backend: str) -> Creator:
         options = _read_options(params.config, backend)
         with without_traceback(ValueError, UnusableError, RendezvousError, KeyboardInterrupt):
             if args := torchrun_arguments():
+                check_id(args, params.max_nodes)
                 for mistake in find_mistakes(args, options, (params.min_nodes, params.max_nodes)):
                     tell(mistake, logging.WARNING)
             check_private_names(options)

@@ -144,12 +144,13 @@ def success_is_complete(config: Config, state: State) -> bool:
 
 
 def idle_exit_is_earned(config: Config, state: State) -> bool:
-    """A node exits with 0 without work only if a job with its own command has succeeded.
+    """A node exits with 0 without work only if a job with its own command has succeeded since it started.
 
     If the node has joined a job or seen it running, it is the last such job. A node that has heard of a failure fails.
     """
     return all(
-        node.memory.outcome != FAILED
+        int(node.id) not in config.late
+        and node.memory.outcome != FAILED
         and any(
             (int(node.id) in config.others) in store.succeeded and node.memory.launch in (0, store.launch)
             for store in (*state.store.lost, state.store.summarize(config.others))

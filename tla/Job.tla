@@ -89,6 +89,9 @@ FatalExits == 0     \* a worker exits with a code that forbids a restart
 StoreLosses == 0    \* the store comes back empty; its host, if it has one, has died and is started again
 NextJobs == 0       \* after the host has exited, the host of another job opens a store at the same address
 
+\* The set of nodes that start only after the job has ended, as when a user launches the same line again.
+Late == {}
+
 \* JobProof assumes that this is FALSE.
 MayLoseStore == StoreLosses > 0 \/ NextJobs > 0
 
@@ -425,8 +428,9 @@ AnnouncesSignal(workers) == workers = "running"
 \* An exit code that the user has named as fatal ends the job, whatever restarts are left.
 HeedsFatalExit == TRUE
 
-\* A node exits with 0 without work only if its own command has run.  A running job takes in no other command.
-IsOwnJob(i) == \E j \in Members : (j \in Others) = (i \in Others)
+\* A node exits with 0 without work only if its own command has run since it started.
+\* A running job takes in no other command.
+IsOwnJob(i) == i \notin Late /\ \E j \in Members : (j \in Others) = (i \in Others)
 RunsOtherCommand(i) == Members # {} /\ \A j \in Members : (j \in Others) # (i \in Others)
 
 \* A standby never takes the place of a member that is still there.
@@ -699,7 +703,9 @@ Perform(i, action) ==
 (* The steps of a node between rounds. *)
 
 \* A node joins.  While the last round is in doubt, it stays out, so that the members can come back.
-Join(i) == w[i].pc = "queuing" /\ Record.phase \notin Ended /\ ~Record.doubt /\ Offer(i, Delivered(i)) /\ Free
+Join(i) ==
+    /\ w[i].pc = "queuing" /\ i \notin Late /\ Record.phase \notin Ended /\ ~Record.doubt
+    /\ Offer(i, Delivered(i)) /\ Free
 
 \* Node i has been through a rendezvous and waits for its assignment, and it has received one with this action.
 Exchanges(i) == w[i].pc = "joining" /\ i \notin Names(store.joining) /\ Record.phase \notin Ended
@@ -793,7 +799,8 @@ HavingSeenStore(m) == [m EXCEPT !.home = IF @ = 0 THEN Incarnation ELSE @]
 
 \* A node reads the record before it joins, and takes the job that runs there for its own.
 FollowJob(i) ==
-    /\ MayLoseStore /\ w[i].pc = "queuing" /\ Record.phase \notin Ended /\ w[i].memory.job # JobOf(Record.round) /\ Free
+    /\ MayLoseStore /\ w[i].pc = "queuing" /\ i \notin Late /\ Free
+    /\ Record.phase \notin Ended /\ w[i].memory.job # JobOf(Record.round)
     /\ Become(i, store, Remembering(i, HavingSeenStore(Following(i, Record.round))))
 
 \* A node without a place hears of an end: from the closed run, from the record of the job that it has seen running,
@@ -826,7 +833,7 @@ IsNotNeeded(i) ==
     IN  /\ m.outcome # "failed"
         /\ IF Host = {} THEN phase \in Ended \/ IsMixedSuccess(FALSE) ELSE ~HasMissedJob(i, phase, job)
         /\ IF phase \in Ended THEN phase = "succeeded" /\ hasRoster /\ IsOwnJob(i)
-           ELSE m.source = "run" /\ m.outcome = "succeeded" /\ w[i].workers # "failed"
+           ELSE m.source = "run" /\ m.outcome = "succeeded" /\ w[i].workers # "failed" /\ i \notin Late
 ReadOutcome(i) ==
     /\ MayLoseStore /\ w[i].pc = "shut out" /\ ~w[i].memory.closes /\ Free
     /\ Stop(i, store, IF IsNotNeeded(i) THEN "not needed" ELSE "exited")
@@ -1261,11 +1268,11 @@ HostStaysOrEnds == Record.phase \in Ended \/ Record.round = 0 \/ \A i \in Host :
 SuccessIsComplete ==
     Record.phase = "succeeded" => \A i \in Members : w[i].workers = "succeeded" /\ w[i].given.round = Record.round
 
-\* A node exits with 0 without work only if a job with its own command has succeeded.
+\* A node exits with 0 without work only if a job with its own command has succeeded since it started.
 \* If the node has joined a job or seen it running, it is the last such job.  A node that has heard of a failure fails.
 IdleExitIsEarned ==
     \A i \in Slots : w[i].pc = "not needed" =>
-        /\ w[i].memory.outcome # "failed"
+        /\ i \notin Late /\ w[i].memory.outcome # "failed"
         /\ \E s \in Elements(store.lost) \cup {Summary} : (i \in Others) \in s.succeeded /\ w[i].memory.launch \in {0, s.launch}
 
 \* A newcomer gets into a later round only with a command that ran in the round before.

@@ -1,5 +1,4 @@
 # The example training on two to four pods. Use your own image, with rallypoint and examples/train.py in it.
-# After the training has ended, new pods exit at once with its outcome.
 # Without terminationGracePeriodSeconds, Kubernetes kills an evicted pod after 30 s.
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -36,8 +35,21 @@ spec:
             - name: RUN_ID  # a new id for each job, even if its name is the same
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}
-          command: [torchrun]
+          # torchrun fails in a pod that starts after the training has ended, as one may that has waited for a machine.
+          # RUN_ID belongs to this Job alone, so such a pod can take the outcome from etcd.
+          command:
+            - sh
+            - -c
+            - |
+              "$@" &
+              trap 'kill $!; wait $!; exit $?' TERM
+              wait $! && exit
+              code=$?
+              rallypoint status --endpoint=etcd:2379 --run-id="$RUN_ID" --json=- | grep -q '"outcome": "succeeded"' ||
+                exit $code
+            - sh
           args:
+            - torchrun
             - --nnodes=2:4
             - --nproc-per-node=1
             - --rdzv-backend=rallypoint-etcd3

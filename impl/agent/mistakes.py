@@ -76,12 +76,20 @@ def _find_invalid_values(args: Namespace) -> Iterator[str]:
             )
 
 
+def check_id(args: Namespace, max_nodes: int) -> None:
+    """Raise ValueError for an empty ``--rdzv-id``. torchrun would give each node a random one of its own."""
+    if max_nodes > 1 and getattr(args, "rdzv_id", None) == "":
+        raise ValueError(
+            "--rdzv-id is empty, so no two nodes could meet. "
+            "Give all nodes the same id, and check that any variable in it is set"
+        )
+
+
 def find_mistakes(args: Namespace, options: Options, bounds: tuple[int, int]) -> Iterator[str]:
     """Yield a warning for each part of the launch line that is dropped, or that keeps the job from training."""
     with suppress(*_FOREIGN_ARGUMENTS):
         yield from _find_dropped_options(args)
         yield from _find_missing_program(args)
-        yield from _find_empty_id(args, bounds)
         yield from _find_wrong_addresses(args, bounds)
         yield from _compare_with_rank_table(args, options, bounds)
         yield from _compare_with_slurm(args, bounds, os.environ)
@@ -134,14 +142,6 @@ def _is_importable(package: str) -> bool:
     if package in sys.modules:
         return True
     return bool(package and (PathFinder.find_spec(package, [os.curdir]) or importlib.util.find_spec(package)))
-
-
-def _find_empty_id(args: Namespace, bounds: tuple[int, int]) -> Iterator[str]:
-    if bounds[1] > 1 and args.rdzv_id == "":
-        yield (
-            "--rdzv-id is empty, so each node draws a random id, and no two nodes can meet. "
-            "Give all nodes the same id, and check that any variable in it is set"
-        )
 
 
 def _compare_with_rank_table(args: Namespace, options: Options, bounds: tuple[int, int]) -> Iterator[str]:

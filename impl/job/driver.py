@@ -73,8 +73,6 @@ from rallypoint.model.job.record import Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
 
-_runs_of_this_process: set[str] = set()
-
 
 class NodeSpec(NamedTuple):
     """What PyTorch's agent knows about its node."""
@@ -132,7 +130,6 @@ class Driver:
         self.problems = Problems()
         bell = rendezvous.job_bell()
         setup = self._describe_setup(rules, spec, is_notified=bell is not None)
-        _runs_of_this_process.add(handler.run_id)
         rendezvous.node_name = setup.label
         self._trace = JobTrace(setup)
         self._job = JobStore(rendezvous.job_store(), bell, self._trace)
@@ -321,7 +318,6 @@ class Driver:
             monitor_interval_s=spec.monitor_interval,
             pid=os.getpid(),
             liveness_port=self.connections.liveness.port,
-            ran_before=handler.run_id in _runs_of_this_process,
             started_at=time.monotonic(),
             wall_time=time.time(),
             is_notified=is_notified,

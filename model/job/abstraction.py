@@ -141,6 +141,7 @@ class Agent(NamedTuple):
     launch: Launch
     is_on_tcp_store: bool
     hosts_store: bool
+    came_late: bool
 
 
 @cache
@@ -291,9 +292,9 @@ def keeps_hosting(rules: Rules, record: Record, living: frozenset[str]) -> bool:
     return isinstance(ready.phase, Hosting)
 
 
-def is_not_needed(rules: Rules, record: Record, launch: Launch, roster: Roster) -> bool:
-    """Does a node that has come too late for this job exit with 0?"""
-    node = _node(rules)._replace(came_late=True, setup=_node(rules).setup._replace(launch=launch))
+def is_not_needed(rules: Rules, record: Record, launch: Launch, roster: Roster, *, came_late: bool) -> bool:
+    """Does a node that has no place when this job ends exit with 0?"""
+    node = _node(rules)._replace(came_late=came_late, setup=_node(rules).setup._replace(launch=launch))
     ready = _feed(ShutOut(Problem(Trouble.CLOSED)), node, RoundRead(record, roster))
     return ready.phase == Reporting(ReturnResult(was_needed=False))
 
@@ -302,7 +303,7 @@ def remembering(agent: Agent, job_id: str, *, has_joined: bool, is_stranger: boo
     """Return the state of a node without a place that has last seen this job running."""
     setup = _node(agent.rules).setup._replace(launch=agent.launch, store_outlives_job=not agent.is_on_tcp_store)
     link = Link(hosts_store=agent.hosts_store, has_joined=has_joined or None, is_stranger=is_stranger)
-    return NodeState(setup, link, job_id=job_id)
+    return NodeState(setup, link, came_late=agent.came_late, job_id=job_id)
 
 
 def closes_run(node: NodeState, problem: Problem) -> bool:

@@ -39,25 +39,20 @@ def merge_launches(launches: Iterable[Launch]) -> tuple[Launch, ...]:
     return tuple(merged.values())
 
 
-def why_another_job(
-    mine: Launch, launches: Iterable[Launch], *, came_late: bool, ran_before: bool, finished_before: bool = False
-) -> str:
+def why_another_job(mine: Launch, launches: Iterable[Launch], *, came_late: bool, finished_before: bool = False) -> str:
     """Return why this node does not belong to the job with these ``launches``, or "" if it does.
 
-    ``came_late``: the job was over when the node started. ``ran_before``: an earlier call in this process was part of
-    it. ``launches`` is empty if the job left no record, because it had a node of PyTorch or of an earlier release.
+    A node that ``came_late`` belongs to no job, because an equal command may run an edited script or read other data.
+    ``launches`` is empty if the job left no record, because it had a node of PyTorch.
     ``finished_before`` is what ``has_finished_and_left`` said when the node started.
     """
-    known = tuple(launches)
+    if came_late:
+        return "it had ended before this node came"
     if finished_before:
         return "this node had finished its part before this launch"
-    if came_late and ran_before:
-        return "this process has run it before"
-    if not known:
-        return "it left no record of its command" if came_late else ""
-    # After the job, another time in the command is what tells the next job from a late node.
-    expected = _stable_command if came_late else _expected_command
-    alike = [launch for launch in known if _matches(expected(launch, mine), mine.command)]
+    if not (known := tuple(launches)):
+        return ""
+    alike = [launch for launch in known if _matches(_expected_command(launch, mine), mine.command)]
     if not alike:
         return "it ran another command"
     if not any(_matches(launch.slurm, mine.slurm) for launch in alike):
@@ -118,22 +113,14 @@ def is_later_slurm_launch(mine: tuple[str, ...], launches: Iterable[Launch]) -> 
 
 def _expected_command(launch: Launch, mine: Launch) -> tuple[str, ...]:
     """Return the command of ``launch``, with ANY for each word that ``mine`` is not known to mean differently."""
-    free = _find_equal(launch.undated, mine.undated)
+    free = _find_equal(launch.undated, mine.undated) | _find_equal(launch.stable, mine.stable)
     if not launch.stable:  # The digest of a word with an address says nothing about the rest of that word.
         free |= set(range(len(mine.stable))) - _find_equal(mine.stable, mine.command)
-    return _with_any(_stable_command(launch, mine), free)
-
-
-def _stable_command(launch: Launch, mine: Launch) -> tuple[str, ...]:
-    return _with_any(launch.command, _find_equal(launch.stable, mine.stable))
+    return tuple(ANY if index in free else word for index, word in enumerate(launch.command))
 
 
 def _find_equal(first: tuple[str, ...], second: tuple[str, ...]) -> set[int]:
     return {index for index, (one, other) in enumerate(zip(first, second, strict=False)) if one == other}
-
-
-def _with_any(words: tuple[str, ...], positions: Collection[int]) -> tuple[str, ...]:
-    return tuple(ANY if index in positions else word for index, word in enumerate(words))
 
 
 def _merge(first: tuple[str, ...], second: tuple[str, ...]) -> tuple[str, ...]:

@@ -52,7 +52,8 @@ def replace_store(agent: Agent, store: Store, worker: Worker, others: tuple[int,
 
 def moves(agent: Agent, store: Store, worker: Worker) -> Iterator[Move]:
     memory, record = worker.memory, store.record
-    if worker.pc == "queuing" and record.phase not in ENDED and memory.job != store.planned(record.round).job:
+    may_follow = worker.pc == "queuing" and not agent.came_late
+    if may_follow and record.phase not in ENDED and memory.job != store.planned(record.round).job:
         following = _following(store, memory, record.round)._replace(home=memory.home or store.incarnation)
         yield Move("FollowJob", store, worker._replace(memory=following))
     if memory.closes:

@@ -156,18 +156,10 @@ class Rules:
         return runs_other_command(mine, launches, is_relaunch=is_relaunch)
 
     def why_another_job(
-        self,
-        mine: Launch,
-        launches: Sequence[Launch],
-        *,
-        came_late: bool,
-        ran_before: bool,
-        finished_before: bool = False,
+        self, mine: Launch, launches: Sequence[Launch], *, came_late: bool, finished_before: bool = False
     ) -> str:
         """A node exits with 0 without work only if the job that has succeeded is its own."""
-        return why_another_job(
-            mine, launches, came_late=came_late, ran_before=ran_before, finished_before=finished_before
-        )
+        return why_another_job(mine, launches, came_late=came_late, finished_before=finished_before)
 
     def is_mixed_success(self, has_exit_barrier: bool) -> bool:
         """A success that etcd does not record is that of a mixed job, or its record is lost.

@@ -72,6 +72,8 @@ class Config:
     """The node that hosts the store, if any."""
     others: tuple[int, ...] = ()
     """The nodes that run another command."""
+    late: tuple[int, ...] = ()
+    """The nodes that start only after the job has ended."""
     ports: int = 1
     """How many ports the workers' store may use."""
     unguarded_blocks: bool = False
@@ -115,10 +117,12 @@ def moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
         if store.may_be_lost:
             return
         launch, roster = _launch(config, worker.id), Roster(store.members, store.launches)
-        pc = "not needed" if abstraction.is_not_needed(config.rules, store.record, launch, roster) else "exited"
+        is_late = int(worker.id) in config.late
+        is_not_needed = abstraction.is_not_needed(config.rules, store.record, launch, roster, came_late=is_late)
+        pc = "not needed" if is_not_needed else "exited"
         yield Move("LearnOfEnd", *_stopped(_without(store, worker.id), worker, pc))
     elif worker.pc == "queuing":
-        if abstraction.joins(config.rules, store.record):
+        if int(worker.id) not in config.late and abstraction.joins(config.rules, store.record):
             yield Move("Join", *_joined(config, store, worker))
     elif worker.id not in _names(store.joining):
         yield from _exchange_moves(config, store, worker)
@@ -172,10 +176,9 @@ def _launch(config: Config, name: str) -> Launch:
 
 
 def _lost_store_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
-    agent = abstraction.Agent(
-        config.rules, _launch(config, worker.id), bool(config.host), int(worker.id) in config.host
-    )
-    if int(worker.id) == min(config.host, default=0):
+    slot, launch = int(worker.id), _launch(config, worker.id)
+    agent = abstraction.Agent(config.rules, launch, bool(config.host), slot in config.host, slot in config.late)
+    if slot == min(config.host, default=0):
         yield from lost_store.replace_store(agent, store, worker, config.others)
     yield from lost_store.moves(agent, store, worker)
     for memory in lost_store.hear_of_end(agent, store, worker):

@@ -104,7 +104,7 @@ def test_a_newcomer_with_a_taken_rank_is_refused_alone():
 @pytest.mark.parametrize(("command", "is_same"), [("train 3", True), ("evaluate 1", False), ("train 1 x", False)])
 def test_only_arguments_that_differ_among_the_members_may_differ(command, is_same):
     launches = merge_launches([Launch("r", ("train", "1")), Launch("r", ("train", "2"))])
-    why = why_another_job(Launch("r", tuple(command.split())), launches, came_late=True, ran_before=False)
+    why = why_another_job(Launch("r", tuple(command.split())), launches, came_late=False)
     assert bool(why) != is_same
 
 
@@ -127,9 +127,8 @@ def test_bounds_that_no_job_can_have_are_refused(low, high):
 
 @pytest.mark.parametrize("came_late", [True, False])
 def test_a_job_without_a_recorded_command_belongs_only_to_nodes_that_saw_it_run(came_late):
-    why = why_another_job(Launch("r", ("train",)), (), came_late=came_late, ran_before=False)
+    why = why_another_job(Launch("r", ("train",)), (), came_late=came_late)
     assert bool(why) == came_late
-    assert why != why_another_job(Launch("r", ("train",)), [Launch("r", ("test",))], came_late=True, ran_before=False)
 
 
 @pytest.mark.parametrize(

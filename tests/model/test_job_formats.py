@@ -40,8 +40,7 @@ def test_a_stored_value_of_the_wrong_type_is_an_error(field, value, has_later_fi
 
 @pytest.mark.parametrize("difference", ["none", "address", "text", "text beside an address"])
 @pytest.mark.parametrize("earlier", ["none", "one", "both"])
-@pytest.mark.parametrize("came_late", [False, True])
-def test_a_memory_address_in_a_command_is_no_difference(difference, earlier, came_late):
+def test_a_memory_address_in_a_command_is_no_difference(difference, earlier):
     """Members of an earlier release have no digests without the address, so any word with an address may differ."""
     has_address = "address" in difference
     command, stable = ("train", "f at 1" if has_address else "f"), ("train", "f")
@@ -54,10 +53,7 @@ def test_a_memory_address_in_a_command_is_no_difference(difference, earlier, cam
     launches = identity.merge_launches(members)
     differs = difference == "text" or (word == "g" and earlier == "none")
     assert identity.runs_other_command(mine, launches, is_relaunch=True) == differs
-    is_unprovable = came_late and has_address and earlier != "none"
-    assert bool(identity.why_another_job(mine, launches, came_late=came_late, ran_before=False)) == (
-        differs or is_unprovable
-    )
+    assert bool(identity.why_another_job(mine, launches, came_late=False)) == differs
 
 
 @pytest.mark.parametrize("nodes", [1, 100, 10_000])
@@ -68,13 +64,15 @@ def test_all_members_can_read_a_signal_before_it_is_due(nodes, is_notified):
     assert is_notified or lead_s == LIMITS.announce_s or lead_s > limits.poll_interval_s(nodes)
 
 
-def test_a_step_of_version_7_replays_although_its_link_has_one_more_field():
+def test_a_step_of_version_7_replays_although_its_link_and_its_setup_have_one_more_field():
     setup = make_node().setup
     last = life.begin(setup)
     ready = life.advance(last, events.Entered(), Link("id"), 0.0)
     step = recording.describe_step(last, events.Entered(), 0.0, ready)
     stored = step._replace(link={"Link": [*step.link["Link"], "the first job"]})
-    assert list(recording.replay(Began(7, recording.to_json(setup)), [(1, stored)])) == [(1, events.Entered(), ready)]
+    stored_setup = recording.to_json(setup)
+    stored_setup["Setup"].insert(15, True)
+    assert list(recording.replay(Began(7, stored_setup), [(1, stored)])) == [(1, events.Entered(), ready)]
 
 
 @pytest.mark.parametrize("flaw", ["none", "reason", "phase", "checksum", "event"])

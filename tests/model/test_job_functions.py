@@ -55,7 +55,7 @@ def test_only_the_launch_time_is_no_difference(text, is_dated, extra, late):
     expected = (() if is_dated and text == 0 else (1,)) + ((2,), (), (3,))[extra]
     assert identity.find_differing_words(mine, launches) == expected
     assert identity.runs_other_command(mine, launches, is_relaunch=True) == bool(expected)
-    why = identity.why_another_job(mine, launches[1:], came_late=late, ran_before=False)
+    why = identity.why_another_job(mine, launches[1:], came_late=late)
     assert bool(why) == (late or bool(expected))
 
 
@@ -64,8 +64,8 @@ def test_only_the_launch_time_is_no_difference(text, is_dated, extra, late):
 @pytest.mark.parametrize("late", [False, True])
 def test_another_slurm_step_is_another_job(job, step, late):
     theirs, mine = Launch("r", ("train",), ("0", "0")), Launch("r", ("train",), (str(job), str(step)))
-    why = identity.why_another_job(mine, [theirs], came_late=late, ran_before=False)
-    assert (why != "") == ((job, step) != (0, 0))
+    why = identity.why_another_job(mine, [theirs], came_late=late)
+    assert (why != "") == (late or (job, step) != (0, 0))
     assert identity.is_later_slurm_launch(mine.slurm, [theirs]) == (job == 0 and step != 0)
     assert not identity.is_later_slurm_launch((), [theirs, Launch("r", ("train",))])
 

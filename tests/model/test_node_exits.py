@@ -92,10 +92,20 @@ def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, dou
     play.run(event=events.Failed(Problem(kind)))
     if phase == RUNNING or doubt == "predecessor":
         succeeds = kind is Trouble.CLOSED_AS_SUCCESS and doubt in ("none", "predecessor", "other command")
+        succeeds &= phase != SUCCEEDED
     else:
-        succeeds = phase == SUCCEEDED and doubt not in ("other command", "finished before")
+        succeeds = phase == SUCCEEDED and doubt not in ("came late", "other command", "finished before")
     assert play.all(do.ReturnResult) == ([do.ReturnResult(was_needed=False)] if succeeds else [])
     assert not play.did(do.CloseRun)
+
+
+@pytest.mark.parametrize("has_seen_job", [False, True])
+def test_a_node_that_has_started_without_etcd_succeeds_only_with_a_job_that_it_has_seen_running(has_seen_job):
+    node = Play(phases.Arriving(), make_node(launch=LAUNCH), is_reachable=False).run(phases.Queuing).node
+    node = node._replace(job_id=RECORD.job_id if has_seen_job else "")
+    play = Play(phases.Joining(), node, record=RECORD._replace(phase=SUCCEEDED), roster=Roster(MEMBERS, (LAUNCH,)))
+    play.run(event=events.Failed(Problem(Trouble.CLOSED_AS_SUCCESS)))
+    assert play.trouble is (None if has_seen_job else Trouble.CLOSED)
 
 
 @pytest.mark.parametrize(

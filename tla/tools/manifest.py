@@ -255,7 +255,7 @@ def changed(config: Config, changes: Sequence[str]) -> Config:
         lowest, highest = constants.get(low, 1), constants.get(high, 1)
         if not 1 <= lowest <= highest:
             raise UnusableError(f"{low}={lowest}, {high}={highest}", config.name, f"choose 1 <= {low} <= {high}")
-    named = [slot for name in ("Theirs", "Others") for slot in constants.get(name, [])]
+    named = [slot for name in ("Theirs", "Others", "Late") for slot in constants.get(name, [])]
     if named and max(named) >= constants["N"]:
         raise UnusableError(f"N={constants['N']}", config.name, f"its workers differ: choose N > {max(named)}")
     return replace(config, constants=constants)

@@ -26,7 +26,7 @@ def declared(text: str) -> tuple[str, ...]:
 @cache
 def settable(text: str) -> tuple[str, ...]:
     """Return the names to which a cfg file can give a value: the constants, and definitions that give a default."""
-    return (*declared(text), *re.findall(r"^(\w+) == (?:0|FALSE) *$", text, re.M))
+    return (*declared(text), *re.findall(r"^(\w+) == (?:0|FALSE|\{\}) *$", text, re.M))
 
 
 @cache

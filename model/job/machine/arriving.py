@@ -42,8 +42,8 @@ def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) ->
     setup = node.setup
     match event:
         case Entered():
-            # Until the store says otherwise, assume that a job which this process has already run is over.
-            node = node._replace(came_late=setup.ran_before and setup.store_outlives_job, joining_since=now)
+            # A TCPStore that cannot be reached yet has no earlier job.
+            node = node._replace(came_late=None if setup.store_outlives_job else False, joining_since=now)
             return perform(phase, node, RetriedOnce(ReadRecord()))
         case RecordRead(record):
             return perform(Arriving(record), node, RetriedOnce(ReadClosed()))

@@ -163,7 +163,8 @@ def _knows_own_store(node: NodeState) -> bool:
 def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> Ready:
     """Decide how a node ends that has found its run closed.
 
-    A node exits with 0 only if the job that has succeeded is its own.
+    A node exits with 0 only if the job that has succeeded is its own. For that, it must have found the run open when
+    it started, or have seen the job running.
 
     If etcd loses its data as the job succeeds, a standby cannot compare its command with the job's. It exits with 1, or
     starts the job again if it finds the run open. A mixed job records no command, so its standbys exit with 0 whatever
@@ -174,7 +175,9 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     is_stale = record.job_id == node.predecessor.job_id and not node.came_late
     outcome = record.phase if record.phase in ENDED and not is_stale else ""
     is_final = retries.is_closed_for_good(
-        NO_RECORD if is_stale else record, came_late=node.came_late, store_outlives_job=node.setup.store_outlives_job
+        NO_RECORD if is_stale else record,
+        came_late=bool(node.came_late),
+        store_outlives_job=node.setup.store_outlives_job,
     )
     node = node._replace(is_end_final=is_final)
     if outcome == FAILED:
@@ -192,11 +195,11 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
         return _reject(node, f": {messages.MISSED_ROSTER}", "the roster has ended with the store")
     if not outcome and node.had_workers_failed:
         return _reject(node, ", and the workers of this node have failed", "its own workers have failed")
+    came_late = not node.job_id if node.came_late is None else node.came_late
     why = node.rules.why_another_job(
         node.setup.launch,
         found.roster.launches if has_succeeded else (),
-        came_late=node.came_late or (has_succeeded and is_stale),
-        ran_before=node.setup.ran_before,
+        came_late=came_late or (has_succeeded and is_stale),
         finished_before=node.finished_before,
     )
     if why:
@@ -215,7 +218,7 @@ def _reject(node: NodeState, why: str, reason: str) -> Ready:
 
 def _exit_as_not_needed(node: NodeState) -> Ready:
     """Exit with 0 as a standby that was never needed. ``elastic_launch`` then returns an empty dictionary."""
-    line = "the job has succeeded; this node is not needed. A new job needs its own --rdzv-id"
+    line = "the job has succeeded; this node is not needed"
     return enter(Reporting(ReturnResult(was_needed=False)), node, "its job has succeeded").after(Log(line, "WARNING"))
 
 

@@ -80,6 +80,12 @@ def _read_link(recorded: Stepped) -> Link | None:
     return recorded.link and Link(*from_json(recorded.link["Link"][: len(Link._fields)]))
 
 
+def _read_setup(began: Began) -> state.Setup:
+    """Up to version 11, a setup has one more field before ``started_at``, which no longer exists."""
+    fields, place = from_json(began.setup["Setup"]), state.Setup._fields.index("started_at")
+    return state.Setup(*fields[:place], *fields[place + (began.version <= 11) :])
+
+
 class ReplayError(Exception):
     """The machine makes a recorded step differently."""
 
@@ -88,7 +94,7 @@ def replay(began: Began, steps: Iterable[tuple[int, Stepped]]) -> Iterator[tuple
     """Make the steps of these numbered lines again, and yield each. Raises ReplayError."""
     number = 0
     try:
-        last = life.begin(from_json(began.setup))
+        last = life.begin(_read_setup(began))
         for number, recorded in steps:
             event, link = from_json(recorded.event), _read_link(recorded) or last.node.link
             ready = life.advance(last, event, link, recorded.time)

@@ -38,8 +38,6 @@ class Setup(NamedTuple):
     monitor_interval_s: float = 0.1
     pid: int = 0
     liveness_port: int = 0
-    ran_before: bool = False
-    """Whether this process has already run a job under this id."""
     started_at: float = 0.0
     wall_time: float = 0.0
     """The Unix time at ``started_at``."""
@@ -100,8 +98,8 @@ class NodeState(NamedTuple):
     setup: Setup
     link: Link = Link()
 
-    came_late: bool = False
-    """Whether the run was closed when this node started."""
+    came_late: bool | None = False
+    """Whether the run was closed when this node started. It is None if etcd could not be asked."""
     finished_before: bool = False
     """Whether an earlier agent on this machine had finished its part of the job."""
     has_inspected_machine: bool = False

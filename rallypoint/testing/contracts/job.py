@@ -116,13 +116,13 @@ def records_survive_their_text(number: int, missing: list[int], is_full: bool) -
 
 
 @Contract.drawing(words=st.lists(st.tuples(BELOW_2, BELOW_2, BELOW_3), min_size=1, max_size=2))
-def only_the_same_job_may_exit_idle(words: list[tuple[int, int, int]], late: bool, before: bool, done: bool) -> None:
+def only_the_same_job_may_exit_idle(words: list[tuple[int, int, int]], late: bool, done: bool) -> None:
     """Each word is given for two members and for this node. Only where the members differ, this node may differ too."""
     first, second, mine = (Launch("r", tuple(NAMES[word[n]] for word in words)) for n in range(3))
     launches = identity.merge_launches([first, second])
-    why = identity.why_another_job(mine, launches, came_late=late, ran_before=before, finished_before=done)
+    why = identity.why_another_job(mine, launches, came_late=late, finished_before=done)
     is_same = all(one != other or one == own for one, other, own in words)
-    assert (why == "") == (is_same and not done and not (late and before))
+    assert (why == "") == (is_same and not done and not late)
 
 
 @Contract.drawing(phase=PHASE_INDEXES, standings=STANDINGS)

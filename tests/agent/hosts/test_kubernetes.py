@@ -9,6 +9,7 @@ import os
 import re
 import secrets
 import shutil
+import signal
 import ssl
 import subprocess
 import sys
@@ -175,11 +176,28 @@ def run_pod(pod, endpoint):
     for variable in container["env"]:
         label = re.fullmatch(r"metadata\.labels\['(.+)'\]", variable["valueFrom"]["fieldRef"]["fieldPath"])[1]
         variables[variable["name"]] = pod["metadata"]["labels"][label]
-    program, *arguments = [*container["command"], *container["args"]]
-    arguments = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], word) for word in arguments]
-    command = [Path(sys.executable).with_name(program), *(word.replace("etcd:2379", endpoint) for word in arguments)]
+    words = [
+        re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], it) for it in container["command"] + container["args"]
+    ]
+    command = [word.replace("etcd:2379", endpoint) for word in words]
+    variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     with open(f"{name_of(pod)}.log", "w") as log:
-        return subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, **variables})
+        return subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | variables, start_new_session=True)
+
+
+@isolated(300)
+def test_a_pod_that_starts_after_the_success_does_not_fail_the_job():
+    os.chdir(os.environ["TMPDIR"])
+    Path("examples").mkdir()
+    Path("examples/train.py").write_text("print('training')")
+    *_, job = yaml.safe_load_all(MANIFESTS[-1].read_text())
+    pod = job["spec"]["template"] | {"metadata": {"name": "pod", "labels": {"batch.kubernetes.io/controller-uid": "1"}}}
+    arguments = pod["spec"]["containers"][0]["args"]
+    arguments[arguments.index("--nnodes=2:4")] = "--nnodes=1"
+    with EtcdServer(enable_v2=False) as etcd:
+        for said in ("training", "it had ended before this node came"):
+            assert run_pod(pod, etcd.get_endpoint()).wait(120) == 0, Path("pod.log").read_text()
+            assert said in Path("pod.log").read_text()
 
 
 @isolated(800)
@@ -207,7 +225,7 @@ def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(p
     evicted.terminate()
     wait_for(lambda: four_pods_train_without(evicted), 240)
     _, killed = running[0]
-    killed.kill()
+    os.killpg(killed.pid, signal.SIGKILL)
     wait_for(lambda: four_pods_train_without(killed), 240)
     Path("finish").touch()
     assert wait_for(lambda: run_kubelet() or cluster.outcome()) == "Complete"

@@ -1,7 +1,6 @@
 """How a job ends, who may exit with 0, and the seam to PyTorch's launcher."""
 
 import os
-import re
 from functools import partial, wraps
 from unittest import mock
 
@@ -90,7 +89,7 @@ def test_jobs_of_one_node_without_an_endpoint_are_apart():
 
 @pytest.mark.parametrize("backend", BACKENDS[1:])
 @isolated(300)
-def test_only_a_late_node_of_the_same_job_exits_with_0_without_work(backend):
+def test_a_launch_after_the_end_runs_or_fails(backend):
     os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
     job = Job(backend, "1").started("A")
     job.finishes("A")
@@ -98,12 +97,10 @@ def test_only_a_late_node_of_the_same_job_exits_with_0_without_work(backend):
     job.start("C", prepare=lambda: os.environ.update(SLURM_STEP_ID="1"))
     job.start("D", prepare=lambda: os.environ.update(SLURM_RESTART_COUNT="1"))
     job.start("E", prepare=lambda: os.environ.update(SLURM_JOB_ID="8"))
-    job.command.append("--evaluate")
-    job.start("F")
-    job.ends(B=0, C=0, D=0, E=1, F=1)
+    job.ends(B=1, C=0, D=0, E=1)
     assert {event.node for event in job.events("finished")} == set("ACD")
-    job.says("E", "it ran in another Slurm job")
-    job.until(lambda: re.search("it ran another command.*--rdzv-id", job.log("F")))
+    for node in "BE":
+        job.says(node, "it had ended before this node came. Give this job its own --rdzv-id")
 
 
 @pytest.mark.parametrize("backend", ["rallypoint-etcd", "rallypoint-etcd3"])
@@ -113,8 +110,9 @@ def test_an_id_that_is_free_again_runs_a_new_job(backend):
     job.finishes("A")
     for node in "BCDEFGHIJK":
         job.start(node)
-        job.ends(**{node: 0})
+        job.until(lambda node=node: len(job.events("finished")) == 2 or "its own --rdzv-id" in job.log(node))
         if wait_until(lambda: len(job.events("finished")) == 2, 1):
+            job.ends(**{node: 0})
             return
     pytest.fail(job.logs())
 
@@ -142,7 +140,7 @@ def test_a_second_launch_in_one_process_runs_or_raises(backend):
     if backend == C10D:
         assert launch() == {0: 0, 1: 1}
     else:
-        with pytest.raises(RendezvousClosedError, match=r"this process has run it before\. Give this job its own"):
+        with pytest.raises(RendezvousClosedError, match=r"it had ended before this node came\. Give this job its own"):
             launch()
 
 

@@ -36,8 +36,7 @@ def test_a_relaunch_may_have_another_launch_time(launched_at, form):
     again = launched_at(later, f"--dir=stage1_{form}")
     assert not runs_other_command(again, job, is_relaunch=True)
     assert runs_other_command(launched_at(later, f"--dir=stage2_{form}"), job, is_relaunch=True)
-    assert why_another_job(again, job, came_late=False, ran_before=False) == ""
-    assert why_another_job(again, job, came_late=True, ran_before=False) == "it ran another command"
+    assert why_another_job(again, job, came_late=False) == ""
 
 
 @pytest.mark.parametrize(
@@ -110,9 +109,9 @@ def test_the_details_of_a_process_are_no_difference_but_a_value_is_one(two_proce
     for kind, launch_before in first.items():
         job = merge_launches([launch_before])
         assert not runs_other_command(same[kind], job, is_relaunch=True), kind
-        assert why_another_job(same[kind], job, came_late=True, ran_before=False) == "", kind
+        assert why_another_job(same[kind], job, came_late=False) == "", kind
         assert runs_other_command(other[kind], job, is_relaunch=True), kind
-        assert why_another_job(other[kind], job, came_late=True, ran_before=False) == "it ran another command", kind
+        assert why_another_job(other[kind], job, came_late=False) == "it ran another command", kind
 
 
 @pytest.mark.ci

@@ -308,20 +308,15 @@ def test_a_standby_from_the_first_round_on_notices_that_etcd_has_lost_the_ended_
         assert cluster.exit_codes() == {"A": 0, "S": 1}, cluster.timeline()
 
 
-@pytest.mark.parametrize("is_other_command", [False, True])
 @pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
-def test_a_node_that_arrives_while_the_last_member_closes_the_run_compares_their_commands(
-    backend, is_other_command, monkeypatch
-):
+def test_a_node_that_arrives_while_the_last_member_closes_the_run_fails(backend):
     """It finds the success and an open run, and then no living member."""
     with punctual_cluster(JobSpec(backend, 1, 1)) as cluster:
         start(cluster, "A")
         cluster.inject(Fault(FaultKind.PAUSE, "A", 2, at_request=1, within="close_run"))
         cluster.finish_training()
         assert cluster.wait_until(lambda: not cluster.is_armed, 10)
-        if is_other_command:
-            run_another_command_from_now_on(cluster, monkeypatch)
         cluster.inject(Fault(FaultKind.PAUSE, "S", 4, at_request=1, within="read_round"))
         cluster.start_node("S")
         cluster.advance(10)
-        assert cluster.exit_codes() == {"A": 0, "S": int(is_other_command)}, cluster.timeline()
+        assert cluster.exit_codes() == {"A": 0, "S": 1}, cluster.timeline()

@@ -155,7 +155,7 @@ def test_a_node_that_is_terminated_before_its_first_workers_is_not_waited_for(ba
 
 
 @on_etcd
-def test_a_node_that_gave_up_may_come_back_and_one_that_comes_after_the_success_is_not_needed(backend):
+def test_a_node_that_gave_up_may_come_back_and_one_that_comes_after_the_success_fails(backend):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         cluster.start_node("X", rdzv_configs={"timeout": "4"})
         expect_exits(cluster, X=1)
@@ -163,8 +163,8 @@ def test_a_node_that_gave_up_may_come_back_and_one_that_comes_after_the_success_
         start(cluster, "AB", A=NodeSpec(host="X"))
         finish(cluster, "AB")
         cluster.start_node("C")
-        expect_exits(cluster, C=0)
-        assert "the job has succeeded; this node is not needed" in log_of(cluster, "C")
+        expect_exits(cluster, C=1)
+        assert "it had ended before this node came. Give this job its own --rdzv-id" in log_of(cluster, "C")
 
 
 @every_backend

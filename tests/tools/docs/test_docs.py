@@ -326,7 +326,8 @@ def test_each_kubernetes_manifest_is_valid(file: Path) -> None:
     for manifest in manifests:
         assert {"apiVersion", "kind", "metadata", "spec"} <= manifest.keys()
         for container in containers(manifest):
-            parsed([*container["command"], *container["args"]])
+            is_wrapped = container["command"][0] == "sh"
+            parsed(container["args"] if is_wrapped else [*container["command"], *container["args"]])
         template = manifest["spec"].get("template")
         if "selector" in manifest["spec"] and template:
             assert manifest["spec"]["selector"]["matchLabels"].items() <= template["metadata"]["labels"].items()

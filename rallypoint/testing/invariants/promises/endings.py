@@ -89,6 +89,17 @@ def machine_had_finished_its_part(history: History, name: str) -> bool:
     return any(history.nodes[other].machine == node.machine for other in earlier)
 
 
+@excuse("docs/guides/jobs.md#reuse-an-id-or-a-port")
+def node_came_after_the_end(history: History, name: str) -> bool:
+    """A node fails if the job has succeeded before the node could reach the store. It may be a new launch with the same
+    id, whose script has not run.
+    """
+    started_at = history.nodes[name].started_at
+    delays = (fault.seconds for _, fault in history.faults_between(started_at, started_at + limits.REGISTRATION_S))
+    arrived_at = started_at + limits.REGISTRATION_S + sum(delays)
+    return not history.workers_of(name) and any(group.ended_at <= arrived_at for group in successes(history))
+
+
 @excuse("docs/guides/jobs.md#what-happens-after-each-event")
 def join_timeout_passed(history: History, name: str) -> bool:
     """A node may fail if the job has not trained undisturbed for ``join_timeout``, because no node waits longer for a
@@ -149,6 +160,7 @@ REASONS_TO_FAIL = (
     store_host_was_terminated,
     rank_0_was_never_reached,
     machine_had_finished_its_part,
+    node_came_after_the_end,
     join_timeout_passed,
     too_few_nodes_and_no_restart,
     outage_and_no_restart,
@@ -318,9 +330,7 @@ def late_nodes(history: History) -> Iterator[str]:
 
 @ENDINGS.add("LateNodeExits", late_nodes, when=simulated)
 def late_node_exits(history: History, name: str) -> Iterator[str]:
-    """On etcd, a late node exits with the job's outcome."""
+    """On etcd, a node that starts after the job's end fails at once."""
     late = history.nodes[name]
-    outcomes = {history.nodes[other].exit_code for other in own_exits(history) if other != name}
-    is_slow = late.exited_at > late.started_at + limits.PROMPT_EXIT_S
-    if is_slow or history.workers_of(name) or late.exit_code not in outcomes:
-        yield f"{name} has come after the end of the job, and has not exited at once with its outcome"
+    if late.exited_at > late.started_at + limits.PROMPT_EXIT_S or history.workers_of(name) or late.exit_code == 0:
+        yield f"{name} has come after the end of the job, and has not failed at once"
