@@ -49,7 +49,6 @@ from rallypoint.model.job.machine.actions import (
     PublishAddress,
     PublishAssignments,
     PublishOffer,
-    RefuseAddress,
     Rejoin,
     SocketAction,
     WatchAsStandby,
@@ -174,8 +173,6 @@ class Connections:
             case PublishAddress(address, ports, round_id):
                 self._exchange.publish_address(address, ports, round_id)
                 return AddressKnown(address, ports)
-            case RefuseAddress():
-                self._exchange.refuse_address()
             case AwaitAddress(round_id):
                 return AddressKnown(*self._exchange.wait_for_address(round_id))
         return None

@@ -20,8 +20,7 @@ from torch.distributed.elastic.rendezvous import RendezvousInfo
 
 from rallypoint.impl.job.record import decode_stored
 from rallypoint.model.core.codec import encode
-from rallypoint.model.core.refusal import NOTICE
-from rallypoint.model.job.assignments import Address, Application, Assignment, is_of_other_exchange, must_prove_origin
+from rallypoint.model.job.assignments import Address, Application, Assignment, is_of_other_exchange
 from rallypoint.model.job.fencing import GivenPort
 
 _KEYS = "rallypoint/job"
@@ -34,7 +33,6 @@ class _Announcement(NamedTuple):
     port: int
     ports: tuple[GivenPort, ...] = ()
     round_id: str = ""
-    """It is empty if rank 0 is of an earlier release."""
 
 
 class RankExchange:
@@ -85,15 +83,11 @@ class RankExchange:
 
     def wait_for_assignment(self) -> Assignment:
         assignment = decode_stored(Assignment, self._store.get(f"{_KEYS}/assignment/{self._rank}"))
-        if must_prove_origin(assignment):
-            self._check_origin(assignment.ticket, self._ticket)
+        self._check_origin(assignment.ticket, self._ticket)
         return assignment
 
     def publish_address(self, address: Address, ports: tuple[GivenPort, ...], round_id: str) -> None:
         self._store.set(f"{_KEYS}/address", encode(_Announcement(address.host, address.port, ports, round_id)))
-
-    def refuse_address(self) -> None:
-        self._store.set(f"{_KEYS}/address", NOTICE)
 
     def wait_for_address(self, round_id: str) -> tuple[Address, tuple[GivenPort, ...]]:
         """Return the address of the workers' store, and the ports that are in use."""

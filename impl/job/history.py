@@ -18,7 +18,7 @@ from rallypoint.model.job.machine.values import WorkerStart
 from rallypoint.model.job.progress import UNWATCHED, Advances, date_progress
 from rallypoint.model.job.record import ENDED, STOPPED_BY_OPERATOR, Record
 from rallypoint.model.job.roster import HostFailure, Roster
-from rallypoint.model.job.time_lost import Resumption, Stopwatch, Tally, TimeLost
+from rallypoint.model.job.time_lost import Resumption, Stopwatch, Tally
 
 MAX_EVENT_AGE_S = 2.0  # Any line puts off the next sign of life, but one that is dated back further is none itself.
 MAX_ERROR_LENGTH = 1000
@@ -118,9 +118,7 @@ class History:
         assert assignment.ranks is not None
         is_survivor = (record.job_id, record.round) == (self._round.job_id, self._round.round + 1)
         total = summary.total_lost
-        if total is None:  # The coordinator is of an earlier release.
-            own = self.tally.read(now) if is_survivor else self.tally.total._replace(is_complete=False)
-            total = TimeLost() if record.round == record.first_round else own
+        assert total is not None
         self._watch = time_lost.note_assignment(self._watch, total, summary.down_s, now, is_survivor=is_survivor)
         self._round, self._planned = record, None
         members = planned.roster.members if planned is not None and planned.round_id == record.round_id else None

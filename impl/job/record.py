@@ -181,7 +181,7 @@ class JobStore:
         """Return the evidence of the members of the last roll call."""
         texts = self._read_many([f"evidence/{member.ticket}" for member in members])
         return tuple(
-            decode_stored(Evidence, text) if text else infer_evidence(member, self._reports.get(member.ticket, ""))
+            decode_stored(Evidence, text) if text else infer_evidence(self._reports.get(member.ticket, ""))
             for member, text in zip(members, texts, strict=True)
         )
 

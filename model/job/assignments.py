@@ -37,7 +37,7 @@ class Application(NamedTuple):
     joining_s: float = 0.0
     ports: tuple[GivenPort, ...] = ()
     ports_age_s: float = 0.0
-    total_lost: TimeLost | None = None
+    total_lost: TimeLost = TimeLost(is_complete=False)
 
 
 class Address(NamedTuple):
@@ -66,14 +66,14 @@ class Assignment(NamedTuple):
     summary: RoundSummary = RoundSummary()
     refusal: str = ""
     launches: tuple[Launch, ...] = ()
-    attempt: int | None = None
-    """How often the job's workers were restarted. It is None if the round has an agent that counts only failures."""
+    attempt: int = 0
+    """How often the job's workers were restarted."""
     lifetime: float = 0.0
     """The longest ``lifetime`` of the round's members."""
     stopped_round: str = ""
     """The id of the last round, if all its members are known to have stopped their workers."""
     ticket: str = ""
-    """The ticket of the offer that this answers. It is empty if the coordinator is of an earlier release."""
+    """The ticket of the offer that this answers."""
     runs_other_command: bool = False
     """Whether that is the reason for the refusal."""
     store_host: str = ""
@@ -238,9 +238,7 @@ def assign(
     refusal = _explain_refusal(plan, roster, offers, wall_time) if plan.action == REFUSE else ""
     text = messages.OTHER_COMMAND if refusal is None else refusal
     outsider = Assignment("", plan.record, refusal=text, runs_other_command=refusal is None)
-    lifetimes = [offer.member.lifetime for offer in plan.nodes]
-    attempt = plan.record.round - plan.record.first_round if all(lifetimes) else None
-    lifetime = max(lifetimes, default=0.0)
+    lifetime = max((offer.member.lifetime for offer in plan.nodes), default=0.0)
     store_host = next((offer.member.rendezvous_id for offer in offers if offer.hosts_store), "")
     assignments = {}
     for offer, ranks in zip(plan.nodes, plan.ranks, strict=False):
@@ -254,7 +252,7 @@ def assign(
             neighbour=neighbour,
             summary=roster.history[-1],
             launches=roster.launches,
-            attempt=attempt,
+            attempt=plan.record.round - plan.record.first_round,
             lifetime=lifetime,
             stopped_round=last.record.round_id if has_stopped else "",
             store_host=store_host,
@@ -269,14 +267,6 @@ def is_of_other_exchange(found: str, expected: str, is_round_over: Callable[[], 
     """Return whether a value belongs to another rank exchange than this node's.
 
     A node that was held up can read the keys of a later exchange, if the store has been lost meanwhile. ``found`` is
-    the ticket or round that the value names. Earlier releases name none, and then the store is asked.
+    the ticket or round that the value names. If it names none, the store is asked.
     """
     return found != expected and (bool(found) or is_round_over())
-
-
-def must_prove_origin(assignment: Assignment) -> bool:
-    """Return whether a node must check that this assignment belongs to its own exchange.
-
-    A refused node that exits ends the round, so the store cannot vouch for the refusal of an earlier release.
-    """
-    return bool(assignment.ticket) or assignment.action != REFUSE

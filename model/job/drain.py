@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rallypoint.model.job.holders import Holding, may_take_last_copy
+from rallypoint.model.job.holders import may_take_last_copy
 from rallypoint.model.job.inquiries import (
     Answer,
     Command,
@@ -106,11 +106,7 @@ def _refuse_drain(progress: Progress, why: str) -> Step:
 
 
 class _Split(NamedTuple):
-    """The members that a drain takes out of the round, and the others.
-
-    A node of an earlier release does not say what it holds. If it leaves, it is taken to have a state. If it stays, it
-    is taken to have the state as soon as a leaving node has completed the hand-over, in which all workers take part.
-    """
+    """The members that a drain takes out of the round, and the others."""
 
     leaving: list[Answer]
     staying: list[Answer]
@@ -118,18 +114,13 @@ class _Split(NamedTuple):
 
     @property
     def loses_state(self) -> bool:
-        leaving = list_holdings(self.leaving)
-        unknown = Holding(has_current=any(it.has_current for it in leaving))
-        return may_take_last_copy(leaving, list_holdings(self.staying, unknown))
+        return may_take_last_copy(list_holdings(self.leaving), list_holdings(self.staying))
 
     @property
     def awaits_handover(self) -> bool:
-        if self.loses_state:
-            is_under_way = not any(it.has_current for it in list_holdings(self.leaving))
-            return is_under_way or self.is_round_growing or any(it.can_hold for it in list_holdings(self.staying))
-        unknown = [Holding(has_earlier=True) for answer in self.leaving if answer.holding is None]
-        receivers = [it for it in list_holdings(self.staying) if it.can_hold]
-        return bool(receivers) and may_take_last_copy(unknown, receivers)
+        is_under_way = not any(it.has_current for it in list_holdings(self.leaving))
+        can_be_taken = self.is_round_growing or any(it.can_hold for it in list_holdings(self.staying))
+        return self.loses_state and (is_under_way or can_be_taken)
 
     @property
     def keeps_state(self) -> bool:
@@ -137,8 +128,7 @@ class _Split(NamedTuple):
 
         They must then get no signal, because a handler would end them.
         """
-        is_held = any(it.has_any for it in list_holdings(self.staying)) and not self.loses_state
-        return is_held and all(answer.holding is not None for answer in self.leaving)
+        return any(it.has_any for it in list_holdings(self.staying)) and not self.loses_state
 
 
 def _split_members(roster: Roster, answers: Sequence[Answer], order: Order) -> _Split:
@@ -157,11 +147,7 @@ def _describe_signalled_drain(split: _Split, *, goes_on: bool) -> str:
     holders = [it for it in list_holdings(split.staying) if it.has_any]
     if split.loses_state or (holders and all(it.can_save for it in holders)):
         return describe_discard([*split.leaving, *split.staying])
-    if holders:
-        return "" if goes_on else "the workers' state is lost if the job ends for lack of nodes"
-    if any(it.has_any for it in list_holdings(split.leaving)):
-        return "the workers' state may be lost, because nodes of an earlier release do not say whether they keep it"
-    return ""
+    return "the workers' state is lost if the job ends for lack of nodes" if holders and not goes_on else ""
 
 
 def _why_job_would_end(host: str, leaving: Sequence[Answer], remaining: int, roster: Roster) -> str:

@@ -53,12 +53,9 @@ def must_store_evidence(evidence: Evidence) -> bool:
     return evidence != Evidence()
 
 
-def infer_evidence(member: Member, report: str) -> Evidence | None:
-    """A member that has answered the roll call without storing evidence has workers that still run.
-
-    That does not follow if it has finished, or if its agent is of an early release, which states no lifetime.
-    """
-    return Evidence() if member.lifetime and report != FINISHED else None
+def infer_evidence(report: str) -> Evidence | None:
+    """A member that has answered the roll call without evidence has running workers, unless it has finished."""
+    return None if report == FINISHED else Evidence()
 
 
 def group_by_fate(

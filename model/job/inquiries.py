@@ -59,8 +59,7 @@ class Answer(NamedTuple):
     can_leave: bool = True
     """Only a signal can end the wait of a standby, so its agent must be the one that handles SIGTERM."""
     is_leaving: bool = False
-    holding: Holding | None = None
-    """It is None if the node is of an earlier release."""
+    holding: Holding = NOTHING
 
 
 class Observation(NamedTuple):
@@ -163,7 +162,7 @@ def inquire(progress: Progress, seen: Observation, token: str) -> Step:
     labels = {process_of(member.rendezvous_id): member.label for member in seen.roster.members}
     names = list_sorted(labels.get(process, process) for process in overdue or silent)
     if overdue:
-        why = "Nodes of PyTorch or of an earlier release cannot obey, and neither can an agent that is blocked"
+        why = "Nodes of PyTorch cannot obey, and neither can an agent that is blocked"
         return fail(progress, f"{names} gave no answer within {patience_s:g} s. {why}. Send SIGTERM to agents instead")
     text = f"{names} must answer"
     if record.inquiry and now - max(progress.asked_at, min(progress.silent_since.values())) < REPEAT_S:
@@ -183,8 +182,8 @@ def find_members(roster: Roster, answers: Sequence[Answer]) -> list[Answer]:
     return [by_node[member.node] for member in roster.members if member.node in by_node]
 
 
-def list_holdings(answers: Iterable[Answer], unknown: Holding = NOTHING) -> list[Holding]:
-    return [answer.holding or unknown for answer in answers]
+def list_holdings(answers: Iterable[Answer]) -> list[Holding]:
+    return [answer.holding for answer in answers]
 
 
 def describe_discard(ending: Sequence[Answer]) -> str:

@@ -123,7 +123,7 @@ class Limits:
     def takeover_s(self, members: Iterable[Member]) -> float:
         """Return how long a doubt must last until the workers of all these members have ended.
 
-        Members of early releases state no lifetime, and are assumed to have this node's.
+        If a stored roster states no lifetime for a member, that member is assumed to have this node's.
         """
         return CLOCK_RATE_MARGIN * max((member.lifetime or self.lifetime_s for member in members), default=0.0)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-REFUSED = b"1"  # Its machine refuses connections. Earlier releases write this for every loss of a process.
+REFUSED = b"1"  # Its machine refuses connections.
 PROCESS_ENDED = b"ended"  # Its agent has died, and its workers with it.
 WORKERS_STOPPED = b"stopped"  # Its workers have stopped, and its agent may live.
 

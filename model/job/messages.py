@@ -145,7 +145,7 @@ def describe_crowding(members: Sequence[Member], host: str, max_nodes: int) -> s
 
 
 def _root_cause(record: Record, suspect: Member | None) -> Failure:
-    """Return the root cause. An agent of an earlier release records none, so the suspect's host stands in."""
+    """Return the root cause. If the record has none, the suspect's host stands in."""
     return record.root_cause or Failure(host=suspect.label if suspect else "a node")
 
 

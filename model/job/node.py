@@ -246,7 +246,7 @@ def succeeds_without_store(node: Node, last_seen: Record) -> bool:
 def decide_in_mixed_round(workers: str, restarts_left: int, called_back: bool) -> str:
     """Return the kind of the next action under PyTorch's rules, where every node counts its own restarts.
 
-    They hold in a round with a node of PyTorch or of an earlier release, which knows nothing of the record.
+    They hold in a round with a node of PyTorch, which knows nothing of the record.
     """
     if workers == RUNNING:
         return RESTART if called_back else WAIT

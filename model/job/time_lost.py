@@ -108,9 +108,9 @@ class Stopwatch(NamedTuple):
     has_seen_training: bool = False
 
 
-def choose_total(reports: Iterable[TimeLost | None], lower_bound_s: float) -> TimeLost:
-    """Return the job's total, given those of the last round's members. An agent of an earlier release reports none."""
-    known = [report for report in reports if report is not None]
+def choose_total(reports: Iterable[TimeLost], lower_bound_s: float) -> TimeLost:
+    """Return the job's total, given those of the last round's members."""
+    known = list(reports)
     if complete := [report for report in known if report.is_complete]:
         return max(complete)
     return TimeLost(max([lower_bound_s, *(report.seconds for report in known)]), is_complete=False)

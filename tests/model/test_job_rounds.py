@@ -286,15 +286,13 @@ def test_nodes_keep_their_ranks_and_each_watches_the_next(order, stage, have_all
 
 
 @pytest.mark.parametrize("size", [1, 2])
-@pytest.mark.parametrize("is_early_release", [False, True])
-def test_nodes_of_one_host_are_told_apart_and_a_single_node_watches_nobody(size, is_early_release):
+def test_nodes_of_one_host_are_told_apart_and_a_single_node_watches_nobody(size):
     offers = [newcomer(name, "gpu") for name in "xy"[:size]]
-    offers = [it._replace(member=it.member._replace(lifetime=0.0)) if is_early_release else it for it in offers]
     assignments, roster = coordinate(Rules(1, 2), after(Record(), Roster()), offers)
     assert [member.label for member in roster.members] == (["gpu"] if size == 1 else ["gpu[0]", "gpu[1]"])
     given = assignments["x"]
     assert given.neighbour is not None
-    assert (given.neighbour.port, given.attempt) == (size - 1, None if is_early_release else 0)
+    assert (given.neighbour.port, given.attempt) == (size - 1, 0)
 
 
 @pytest.mark.parametrize(

@@ -160,7 +160,7 @@ def test_a_round_that_is_no_multiple_of_node_unit_starts_no_workers(result, unit
     assert isinstance(play.phase, phases.Starting | phases.Mixed) != is_broken
     assert isinstance(play.phase, phases.Withdrawing) == (is_broken and (is_member or (may_wait and does_misfit_exit)))
     assert play.has_waited(LIMITS.grace_s if is_broken and may_wait and not does_misfit_exit else 0)
-    assert play.did(do.PostRefusal) == play.did(do.RefuseAddress) == (is_broken and is_member)
+    assert play.did(do.PostRefusal) == (is_broken and is_member)
 
 
 @pytest.mark.parametrize(

@@ -279,11 +279,9 @@ def test_a_host_that_leaves_early_waits_one_last_call_for_the_others(has_joined,
     assert play.has_waited(LIMITS.last_call_s if has_joined is None and high > 1 else 0)
 
 
-@pytest.mark.parametrize(
-    "reader", ["is cut off", "has left", "leaves soon", "has not finished", "is of an early release"]
-)
+@pytest.mark.parametrize("reader", ["is cut off", "has left", "leaves soon", "has not finished"])
 def test_the_host_waits_for_finished_nodes_to_learn_the_outcome(reader):
-    member = MEMBERS[1]._replace(lifetime=0.0) if reader == "is of an early release" else MEMBERS[1]
+    member = MEMBERS[1]
     play = Play(phases.Hosting(), make_member(), record=RECORD._replace(phase=SUCCEEDED), roster=Roster((member,)))
     play.script.reports = {} if reader == "has not finished" else {member.ticket: FINISHED}
     if reader == "leaves soon":

@@ -401,11 +401,6 @@ class AwaitAssignment(ExchangeAction):
 
 
 @dataclass(frozen=True)
-class RefuseAddress(ExchangeAction):
-    """Put the notice in the place of the address, for which an early agent waits whatever the state says."""
-
-
-@dataclass(frozen=True)
 class PublishAddress(ExchangeAction):
     """It is answered by ``AddressKnown``."""
 

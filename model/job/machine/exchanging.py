@@ -1,8 +1,8 @@
 """The rank exchange that follows a rendezvous.
 
 1. Every node writes its offer, and then takes part in PyTorch's own exchange, which all kinds of nodes understand.
-2. After that, a missing offer means a node of PyTorch or of an early release. Such a round is *mixed*, and keeps
-   PyTorch's ranks. Otherwise the coordinator plans the round and writes an assignment for every node.
+2. After that, a missing offer means a node of PyTorch. Such a round is *mixed*, and keeps PyTorch's ranks.
+   Otherwise the coordinator plans the round and writes an assignment for every node.
 """
 
 from __future__ import annotations
@@ -94,20 +94,12 @@ def step_exchanging(phase: Exchanging, event: Event, node: NodeState, now: float
             return enter(Coordinating(phase), node, "it has rank 0 in the rendezvous")
         case Done() | Returned():
             return perform(phase, node, _request(phase, AwaitAssignment()))
-        case FoundMixed() | Assigned() if _disregards_unit(event, node.rules.node_unit):
+        case FoundMixed() if node.rules.node_unit > 1:
             deadline = phase.regroup_until or now + node.limits.grace_s
             return enter(Refusing(phase, deadline), node, "a node knows nothing of node_unit")
         case FoundMixed() | Assigned():
             return finish(phase, node, event)
     return None
-
-
-def _disregards_unit(result: FoundMixed | Assigned, node_unit: int) -> bool:
-    """PyTorch's exchange gives ranks to all nodes, and so does a coordinator of an early release."""
-    if isinstance(result, FoundMixed):
-        return node_unit > 1
-    ranks = result.assignment.ranks
-    return ranks is not None and ranks.group_world_size % node_unit != 0
 
 
 def _request(phase: Exchanging, action: Action) -> Action:

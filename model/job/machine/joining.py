@@ -181,7 +181,7 @@ def _exchange(phase: Entering, node: NodeState, now: float) -> Ready:
 def _enter_mixed_round(phase: Entering, node: NodeState, ranks: Ranks) -> Ready:
     meeting = phase.meeting
     start = WorkerStart(meeting.number, ranks, meeting.address, node.restarts, node.restarts)
-    line = f"{meeting.size} nodes, some of PyTorch or of an earlier release: PyTorch's rules apply"
+    line = f"{meeting.size} nodes, some of them of PyTorch: PyTorch's rules apply"
     return forget_earlier_rounds(enter(Mixed(start), node, "a node has made no offer")).after(Log(line))
 
 

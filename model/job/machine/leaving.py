@@ -133,8 +133,7 @@ def step_awaiting_readers(phase: AwaitingReaders, event: Event, node: NodeState,
             return read(CallRoll(roster.members, frozenset()))
         case RollCalled(RollCall() as call):
             finished = (call.members[rank] for rank in call.finished)
-            # Agents of early releases state no lifetime, and do not say that they leave.
-            return read(ReadMarks(tuple(member.ticket for member in finished if member.lifetime)))
+            return read(ReadMarks(tuple(member.ticket for member in finished)))
         case MarksRead(awaited) if awaited and now < phase.deadline:
             until = now + READER_POLL_INTERVAL_S
             return sleep(replace(phase, awaited=awaited), node, until, "a finished member has not left yet")

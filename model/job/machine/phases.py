@@ -308,7 +308,7 @@ class Regrouping(Phase):
 
 @dataclass(frozen=True)
 class Mixed(Phase):
-    """The round has a node of PyTorch or of an early release, so PyTorch's rules apply."""
+    """The round has a node of PyTorch, so PyTorch's rules apply."""
 
     start: WorkerStart
     workers: str = RUNNING

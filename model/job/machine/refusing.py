@@ -19,7 +19,6 @@ from rallypoint.model.job.machine.actions import (
     ReadMembership,
     ReadRecord,
     ReadRound,
-    RefuseAddress,
     RetriedOnce,
 )
 from rallypoint.model.job.machine.events import Entered, Event, MembershipRead, RecordRead, RoundRead, Woken
@@ -30,7 +29,7 @@ from rallypoint.model.job.record import ENDED
 from rallypoint.model.text import describe_other_bounds
 
 POLL_INTERVAL_S = 0.25
-UNIT_NEEDS_AGENTS = "node_unit needs rallypoint's agent on all nodes: upgrade the others"
+UNIT_NEEDS_AGENTS = "node_unit needs rallypoint's agent on all nodes: give the others our backend, too"
 
 
 def describe_other_options(setup: Setup, found: RoundRead) -> str:
@@ -77,8 +76,8 @@ def step_refusing(phase: Refusing, event: Event, node: NodeState, now: float) ->
     """Only a node that has been a member posts the refusal. Any other may itself be the one that does not fit."""
     match event:
         case Entered() if node.member_ticket:
-            line = "refusing a node of PyTorch or of an early release, because it cannot keep to node_unit"
-            return perform(phase, node, PostRefusal(), RefuseAddress(), Log(line, "WARNING"), ReadMembership())
+            line = "refusing a node of PyTorch, because it cannot keep to node_unit"
+            return perform(phase, node, PostRefusal(), Log(line, "WARNING"), ReadMembership())
         case Entered():
             return perform(phase, node, ReadRecord())
         case RecordRead(record) if record.phase not in ENDED and record.job_id != node.predecessor.job_id:

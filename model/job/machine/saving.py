@@ -1,7 +1,7 @@
 """Newcomers wait while a worker writes a checkpoint.
 
 For as long as it sees newcomers, each member keeps a key that says whether its workers save. A member that is about to
-end the round reads all these keys first. A member of an earlier release keeps no key, and ends the round by itself.
+end the round reads all these keys first.
 
 The members first watch their workers for ``Limits.save_watch_s``, while these go on training. The newcomers then wait
 until no worker is saving, for ``Limits.save_s`` at most. A save is still cut short if it begins in the last moment, or

@@ -141,7 +141,6 @@ def _start_workers(phase: Starting, node: NodeState) -> Ready:
     assignment, record = phase.assignment, phase.assignment.record
     assert assignment.ranks is not None
     assert phase.address is not None
-    attempt = record.restarts if assignment.attempt is None else assignment.attempt
     node = node._replace(
         restarts=record.restarts,
         down_since=None,
@@ -155,7 +154,9 @@ def _start_workers(phase: Starting, node: NodeState) -> Ready:
         Trace(Started(node.setup.name, record.round_id, assignment.ranks)),
         Log(f"{assignment.summary}; this node has rank {assignment.ranks.group_rank}"),
         StartWorkers(
-            WorkerStart(record.round, assignment.ranks, phase.address, attempt, record.restarts, node.kill_time)
+            WorkerStart(
+                record.round, assignment.ranks, phase.address, assignment.attempt, record.restarts, node.kill_time
+            )
         ),
     )
 
@@ -206,7 +207,7 @@ def step_choosing_port(phase: ChoosingPort, event: Event, node: NodeState, now: 
         case WorkerStoreOpened(None):
             return _look_for_freed_port(replace(phase, opened=None), node)
         case WorkerStoreOpened(Address(host, port)):
-            lifetime = CLOCK_RATE_MARGIN * (phase.caller.assignment.lifetime or node.limits.lifetime_s)
+            lifetime = CLOCK_RATE_MARGIN * phase.caller.assignment.lifetime
             given = GivenPort(round.record.round, round.record.round_id, host, port, lifetime, round.size)
             return perform(replace(phase, opened=port), node, ReplacePorts((*phase.in_use, given)))
         case PortsReplaced(ports):
@@ -228,7 +229,7 @@ def _open_store(phase: ChoosingPort, node: NodeState, now: float, listed: tuple[
 
 
 def _look_for_freed_port(phase: ChoosingPort, node: NodeState) -> Ready:
-    """A coordinator names no stopped round if it has lost the roster, or if it is of an earlier release."""
+    """A coordinator names no stopped round if it has lost the roster."""
     round, offers = phase.caller.round, [application.offer for application in phase.applications]
     is_served = node.setup.serves_worker_store
     in_use = tuple(port for port in phase.in_use if not are_users_back(port, offers, agent_store=is_served))

@@ -63,8 +63,7 @@ class Probes:
             folder, _, name = file.removesuffix(".py").rpartition("/")
             if folder in FOLDERS and name not in UNPROBED_MODULES:
                 self._probe_branches(FOLDERS[folder], file, module, ast.parse(source))
-        if "model/job/machine/life.py" in program.loaded_files:  # Earlier releases have no machine.
-            self._probe_steps(program.module("rallypoint.model.job.machine.life"))
+        self._probe_steps(program.module("rallypoint.model.job.machine.life"))
         self._definitions.clear()
 
     def take_visits(self) -> dict[Target, Visit]:

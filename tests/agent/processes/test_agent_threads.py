@@ -46,7 +46,7 @@ def _is_refused(read: Callable[[], object]) -> bool:
 @pytest.mark.parametrize("is_over", [False, True])
 @pytest.mark.parametrize("is_mixed", [False, True])
 def test_a_node_that_was_held_up_takes_no_value_of_another_round(origin, is_over, is_mixed):
-    """An earlier release does not name the origin of an address, and no release names that of ``mixed``."""
+    """For a value that names no origin, such as ``mixed``, the store says whether the round is over."""
     store = HashStore()
     infos: list[Any] = [SimpleNamespace(store=store, rank=rank, world_size=2) for rank in range(2)]
     first, second = (RankExchange(info, f"ticket{info.rank}", lambda: is_over) for info in infos)

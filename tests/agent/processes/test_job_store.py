@@ -16,11 +16,9 @@ from rallypoint.model.job.roster import Roster
 
 @pytest.mark.parametrize("report", ["", FINISHED, LEFT])
 @pytest.mark.parametrize("status", list(SaveStatus))
-@pytest.mark.parametrize("lifetime", [0, 60])
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_what_a_member_has_stored_is_read_back_until_it_is_deleted(report, status, lifetime, has_failed):
-    """A member of an earlier release has no lifetime, and gives no evidence."""
-    store, members = HashStore(), (Member("a", "a1", "a", lifetime=lifetime), Member("b", "b1", "b"))
+def test_what_a_member_has_stored_is_read_back_until_it_is_deleted(report, status, has_failed):
+    store, members = HashStore(), (Member("a", "a1", "a"), Member("b", "b1", "b"))
     writer, reader = JobStore(store), JobStore(store)
     evidence = Evidence(Failure(OWN, 3)) if has_failed else Evidence()
     writer.write_evidence("a1", evidence)
@@ -32,8 +30,8 @@ def test_what_a_member_has_stored_is_read_back_until_it_is_deleted(report, statu
     assert call is not None
     assert tuple(call.finished) == ((0,) if report == FINISHED else ())
     assert reader.read_evidence(members) == (
-        evidence if has_failed or (lifetime and report != FINISHED) else None,
-        None,
+        evidence if has_failed or report != FINISHED else None,
+        Evidence(),
     )
     assert reader.read_save_statuses(members) == (status, SaveStatus.UNKNOWN)
     assert reader.read_fates(members).left == ({"a1"} if report else set())

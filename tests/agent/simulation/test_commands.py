@@ -276,7 +276,7 @@ def test_a_command_never_reaches_the_next_job(backend, kind, wait_s):
 
 @pytest.fixture(scope="module")
 def deaf_on_host3():
-    """Like an agent of an earlier release, the one on host3 answers no inquiry."""
+    """Like a node of PyTorch, the one on host3 answers no inquiry."""
     file, line = "impl/job/requests.py", "case WriteAnswer(answer):"
     source = (PACKAGE / file).read_text()
     assert line in source
@@ -289,7 +289,7 @@ def test_a_job_with_a_node_that_cannot_obey_refuses_every_command(deaf_on_host3,
     with job(C10D, 1, len(members), program=deaf_on_host3) as cluster:
         start(cluster, members, standbys)
         for call in [Call(cluster, "drain", "B"), Call(cluster, "restart"), Call(cluster, "stop")]:
-            call.fails("Nodes of PyTorch or of an earlier release cannot obey")
+            call.fails("Nodes of PyTorch cannot obey")
         assert_undisturbed(cluster)
 
 

@@ -217,14 +217,3 @@ def test_a_stop_between_two_rounds_says_that_it_discards_the_state(job):
     job.wait(10)
     assert job.holders()
     job.end_all_workers("stop")
-
-
-def test_nodes_of_an_earlier_release_are_drained_in_turn_without_a_loss(job):
-    older = 'holding=None if setup.label in ("host2", "host3") else holding,'
-    job.sources = with_edit("model/job/machine/obeying.py", "holding=holding,", older)
-    job.start_job()
-    assert [job.cluster.host_name(node) for node in "AB"] == ["host2", "host3"]
-    for _ in "AB":
-        job.drain()
-        job.last.succeeds()
-        job.the_last_copy_stays()
