@@ -123,7 +123,7 @@ def _traffic_table() -> str:
 
 
 def _checkpoint_steps(results: Results) -> float:
-    return results.records[0].values.get("checkpoint_steps", 20)  # Earlier releases did not store it.
+    return results.records[0].values.get("checkpoint_steps", 20)  # A stored result may lack it.
 
 
 def _real_model_table(results: Results) -> str:

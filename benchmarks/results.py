@@ -106,7 +106,7 @@ class Results:
         """Raises OSError, and ValueError for a file of another kind."""
         try:
             data = json.loads(file.read_text(encoding="utf-8"))
-            names = {known.name for known in fields(Record)}  # Earlier releases stored more.
+            names = {known.name for known in fields(Record)}  # A stored result may have more.
             records = [Record(**{name: one[name] for name in names if name in one}) for one in data["records"]]
             return cls(**{**data, "records": records})
         except (KeyError, TypeError, json.JSONDecodeError) as error:

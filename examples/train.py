@@ -20,7 +20,7 @@ CHECKPOINT_STEPS = 50
 
 
 def find_older_file(folder: Path) -> Path | None:
-    """Return the last file that an earlier version of this example has saved. Your script does not need this."""
+    """Return the newest `step-*.pt` file, for a folder that has only such files. Your script does not need this."""
 
     def recency(path: Path) -> list[int]:
         words = path.stem.split("-")

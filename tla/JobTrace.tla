@@ -21,7 +21,7 @@ In(e) == INSTANCE Job WITH
     Signals <- 0, Expiries <- 0, Outages <- 0, Timeouts <- 0, LostReplies <- 0, Stalls <- 0, BadAddresses <- 0,
     Probes <- 0, store <- e.store, w <- <<>>, left <- <<>>, hist <- <<>>
 
-\* A member of 0.5.2 or earlier answers a doubt with a write that changes nothing else.
+\* In a stored trace, a member may answer a doubt with a write that changes nothing else.
 OnlyAnswersDoubt(e) ==
     LET r == e.seen.record
     IN  /\ r.doubt /\ r.round = e.me.round /\ r.phase \in In(e)!Active /\ ~e.me.fatal_exit

@@ -107,7 +107,7 @@ Move(e) ==
                  /\ Quietly /\ UNCHANGED left
           [] e.kind = "met" -> UNCHANGED vars
 
-\* Where an older release has closed the run, its members are told that, and no more.
+\* Where an empty marker has closed the run, its members are told that, and no more.
 Broken ==
     Unless(WellFormed, "TypeOK") \cup Unless(RankUnique, "RankUnique") \cup Unless(RanksDense, "RanksDense")
     \cup Unless(WorldAgree, "WorldAgree") \cup Unless(WorldBounds, "WorldBounds")

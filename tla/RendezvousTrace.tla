@@ -14,7 +14,7 @@
 (***************************************************************************)
 EXTENDS RendezvousVariants, Recorded
 
-\* A run of several releases has the rules of the earliest. The last two constants name the nodes that have more.
+\* A run has the rules that all its nodes share. The last two constants name the nodes that have more.
 CONSTANTS
     Strict,     \* the invariants must hold, too
     Creating,   \* the slots of the nodes with keep_alive_created
@@ -28,7 +28,7 @@ VARIABLES
 
 Whatever == -9       \* a number that nobody else has seen
 
-\* Of the releases that lack the switch keep_alive_created, the later ones create their keep-alives all the same.
+\* A node without the switch keep_alive_created may create its keep-alive all the same.
 Sent(x, ask) ==
     IF x.pc = "register" /\ (ask.op = "create" \/ x.id[1] \in Creating) THEN Ours!Registration(x) ELSE Want(x)
 
@@ -76,7 +76,7 @@ WrongWrite(x, e) ==
         \cup Unless(e.ok \/ e.ask.on # "doc" \/ e.ask.op = "create" \/ (store.doc = NoDoc) = e.none, "refusal")
         \cup Unless(e.doc \in {NoDoc, store.doc}, "document in the refusal")
 
-\* A waiter of an earlier release does not watch its own key.
+\* In a stored trace, a waiter may not watch its own key.
 Unnoticed(x, e) == IF x.pc = "monitor" THEN {x.lease} \ e.keys ELSE {}
 
 \* An unchanged document wakes PyTorch's workers, too: they do not look at the leases.

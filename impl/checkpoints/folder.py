@@ -10,7 +10,7 @@ _starts/                        These are the records. None of them outranks the
     KIND-start-N-STEP           This is a ``Record`` about one save.
     moving-RANDOM               This names the source and the target of a move that has not ended.
     rollback-N-from-STEP.PHASE  This is a ``Rollback`` of the model.
-    start-N/                    With Trainer, release 0.4.0 saves here. Its start-N is a link to this.
+    start-N/                    A stored folder of Trainer may have a start here. Its start-N is a link to this.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from rallypoint.model.checkpoints.choice import PUBLISHED, Checkpoint, Phase, Ro
 logger = logging.getLogger("rallypoint.checkpoints")
 RECORDS, ABANDONED, SUPERSEDED = "_starts", "_abandoned", "_superseded"
 START = re.compile("start-([0-9]{6,})((?:-again)*|-again-([0-9]+))")
-_LONGEST_CHAIN = 36  # Earlier releases add "-again" for each repetition, until the name is too long.
+_LONGEST_CHAIN = 36  # A stored name may have one "-again" for each repetition, up to the longest name.
 _NUMBERED = re.compile("(start|number)-([0-9]{6})")
 _ROLLBACK = re.compile(r"rollback-([0-9]+)-from-([0-9]+)(-inferred)?\.(proposed|decided|done)")
 _SET_ASIDE = re.compile("[0-9]{6,}(-.*start-.*)?")
@@ -73,7 +73,7 @@ def _read_numbers(folder: Path) -> set[int]:
 
 
 def read_recorded_starts(folder: Path) -> set[int]:
-    """Return the starts that have begun in this very folder, with release 0.4.0 or a later one."""
+    """Return the starts that have left a record of their beginning in this very folder."""
     return _read_numbers(folder / RECORDS)
 
 
@@ -194,7 +194,7 @@ def _read_status(folder: Path, checkpoint: Path) -> Status:
         if Record.BEGUN.locate(folder, checkpoint).exists():
             return Status.UNFINISHED
         if checkpoint.with_name(f"published-{files.parse_step(checkpoint)}").exists():
-            return Status.DAMAGED  # The aliases of release 0.4.0 have this file beside them, and no marks.
+            return Status.DAMAGED  # This file says that it is an alias without marks.
     return status
 
 

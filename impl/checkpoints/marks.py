@@ -4,12 +4,12 @@
     failed-by-RANK-of-SIZE    This rank's save has raised an error. A deletion begins with failed-by-0-of-1, too.
 
 A mark begins with a line of text, because some copies drop empty files. When all ranks have marked, one of them adds
-the *file list* to its mark: a line of JSON with the name and the size of each file. Earlier releases read only the
-names of the marks, and write them empty. A checkpoint without a file list cannot be checked, and counts as it is.
+the *file list* to its mark: a line of JSON with the name and the size of each file. Only the names of the marks
+are needed, so they may be empty. A checkpoint without a file list cannot be checked, and counts as it is.
 
-The list is also missing if the user has accepted the checkpoint, if rank 0 or a late rank ran release 0.4.0 or an
-earlier one, if the job was killed directly after the last mark, or if a full volume has left the mark empty. It leaves
-out empty files, links, and names that end in ``.tmp``, ``.temp`` or ``.partial``.
+The list is also missing if the user has accepted the checkpoint, if the job was killed directly after the last mark,
+or if a full volume has left the mark empty. It leaves out empty files, links, and names that end in ``.tmp``,
+``.temp`` or ``.partial``.
 """
 
 from __future__ import annotations

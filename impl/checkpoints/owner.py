@@ -93,7 +93,7 @@ class Owner:
         _delete(self.fenced("."), checkpoint)
 
     def forget_complete_saves(self, checkpoints: list[Checkpoint]) -> None:
-        """Remove the records of a save's beginning that a kill, or a rank of an earlier release, has left."""
+        """Remove the records of a save's beginning that a kill has left."""
         for each in checkpoints:
             if each.status is Status.COMPLETE and each.start != PUBLISHED and not each.is_users_copy:
                 Record.BEGUN.locate(self.fenced("."), Path(each.path)).unlink(missing_ok=True)

@@ -166,7 +166,7 @@ class Start:
             return
         try:
             checkpoints = read_checkpoints(self.folder)
-            # A start of an earlier release fences nobody. If it begins after this check, it needs only what is kept.
+            # A start that begins after this check needs only what is kept.
             if not self.owner.is_latest():
                 logger.warning(
                     "deleting no checkpoints, because %s has a later start than %d", self.folder, self.number
@@ -214,7 +214,7 @@ class Start:
             is_whole=whole,
             is_only_edited=edited,
         )
-        if surplus:  # Another rank may not have stored its mark yet, and earlier releases have stored nothing.
+        if surplus:  # Another rank may not have stored its mark yet, and a resumed checkpoint may not be synced.
             for checkpoint in {history[0], next(each for each in history if each.step <= step)}:
                 files.sync_data(self.folder / checkpoint.path)
         self._delete(surplus)

@@ -113,7 +113,7 @@ def _adopt(checkpoint: Path, *, needs_optimizer: bool) -> str | None:
 
 
 def _set_aside_ignored(owner: Owner, *, needs_optimizer: bool) -> None:
-    """Keep plain Trainer's checkpoints from replacing those of an earlier release, which has trained anew."""
+    """Keep plain Trainer's checkpoints from replacing those of a start that has ignored them."""
     history = choice.list_history(read_checkpoints(owner.folder))
     if not history or (newest := history[0]).start == PUBLISHED:
         return

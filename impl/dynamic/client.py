@@ -82,7 +82,7 @@ def round_key(run_id: str, number: int) -> str:
 
 
 def job_key(run_id: str) -> str:
-    """Return the prefix of the job's keys. They lie among those of round 0, so that every release cleans them up."""
+    """Return the prefix of the job's keys. They lie among those of round 0, so that they are cleaned up with those."""
     return f"{round_key(run_id, 0)}/job"
 
 

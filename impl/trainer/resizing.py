@@ -79,8 +79,6 @@ class Resizing:
         loaders = trainer.get_train_dataloader, trainer._get_train_sampler
         if trainer.is_deepspeed_enabled or any(each.__module__ != "transformers.trainer" for each in loaders):
             return requested
-        if not self._group.have_all_started():
-            return requested
         self._tell(
             f"using gradient_accumulation_steps={wanted}, as the world size is {size} and not {self._first_size}"
         )
@@ -95,8 +93,6 @@ class Resizing:
             return describe_versions(Feature.RESIZING)
         if self._order not in (*_FIXED_ORDERS, "group_by_length"):
             return f"the order of train_sampling_strategy={self._order!r} depends on the number of workers"
-        if not self._group.have_all_started():
-            return "some ranks run an earlier release of rallypoint"
         return None
 
     @property
@@ -141,7 +137,7 @@ class Resizing:
         return epochs, now.steps_per_epoch, examples, samples, global_batch, now.batches_per_epoch, max_steps
 
     def _recall_batching(self, now: Batching, examples: int | None) -> Batching:
-        """Return the batching of the checkpoint. Those of plain Trainer and of earlier releases have no note."""
+        """Return the batching of the checkpoint. Not every checkpoint has a note: plain Trainer writes none."""
         loaded_before = (self._note or self._state)["train_batch_size"] * self._saved_size
         size = now.batch_size * loaded_before // (self._trainer._train_batch_size * self._group.size)
         if examples is None:

@@ -19,7 +19,7 @@ from rallypoint.model.workers import hangs
 from rallypoint.model.workers.hangs import Counters, HangWatch
 from rallypoint.model.workers.status import Track, follow
 
-PROGRESS_KEY = "rallypoint/long_phase"  # Earlier releases raise it during a long phase.
+PROGRESS_KEY = "rallypoint/progress"
 ACTIVITY_KEY = "rallypoint/activity"
 WATCHDOG_KEY = "exception_dump"  # NCCL's watchdog sets it before it aborts a rank.
 STORE_TIMEOUT = timedelta(seconds=1)

@@ -1,4 +1,4 @@
-"""Named tuples as JSON arrays. Reading checks every type, and ignores the fields that a later release has appended."""
+"""Named tuples as JSON arrays. Reading checks every type, and ignores unknown fields at the end."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 PYTORCH_SUFFIX = "/plain"
-"""Ends the name of a node that runs PyTorch's handler, or one of our early releases that acts like it."""
+"""Ends the name of a node that runs PyTorch's handler."""
 
 
 class Document(NamedTuple):

@@ -2,7 +2,7 @@
 
 Every node writes its heartbeat into a key of its own, once per *tick*. One node, the *leader*, reads them all, and the
 others read only the leader's lease. The leader also copies the heartbeats into the shared state. That is where *legacy*
-nodes look for them: those of PyTorch and of our earlier releases.
+nodes look for them, which are those of PyTorch.
 
 Safety does not depend on any of this. Two leaders, or none, only change which nodes are lost in whose view, and the
 model explores every such choice (``store.views``).

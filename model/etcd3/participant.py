@@ -94,7 +94,7 @@ class StoredDocument(NamedTuple):
 
 
 class ClosedMarker(NamedTuple):
-    """The value of the key that marks a run as closed. Both fields are empty if an earlier release wrote it."""
+    """The value of the key that marks a run as closed. Both fields are empty in an empty marker."""
 
     outcome: str
     """The outcome of the job."""

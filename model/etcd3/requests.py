@@ -148,7 +148,7 @@ def grant_closing_lease(rules: Rules, worker: Worker) -> Request:
 
 # TLA+: MarkingUnseen
 def _close_without_reading(rules: Rules, worker: Worker) -> Request:
-    """Write an empty marker without any condition, as nodes of earlier releases do."""
+    """Write an empty marker without any condition, as the nodes of some stored traces do."""
     return Txn(compare=(), then=(Put(closed_key(rules), "", closing_lease(worker)),))
 
 

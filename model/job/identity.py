@@ -15,8 +15,8 @@ class Launch(NamedTuple):
     """How a node was started: its role, its command, and its Slurm job, restart and step.
 
     ``command`` holds digests: of the program's name, of its folder, and of each argument. ``stable`` holds those of
-    the same words without what differs from process to process, such as a memory address. Earlier releases leave it
-    empty. ``undated`` also leaves out the time of the launch, and is empty if it would equal ``command``.
+    the same words without what differs from process to process, such as a memory address. A stored roster may lack
+    it. ``undated`` also leaves out the time of the launch, and is empty if it would equal ``command``.
     """
 
     role: str

@@ -7,8 +7,7 @@ mark, and each of them computes the same ``HandoverPlan``, with ``plan_handover`
 
 The state of the latest round wins, and within that round the one with the most commits. So a node that returns after a
 long silence never overrides the others. Among equal versions, a state whose ``after_step`` is complete wins, and of two
-such results the later one. A worker of 0.4.0 cannot tell those two apart, so in a round with one, only the comparison
-of the ranks notices a difference.
+such results the later one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Converts the schedules of earlier releases: two formats for bare handlers, and the first one for whole jobs."""
+"""Converts stored schedules of three other formats: two for bare handlers, and one for whole jobs."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ _STEPS: dict[str, type[Step]] = {kind.__name__.lower(): kind for kind in get_arg
 
 
 def load_schedule(text: str) -> Schedule:
-    """Read what ``Schedule.dumps`` or an earlier release has written. Raises ValueError."""
+    """Read a schedule in any of its stored formats. Raises ValueError."""
     data = json.loads(text)
     try:
         schedule = convert_old_schedule(from_json(dict, data, "the file")) or _read_schedule(data)
@@ -47,7 +47,7 @@ def load_schedule(text: str) -> Schedule:
 def _read_schedule(data: dict[str, Any]) -> Schedule:
     if data.get("version", FORMAT_VERSION) != FORMAT_VERSION:
         raise ValueError(f"version: this release reads version {FORMAT_VERSION}; use the one that wrote the schedule")
-    for name in sorted(data.keys() - _FIELDS):  # Other fields are people's notes, which earlier releases accept.
+    for name in sorted(data.keys() - _FIELDS):  # Other fields are people's notes.
         for meant in get_close_matches(name, _FIELDS - {"version", *data}, n=1, cutoff=0.7):
             raise ValueError(f"{name!r:.40} is unknown: write {meant!r}")
     steps = []

@@ -142,7 +142,7 @@ def test_a_withdrawal_waits_for_the_store_until_the_same_deadline(spent_s, has_d
     assert (play.trouble, play.elapsed_s) == (Trouble.UNREACHABLE, LIMITS.join_s - spent_s * has_deadline)
 
 
-@pytest.mark.parametrize("result", ["mixed", 2, 3])
+@pytest.mark.parametrize("result", ["mixed", 2])
 @pytest.mark.parametrize("unit", [1, 2])
 @pytest.mark.parametrize("job", ["has units", "has none", "has ended", "is dead"])
 @pytest.mark.parametrize("is_member", [False, True])
@@ -219,13 +219,12 @@ def test_only_a_resumption_keeps_the_workers(action, exits_fatally):
 
 @pytest.mark.parametrize("phase", [RUNNING, FINISHING, SUSPECTED, FAILED])
 @pytest.mark.parametrize("delay", ["none", "long", "devices"])
-@pytest.mark.parametrize("attempt", [None, 4])
 @pytest.mark.parametrize("is_stale", [False, True])
 @pytest.mark.parametrize("serves_worker_store", [False, True])
-def test_workers_start_only_in_a_round_that_goes_on(phase, delay, attempt, is_stale, serves_worker_store):
+def test_workers_start_only_in_a_round_that_goes_on(phase, delay, is_stale, serves_worker_store):
     """After any delay the node reads the record again, which also renews the lifetime."""
     node = make_member(1, serves_worker_store=serves_worker_store)
-    assignment = make_assignment(1, record=RECORD._replace(restarts=1), attempt=attempt)
+    assignment = make_assignment(1, record=RECORD._replace(restarts=1), attempt=4)
     play = start(node, assignment, living=MEMBER_IDS - {"id-c"} if is_stale else MEMBER_IDS)
     play.script.record = RECORD._replace(phase=phase)
     play.wait(0.6 * LIMITS.outage_s if delay == "long" else 0.4 * LIMITS.outage_s)
@@ -241,7 +240,7 @@ def test_workers_start_only_in_a_round_that_goes_on(phase, delay, attempt, is_st
     assert isinstance(play.phase, phases.ShutOut) == (phase == FAILED and delay != "none")
     assert play.did(do.Connect) == serves_worker_store
     for started in play.all(do.StartWorkers):
-        assert (started.start.attempt, started.start.failures, started.start.address) == (attempt or 1, 1, ADDRESS)
+        assert (started.start.attempt, started.start.failures, started.start.address) == (4, 1, ADDRESS)
         assert started.start.kill_time == play.node.renewed_at + LIMITS.kill_s
         assert play.node.stop_time > START_TIME + play.elapsed_s + LIMITS.outage_s / 2
 
@@ -249,14 +248,11 @@ def test_workers_start_only_in_a_round_that_goes_on(phase, delay, attempt, is_st
 @pytest.mark.parametrize("proof", ["none", "all have stopped", "all had stopped", "all are back"])
 @pytest.mark.parametrize("listed_by", ["the store", "the offers", "nobody"])
 @pytest.mark.parametrize("meeting_rank", [0, 1])
-@pytest.mark.parametrize("states_lifetime", [False, True])
-def test_a_single_port_is_used_again_only_when_no_worker_can_connect(proof, listed_by, meeting_rank, states_lifetime):
+def test_a_single_port_is_used_again_only_when_no_worker_can_connect(proof, listed_by, meeting_rank):
     old = GivenPort(1, "earlier", "a", ADDRESS.port, 4.0, 3)
     node = make_member()
     stopped_rounds = ("earlier", "") if proof == "all had stopped" else ()
-    assignment = make_assignment(
-        stopped_round="earlier" * (proof == "all have stopped"), lifetime=7.0 * states_lifetime
-    )
+    assignment = make_assignment(stopped_round="earlier" * (proof == "all have stopped"), lifetime=7.0)
     play = start(node._replace(ports=node.ports._replace(stopped_rounds=stopped_rounds)), assignment, meeting_rank)
     known = Record(round_id="earlier" if proof == "all are back" else "")
     applications = tuple(
@@ -271,7 +267,7 @@ def test_a_single_port_is_used_again_only_when_no_worker_can_connect(proof, list
     assert play.has_waited(old.lifetime if waits else 0)
     assert play.did(do.Log) == play.did(do.CloseWorkerStore) == waits
     assert play.all(do.OpenWorkerStore)[0].opened == (ADDRESS.port if meeting_rank == 0 else None)
-    lifetime_s = CLOCK_RATE_MARGIN * (7.0 if states_lifetime else LIMITS.lifetime_s)
+    lifetime_s = CLOCK_RATE_MARGIN * 7.0
     assert play.script.ports == (GivenPort(2, "round", "a", ADDRESS.port, lifetime_s, 3),)
 
 

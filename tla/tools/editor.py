@@ -18,7 +18,7 @@ from rallypoint.tla.tools.modules import read_source, settable, uncommented
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
 _LATER_DEFINITIONS = ("StopHasCause", "ResultsOf")
-"""The manifests name these, but a copy of an earlier release's modules lacks them, and is checked without them."""
+"""The manifests name these, but a stored copy of the modules may lack them, and is then checked without them."""
 
 _SECTION = re.compile(
     r"\b(SPECIFICATION|INIT|NEXT|CONSTANTS?|INVARIANTS?|PROPERTY|PROPERTIES|SYMMETRY|VIEW|ALIAS|POSTCONDITION"

@@ -144,7 +144,7 @@ class Config:
         )
 
     def _with_later_constants(self, cfg: str) -> str:
-        """Add the constants that the cfg file lacks because it was written for an earlier release.
+        """Add the constants that a stored cfg file lacks.
 
         A name that a module defines is left out, because TLC would override the definition.
         """

@@ -47,7 +47,7 @@ def replaced(rules: Rules) -> Mapping[str, str]:
 UNSEEN = {"doc": {**NO_DOCUMENT, "status": "unseen"}, "workers": (), "asked": set(), "confirmed": set()}
 """The view of a node that has not read the keys yet."""
 UNTOLD = "untold"
-"""The outcome of a run that an older release has closed."""
+"""The outcome of a run that an empty marker has closed."""
 
 
 def _id(name: str | None) -> tuple[int, ...]:

@@ -33,7 +33,7 @@ def fingerprint(protocol: str = "etcd") -> str:
 
 
 def load(file: Path) -> dict[str, Any]:
-    """Read a stored matrix. A file from an earlier release covers only etcd, and lacks the total of mutants."""
+    """Read a stored matrix. It may cover only etcd, and lack the total of mutants."""
     found: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     if "protocols" not in found:
         found["protocols"] = {"etcd": {"date": found["date"], "fingerprint": found["fingerprint"], "possible": None}}

@@ -12,7 +12,7 @@ The checks run in this order, and the first failure ends them:
 7. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
    are compared with the model's, and with the old ones. That also explains a search that has failed.
 8. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
-   trace comes from simulated jobs. Stored traces of earlier releases must stay valid.
+   trace comes from simulated jobs. Stored traces must stay valid.
 9. If a property has changed, each case of each premise must be reached.
 10. TLC checks all other configurations that must hold, and their graphs are compared.
 11. The protocol's proof is reported. It has run in the background since the start, or is reused.

@@ -36,8 +36,8 @@ PLACES = 2
 JOIN_TIMEOUT_S = 60
 SIMULATED_JOBS = 2
 STORED_TRACES = ROOT / "tests/tools/traces"
-"""Its folders hold traces of earlier releases, which must stay valid."""
-KEEP_OLD_STEPS = ". An earlier release took these steps: see 'Stored traces' in CONTRIBUTING.md for how to keep them"
+"""Its folders hold stored traces, which must stay valid."""
+KEEP_OLD_STEPS = ". A stored trace has these steps: see 'Stored traces' in CONTRIBUTING.md for how to keep them"
 
 
 def record_run(protocol: str, folder: Path) -> None:

@@ -48,7 +48,7 @@ class Line(NamedTuple):
 
     @property
     def progress_s(self) -> float | None:
-        """The uptime of the last progress. Earlier releases do not tell it."""
+        """The uptime of the last progress, if the line has it."""
         seconds = self.fields.get("progress_s")
         return seconds if _fits(seconds, _SECONDS) else None
 
@@ -106,7 +106,7 @@ def _find_files(folders: Iterable[Path]) -> Iterator[Path]:
 
 
 def _parse(text: bytes) -> Line | None:
-    """Parse a line, or return None if it is invalid. Unknown events and fields of later releases are accepted."""
+    """Parse a line, or return None if it is invalid. Unknown events and fields are accepted."""
     try:
         fields = json.loads(text)
         if _fits(fields, _EVERY_LINE) and _fits(fields, _FIELDS.get(fields["event"], {})):

@@ -312,7 +312,7 @@ def _build_job(run_id: str, job_id: str, files: Sequence[AgentFile], now: float)
         state = EXITED if all(node.has_exited for node in writers) else SILENT
         members = [nodes[agent] for round in rounds[-1:] for agent in round.ranks]
         failures = _find_lost_nodes((it for it in members if _is_overdue(it, ended)), ended)
-    # Earlier releases tell of a stop only in words.
+    # A line without the field tells of a stop only in words.
     is_stopped = any(it.get("is_stopped", it["summary"].startswith(JOB_IS_STOPPED)) is True for _, it in ends)
     ended = max(ended, began, *(round.started for round in rounds))
     _divide_into_periods(rounds, nodes, ended)

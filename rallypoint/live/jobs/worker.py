@@ -4,7 +4,7 @@ Without a device it talks over plain sockets and imports no torch, so that it st
 collective, rank 0 sends a random token, by which a test can tell groups apart. SIGUSR1 makes this worker fail, the file
 ``fail-NODE`` one worker of that node, and ``saving-NODE`` keeps its workers busy after the last collective.
 
-With JOB_IDLE it only waits for that file, and so outlives its peers. Agents of earlier releases run this script, too,
+With JOB_IDLE it only waits for that file, and so outlives its peers. Other launchers run this script, too,
 so it needs nothing of rallypoint except on NPUs.
 """
 

@@ -308,7 +308,7 @@ def _checked(number: int, line: bytes) -> dict[str, Any]:
 
 
 def _built(protocol: Protocol, kind: Any, data: dict[str, Any]) -> Any:
-    """Create a protocol's rules or node. A field that the first release did not write may be missing.
+    """Create a protocol's rules or node. A field that is not among ``first_fields`` may be missing.
 
     A release that did not write the switch of a rule did not have that rule, so its runs are validated without it.
     """

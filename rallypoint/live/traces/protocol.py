@@ -154,9 +154,9 @@ class Protocol(ABC):
     request: Any
     reply: Any
     first_fields: str
-    """The fields of ``rules`` and ``worker`` that the first release wrote, with blanks between them. This never grows.
+    """The fields of ``rules`` and ``worker`` that every trace has, with blanks between them. This never grows.
 
-    A trace may lack any other field, whose default must then describe the earlier releases, unless it is a switch.
+    A trace may lack any other field, whose default must describe the nodes of such a trace, unless it is a switch.
     """
     past: type[InferredStore]
     """The class that replays the records on the model's store."""
@@ -171,7 +171,7 @@ class Protocol(ABC):
     others = False
     """Whether the nodes of one run may have different rules."""
     own_switches: tuple[str, ...] = ()
-    """The switches in which they may differ even without ``others``, because an earlier release lacks them."""
+    """The switches in which they may differ even without ``others``, because a stored trace may lack them."""
     unordered = False
     """Whether some replies have no index, so that TLC must find their position (see ``timeline.py``)."""
 

@@ -205,8 +205,8 @@ class Etcd(Protocol):
     def wants(self, rules: Rules, worker: Worker, request: Request) -> bool:
         """Ignore the watched keys in a wait of PyTorch's node, which checks them with a separate request.
 
-        Of the releases that lack the switch ``keep_alive_created``, the later ones create their keep-alives all the
-        same. The waiting nodes of the earliest do not watch their own keys.
+        In a stored trace, a node without the switch ``keep_alive_created`` may create its keep-alive all the same,
+        and a waiting node may not watch its own key.
         """
         wanted = machine.want(rules, worker)
         if worker.pc == "monitor" and request == machine.want(rules, replace(worker, lease=None)):

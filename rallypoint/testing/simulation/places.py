@@ -42,7 +42,7 @@ FORMER_FUNCTIONS = {
     "AwaitingReaders": ("_wait_for_finished_nodes",),
     "ClosingStore": ("_end_job_for_all",),
 }
-"""Stored schedules name functions of earlier releases. These are today's places, with the names that they stand for."""
+"""The places that stand for functions which stored schedules name, and which the code does not have."""
 
 
 def _stack() -> list[FrameType]:

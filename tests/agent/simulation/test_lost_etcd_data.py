@@ -34,7 +34,7 @@ def keep_standbys_from_reading_the_record(monkeypatch):
 
 
 def let_members_close_an_empty_store(monkeypatch):
-    """On ``rallypoint-etcd-v2``, only the members of an earlier release do that."""
+    """On ``rallypoint-etcd-v2``, our members never do that by themselves."""
     dynamic = installed_program().module("rallypoint.impl.dynamic.rendezvous")
     monkeypatch.setattr(dynamic, "may_close_store", lambda *_, **__: True)
 

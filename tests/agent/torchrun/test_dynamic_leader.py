@@ -51,8 +51,8 @@ def leader_among(nodes):
     return leaders()[0]
 
 
-def earlier_release(run, *arguments, **options):
-    """A node that keeps its heartbeat in the shared state and sends no notifications, as those of 1e64590 do."""
+def without_notifications(run, *arguments, **options):
+    """A node that keeps its heartbeat in the shared state and sends no notifications, as PyTorch's do."""
     with mock.patch.multiple(
         "rallypoint.impl.dynamic_rendezvous", LeaderClient=StateClient, FIRST_FOLLOWER_ID=wire.FIRST_RALLYPOINT_ID
     ):
@@ -113,16 +113,15 @@ def test_a_write_carries_a_heartbeat_that_is_due():
             assert store.get(heartbeat_key(client.node)) > before
 
 
-@pytest.mark.parametrize("kind", ["pytorch", "earlier release"])
 @isolated(100)
-def test_a_legacy_node_that_comes_late_evicts_nobody(kind):
+def test_a_legacy_node_that_comes_late_evicts_nobody():
     with stage(C10D) as run, ThreadPoolExecutor() as pool:
         members = [run.make(keep_alive_max_attempt=6) for _ in range(2)]
         meet(*members)
         before = document(run)
         time.sleep(7)  # What the members have written as they joined is too old by now.
         options = {"keep_alive_interval": 1, "keep_alive_max_attempt": 6}
-        late = run.plain("127.0.0.3", **options) if kind == "pytorch" else earlier_release(run, **options)
+        late = run.plain("127.0.0.3", **options)
         waiting = pool.submit(late.next_rendezvous)
         try:
             assert wait_until(lambda: all(len(one._rdzv_impl.living_nodes()) == 3 for one in members), LONG)
@@ -138,7 +137,7 @@ def test_all_nodes_notice_a_change_that_comes_without_a_notification():
         nodes = [run.make(nodes=(3, 3), **STEADY) for _ in range(3)]
         meet(*nodes)
         leader_among(nodes)
-        earlier_release(run, nodes=(3, 3)).set_closed()
+        without_notifications(run, nodes=(3, 3)).set_closed()
         assert wait_until(lambda: all(node.is_closed() for node in nodes), 15)
 
 
@@ -286,7 +285,7 @@ def test_a_follower_parses_no_pickle_unless_its_writer_knows_no_summaries():
             after = leader.perform(Swap(before, before._replace(round=7)), math.inf).document
             assert follower.read_view().document == after != before
             assert follower._state._parsed is None
-            earlier_release(run).set_closed()
+            without_notifications(run).set_closed()
             assert follower.read_view().document == after._replace(closed=True)
 
 

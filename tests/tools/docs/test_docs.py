@@ -444,24 +444,6 @@ def test_every_page_is_two_clicks_from_the_readme(readme: str) -> None:
     assert set(ROOT.glob("docs/**/*.md")) - pages_linked_from(index) == {index}
 
 
-NAMED_BY_RELEASES = {
-    "docs/guides/survivors.md": ("## The rules for a script", "### Test `keep_workers` on your devices"),
-    "docs/reference/benchmarks.md": ("cores",),
-    "docs/reference/versions.md": ("| torch |",),
-    "docs/verification/from_pytorch.md": ("join_phase",),
-    "docs/verification/proofs.md": ("operators",),
-    "docs/verification/tests.md": ("rallypoint replay",),
-    "spec/TRACE_FORMAT.md": ("RALLYPOINT_TRACE",),
-    "CONTRIBUTING.md": ("### Stored traces",),
-}
-"""The pages to which the messages of released versions lead, and what their readers look for there."""
-
-
-@pytest.mark.parametrize("page", NAMED_BY_RELEASES)
-def test_a_page_that_a_released_message_names_keeps_its_answer(page: str) -> None:
-    assert [text for text in NAMED_BY_RELEASES[page] if text not in (ROOT / page).read_text()] == []
-
-
 def test_each_page_that_the_code_names_exists() -> None:
     sources = (
         file for folder in ("model", "impl", "spec", "tla", "rallypoint") for file in ROOT.glob(f"{folder}/**/*.py")
