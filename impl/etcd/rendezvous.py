@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch.distributed as dist
 from torch.distributed.elastic.rendezvous import (
@@ -32,6 +32,7 @@ from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
 from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.pytorch_methods import PyTorchMethods
+from rallypoint.impl.etcd.round_cache import RoundCache
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_options import directory_of
 from rallypoint.impl.etcd_store import EtcdStore
@@ -54,6 +55,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ADDRESS_POLL_INTERVAL_S = 1.0  # seconds between two looks at the version while rank 0's address is awaited
+MAX_POLLED_NODES = 8  # The agents of such a round read it at each poll, which costs little and never lags.
+
+_Round: TypeAlias = tuple[str | None, docs.Document | None, tuple[str, ...]]
+"""The document's text, the document, and the keys in its round's directory."""
 
 
 class Driver(ProtocolDriver[Rules, Worker]):
@@ -170,6 +175,8 @@ class EtcdRendezvous(PyTorchMethods):
         self._last_final_version: int | None = None  # Members that still stop their workers have their keys there.
         self._earlier_version: int | None = None  # The one before that, until the job has started a round in its place.
         self._cut_off = False  # etcd did not answer the last look for rank 0's address
+        self._round_cache: RoundCache[_Round] = RoundCache(self._http, self.rules.root)
+        weakref.finalize(self, self._round_cache.close)
         weakref.finalize(self, self._driver.revoke_leases)
         with contextlib.ExitStack() as unfinished, self._translated_errors():
             unfinished.callback(self._http.close)
@@ -182,6 +189,7 @@ class EtcdRendezvous(PyTorchMethods):
 
     def _attempt_join(self) -> Worker:
         self._warn_of_overridden_phases()
+        self._round_cache.close()
         ended = self._run_machine(new_identity(self.node_name))
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
         return ended
@@ -230,7 +238,18 @@ class EtcdRendezvous(PyTorchMethods):
         return tuple(owner for _, owner in owners or ())
 
     def forget_earlier_rounds(self) -> None:
-        self._earlier_version = None
+        """One member deletes the stores of old rounds. The last one stays, because its nodes may still use it.
+
+        A round's directory belongs to the protocol, and stays, too.
+        """
+        earlier, self._earlier_version = self._earlier_version, None
+        if earlier is None or self.round_nodes()[:1] != (self.node_id,):
+            return
+        deadline = self._deadline_after(POLL_TIMEOUT_S)
+        with self._translated_errors():
+            for version in reversed(range(max(1, earlier - 1), self.round_number - 1)):
+                self._http.call("DELETE", self._store_directory(version), {"recursive": "true"}, deadline)
+                self._http.call("DELETE", self._extra_data_key(version), {}, deadline)
 
     def living_nodes(self) -> frozenset[str]:
         return self._list_living(None if self.is_member else self._earlier_version)
@@ -242,7 +261,7 @@ class EtcdRendezvous(PyTorchMethods):
         deadline = self._deadline_after(POLL_TIMEOUT_S)
         versions = sorted({earlier_version or 0, self._last_final_version or 0, self.round_number} - {0})
         keys = [key for version in versions for key in self._list_round(version, deadline)]
-        _, document, current_keys = self._read_round(deadline)
+        (_, document, current_keys), _ = self._read_round(deadline)
         keys += current_keys
         if document and document.version and document.status != docs.FINAL and document.version - 1 not in versions:
             keys += self._list_round(document.version - 1, deadline)  # This node has not seen the last round.
@@ -266,7 +285,7 @@ class EtcdRendezvous(PyTorchMethods):
                 EtcdV2(self._http, "").perform(write, deadline)
 
     def membership_status(self) -> MembershipStatus:
-        text, document, keys = self._read_round(self._deadline_after(POLL_TIMEOUT_S))
+        text, document, keys = self._poll_round(self._deadline_after(POLL_TIMEOUT_S))
         if document is not None and document.status == docs.FINAL:  # PyTorch's nodes wait without an id.
             self._driver.arrival = PyTorchArrival((document.num_workers_waiting or 0) > len(document.waiters or ()))
         self._driver.worker = machine.notice(self.rules, self._worker, text)
@@ -277,14 +296,24 @@ class EtcdRendezvous(PyTorchMethods):
             machine.count_waiting(self.rules, document, keys) if document and final else 0, False, ""
         )
 
-    def _read_round(self, deadline: float) -> tuple[str | None, docs.Document | None, tuple[str, ...]]:
-        """Return the document's text, the document, and the keys in its round's directory."""
+    def is_round_over(self) -> bool:
+        self._round_cache.close()
+        return super().is_round_over()
+
+    def _poll_round(self, deadline: float) -> _Round:
+        """Only our agent gets a round that may lag, as on the v3 API. It asks several times a second."""
+        if self.policy is None or not self.is_member or (self._worker.world or 0) <= MAX_POLLED_NODES:
+            return self._read_round(deadline)[0]
+        return self._round_cache.get(lambda: self._read_round(deadline), deadline)
+
+    def _read_round(self, deadline: float) -> tuple[_Round, int]:
+        """Return the round, and etcd's index at the first read."""
         with self._translated_errors():
-            text = self._read_document(deadline)
+            text, index = self._read_document(deadline), self._side_driver.client.last_index
             document = None if text is None else docs.parse(text)
             if document is None or document.version is None:
-                return text, document, ()
-            return text, document, self._list_round(document.version, deadline)
+                return (text, document, ()), index
+            return (text, document, self._list_round(document.version, deadline)), index
 
     def _list_round(self, version: int, deadline: float) -> tuple[str, ...]:
         with self._translated_errors():
@@ -320,6 +349,7 @@ class EtcdRendezvous(PyTorchMethods):
 
     def leave(self) -> None:
         worker = self._driver.resign()
+        self._round_cache.close()
         if (lease := worker.lease or self._pending_lease_key(worker)) is not None:
             self._revoke_lease(lease, requests.Delete(lease))
         self._http.close()
@@ -427,7 +457,7 @@ class EtcdRendezvous(PyTorchMethods):
     def _check_round_alive(self, version: str) -> None:
         """Raise if the round has ended while this node waits for the address of rank 0."""
         try:
-            text, document, keys = self._read_round(min(self._deadline_after(POLL_TIMEOUT_S), self._deadline))
+            (text, document, keys), _ = self._read_round(min(self._deadline_after(POLL_TIMEOUT_S), self._deadline))
         except RendezvousConnectionError as error:
             if not self._cut_off:
                 logger.warning("%s; still waiting for the address of rank 0", error)

@@ -175,6 +175,17 @@ class ConnectionPool:
         line.close()
         return reply
 
+    def long_poll(self, path: str, headers: Headers, deadline: float, greeting: Greeting | None = None) -> LongPoll:
+        """Send a GET, and do not wait for its reply. A proxy may hold back even the headers until there is news."""
+        line = self._acquire(deadline, greeting)
+        try:
+            line.settimeout(_seconds_left(deadline))
+            line.sendall(self._request("GET", path, headers, b"", "1.1"))
+            return LongPoll(line)
+        except BaseException:
+            line.close()
+            raise
+
     def _request(self, method: str, path: str, headers: Headers, body: bytes, version: str) -> bytes:
         fields = {"Host": f"{self._name}:{self._address[1]}", "Content-Length": str(len(body)), **headers}
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
@@ -271,6 +282,30 @@ class Stream:
         except (BlockingIOError, ssl.SSLWantReadError):
             pass
         self._rest = b"".join(pieces)
+
+
+class LongPoll:
+    """A request whose reply has no content until the server has news."""
+
+    def __init__(self, line: socket.socket) -> None:
+        self._line = line
+        self._received = b""
+        line.settimeout(0)
+
+    def is_pending(self) -> bool:
+        """Return at once whether the connection is open, and has brought at most the headers of a success."""
+        try:
+            while len(self._received) < RECEIVE_BYTES and (piece := self._line.recv(RECEIVE_BYTES)):
+                self._received += piece
+        except (BlockingIOError, ssl.SSLWantReadError):
+            head, _, content = self._received.partition(b"\r\n\r\n")
+            return not content and (not head or head.startswith(b"HTTP/1.1 200"))
+        except (OSError, ValueError):  # Another thread may have closed it.
+            pass
+        return False
+
+    def close(self) -> None:
+        self._line.close()
 
 
 class _ReplyReader:

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote, quote_plus
 
 from rallypoint.impl.core.retry import sleep_within
-from rallypoint.impl.transport.connections import Greeting, Headers, Reply
+from rallypoint.impl.transport.connections import Greeting, Headers, LongPoll, Reply
 from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import (
@@ -168,6 +168,14 @@ class EtcdHttp(Endpoints):
             self.watches.note_event()
         return event
 
+    def start_watch(self, directory: str, index: int, deadline: float) -> LongPoll | None:
+        """Ask for the first event below the directory with at least this index. Return None if that cannot be sent."""
+        endpoint, path = self._current, f"{self._path(directory)}?wait=true&waitIndex={index}&recursive=true"
+        with suppress(OSError, EtcdUnavailable, UnusableError):
+            headers = self._password.use(self._authorization)
+            return endpoint.connections.long_poll(path, headers, deadline, self._greeting(endpoint, "GET"))
+        return None
+
     def await_event(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
         """Watch the key, for a caller that reads after None.
 
@@ -212,7 +220,7 @@ class EtcdHttp(Endpoints):
     ) -> Answer | Refusal | None:
         """Send one request, and return its reply. Return None if a watch had no event in time, or was cut off."""
         end = self._attempt_deadline(deadline, len(fields.get("value", "")))
-        path, body = f"{self.access.version_prefix}/keys{_quote_key(checked_key(key))}", b""
+        path, body = self._path(key), b""
         form = "&".join([f"{name}={_quote_field(value)}" for name, value in fields.items()])
         headers = self._authorization(password)
         if method == "PUT":
@@ -237,6 +245,9 @@ class EtcdHttp(Endpoints):
             if method == "GET" or self._readable_key is None:
                 self._readable_key = key
         return answer
+
+    def _path(self, key: str) -> str:
+        return f"{self.access.version_prefix}/keys{_quote_key(checked_key(key))}"
 
     def _authorization(self, password: str) -> dict[str, str]:
         if not self.access.username:

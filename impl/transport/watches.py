@@ -4,8 +4,9 @@ A proxy can pass every other request, and yet refuse a watch, hold back its whol
 A watch only saves time and requests. So a wrong guess here costs one of these, and changes no result.
 
 A node that polls logs that once, and reads etcd several times a second until watches work again. A watch that starts
-and then stays silent delays a node until its next check (``WATCH_CHECK_INTERVAL_S`` on the v3 API). If watches are
-refused and a member hangs as well, each read can take the whole ``ATTEMPT_TIMEOUT``.
+and then stays silent delays a node until its next check (``WATCH_CHECK_INTERVAL_S`` on the v3 API, at most
+``MAX_AGE_S`` on v2). If watches are refused and a member hangs as well, each read can take the whole
+``ATTEMPT_TIMEOUT``.
 
 Buffering does not affect the v2 API. But there, only a watch can tell what became of a write whose reply was lost.
 Without one, that call of the store takes longer, and raises an error if another client has interfered.

@@ -100,6 +100,8 @@ class V2Api:
         old = self.store.get(key)
         action, request = _translate(method, key, fields, old)
         previous = {} if old is None else {"prevNode": self._describe(key, 0)}
+        if method == "DELETE" and fields.get("recursive") == "true" and old is not None:
+            self._empty_directory(key)
         self.store, reply = model.apply(self.store, request)
         if isinstance(reply, model.Failed):
             return self._refusal(reply.code, key)
@@ -108,6 +110,12 @@ class V2Api:
         self._set_ttl(key, fields.get("ttl"))
         content = self._publish(action, key, previous, is_refresh="refresh" in fields)
         return self._response(201 if old is None else 200, content)
+
+    def _empty_directory(self, key: str) -> None:
+        """Put a plain key in the place of the directory, because the model deletes only those."""
+        nodes = {name: node for name, node in self.store.nodes if not name.startswith(f"{key}/")}
+        self.store = replace(self.store, nodes=tuple((nodes | {key: model.Node("")}).items()))
+        self._ends_at = {name: ends_at for name, ends_at in self._ends_at.items() if name in nodes}
 
     def _set_ttl(self, key: str, ttl: str | None) -> None:
         self._ends_at.pop(key, None)

@@ -100,6 +100,10 @@ def use_v2(module, endpoint, root):
             recursive = draw.random() < 0.5
             yield summarize(http.watch(root if recursive else key, since, clock() + 30, recursive=recursive))
     yield summarize(http.call("GET", root, {"recursive": "true"}, clock() + 30))[1][-1]
+    http.call("PUT", f"{root}/folder/c", {"value": "", "ttl": "600"}, clock() + 30)
+    for _ in range(2):
+        reply = http.call("DELETE", f"{root}/folder", {"recursive": "true"}, clock() + 30)
+        yield getattr(reply, "code", None), summarize(http.call("GET", f"{root}/folder/c", {}, clock() + 30))
     expiring = http.call("PUT", f"{root}/expiring", {"value": "", "ttl": "1"}, clock() + 30)
     yield summarize(http.watch(f"{root}/expiring", expiring.index + 1, clock() + 30, recursive=False))
 
