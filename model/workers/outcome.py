@@ -12,7 +12,13 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.evidence import ABORT_CODES, HUNG, PEER, WAITED, Evidence, Failure, Progress
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.job.record import RUNNING
-from rallypoint.model.workers.failures import describe_progress, has_waited_to_the_end, killing_signal, most_telling
+from rallypoint.model.workers.failures import (
+    SHELL_SIGNAL_BASE,
+    describe_progress,
+    has_waited_to_the_end,
+    killing_signal,
+    most_telling,
+)
 from rallypoint.model.workers.status import Track, WorkerStatus
 
 
@@ -20,9 +26,18 @@ def find_failed_exits(exit_codes: Mapping[int, int | None], signalled: Collectio
     return {local_rank: code for local_rank, code in exit_codes.items() if code and local_rank not in signalled}
 
 
-def find_fatal_exit(failed_exits: Mapping[int, int], fatal_codes: Collection[int]) -> int | None:
-    """Return the first worker that has failed with a code that forbids a restart."""
-    return next((local_rank for local_rank, code in failed_exits.items() if code in fatal_codes), None)
+def find_fatal_exit(
+    failed_exits: Mapping[int, int], fatal_codes: Collection[int], *, has_guard_struck: bool
+) -> int | None:
+    """Return the first worker that has failed with a code that forbids a restart.
+
+    A signal counts with the code that a shell gives it, such as 137 for SIGKILL, unless it came from the guard.
+    """
+    for local_rank, code in failed_exits.items():
+        is_by_signal = code < 0 and not has_guard_struck
+        if (SHELL_SIGNAL_BASE - code if is_by_signal else code) in fatal_codes:
+            return local_rank
+    return None
 
 
 def have_exited_cleanly(exit_codes: Mapping[int, int | None]) -> bool:

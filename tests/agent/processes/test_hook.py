@@ -108,11 +108,10 @@ for count in range(10**9):
 
 
 @isolated(120)
-def test_without_the_hook_a_worker_has_no_second_thread_and_the_log_says_what_that_costs():
+def test_without_the_hook_a_worker_has_no_second_thread():
     script = "say('started', threads=len(os.listdir('/proc/self/task'))); wait_for('finish')"
-    job = ScriptJob(C10D, "1", conf="hook=false,hang_timeout=5").runs(script, "A")
+    job = ScriptJob(C10D, "1", conf="hook=false").runs(script, "A")
     job.hears("started", threads=1)
-    job.says("A", "hangs are not watched")
 
 
 @isolated(120)

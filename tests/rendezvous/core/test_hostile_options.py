@@ -97,3 +97,14 @@ def test_a_timeout_that_loses_to_join_timeout_is_named_unless_torchrun_has_added
 
 def test_a_heartbeat_timeout_that_would_be_rounded_to_zero_is_an_error():
     assert parse({"keep_alive_interval": "1e-300", "keep_alive_max_attempt": "1e-300"}, "c10d")[0] is None
+
+
+@pytest.mark.parametrize("value", ["none", "None", "disabled", "auto", "off+numpy"])
+def test_a_word_that_looks_like_a_switch_is_no_module_to_preload(value):
+    parsed, [error] = parse({"preload": value}, "c10d")
+    assert (parsed, "it must be on, off, or modules" in error) == (None, True)
+
+
+def test_a_hang_timeout_that_nobody_would_watch_is_an_error():
+    parsed, [error] = parse({"hang_timeout": "5", "hook": "off"}, "c10d")
+    assert (parsed, "hook=off" in error) == (None, True)
