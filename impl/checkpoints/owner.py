@@ -6,6 +6,7 @@ import filecmp
 import os
 import re
 import secrets
+import shlex
 import shutil
 import stat
 from contextlib import suppress
@@ -193,11 +194,15 @@ def _take_number(folder: Path) -> int:
 
 
 def _create_shared(folder: Path) -> None:
-    """Create a folder that everyone can change who can write into its parent."""
+    """Create a folder that everyone can change who could also replace it.
+
+    A parent with the sticky bit protects each user's files from the others, so nothing is shared there.
+    """
     if not folder.is_symlink():
         folder.mkdir(exist_ok=True)
         with suppress(OSError):  # It may be another user's, or the file system may have no permissions.
-            folder.chmod(stat.S_IMODE(folder.stat().st_mode | folder.parent.stat().st_mode) & ~stat.S_ISVTX)
+            if not (parents_mode := folder.parent.stat().st_mode) & stat.S_ISVTX:
+                folder.chmod(stat.S_IMODE(folder.stat().st_mode | parents_mode))
 
 
 def _replace_records(records: Path) -> None:
@@ -213,7 +218,8 @@ def _replace_records(records: Path) -> None:
         records.rename(earlier)
     except PermissionError as error:  # The folder has the sticky bit.
         shutil.rmtree(copy)
-        raise PermissionError(error.errno, f"{records} is another user's. Ask for: chmod a+rwx {records}") from None
+        advice = f"Ask that user for: chmod a+rwx {shlex.quote(str(records))}"
+        raise PermissionError(error.errno, f"{records} is another user's. {advice}") from None
     copy.rename(records)
 
 

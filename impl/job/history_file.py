@@ -96,7 +96,7 @@ class HistoryFile:
         try:
             while unwritten:
                 with suppress(FileExistsError):
-                    self.path.parent.mkdir()
+                    self.path.parent.mkdir(mode=0o700)  # It is as private as torchrun's own folder beside it.
                 with self.path.open("ab") as file:  # On NFS, other hosts see a line once the file is closed.
                     file.write(b"\n" * self._is_failing + unwritten[0])
                 unwritten.popleft()

@@ -39,7 +39,7 @@ class Failure(NamedTuple):
     exit_code: int | None = None
     """It is negative if a signal ended the worker, and None if the worker has not ended."""
     message: str = ""
-    """The last line of the worker's exception, if it is known."""
+    """The last line of the worker's exception, if it is known. The store gets only the exception's class."""
     host: str = ""
     """The label of the worker's node. The roll call adds it."""
     round: int = 0
@@ -51,6 +51,10 @@ class Failure(NamedTuple):
     def is_explicit(self) -> bool:
         """Whether the worker has raised an exception, or has waited beyond ``hang_timeout``. A mere exit says less."""
         return (self.kind == WAITED and self.exit_code is None) or bool(self.message)
+
+    def without_text(self) -> Failure:
+        """Keep only the exception's class. Its text may hold a secret, so it stays on the worker's node."""
+        return self._replace(message=self.message.partition(":")[0])
 
     def describe(self, remark: str = "") -> str:
         """Say what has happened. ``remark`` follows the host's name."""

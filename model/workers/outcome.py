@@ -119,7 +119,7 @@ def sum_up_evidence(
     """
     if has_guard_struck:
         return Evidence()
-    found = list(failures)
+    found = [failure.without_text() for failure in failures]
     if hang is not None:
         found.append(hang)
     found += [Failure(PEER, first_rank + local_rank) for local_rank in ended_forewarned]

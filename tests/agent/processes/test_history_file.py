@@ -107,6 +107,18 @@ def test_a_line_that_a_full_disk_has_cut_off_is_written_again(tmp_path, monkeypa
     assert warnings.empty()
 
 
+@pytest.mark.parametrize("users_mode", [None, 0o755])
+def test_the_folder_is_private_unless_the_user_has_created_it(users_mode, tmp_path):
+    file = HistoryFile(str(tmp_path), "job", "host", "agent")
+    if users_mode:
+        file.path.parent.mkdir()
+        file.path.parent.chmod(users_mode)
+    file.append("exit", time.monotonic(), {})
+    file.close()
+    assert wait_until(file.path.exists, 30)
+    assert file.path.parent.stat().st_mode & 0o777 == (users_mode or 0o700)
+
+
 def test_a_disk_that_hangs_holds_up_neither_an_event_nor_the_exit(tmp_path, monkeypatch):
     warnings, opened, released = [], queue.Queue(), queue.Queue()
 

@@ -143,8 +143,9 @@ def test_a_failed_worker_is_logged_once_and_reported_unless_its_lifetime_has_exp
         assert (failure.kind == OWN) == bool(known_from or exit_code == -9)
         assert (failure.kind == WAITED) == (not known_from and exit_code == -6 and has_watchdog_fired)
         assert (node.workers.find_exit([137]) is not None) == (exit_code == -9 and not has_expired)
-        assert node.workers.find_exit([1]) == (failure if exit_code == 1 else None)
-        assert node.workers.evidence() == Evidence() if has_expired else node.workers.evidence().failure == failure
+        published = failure._replace(message="KeyError" if known_from else "")
+        assert node.workers.find_exit([1]) == (published if exit_code == 1 else None)
+        assert node.workers.evidence() == Evidence() if has_expired else node.workers.evidence().failure == published
 
 
 CAUSES = {

@@ -282,17 +282,28 @@ for step in (20, 30, 40):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not checked: a second user, which needs root")
-@pytest.mark.parametrize(("mode", "records_mode"), [(0o777, None), (0o1777, None), (0o777, 0o755)])
+@pytest.mark.parametrize(("mode", "records_mode"), [(0o777, None), (0o1777, 0o777), (0o777, 0o755)])
 def test_a_second_user_goes_on_in_a_folder_that_all_may_write(mode, records_mode):
     with tempfile.TemporaryDirectory() as name:
         (folder := Path(name)).chmod(mode)
         save(start(folder, "first"), 5, 10)
         (folder / "start-000001/checkpoint-5").chmod(0o700)
-        if records_mode:  # Release 0.4.0 has created them for their owner alone.
+        if records_mode:
             (folder / "_starts").chmod(records_mode)
         output = subprocess.check_output([sys.executable, "-c", AS_ANOTHER_USER, folder], text=True)
         assert "checkpoint-10" in output
         assert [name.rpartition("-")[2] for name in stored(folder)] == ["10", "5", "30", "40"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="not checked: a second user, which needs root")
+def test_the_sticky_bit_protects_the_records_until_their_owner_shares_them():
+    with tempfile.TemporaryDirectory(suffix=" a") as name:
+        (folder := Path(name)).chmod(0o1777)
+        save(start(folder, "first"), 10)
+        command = [sys.executable, "-c", AS_ANOTHER_USER, folder]
+        refusal = subprocess.run(command, text=True, capture_output=True, check=False).stderr
+        subprocess.run(re.search("Ask that user for: (chmod .*)", refusal)[1], shell=True, check=True)
+        assert "checkpoint-10" in subprocess.check_output(command, text=True)
 
 
 @pytest.mark.ci

@@ -92,9 +92,11 @@ def test_a_standby_whose_hand_over_fails_reports_its_error_and_does_not_save():
     job.goes_on("AC", lambda: job.kill("B"))
     assert not job.said("saved")
     # The sender can notice the failure before this worker has exited. The cause then has no exit code.
-    cause = r"a worker failed on 127.0.0.3 \(restart 1 of 9\): rank 1, (exit code 1, )?ValueError: a fault of the test"
+    cause = r"a worker failed on 127.0.0.3 \(restart 1 of 9\): rank 1, (exit code 1, )?ValueError"
     assert re.search(cause, job.log("C")), job.logs()
     assert "Traceback" in job.log("C")
+    assert "a fault of the test" in job.log("C")
+    assert "a fault of the test" not in job.log("A")
     job.finishes("AC")
 
 
