@@ -40,7 +40,8 @@ def find_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
 
     Raises:
         ValueError: ``folder`` is a URL.
-        RuntimeError: The process group is missing, or this rank does not share ``folder`` with rank 0.
+        RuntimeError: The process group is missing, this rank does not share ``folder`` with rank 0, or the training
+            would start at step 0 beside a checkpoint that has lost its marks or is another program's.
     """
     return _register(Start.begin(files.as_path(folder)))
 
@@ -145,7 +146,7 @@ def prepare_trainer(trainer: Any) -> str | None:
     Raises:
         TypeError: ``trainer`` is not a Trainer of a supported version.
         ValueError: ``output_dir`` is a URL.
-        RuntimeError: The ranks do not share ``output_dir``, or a plain Trainer has left only broken checkpoints there.
+        RuntimeError: The ranks do not share ``output_dir``, or it has only broken checkpoints.
     """
     checkpoint = _register(SafeTrainer(trainer).start)
     return str(checkpoint) if checkpoint else None

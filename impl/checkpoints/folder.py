@@ -125,6 +125,20 @@ def find_newest(folder: Path, checkpoints: Sequence[Checkpoint]) -> Checkpoint |
     return newest
 
 
+def require_fresh_start(folder: Path, checkpoints: Sequence[Checkpoint]) -> None:
+    """Raise RuntimeError if a training that starts at step 0 might throw away the progress in one of these."""
+    for each in choice.list_doubtful(checkpoints):
+        if files.list_data(path := folder / each.path):
+            raise RuntimeError(describe_refusal(path, _REASONS[each.status]))
+
+
+def describe_refusal(checkpoint: Path, reason: str) -> str:
+    return (
+        f"cannot resume from {checkpoint}, because {reason}. Restore it from a backup, or remove it to "
+        f"train from step 0. If you know that it is whole as it is, run: {marks.describe_acceptance(checkpoint)}"
+    )
+
+
 def explain_choice(
     folder: Path, checkpoints: Sequence[Checkpoint], chosen: Checkpoint | None, defects: dict[int, str]
 ) -> None:

@@ -21,6 +21,7 @@ from rallypoint.impl.checkpoints.folder import (
     logger,
     parse_repetition,
     read_checkpoints,
+    require_fresh_start,
     start_name,
 )
 from rallypoint.impl.checkpoints.group import Group, wait_until
@@ -42,18 +43,20 @@ class Start:
     warned: set[Checkpoint] = field(default_factory=set)
 
     @classmethod
-    def begin(cls, folder: Path, prepare: Callable[[Owner], dict[int, str]] = lambda _: {}) -> Start:
+    def begin(cls, folder: Path, prepare: Callable[[Owner], dict[int, str]] | None = None) -> Start:
         """Let rank 0 take over the folder, ``prepare`` it, and choose the checkpoint for all ranks.
 
-        ``prepare`` returns what it knows about the defects of published checkpoints, by their steps.
+        ``prepare`` judges the published checkpoints, and returns their defects by their steps.
         """
         group = Group.find()
         decision: list[Any] = [None, None]
         if group.rank == 0:
             owner = Owner.take_over(folder)
-            defects = prepare(owner)
+            defects = prepare(owner) if prepare else {}
             group.leave_token(folder, owner.number)
             newest = find_newest(folder, checkpoints := read_checkpoints(folder))
+            if newest is None:
+                require_fresh_start(folder, [each for each in checkpoints if each.start != PUBLISHED or not prepare])
             explain_choice(folder, checkpoints, newest, defects)
             decision = [owner.number, newest and Path(newest.path)]  # Nodes may mount the folder in different places.
         group.broadcast(decision)

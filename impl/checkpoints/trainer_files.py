@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rallypoint.impl.checkpoints import files, marks
-from rallypoint.impl.checkpoints.folder import SUPERSEDED, read_checkpoints
+from rallypoint.impl.checkpoints.folder import SUPERSEDED, describe_refusal, read_checkpoints
 from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import PUBLISHED, Status
@@ -83,10 +83,7 @@ def adopt_checkpoints(owner: Owner, *, needs_optimizer: bool) -> dict[int, str]:
             defects[files.parse_step(path) or 0] = defect
     if defects and not choice.list_complete(read_checkpoints(owner.folder)):
         path = owner.folder / f"checkpoint-{max(defects)}"
-        raise RuntimeError(
-            f"cannot resume from {path}, because {defects[max(defects)]}. Restore it from a backup, or remove it to "
-            f"train from step 0. If you know that it is whole as it is, run: {marks.describe_acceptance(path)}"
-        )
+        raise RuntimeError(describe_refusal(path, defects[max(defects)]))
     return defects
 
 

@@ -122,6 +122,15 @@ def choose_resumed(
     return next((each for each in others if not is_only_edited(newest, each) and is_only_edited(each, newest)), newest)
 
 
+def list_doubtful(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """Return the checkpoints that may have been complete, newest first. No training starts at step 0 beside one.
+
+    A save that is known to have been cut short is not among them, so a fault in the first save ends no job.
+    """
+    doubtful = (each for each in checkpoints if each.status in (Status.UNKNOWN, Status.DAMAGED))
+    return sorted(doubtful, key=lambda each: -each.step)
+
+
 def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], older: set[int]) -> set[int]:
     """Return the steps at which a plain Trainer's checkpoints must give way to ``history``.
 

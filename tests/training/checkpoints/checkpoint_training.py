@@ -69,10 +69,7 @@ class TrainingMachine(CheckpointOracle):
         self.launches.append(job)
         if self.uses_trainer:
             job.trainer = SmallTrainer(self.folder, self.keep)
-            chosen = self.prepare_trainer(job)
-        else:
-            sent = []
-            (chosen,) = {self.find_checkpoint(rank, sent) for rank in range(size)}
+        chosen = self.choose_checkpoint(job)
         self.check_choice(chosen)
         if chosen and not self.find_whole_save(chosen):  # The script cannot load it, so the user takes it away.
             self.remove(chosen)
@@ -84,15 +81,19 @@ class TrainingMachine(CheckpointOracle):
             resumed = self.load(checkpoint or chosen)
             job.step, job.best_step = resumed.step, resumed.best_step
 
-    def prepare_trainer(self, job):
-        """If Trainer finds only broken checkpoints, the user follows the error's advice and takes them away."""
+    def choose_checkpoint(self, job):
+        """If the workers find only broken checkpoints, the user follows the error's advice and takes them away."""
         try:
-            return job.modules[0].prepare_trainer(job.trainer)
+            if self.uses_trainer:
+                return job.modules[0].prepare_trainer(job.trainer)
+            sent = []
+            (chosen,) = {self.find_checkpoint(rank, sent) for rank in range(len(job.modules))}
+            return chosen
         except RuntimeError as error:
             broken = Path(re.match("cannot resume from (.*?), because", str(error))[1])
             assert not self.is_intact, error  # noqa: PT017
             self.remove(broken)
-            return self.prepare_trainer(job)
+            return self.choose_checkpoint(job)
 
     def find_checkpoint(self, rank, sent):
         def broadcast(values):

@@ -60,17 +60,22 @@ def test_a_save_that_copies_the_checkpoint_before_it_gets_a_list_of_its_own(tmp_
 
 
 @pytest.mark.parametrize("remedy", ["copy again", "accept"])
-def test_checkpoints_that_have_lost_their_marks_stay_and_are_named(remedy, tmp_path, caplog):
+def test_checkpoints_that_have_lost_their_marks_do_not_let_the_training_start_at_step_0(remedy, tmp_path):
     save(start(tmp_path / "job", "first", source=RELEASED), 100)
     copy = copy_without_empty_files(tmp_path / "job", tmp_path / "a copy")
-    workers = start(copy, "second")
-    assert workers[0].resumed is None
-    save(workers, 10, 20, 30)
+    with pytest.raises(RuntimeError, match=r"cannot resume from .*checkpoint-100") as refusal:
+        start(copy, "second")
     if remedy == "accept":
-        follow_advice(caplog.text)
+        follow_advice(str(refusal.value))
     else:
         shutil.copytree(tmp_path / "job", copy, dirs_exist_ok=True)
     assert latest_parts(copy) == ["first 100"] * 2
+
+
+def test_a_first_save_that_was_cut_short_is_only_a_warning(tmp_path, caplog):
+    start(tmp_path, "first")[0].save(10)
+    assert start(tmp_path, "second")[0].resumed is None
+    assert "its save was cut short" in caplog.text
 
 
 @pytest.mark.parametrize("record", ["discarded", "begun"])

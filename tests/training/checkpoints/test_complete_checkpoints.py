@@ -303,12 +303,13 @@ def test_a_folder_that_cannot_be_read_does_not_start_the_training_anew(tmp_path)
 
 
 def test_files_of_other_programs_are_neither_resumed_nor_deleted(tmp_path, caplog):
+    save(start(tmp_path, "first"), 5)
     others = ["checkpoint-500/model", "checkpoint-final/model", "start-000001/checkpoint-10.tar", "start-here.txt"]
     for name in others:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
-    workers = start(tmp_path, "first")
-    assert workers[0].resumed is None
+    workers = start(tmp_path, "second")
+    assert workers[0].resumed.name == "checkpoint-5"
     assert "checkpoint-500" in caplog.text
     save(workers, 600, 700, 800)
     assert all((tmp_path / name).exists() for name in others)
