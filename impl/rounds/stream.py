@@ -6,9 +6,10 @@ else the one that leads to ``MASTER_ADDR``. It may take any time, and fails afte
 without progress. If a receiver dies, stalls or has another script, the holders keep their state.
 
 A new worker loads in place. It needs further room only for tensors that a ``state_dict`` clones, and for those of the
-script's own entries that the training replaces. A worker with an older state keeps it until the whole copy is in its
-host's memory. If the copy would take more than ``COPY_SHARE`` of its share of the free memory, it gives up that state
-and loads in place. The holders call ``load_state_dict``, too, so that its side effects are the same on all ranks.
+script's own entries that the training replaces. With NPUs, its host also needs room for the largest tensor.
+A worker with an older state keeps it until the whole copy is in its host's memory. If the copy would take more than
+``COPY_SHARE`` of its share of the free memory, it gives up that state and loads in place.
+The holders call ``load_state_dict``, too, so that its side effects are the same on all ranks.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import ctypes
 import pickle
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -100,19 +101,20 @@ class Receiver:
         self._is_in_place = is_in_place
         self._tensors = [self._find_place(item) if is_in_place else item.allocate("cpu") for item in self._items]
         with memory.preparing_for_writes(self._tensors):
-            for piece in (piece for tensor in self._tensors for piece in split_tensor(tensor, PIECE_BYTES)):
-                _pass_on(self._chain, buffer := piece if _is_plain_memory(piece) else _allocate_buffer(piece))
-                if buffer is not piece:
-                    _copy(buffer, piece)
+            for tensor in self._tensors:
+                for target in _split_for_writing(tensor):
+                    buffer = target if _is_plain_memory(target) else _allocate_buffer(target)
+                    for piece in split_tensor(buffer, PIECE_BYTES):
+                        _pass_on(self._chain, piece)
+                    if buffer is not target:
+                        _copy(buffer, target)
 
     def unpack(self) -> dict[str, Any]:
         """Move each tensor to its place, which changes the worker's state, and return the entries to be loaded."""
         for index, item in enumerate(() if self._is_in_place else self._items):
             if item.path in self._overwritten or item.device_type != "cpu":
                 waiting, self._tensors[index] = self._tensors[index], self._find_place(item)
-                pieces = (split_tensor(each, PIECE_BYTES) for each in (waiting, self._tensors[index]))
-                for source, target in zip(*pieces, strict=True):
-                    _copy(source, target)
+                _copy(waiting, self._tensors[index])
         return dict(Snapshot(self._pickled, self._tensors).unpack())
 
     def _may_overwrite(self, item: _Item) -> bool:
@@ -120,6 +122,11 @@ class Receiver:
 
     def _find_place(self, item: _Item) -> torch.Tensor:
         return self._overwritten[item.path] if item.path in self._overwritten else item.allocate(item.device_type)
+
+
+def _split_for_writing(tensor: torch.Tensor) -> Iterable[torch.Tensor]:
+    """An NPU's tensor is written whole, because torch_npu ignores the offset of a slice in an internal format."""
+    return [tensor] if tensor.device.type == "npu" else split_tensor(tensor, PIECE_BYTES)
 
 
 def _is_plain_memory(piece: torch.Tensor) -> bool:

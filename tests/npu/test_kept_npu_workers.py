@@ -115,3 +115,30 @@ def test_a_group_from_before_rounds_does_not_cost_the_state(cann, monkeypatch):
     job.ends(B=1)
     began = job.goes_on("AB", lambda: start("B"))
     assert all(line["step"] >= 3 and line["total"] == [line["step"]] * 4 for line in began), job.logs()
+
+
+IN_AN_INTERNAL_FORMAT = """
+# The emulation has neither sum nor cat for internal formats, so the host computes them.
+plain_sum, plain_cat = torch.Tensor.sum, torch.cat
+torch.Tensor.sum = lambda tensor, *more: plain_sum(tensor.cpu(), *more).to(tensor.device)
+torch.cat = lambda tensors, *more: plain_cat([each.cpu() for each in tensors], *more).to(tensors[0].device)
+torch.npu.config.allow_internal_format = True
+wanted = torch.arange(1280 * 1024.0).view(1280, 1024)  # It has two pieces.
+own = wanted if os.environ["JOB_NODE"] == "A" else torch.zeros_like(wanted)
+model.weight = torch.nn.Parameter(torch_npu.npu_format_cast(own.npu(), 29))
+for round in rounds(dict(model=model), backend="hccl"):
+    with round:
+        say("begins", is_right=torch.equal(model.weight.cpu(), wanted))
+        for step in round.steps(0):
+            pass
+"""
+
+
+@isolated(900)
+def test_a_weight_in_an_internal_format_is_handed_over_whole(cann, monkeypatch):
+    job, start = create_job(cann, monkeypatch, "2", SCRIPT.partition('say("built")')[0] + IN_AN_INTERNAL_FORMAT)
+    start("A")
+    job.says("A", "joining run")
+    start("B")
+    job.ends(A=0, B=0)
+    assert [line["is_right"] for line in job.said("begins")] == [True, True]
