@@ -32,7 +32,7 @@ def each_transition_changes_its_own_fields(size: int, low: int, waiting: int) ->
 
 
 def documents_survive_their_text(size: int, low: int, waiting: int) -> None:
-    """Earlier releases read the same text, which has these names in this order and no spaces."""
+    """The stored text has these names in this order and no spaces."""
     document = Document(FINAL, "a", low, 3, NAMES[:size], "h:1", waiting)
     members = ",".join(f'"{name}"' for name in NAMES[:size])
     text = f'{{"status":"final","leader":"a","min":{low},"max":3,"members":[{members}],'

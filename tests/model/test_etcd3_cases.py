@@ -213,7 +213,7 @@ def test_a_withdrawal_that_takes_too_long_is_given_up() -> None:
     assert machine.deadline(RULES, leaving) == machine.Worker("a", "timed_out")
 
 
-def test_a_node_of_an_older_release_closes_the_run_without_reading_it() -> None:
+def test_a_node_that_names_no_outcome_closes_the_run_without_reading_it() -> None:
     assert machine.want(RULES, machine.Worker("a", "close")) == Txn((), (Put("/run/closed", "", "a/closed"),))
 
 

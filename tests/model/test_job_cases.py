@@ -114,7 +114,7 @@ def test_an_invalid_record_is_refused(text):
         decode(Record, text)
 
 
-def test_the_fields_of_a_later_release_are_ignored():
+def test_unknown_fields_at_the_end_are_ignored():
     record = LAST._replace(admitted=("a",), probed=0)
     assert decode(Record, encode((*record, "later"))) == record
 

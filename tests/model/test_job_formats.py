@@ -28,7 +28,7 @@ NOW = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))
 @pytest.mark.parametrize("value", ["text", 3, 2.5, None, [], True])
 @pytest.mark.parametrize("has_later_field", [False, True])
 def test_a_stored_value_of_the_wrong_type_is_an_error(field, value, has_later_field):
-    """A whole number passes as seconds, and the fields of a later release are ignored."""
+    """A whole number passes as seconds, and unknown fields at the end are ignored."""
     written = {**Member("", "", "")._asdict(), field: value}
     text = json.dumps([[[*written.values(), *(["later"] if has_later_field else [])]]]).encode()
     is_valid = type(value) in {"node": (str,), "max_restarts": (int,), "lifetime": (int, float)}[field]
@@ -41,7 +41,7 @@ def test_a_stored_value_of_the_wrong_type_is_an_error(field, value, has_later_fi
 @pytest.mark.parametrize("difference", ["none", "address", "text", "text beside an address"])
 @pytest.mark.parametrize("earlier", ["none", "one", "both"])
 def test_a_memory_address_in_a_command_is_no_difference(difference, earlier):
-    """Members of an earlier release have no digests without the address, so any word with an address may differ."""
+    """A stored roster may have no digests without the address, so any word with an address may differ."""
     has_address = "address" in difference
     command, stable = ("train", "f at 1" if has_address else "f"), ("train", "f")
     members = [

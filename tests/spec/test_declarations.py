@@ -125,7 +125,7 @@ def test_a_new_field_reaches_the_model_the_manifest_and_the_traces(protocol, edi
     assert "\nBatchSize = 1\n" in defaults.files()[tmp_path / declarations.manifest_file(protocol)]
 
     entry = next(config for config in load_manifest() if config.module == protocol.module)
-    assert protocol.twin.model_config(entry).rules.batch_size == 1  # As in a manifest of an earlier release.
+    assert protocol.twin.model_config(entry).rules.batch_size == 1  # As in a stored manifest.
     assert (
         protocol.twin.model_config(replace(entry, constants={**entry.constants, "BatchSize": 3})).rules.batch_size == 3
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from earlier_waiters import watched_keys_of_earlier_releases
+from earlier_waiters import watched_keys_without_the_waiters_own
 
 from rallypoint.model.etcd import fair, requests, system
 from rallypoint.model.etcd.rules import HARDENING, Rules
@@ -118,7 +118,7 @@ def test_with_the_switch_on_the_property_holds(config: manifest.Config) -> None:
 
 @pytest.mark.slow
 def test_a_waiter_that_does_not_watch_its_own_key_can_stay_uncounted(monkeypatch) -> None:
-    monkeypatch.setattr(requests, "watched_keys", watched_keys_of_earlier_releases)
+    monkeypatch.setattr(requests, "watched_keys", watched_keys_without_the_waiters_own)
     (config,) = manifest.select(ALL, ["lost-waiter-key"])
     assert check(config, config.properties)["EventuallyTold"].violation
 

@@ -72,7 +72,7 @@ def test_pytorchs_handler_shows_a_known_defect_whose_schedule_can_be_replayed(tm
     assert found.summary in CliRunner().invoke(replay.command, [str(tmp_path / "failure")]).output
 
 
-def test_an_example_that_an_earlier_release_has_printed_still_shows_its_defect():
+def test_a_stored_example_still_shows_its_defect():
     text = """state = PyTorchEtcdMachine()
 (nodes_0,) = state.run_begins(nnodes=(1, 3), late_nodes=0, then='complete a round')
 state.reply_is_lost(node=nodes_0, then='complete a round', write=2)

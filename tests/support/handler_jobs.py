@@ -1,4 +1,4 @@
-"""Schedules of bare handlers for tests. They are written in the short commands that earlier releases have saved."""
+"""Schedules of bare handlers for tests. They are written in the short commands of a stored format."""
 
 import json
 from dataclasses import replace

@@ -59,7 +59,7 @@ def test_the_compared_graphs_have_every_action():
 
 
 @pytest.mark.ci
-def test_a_users_module_can_instantiate_job_with_the_released_constants(tmp_path):
+def test_a_users_module_can_instantiate_job_with_only_its_first_constants(tmp_path):
     """The implicit substitution of ``PortCount`` shows that no default takes the place of the user's definition."""
     shutil.copy(SPEC_DIR / "Job.tla", tmp_path)
     zero = "MaxRestarts Finishes Failures Hangs Crashes Blocks Signals Expiries Outages Timeouts LostReplies Stalls"

@@ -130,7 +130,7 @@ ONCE_PROVED = [
     "~5",
     "(IF 5 THEN 1 ELSE 2) = 2",
 ]
-"""Release 0.5.0 proved these, although each is false or unspecified."""
+"""Each of these is false or unspecified, so it must not be proved."""
 TRUE_CLAIMS = [
     f"n # 0 => {CAPTURE}[2][1] = 2",
     "[f EXCEPT ![1] = f][1][2] = f[2]",

@@ -138,7 +138,7 @@ Empty == picked = {}
     ("key", "found"),
     [('symmetry = "Symmetry"', 3), ('view = "Empty"', 2), ('constraint = "Empty"', 1), ("deadlock = true", "deadlock")],
 )
-def test_the_keys_of_the_first_release_reach_tlc(key, found, tmp_path):
+def test_the_keys_of_a_stored_manifest_reach_tlc(key, found, tmp_path):
     (tmp_path / "Picks.tla").write_text(MODULE)
     entry = ['name = "a"', 'about = "a"', 'module = "Picks"', 'time = "quick"', 'invariants = ["Fine"]', key]
     entry += ['model_values = { Items = ["a", "b"] }', 'expected = { verdict = "holds" }']

@@ -115,13 +115,13 @@ def test_the_details_of_a_process_are_no_difference_but_a_value_is_one(two_proce
 
 
 @pytest.mark.ci
-def test_a_launch_with_such_details_matches_what_an_earlier_release_has_stored(two_processes):
+def test_a_launch_with_such_details_matches_a_stored_one_without_stable_digests(two_processes):
     (first, _), (same, _) = two_processes
     for kind, launch_before in first.items():
         assert not runs_other_command(same[kind], [Launch("r", launch_before.command)], is_relaunch=True), kind
 
 
-def test_plain_arguments_keep_the_digests_of_earlier_releases():
+def test_plain_arguments_keep_their_stored_digests():
     stored = [Launch("r", ("06f7731c", "39749054", "af613771", "e25fb877", "5822c9f6"))]
     assert not runs_other_command(describe_launch("r", print, ["a", (1,), {"b": [0.5]}]), stored, is_relaunch=True)
     assert runs_other_command(describe_launch("r", print, ["a", (1,), {"b": [0.6]}]), stored, is_relaunch=True)

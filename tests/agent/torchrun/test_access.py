@@ -376,7 +376,7 @@ def test_an_outdated_token_is_recognized_in_the_wording_of_each_etcd_version(rea
 def test_an_etcd_that_needs_no_user_on_its_v2_api_gets_a_warning(
     guarded_etcd: EtcdServer, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """etcdctl creates users only for the v3 API, and v2 has its own. Nodes of all releases still choose one API."""
+    """etcdctl creates users only for the v3 API, and v2 has its own. All nodes still choose one API."""
     meets("rallypoint", guarded_etcd.get_endpoint(), prefix[6:], username="worker", password=PASSWORD)
     assert V2_UNPROTECTED_WARNING not in [record.msg for record in caplog.records]
     with EtcdServer() as server:

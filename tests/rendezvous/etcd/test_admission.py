@@ -42,7 +42,7 @@ def test_a_node_whose_keep_alive_expires_as_it_is_admitted_ends_the_last_call():
     lose_keep_alive_at_admission()
 
 
-def test_that_run_is_valid_if_the_leader_is_of_an_earlier_release_but_not_if_its_guest_is():
+def test_that_run_is_valid_if_the_leader_lacks_the_rule_but_not_if_its_guest_does():
     run = lose_keep_alive_at_admission()
     earlier = replace(run.rules, rank_recovered=False)
     replay(earlier, run.histories, [earlier, run.rules])

@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from stored_data import stored
 
 from rallypoint.live.processes.network import isolated
 
@@ -194,12 +195,10 @@ def test_only_the_marked_regions_of_a_page_are_written() -> None:
         report.fill(page.format(""), {})
 
 
-def test_a_result_file_of_a_release_opens_and_none_of_its_figures_is_shown(tmp_path: Path) -> None:
-    old = {"part": "again", "backend": "rallypoint-etcd", "size": 16, "repetition": 0, "took": 1.0, "mode": "alone"}
-    data = {"machine": MACHINE, "versions": {}, "date": "2026-12-17", "records": [{**old, "values": {"seconds": 0.05}}]}
-    (tmp_path / "old.json").write_text(json.dumps(data))
-    results = Results.load(tmp_path / "old.json")
-    assert results.records[0].values == {"seconds": 0.05}
+def test_a_stored_result_file_opens_and_none_of_its_figures_is_shown() -> None:
+    file = stored("fe4b8a2", "results/rendezvous.json")
+    results = Results.load(file)
+    assert [it.values for it in results.records] == [it["values"] for it in json.loads(file.read_text())["records"]]
     with pytest.raises(ValueError, match="not all of one commit"):
         report.figures(results)
 

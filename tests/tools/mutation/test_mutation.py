@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import stored_data
 from samples import slow_except
 
 ROOT = Path(__file__).parents[3]
@@ -106,15 +107,12 @@ def test_a_protocol_replaces_only_its_own_part_of_the_matrix(tmp_path: Path) -> 
     assert (len(stored(file, "job")), len(stored(file, "etcd3"))) == (0, 1)
 
 
-@pytest.mark.parametrize("release", ["fe4b8a2", "1e64590"])
-def test_the_matrix_of_a_release_still_opens(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    command = ["git", "show", f"{release}:benchmarks/results/mutation.json"]
-    shown = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-    if shown.returncode:
-        pytest.skip(f"not checked: this clone does not have {release}")
+@pytest.mark.parametrize("commit", ["fe4b8a2", "1e64590"])
+def test_a_stored_matrix_opens(commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = stored_data.stored(commit, "results/mutation.json").read_bytes()
     monkeypatch.setattr(mutants, "MATRIX", tmp_path / "mutation.json")
-    mutants.MATRIX.write_bytes(shown.stdout)
-    found, count = mutants.matrix(), len(json.loads(shown.stdout)["mutants"])
+    mutants.MATRIX.write_bytes(text)
+    found, count = mutants.matrix(), len(json.loads(text)["mutants"])
     assert (found["protocols"]["etcd"]["planted"], found["current"]) == (count, False)
     store(mutants.MATRIX, "job", [], possible=0, head={})
     assert len(stored(mutants.MATRIX, "etcd", current=False)) == count

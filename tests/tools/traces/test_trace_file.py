@@ -46,7 +46,7 @@ STORED = Path(__file__).parent / "fe4b8a2"
 """The traces of two nodes of that release on each API of etcd. They form two rounds, and close the run."""
 
 
-def test_traces_of_the_first_release_open_whole() -> None:
+def test_stored_traces_open_whole() -> None:
     runs = read_runs([STORED])
     assert [run.root.rpartition("/")[2] for run in runs] == ["rdzv", "rdzv3"]
     for run in runs:
@@ -55,7 +55,7 @@ def test_traces_of_the_first_release_open_whole() -> None:
         assert sorted(item.rank for one in run.histories for item in one if isinstance(item, Met)) == [0, 0, 1, 1]
 
 
-def test_traces_of_the_first_release_hold(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_stored_traces_hold(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["trace", str(STORED), "--json", str(tmp_path / "report.json")]) == 0
     last = capsys.readouterr().out.splitlines()[-1]
     version = json.loads((tmp_path / "report.json").read_text())["tools"]["TLC"]

@@ -12,7 +12,6 @@ from functools import partial
 
 from checkpoint_edits import FolderEdits
 from checkpoint_oracle import Launch
-from checkpoint_releases import PACKAGED
 from checkpoint_training import OPERATIONS
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -27,8 +26,8 @@ LOST_ENTRIES = {"none": lambda _: False, "all": lambda _: True, "data": lambda n
 
 
 class CheckpointMachine(FolderEdits):
-    def __init__(self, source=PACKAGED, faults=FAULTS + EDITS):
-        super().__init__(source, faults)
+    def __init__(self, faults=FAULTS + EDITS):
+        super().__init__(faults)
 
     @precondition(lambda self: "kill" in self.faults)
     @rule(operations=OPERATIONS, times=st.sampled_from([1, 1, 7]), is_best=st.booleans())

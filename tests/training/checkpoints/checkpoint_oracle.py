@@ -78,7 +78,7 @@ class CheckpointOracle(RuleBasedStateMachine):
     @invariant()
     def the_space_is_bounded(self):
         """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one."""
-        if "kill" in self.faults:  # Otherwise the search is for another fault of the earlier release.
+        if "kill" in self.faults:  # Otherwise the search is for a planted fault of another kind.
             assert len(self.list_stored()) <= self.keep + 3 + self.extra_room, "the space is not bounded"
 
     def check_choice(self, chosen):

@@ -11,8 +11,8 @@ from pathlib import Path
 from unittest import mock
 
 import torch.distributed as dist
+from checkpoint_module import load_module
 from checkpoint_oracle import CheckpointOracle, Launch, Save
-from checkpoint_releases import RELEASED, load_module
 from faulty_volume import Process, Volume
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -27,9 +27,9 @@ OPERATIONS = st.sampled_from(range(96))  # Most saves make fewer file operations
 
 
 class TrainingMachine(CheckpointOracle):
-    def __init__(self, source, faults):
+    def __init__(self, faults):
         super().__init__()
-        self.source, self.faults, self.user = source, faults, load_module(source)
+        self.faults, self.user = faults, load_module()
         self.cleanup = ExitStack()
         self.root = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory()))
         self.volume, self.folder = Volume(self.root / "volume"), self.root / "volume/run"
@@ -65,7 +65,7 @@ class TrainingMachine(CheckpointOracle):
     def launch(self, checkpoint=None):
         """Start new workers, which resume from what they are given, unless the user names a checkpoint."""
         size = self.size or 1 + len(self.launches) % 3
-        self.job = job = Launch([load_module(self.source) for _ in range(size)], None)
+        self.job = job = Launch([load_module() for _ in range(size)], None)
         self.launches.append(job)
         if self.uses_trainer:
             job.trainer = SmallTrainer(self.folder, self.keep)
@@ -143,7 +143,7 @@ class TrainingMachine(CheckpointOracle):
     def save(self, steps=1, is_best=False, order=1):
         self.begin_save(self.job, steps, is_best)
         assert not (errors := self.end_save(self.job, order)), errors
-        if self.uses_trainer and self.source != RELEASED and not self.protected:
+        if self.uses_trainer and not self.protected:
             assert self.load(self.folder / f"checkpoint-{self.job.step}") is self.job.save
 
     @rule(operations=st.lists(OPERATIONS, min_size=3, max_size=3), steps=st.integers(0, 1), is_best=st.booleans())

@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from checkpoint_releases import PACKAGED, RELEASED
+from stored_data import copy_checkpoints
 from test_complete_checkpoints import latest_parts, parts, save, start, stored
 
 from benchmarks.checkpoint_operations import count_operations
@@ -61,7 +61,7 @@ def test_a_save_that_copies_the_checkpoint_before_it_gets_a_list_of_its_own(tmp_
 
 @pytest.mark.parametrize("remedy", ["copy again", "accept"])
 def test_checkpoints_that_have_lost_their_marks_do_not_let_the_training_start_at_step_0(remedy, tmp_path):
-    save(start(tmp_path / "job", "first", source=RELEASED), 100)
+    copy_checkpoints("5b6c0fd", "step-100", tmp_path / "job")
     copy = copy_without_empty_files(tmp_path / "job", tmp_path / "a copy")
     with pytest.raises(RuntimeError, match=r"cannot resume from .*checkpoint-100") as refusal:
         start(copy, "second")
@@ -165,11 +165,11 @@ def save_files(workers, step, names, **options):
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_a_script_that_edits_each_checkpoint_does_not_go_back_to_one_of_an_earlier_release(edit, tmp_path, caplog):
-    for source, steps in (RELEASED, [10]), (PACKAGED, [20, 30]):
-        workers = start(tmp_path, "any", size=1, source=source)
-        for step in steps:
-            EDITS[edit](checkpoint := save_files(workers, step, ["model", "optimizer"], keep=9) / "optimizer")
+def test_a_script_that_edits_each_checkpoint_does_not_go_back_to_one_without_a_list(edit, tmp_path, caplog):
+    EDITS[edit](copy_checkpoints("5b6c0fd", "one-rank", tmp_path) / "start-000001/checkpoint-10/optimizer")
+    workers = start(tmp_path, "any", size=1)
+    for step in 20, 30:
+        EDITS[edit](checkpoint := save_files(workers, step, ["model", "optimizer"], keep=9) / "optimizer")
     assert newest_checkpoint(tmp_path) == checkpoint.parent
     assert "optimizer" in caplog.text
     roll_back(tmp_path, edited := checkpoint.parent.with_name("checkpoint-20"))
@@ -178,10 +178,13 @@ def test_a_script_that_edits_each_checkpoint_does_not_go_back_to_one_of_an_earli
     assert step_of(newest_checkpoint(tmp_path)) == 10
 
 
-@pytest.mark.parametrize("source", [RELEASED, PACKAGED], ids=["without a list", "with a list"])
+@pytest.mark.parametrize("has_list", [False, True])
 @pytest.mark.parametrize("is_first_compressed", [False, True])
-def test_compression_costs_no_step_and_hides_no_loss(source, is_first_compressed, tmp_path):
-    first = save_files(start(tmp_path, "first", source=source), 10, ["part-{rank}"])
+def test_compression_costs_no_step_and_hides_no_loss(has_list, is_first_compressed, tmp_path):
+    if has_list:
+        first = save_files(start(tmp_path, "first"), 10, ["part-{rank}"])
+    else:
+        first = copy_checkpoints("5b6c0fd", "step-10", tmp_path) / "start-000001/checkpoint-10"
     second = save_files(start(tmp_path, "second"), 20, ["part-{rank}"])
     for part in [*second.glob("part-*"), *(first.glob("part-*") if is_first_compressed else ())]:
         EDITS["compressed"](part)
@@ -314,7 +317,7 @@ def test_the_sticky_bit_protects_the_records_until_their_owner_shares_them():
 @pytest.mark.ci
 @pytest.mark.parametrize("is_child", [False, True])
 def test_one_step_can_be_saved_any_number_of_times(is_child, tmp_path):
-    (worker,) = start(tmp_path, "first", size=1, source=PACKAGED)
+    (worker,) = start(tmp_path, "first", size=1)
     for number in range(50):
         worker.save(1, str(number))
         if is_child:  # What a forked child saves, its parent does not remember.

@@ -12,8 +12,9 @@ from unittest import mock
 
 import pytest
 import torch.distributed as dist
-from checkpoint_releases import COPIED, PACKAGED, RELEASED, load_module
+from checkpoint_module import load_module
 from samples import slow_except
+from stored_data import copy_checkpoints
 
 from rallypoint.checkpoints import (
     find_checkpoint,
@@ -30,10 +31,10 @@ from rallypoint.live.processes.network import isolated
 class Worker:
     """One rank with its own copy of the module. Nothing in its environment tells it from a worker of another start."""
 
-    def __init__(self, folder, name, rank, size, source):
+    def __init__(self, folder, name, rank, size):
         self.folder, self.name, self.rank, self.size = folder, name, rank, size
         with mock.patch.dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size)):
-            self.module = load_module(source)
+            self.module = load_module()
 
     def resume(self, broadcasts):
         def broadcast(values):
@@ -54,8 +55,8 @@ class Worker:
             (checkpoint / f"part-{self.rank}").write_text(text or f"{self.name} {step}")
 
 
-def start(folder, name, size=2, after_rank_0=lambda: None, source=PACKAGED):
-    workers, broadcasts = [Worker(folder, name, rank, size, source) for rank in range(size)], []
+def start(folder, name, size=2, after_rank_0=lambda: None):
+    workers, broadcasts = [Worker(folder, name, rank, size) for rank in range(size)], []
     workers[0].resume(broadcasts)
     after_rank_0()
     for worker in workers[1:]:
@@ -215,21 +216,20 @@ def test_an_evaluation_finds_the_newest_checkpoint_and_takes_no_number(tmp_path)
     assert newest_checkpoint(tmp_path / "absent") is None
 
 
-@pytest.mark.parametrize("earlier", [COPIED, RELEASED], ids=["copied", "released"])
-@pytest.mark.parametrize("is_upgrade", [True, False])
-def test_the_package_and_earlier_releases_resume_each_others_folders(earlier, is_upgrade, tmp_path):
-    writer, reader = (earlier, PACKAGED) if is_upgrade else (PACKAGED, earlier)
-    old = start(tmp_path, "old", source=writer)
-    save(old, 10, 20)
-    for worker in old:
-        worker.save(20, "again")
-    old[0].save(30)
-    new = start(tmp_path, "new", size=3, source=reader)
+@pytest.mark.parametrize("commit", ["22373ea", "5b6c0fd", "7b3a603", "9281c90b"])
+def test_a_stored_folder_resumes_from_its_last_complete_save(commit, tmp_path):
+    """Two ranks have saved step 10 once and step 20 twice, and were killed in their save of step 30."""
+    new = start(copy_checkpoints(commit, "repeated", tmp_path), "new", size=3)
     assert [parts(worker.resumed) for worker in new] == [["again"] * 2] * 3
-    save(old, 40, 50)  # These workers are stale now.
-    assert parts(new[0].resumed) == ["again"] * 2
     save(new, 60, 70)
-    assert stored(tmp_path) == ["start-000002/checkpoint-60", "start-000002/checkpoint-70"]
+    unexplained = [] if commit == "9281c90b" else ["start-000001/checkpoint-30"]  # No record says that it was begun.
+    assert stored(tmp_path) == [*unexplained, "start-000002/checkpoint-60", "start-000002/checkpoint-70"]
+
+
+def test_the_list_in_a_stored_mark_shows_a_damaged_checkpoint(tmp_path):
+    damaged = newest_checkpoint(copy_checkpoints("9281c90b", "repeated", tmp_path))
+    (damaged / "part-1").write_text("")
+    assert latest_parts(tmp_path) == ["first 20"] * 2
 
 
 def states_during(folder, action):
@@ -384,7 +384,7 @@ def test_a_url_is_refused(url, tmp_path, monkeypatch):
 def test_a_rollback_can_be_undone(tmp_path):
     save(start(tmp_path, "first"), 10, 20)
     roll_back(tmp_path, tmp_path / "start-000001/checkpoint-10")
-    assert parts(start(tmp_path, "old", source=RELEASED)[0].resumed) == latest_parts(tmp_path) == ["first 10"] * 2
+    assert parts(start(tmp_path, "old")[0].resumed) == latest_parts(tmp_path) == ["first 10"] * 2
     roll_back(tmp_path, *tmp_path.glob("_abandoned/*/checkpoint-20"))
     assert latest_parts(tmp_path) == ["first 20"] * 2
 

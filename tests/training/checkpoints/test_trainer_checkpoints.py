@@ -9,18 +9,17 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from checkpoint_releases import RELEASED, compile_module
 from frameworks import needs_frameworks, use_frameworks
 from samples import sized, slow_except
 
 pytestmark = [pytest.mark.ci, needs_frameworks]
 PROGRAM = Path(__file__).with_name("trainer_cases.py")
-CASES = dict(re.findall(r"^def case_(\w+)(.*?)(?=\n\n\n)", PROGRAM.read_text(), re.M | re.S))  # with their code
+CASES = re.findall(r"^def case_(\w+)", PROGRAM.read_text(), re.M)
 SLOW_CASES = {"any_sizes_train_on_all_of_the_data", "a_new_global_batch_works_unless_the_start_has_warned_of_it"}
 LAUNCHER = f"""
 import runpy, sys
 sys.modules.update(datasets=None, kernels=None, peft=None)
-sys.path.insert(0, {str(PROGRAM.parent)!r})
+sys.path.insert(0, {str(PROGRAM.parents[2] / "support")!r})
 runpy.run_path({str(PROGRAM)!r}, run_name="__main__")
 """
 """The cases need none of these libraries, whose pinned versions break the import of an older Trainer."""
@@ -39,9 +38,7 @@ def interpreter(pytestconfig):
         process.kill()
 
 
-@pytest.mark.parametrize("case", slow_except(list(CASES), *set(CASES) - SLOW_CASES))
+@pytest.mark.parametrize("case", slow_except(CASES, *set(CASES) - SLOW_CASES))
 def test_trainer(case, interpreter, tmp_path):
-    if "prepare_as_released" in CASES[case]:
-        compile_module(RELEASED)  # The interpreter could not skip the test.
     print(json.dumps([case, str(tmp_path)]), file=interpreter.stdin, flush=True)
     assert interpreter.stdout.readline() == "0\n", (tmp_path / "log").read_text()[-5000:]

@@ -195,7 +195,7 @@ def test_a_new_standby_does_not_hide_an_old_job_that_writes_rarely(tmp_path, sho
     assert len(show(tmp_path)[0]) == 1
 
 
-def test_a_stop_is_recognized_in_the_files_of_an_earlier_release(tmp_path, show):
+def test_a_stop_is_recognized_in_files_that_tell_of_it_only_in_words(tmp_path, show):
     write_round([agent := Agent(tmp_path, "gpu1")], 1, 10)
     summary = "an operator has stopped the job in round 1"
     agent.write(99, "end", job="job", outcome="failed", summary=summary, is_member=True, failures=[])
