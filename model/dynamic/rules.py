@@ -92,3 +92,7 @@ class Rules:
     def leave(self, worker: Worker) -> Worker:
         """Return what a node does after it has given up: nothing. PyTorch's launcher would close the run for all."""
         return worker
+
+    # These two rules are also public under their names in TLA+.
+    confirmed = ranks_to_confirm
+    watch = should_stop_waiting
