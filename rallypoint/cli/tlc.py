@@ -316,7 +316,7 @@ def _job(config: Config, mode: Mode, coverage: bool) -> Job:
 
 
 def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
-    if result.violates == UNNAMED and len(config.invariants) == 1:
+    if result.violates == UNNAMED and len(config.invariants) == 1 and not config.deadlock:
         result = replace(result, violates=config.invariants[0])
     if result.verdict == "harness failed" or not (mode.expects_nothing or mode.simulation):
         return Outcome(config, result, config.surprises(result, workers=mode.workers + mode.processes))
@@ -415,6 +415,11 @@ def _describe_checked(outcomes: Sequence[Outcome], subject: str) -> Iterator[str
     for kind, names in ("invariants", invariants), ("temporal properties", properties):
         if names:
             yield f"{subject}: {kind} checked ({passed[0].verdict}): {', '.join(names)}"
+    for config in (outcome.config for outcome in passed):
+        if config.constraint:
+            yield f"{config.name}: TLC has not searched beyond the constraint {config.constraint}"
+        if config.view:
+            yield f"{config.name}: TLC has searched only one state for each value of the view {config.view}"
 
 
 def _trace_table(config: Config, result: TlcResult) -> Table:

@@ -8,33 +8,32 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.cfg import Cfg
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, select
-from rallypoint.tla.tools.modules import read_source, settable, uncommented
+from rallypoint.tla.tools.modules import read_source, settable
+from rallypoint.tla.tools.tlc import Job
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
 _LATER_DEFINITIONS = ("StopHasCause", "ResultsOf")
 """The manifests name these, but a stored copy of the modules may lack them, and is then checked without them."""
-
-_SECTION = re.compile(
-    r"\b(SPECIFICATION|INIT|NEXT|CONSTANTS?|INVARIANTS?|PROPERTY|PROPERTIES|SYMMETRY|VIEW|ALIAS|POSTCONDITION"
-    r"|(?:ACTION_)?CONSTRAINTS?|CHECK_DEADLOCK)\b"
-)
-_NUMBER = re.compile(r"\b(\w+)(\s*=\s*)(\d+)\b")
 
 
 @dataclass(frozen=True, slots=True)
 class FileConfig(Config):
     """A configuration that has its own cfg file. ``constants`` holds only the numbers, which ``--set`` can change."""
 
-    text: str = ""
+    file: Cfg = field(kw_only=True)
 
     def cfg(self, *, checking: bool = True) -> str:
-        return _NUMBER.sub(lambda found: f"{found[1]}{found[2]}{self.constants.get(found[1], found[3])}", self.text)
+        return self.file.with_numbers(self.constants)
+
+    def job(self, *, workers: int = 1, checking: bool = True) -> Job:
+        return Config.job(replace(self, file=self.file.without_comments()), workers=workers, checking=checking)
 
 
 def module_name(config: Config) -> str:
@@ -113,23 +112,25 @@ def _in_folder(config: Config, folder: Path) -> Config:
 
 def _read(entry: Config, module: str) -> FileConfig:
     """Return the configuration in this module's cfg file, under the name and with the expectation of ``entry``."""
-    file = entry.spec_dir / f"{module}.cfg"
-    text = read_source(file)
-    _, *parts = _SECTION.split(uncommented(text))
-    sections = list(zip(parts[::2], parts[1::2], strict=True))
-    invariants = [name for word, body in sections if word.startswith("INVARIANT") for name in body.split()]
-    properties = [name for word, body in sections if word.startswith("PROPERT") for name in body.split()]
+    path = entry.spec_dir / f"{module}.cfg"
+    file = Cfg(read_source(path), str(path))
+    invariants, properties = file.names("INVARIANT"), file.names("PROPERTY")
     if not invariants and not properties:
-        raise UnusableError("nothing to check", str(file), "add an INVARIANT or a PROPERTY")
+        raise UnusableError("nothing to check", str(path), "add an INVARIANT or a PROPERTY")
+    if properties and file.names("SYMMETRY"):
+        raise UnusableError("TLC can miss a violated PROPERTY under SYMMETRY", str(path), "remove one of the two")
     return FileConfig(
         spec_dir=entry.spec_dir,
         name=entry.name,
         about=entry.about,
         module=module,
         time=entry.time,
-        constants={name: int(number) for name, _, number in _NUMBER.findall(uncommented(text))},
+        constants=file.numbers(),
         expected=entry.expected,
-        invariants=tuple(invariants),
-        properties=tuple(properties),
-        text=text,
+        invariants=invariants,
+        properties=properties,
+        view=" ".join(file.names("VIEW")),
+        constraint=", ".join((*file.names("CONSTRAINT"), *file.names("ACTION_CONSTRAINT"))),
+        deadlock=file.names("CHECK_DEADLOCK") == ("TRUE",),
+        file=file,
     )

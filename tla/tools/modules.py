@@ -38,7 +38,7 @@ def _needed_modules(text: str) -> tuple[str, ...]:
 def read_source(file: Path) -> str:
     """Return the text of a module or of a cfg file. Raises UnusableError."""
     try:
-        return file.read_text(encoding="utf-8")
+        return file.read_text(encoding="utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise UnusableError(f"cannot read the file: {error}", str(file), "provide it as UTF-8 text") from error
 

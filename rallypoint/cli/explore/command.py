@@ -108,6 +108,8 @@ def command(
     if unbroken := [found.config for found in results if not found.runs]:
         console.print(SAMPLED if random else SEARCHED)
     for config in unbroken:
+        if names and config.properties and config.invariants:
+            console.print(f"{config.name}: this covers only its liveness; `rallypoint tlc` also checks its invariants")
         if random and not free and config.expected.property:
             console.print(f"{config.name}: these walks missed the known violation of {config.expected.property}")
     if left:
