@@ -19,7 +19,6 @@ from rallypoint.impl.core.handler import Handler, record_creation_failure
 from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.options import (
     HEARTBEAT_INTERVAL_S,
-    MAX_DURATION_S,
     MAX_MISSED_HEARTBEATS,
     NO_ID,
     Options,
@@ -88,9 +87,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             retry_while_unavailable(store.check_endpoint, time.monotonic() + min(timeout, options.timeout))
             if not store.serves() and store.holds_closed_run():
                 store.wait_for_previous_job(min(_host_exit_timeout(store, params.run_id), options.timeout))
-        if params.max_nodes == 1 and store.serves() and (is_alone or not port):
-            # No other node can take this job over.
-            options = replace(options, outage_timeout=MAX_DURATION_S, is_outage_timeout_set=True)
+        options = replace(options, has_private_store=params.max_nodes == 1 and store.serves() and not port)
         port = port or store.rounds.port
         name = f"the store at {host}:{port}"
         todo = (

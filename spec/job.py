@@ -9,7 +9,7 @@ from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.planning import RESUME
 from rallypoint.model.job.record import ENDED, INTERRUPTED, REGROUPING, RUNNING, SUSPECTED, WITHDRAWN, WORKER_FAILURE
 from rallypoint.model.job.state import ALIVE, FATAL, State, Worker
-from rallypoint.model.job.system import Config, role_of, worker_count
+from rallypoint.model.job.system import Config, role_of, takes_part, worker_count
 from rallypoint.spec.liveness import Liveness
 
 
@@ -178,6 +178,14 @@ def one_round_at_a_time(config: Config, state: State) -> bool:
     return len(whole) <= 1
 
 
+def unguarded_round_is_broken(config: Config, state: State) -> bool:
+    """A round whose workers run on without a guard has lost a member for good."""
+    store = state.store
+    members = [node for node in state.workers if node.id in _members(state)]
+    is_whole = bool(members) and all(takes_part(store, node) for node in members)
+    return not (is_whole and config.rules.lets_workers_finish(store.record))
+
+
 def no_stale_worker_joins(config: Config, state: State) -> bool:
     """A worker never enters the process group of another round: running workers of two rounds never share a port."""
     running = [node.given for node in state.workers if node.workers == RUNNING]
@@ -263,6 +271,7 @@ INVARIANTS: dict[str, Check] = {
     "IdleExitIsEarned": idle_exit_is_earned,
     "NoForeignNode": no_foreign_node,
     "OneRoundAtATime": one_round_at_a_time,
+    "UnguardedRoundIsBroken": unguarded_round_is_broken,
     "NoStaleWorkerJoins": no_stale_worker_joins,
     "KnownPortsAreAvoided": known_ports_are_avoided,
     "OnlyCulpritYields": only_culprit_yields,

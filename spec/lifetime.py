@@ -25,7 +25,7 @@ def type_ok(config: Config, state: State) -> bool:
 def guard_kills_first(config: Config, state: State) -> bool:
     """Once a successor has taken over, the member's workers do not run."""
     member, successor = state.workers
-    return successor.pc != "started" or member.pc != "running"
+    return successor.pc != "started" or member.pc not in ("running", "unguarded")
 
 
 def never_taken_over(config: Config, state: State) -> bool:
@@ -39,6 +39,16 @@ def never_outlives_agent(config: Config, state: State) -> bool:
     return state.store.agent != "dead" or (state.store.deadline or 0) <= 0
 
 
+def never_unguarded(config: Config, state: State) -> bool:
+    """No workers ever run without a guard."""
+    member, _ = state.workers
+    return member.pc != "unguarded"
+
+
 INVARIANTS: dict[str, Check] = {"TypeOK": type_ok, "GuardKillsFirst": guard_kills_first}
-NEVER: dict[str, Check] = {"NeverTakenOver": never_taken_over, "NeverOutlivesAgent": never_outlives_agent}
+NEVER: dict[str, Check] = {
+    "NeverTakenOver": never_taken_over,
+    "NeverOutlivesAgent": never_outlives_agent,
+    "NeverUnguarded": never_unguarded,
+}
 LIVENESS: dict[str, Liveness] = {}

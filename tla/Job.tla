@@ -428,6 +428,10 @@ AnnouncesSignal(workers) == workers = "running"
 \* An exit code that the user has named as fatal ends the job, whatever restarts are left.
 HeedsFatalExit == TRUE
 
+\* Once failed workers have ended the job, a member dismisses its guard, and takes its action "exit" only when its own
+\* workers have ended, are blocked, or must obey a signal.  Liveness assumes that one of these happens.
+LetsWorkersFinish(r) == r.phase = "failed" /\ r.cause \in {"worker failure", "membership change"}
+
 \* A node exits with 0 without work only if its own command has run since it started.
 \* A running job takes in no other command.
 IsOwnJob(i) == i \notin Late /\ \E j \in Members : (j \in Others) = (i \in Others)
@@ -1207,6 +1211,10 @@ RoundAgrees ==
 \* No two rounds ever have all their workers running at the same time.
 IsWhole(i) == Runs(i) /\ \A k \in Slots : k \in w[i].given.members => Runs(k) /\ w[k].given.round = w[i].given.round
 OneRoundAtATime == \A i, j \in Slots : IsWhole(i) /\ IsWhole(j) => w[i].given.round = w[j].given.round
+
+\* A round whose workers run on without a guard has lost a member for good.  So it is never whole again, and
+\* OneRoundAtATime holds however long those workers live, even if the store is lost or another job follows.
+UnguardedRoundIsBroken == Members # {} /\ LetsWorkersFinish(Record) => \E i \in Members : ~TakesPart(i, Record.round)
 
 \* A worker never enters the process group of another round: running workers of two rounds never share a port.
 NoStaleWorkerJoins ==

@@ -15,6 +15,10 @@
 (* A successor that learns any of this starts at once.  One that needs no  *)
 (* proof, because another member has given it, asks the guard and waits.   *)
 (*                                                                         *)
+(* No successor starts once the job has ended, or if none can find the     *)
+(* job.  Only then may the member dismiss its guard, and leave its workers *)
+(* running for as long as they like.                                       *)
+(*                                                                         *)
 (* Requests and replies may take any time or get lost, and either agent    *)
 (* may be paused at any step.  Only the guard is on time.  Time passes in  *)
 (* seconds of the member's clock, and the successor's clock is always as   *)
@@ -36,7 +40,9 @@ CONSTANTS
     FromReply,  \* a fault: a renewal counts from the reply, and not from the request
     MayDie,     \* whether the member's agent may stop its workers, and may die
     EarlyWord,  \* a fault: the guard says its last word when the agent dies
-    LateStop    \* a fault: a stop keeps its deadline even if the lifetime ends before
+    LateStop,   \* a fault: a stop keeps its deadline even if the lifetime ends before
+    MayEnd,     \* whether the successor may be shut out, and the member may then dismiss its guard
+    EarlyDismissal  \* a fault: the member dismisses its guard although a successor may still start
 
 VARIABLES
     pc,         \* the state of the member's workers, and that of the successor
@@ -69,7 +75,8 @@ Nodes == {"member", "successor"}
 NoRead == [stage |-> "none", doubt |-> 0, age |-> 0]
 
 TypeOK ==
-    /\ pc \in [member : {"starting", "running", "ended"}, successor : {"joining", "doubting", "awaiting", "started"}]
+    /\ pc \in [member : {"starting", "running", "unguarded", "ended"},
+               successor : {"joining", "doubting", "awaiting", "started", "shut out"}]
     /\ agent \in {"acting", "stopping", "dead"}
     /\ stop \in 0 .. Stop
     /\ written \in 0 .. Doubts
@@ -92,10 +99,13 @@ Init ==
     /\ waited = 0
 
 -----------------------------------------------------------------------------
+\* The guard has a deadline.
+IsGuarded == pc.member \notin {"unguarded", "ended"}
+
 \* A second passes, unless the workers would outlive their deadline by more than KillTakes.
 Tick ==
-    /\ pc.member # "ended" => deadline > -KillTakes
-    /\ deadline' = IF pc.member = "ended" THEN 0 ELSE deadline - 1
+    /\ IsGuarded => deadline > -KillTakes
+    /\ deadline' = IF IsGuarded THEN deadline - 1 ELSE 0
     /\ read' = [n \in Nodes |-> IF read[n] = NoRead THEN NoRead ELSE [read[n] EXCEPT !.age = Capped(@ + 1)]]
     /\ waited' = IF pc.successor \in {"doubting", "awaiting"} /\ read.successor = NoRead THEN Capped(waited + 1) ELSE waited
     /\ stop' = IF stop > 0 THEN stop - 1 ELSE 0
@@ -116,7 +126,7 @@ EndDoubt ==
 
 \* A node asks for the record.  An agent that stops its workers does not.
 Send(n) ==
-    /\ pc[n] \notin {"ended", "awaiting", "started"} /\ read[n] = NoRead
+    /\ pc[n] \notin {"unguarded", "ended", "awaiting", "started", "shut out"} /\ read[n] = NoRead
     /\ n = "member" => agent = "acting"
     /\ read' = [read EXCEPT ![n].stage = "sent"]
     /\ UNCHANGED <<pc, agent, stop, doubt, written, deadline, watched, waited>>
@@ -170,7 +180,7 @@ End ==
     /\ UNCHANGED <<agent, doubt, written, watched, waited>>
 
 \* The guard kills the workers.  No renewal undoes that, and workers that start later are killed as they appear.
-Kill == pc.member # "ended" /\ deadline <= 0 /\ End
+Kill == IsGuarded /\ deadline <= 0 /\ End
 
 \* The agent tells its guard that it stops the workers, and gives them their signal.
 BeginStop ==
@@ -181,6 +191,14 @@ BeginStop ==
 
 \* The workers end by themselves in a stop.
 Exit == pc.member = "running" /\ (IF agent = "dead" THEN stop > 0 ELSE agent = "stopping") /\ End
+
+\* The agent dismisses its guard.  Neither a deadline nor the agent's death ends the workers after that.
+DismissGuard ==
+    /\ MayEnd /\ pc.member = "running" /\ agent = "acting" /\ read.member = NoRead
+    /\ pc.successor = "shut out" \/ EarlyDismissal
+    /\ pc' = [pc EXCEPT !.member = "unguarded"]
+    /\ deadline' = 0
+    /\ UNCHANGED <<agent, stop, doubt, written, read, watched, waited>>
 
 \* The guard's deadline once the agent is dead.
 LimitOrphanedStop == IF stop < deadline \/ (LateStop /\ stop > 0) THEN stop ELSE deadline
@@ -221,8 +239,12 @@ Rejoin ==
 Wait == IsStillDoubted /\ ~IsLifetimeOver /\ Proceed("doubting", watched, Capped(waited + read.successor.age))
 TakeOver == IsStillDoubted /\ IsLifetimeOver /\ Proceed("started", 0, 0)
 
+\* The job's end is recorded, so no plan of a round can be written any more.  A lone node's job begins in this way.
+IsOutside == pc.successor \notin {"started", "shut out"}
+ShutOut == MayEnd /\ IsOutside /\ Become("shut out", 0, 0)
+
 \* It hears the guard's last word, or finds on its own machine that the guard has ended.
-HearGuard == agent = "dead" /\ (pc.member = "ended" \/ EarlyWord) /\ pc.successor # "started" /\ Become("started", 0, 0)
+HearGuard == agent = "dead" /\ (pc.member = "ended" \/ EarlyWord) /\ IsOutside /\ Become("started", 0, 0)
 
 \* Before it plans a round, it asks the guard, which answers that the workers are still stopping.
 AskGuard == agent = "dead" /\ pc.member = "running" /\ pc.successor = "joining" /\ Become("awaiting", 0, 0)
@@ -233,18 +255,21 @@ OutwaitGuard == pc.successor = "awaiting" /\ waited * (100 + Drift) > Margin * O
 Next ==
     \/ Tick \/ Doubt \/ EndDoubt
     \/ \E n \in Nodes : Send(n) \/ Serve(n) \/ Lose(n)
-    \/ Renew \/ RenewQuietly \/ StartWorkers \/ Kill \/ BeginStop \/ Exit \/ Die
-    \/ Notice \/ Rejoin \/ Wait \/ TakeOver \/ HearGuard \/ AskGuard \/ OutwaitGuard
+    \/ Renew \/ RenewQuietly \/ StartWorkers \/ Kill \/ BeginStop \/ Exit \/ Die \/ DismissGuard
+    \/ Notice \/ Rejoin \/ Wait \/ TakeOver \/ HearGuard \/ AskGuard \/ OutwaitGuard \/ ShutOut
 
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
 \* Once a successor has taken over, the member's workers do not run.
-GuardKillsFirst == pc.successor = "started" => pc.member # "running"
+GuardKillsFirst == pc.successor = "started" => pc.member \notin {"running", "unguarded"}
 
 \* This must be violated: a successor does take over.
 NeverTakenOver == pc.successor # "started"
 
 \* This must be violated, too: the workers of a dead agent have time left.
 NeverOutlivesAgent == agent = "dead" => deadline <= 0
+
+\* And so must this: workers do run without a guard.
+NeverUnguarded == pc.member # "unguarded"
 =============================================================================

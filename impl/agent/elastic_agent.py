@@ -67,6 +67,7 @@ from rallypoint.model.job.machine.actions import (
     CheckDevices,
     CheckHealth,
     DetectSave,
+    DismissGuard,
     EnterExitBarrier,
     ExamineWorkers,
     ExchangeAsPyTorch,
@@ -282,6 +283,8 @@ class RallypointAgent(AgentSelector):
         match action:
             case LimitLifetime(kill_time) if workers is not None:
                 workers.processes.kill_at(kill_time)
+            case DismissGuard() if workers is not None:
+                workers.processes.dismiss_guard()
             case ExamineWorkers() if workers is not None:
                 return WorkersExamined(workers.evidence(), workers.was_killed)
             case ExamineWorkers():
@@ -318,6 +321,9 @@ class RallypointAgent(AgentSelector):
 
     def has_guard_struck(self) -> bool:
         return (workers := self._workers) is not None and workers.processes.has_expired
+
+    def are_workers_blocked(self) -> bool:
+        return self._workers is not None and self._workers.are_blocked
 
     def is_interruptible(self) -> bool:
         return self._signals.handles_sigterm()
@@ -481,7 +487,9 @@ class RallypointAgent(AgentSelector):
         if self._workers is None or self._workers.is_stopped:
             return
         has_succeeded, has_failed = self._result.state == WorkerState.SUCCEEDED, self._workers.has_failed
-        stop = plan_stop(order, self._signals.handled, self._stop_timeout, has_succeeded, has_failed)
+        stop = plan_stop(
+            order, self._signals.handled, self._stop_timeout, has_succeeded, has_failed, self._workers.has_failed_exit
+        )
         if stop is None:
             self._workers.processes.release()
             return

@@ -16,6 +16,7 @@ from rallypoint.impl.core import outage
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.open_files import reserve_open_files
+from rallypoint.impl.core.options import MAX_DURATION_S, NO_ID
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.job.announcer import Announcer
@@ -102,6 +103,8 @@ class Agent(Protocol):
         """Return what the workers hold that wait for a round. The standby's thread calls this."""
 
     def has_guard_struck(self) -> bool: ...
+
+    def are_workers_blocked(self) -> bool: ...
 
     def is_interruptible(self) -> bool: ...
 
@@ -241,7 +244,8 @@ class Driver:
         sign = neighbour.sign if neighbour.refused.is_set() else None
         has_guard_struck = workers == FAILED and self._agent.has_guard_struck()
         fatal_exit = self._agent.find_fatal_exit() if workers == FAILED else None
-        return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit)
+        are_blocked = wait.has_workers and self._agent.are_workers_blocked()
+        return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit, are_blocked)
 
     def _obey_while_waiting(self, record: Record, job: JobStore) -> None:
         """Act on a record while this node waits: start workers in advance, answer an inquiry, or leave.
@@ -292,6 +296,8 @@ class Driver:
 
     def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:
         handler, rendezvous, options = self._handler, self._rendezvous, self._handler.options
+        has_unique_id = rules.max_nodes == 1 and handler.run_id.startswith(f"{NO_ID}-")
+        is_alone = has_unique_id or options.has_private_store
         limits = compute_limits(
             join_s=rendezvous.timeout,
             last_call_s=options.last_call_timeout,
@@ -299,8 +305,8 @@ class Driver:
             health_check_s=options.health_timeout if options.health_command else 0.0,
             stop_s=spec.stop_timeout,
             barrier_s=spec.barrier_timeout,
-            outage_s=options.outage_timeout,
-            is_outage_timeout_set=options.is_outage_timeout_set,
+            outage_s=MAX_DURATION_S if is_alone else options.outage_timeout,
+            is_outage_timeout_set=is_alone or options.is_outage_timeout_set,
         )
         return Setup(
             rules=rules,
@@ -322,6 +328,8 @@ class Driver:
             wall_time=time.time(),
             is_notified=is_notified,
             release=RELEASE,
+            is_alone=is_alone,
+            has_hang_timeout=options.hang_timeout is not None,
         )
 
     def _must_stop_heartbeat(self, overdue_s: float) -> bool:

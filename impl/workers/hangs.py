@@ -15,7 +15,7 @@ from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.machine.actions import Log
 from rallypoint.model.job.progress import Advances
-from rallypoint.model.workers import hangs
+from rallypoint.model.workers import hangs, outcome
 from rallypoint.model.workers.hangs import Counters, HangWatch
 from rallypoint.model.workers.status import Track, follow
 
@@ -85,6 +85,9 @@ class WorkerWatch:
                     self._watch = hangs.take_counters(self._watch, counters, self._clock)
         local_rank = hangs.find_hang(self._watch, self._current, self._clock)
         return None if local_rank is None else (local_rank, self._clock - self._watch.progress_at)
+
+    def are_blocked(self) -> bool:
+        return outcome.are_blocked(self._processes.running, self._current)
 
     def has_watchdog_fired(self) -> bool:
         with suppress(DistError):

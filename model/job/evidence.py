@@ -56,6 +56,10 @@ class Failure(NamedTuple):
         """Keep only the exception's class. Its text may hold a secret, so it stays on the worker's node."""
         return self._replace(message=self.message.partition(":")[0])
 
+    @property
+    def is_hang(self) -> bool:
+        return self.kind in (HUNG, WAITED)
+
     def describe(self, remark: str = "") -> str:
         """Say what has happened. ``remark`` follows the host's name."""
         details = []

@@ -11,6 +11,9 @@ The workers of a dead agent are killed at once, unless it was stopping them. The
 time, and their guard gives no proof before they have ended. Even where another member has given proof, the next round
 waits for them, because they may be writing the checkpoint from which it will resume.
 
+Where no round can follow, the agent dismisses its guard: in a job that has failed, and in one that no other node can
+find.
+
 A single stale worker can outlive its round for that same time. Its ``MASTER_PORT`` is not used again until then.
 A job that is allowed only one port therefore waits for that time before it restarts.
 

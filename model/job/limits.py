@@ -108,7 +108,7 @@ class Limits:
     slow_stop_s: float = 2.0
     """How long workers may take to stop before the log names them."""
     leftover_idle_s: float = 3.0
-    """How long processes that workers have left behind may be idle before they get SIGTERM."""
+    """How long processes that workers have left behind may be idle before a stop ends them or leaves them."""
     npu_recovery_s: float = 10.0
     """How long new workers wait for the NPU of a killed process, as CANN demands."""
     device_wait_s: float = 50.0

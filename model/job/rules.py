@@ -17,10 +17,12 @@ from rallypoint.model.job.record import (
     ACTIVE,
     ADDRESS_UNREACHABLE,
     ENDED,
+    MEMBERSHIP_CHANGE,
     NOT_STARTED,
     REGROUPING,
     RUNNING,
     STORE_HOST_LEFT,
+    WORKER_FAILURE,
     Record,
     RollCall,
 )
@@ -150,6 +152,10 @@ class Rules:
     def heeds_fatal_exit(self) -> bool:
         """An exit code that the user has named as fatal ends the job, whatever restarts are left."""
         return True
+
+    def lets_workers_finish(self, record: Record) -> bool:
+        """Once failed workers have ended the job, no round follows, so the healthy ones need neither stop nor guard."""
+        return record.phase == FAILED and record.cause in (WORKER_FAILURE, MEMBERSHIP_CHANGE)
 
     def runs_other_command(self, mine: Launch, launches: Sequence[Launch], *, is_relaunch: bool) -> bool:
         """A running job takes in no node of another job."""

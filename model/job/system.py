@@ -394,11 +394,11 @@ def _sign_moves(config: Config, store: Store, worker: Worker) -> Iterator[Move]:
         if worker.guarded:
             yield Move("HearGuard", _marked(rules, store, name, Sign.GUARD_WORD), worker, "marks")
         yield Move("FindPortFree", _marked(rules, store, name, Sign.PORT_FREE), worker, "marks")
-    if name not in store.living and not _takes_part(store, worker):
+    if name not in store.living and not takes_part(store, worker):
         yield Move("MarkStopped", store._replace(confirmed=store.confirmed | {name}), worker, "marks")
 
 
-def _takes_part(store: Store, worker: Worker) -> bool:
+def takes_part(store: Store, worker: Worker) -> bool:
     """Does this node run workers in the recorded round, or may it still start them?"""
     mail = dict(store.mail).get(worker.id, Assignment())
     may_start = worker.pc == "joining" and mail.action == planning.START and mail.round == store.record.round

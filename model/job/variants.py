@@ -41,6 +41,7 @@ VARIANTS: dict[str, Callable[..., object]] = {
     "decides_in_doubt": lambda *_: False,
     "announces_signal": lambda *_: True,
     "heeds_fatal_exit": lambda *_: False,
+    "lets_workers_finish": lambda *_: True,
     "find_culprit": lambda rules, call, first: Finding(Failure(), first, is_certain=True),
 }
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from rallypoint.model.job import FAILED
 from rallypoint.model.job.fencing import Sign, limit_orphaned_stop
 from rallypoint.model.job.limits import DEFAULT_LIMITS, Limits, compute_limits
 from rallypoint.model.job.machine import life
@@ -24,7 +25,7 @@ from rallypoint.model.job.machine.common import renew_lifetime
 from rallypoint.model.job.machine.events import RecordRead, RoundRead
 from rallypoint.model.job.machine.phases import Doubting, Joining
 from rallypoint.model.job.machine.state import NodeState, Setup
-from rallypoint.model.job.record import RUNNING, Member, Record
+from rallypoint.model.job.record import RUNNING, WORKER_FAILURE, Member, Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.relation import Event, Move
@@ -62,6 +63,10 @@ class Config:
     """A fault: the guard says its last word when the agent dies."""
     has_late_stop: bool = False
     """A fault: a stop keeps its deadline even if the lifetime ends before."""
+    may_end: bool = False
+    """Whether the successor may be shut out, and the member may then dismiss its guard."""
+    has_early_dismissal: bool = False
+    """A fault: the member dismisses its guard although a successor may still start."""
     workers: int = 2
     """The explorer's name for the number of nodes."""
 
@@ -131,7 +136,7 @@ class World(NamedTuple):
     """The record, the network and the timers."""
 
     deadline: int | None
-    """The seconds that are left until the guard's deadline, or None once it has killed the workers."""
+    """The seconds that are left until the guard's deadline, or None once it has killed the workers or is dismissed."""
     doubt: int = 0
     """The number of the doubt in the record, or 0 if it has none."""
     written: int = 0
@@ -148,6 +153,8 @@ class World(NamedTuple):
     """The seconds that are left of the stop that is under way."""
     is_guard_awaited: bool = False
     """Whether ``waited`` counts the successor's wait for the guard."""
+    is_over: bool = False
+    """Whether the successor is shut out."""
 
     def read_of(self, node: str) -> Read:
         return self.member_read if node == MEMBER else self.successor_read
@@ -159,9 +166,9 @@ class World(NamedTuple):
 class Node(NamedTuple):
     id: str
     pc: str
-    """A member's workers are "starting", "running" or "ended".
+    """A member's workers are "starting", "running", "unguarded" or "ended".
 
-    A successor is "joining", "doubting", "awaiting" or "started".
+    A successor is "joining", "doubting", "awaiting", "started" or "shut out".
     """
 
 
@@ -180,11 +187,23 @@ def initial(config: Config) -> State:
 
 def moves(config: Config, world: World, node: Node) -> Iterator[Move]:
     """Yield all steps of one node, with those of its read and of its guard."""
-    if node.pc not in ("ended", "started"):
+    if node.pc not in ("unguarded", "ended", "started", "shut out"):
         yield from _network_moves(config, world, node)
         yield from _member_moves(config, world, node) if node.id == MEMBER else _successor_moves(config, world, node)
         if config.may_die:
             yield from _dying_moves(config, world, node) if node.id == MEMBER else _guard_moves(config, world, node)
+        if config.may_end:
+            yield from _ending_moves(config, world, node)
+
+
+def _ending_moves(config: Config, world: World, node: Node) -> Iterator[Move]:
+    if node.id == SUCCESSOR:
+        after = world._replace(successor_read=NO_READ, watched=0, waited=0, is_guard_awaited=False, is_over=True)
+        yield Move("ShutOut", after, node._replace(pc="shut out"))
+    elif node.pc == "running" and world.agent == "acting" and world.member_read == NO_READ:
+        record = _record(world.doubt)._replace(phase=FAILED if world.is_over else RUNNING, cause=WORKER_FAILURE)
+        if config.member.rules.lets_workers_finish(record) or config.has_early_dismissal:
+            yield Move("DismissGuard", world._replace(deadline=None), node._replace(pc="unguarded"))
 
 
 def _network_moves(config: Config, world: World, node: Node) -> Iterator[Move]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import ABORT_CODES, HUNG, PEER, WAITED, Evidence, Failure, Progress
+from rallypoint.model.job.evidence import ABORT_CODES, HUNG, PEER, WAITED, WAITING, Evidence, Failure, Progress
+from rallypoint.model.job.limits import Limits
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.job.record import RUNNING
 from rallypoint.model.workers.failures import (
@@ -73,6 +74,23 @@ def was_killed(failed_exits: Mapping[int, int], *, has_guard_struck: bool) -> bo
 def are_ending(exit_codes: Mapping[int, int | None], forewarned: Collection[int], *, is_job_ending: bool) -> bool:
     """Workers that are ending may make no more collectives, which is no hang."""
     return is_job_ending or bool(exit_codes or forewarned)
+
+
+def are_blocked(running: Collection[int], tracks: Mapping[int, Track]) -> bool:
+    """Return whether each running worker does nothing but wait for its peers, in a call that may not notice a loss.
+
+    That is a collective of a device, or the set-up of the first process group. gloo's collectives fail by themselves.
+    """
+    return bool(running) and all(local_rank in tracks and _is_blocked(tracks[local_rank]) for local_rank in running)
+
+
+def _is_blocked(track: Track) -> bool:
+    status = track.sample.status
+    if status.errors or status.is_saving or status.in_long_phase or track.bulk_bytes:
+        return False
+    is_connecting = status.is_in_collective and not (status.collectives or status.has_left_groups)
+    is_waiting = is_connecting or (status.is_asynchronous and track.posture == WAITING)
+    return is_waiting and track.sampled_at - track.active_at >= Limits.stall_s
 
 
 def has_script_handler(status: WorkerStatus, number: int, is_caught: Callable[[], bool]) -> bool:

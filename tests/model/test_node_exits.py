@@ -25,7 +25,7 @@ from scripted_node import (
 )
 
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import Failure
+from rallypoint.model.job.evidence import HUNG, OWN, Failure
 from rallypoint.model.job.fencing import Sign
 from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.machine import actions as do
@@ -37,9 +37,12 @@ from rallypoint.model.job.record import (
     ENDED,
     FINISHED,
     INTERRUPTED,
+    MEMBERSHIP_CHANGE,
     RUNNING,
+    STOPPED_BY_OPERATOR,
     STORE_HOST_LEFT,
     WITHDRAWN,
+    WORKER_FAILURE,
     Record,
 )
 from rallypoint.model.job.roster import Roster
@@ -54,11 +57,11 @@ LAUNCH = Launch("r", ("train",))
 @pytest.mark.parametrize("hosts_store", [False, True])
 @pytest.mark.parametrize("is_reachable", [False, True])
 def test_a_member_exits_with_the_outcome_of_its_job(outcome, workers, was_broken, hosts_store, is_reachable):
-    """After a failure, running workers get a moment to fail with their own error, which is then the node's."""
+    """After a failure, blocked workers get a moment to fail with their own error, which is then the node's."""
     round = make_round(0, RECORD._replace(phase=outcome), workers=FAILED if workers == FAILED else RUNNING)
     node = make_member(link={"hosts_store": hosts_store}, store_outlives_job=not hosts_store)
     play = Play(phases.Concluding(replace(round, was_broken=was_broken)), node, is_reachable=is_reachable)
-    play.script.news = News(RUNNING if workers == RUNNING else FAILED)
+    play.script.news = News(RUNNING if workers == RUNNING else FAILED, are_blocked=True)
     play.script.answers[do.StopWorkers] = events.WorkersStopped(had_failed=workers != RUNNING)
     line = play.run().one(do.Log)
     assert line.level == ("INFO" if outcome == SUCCEEDED else "ERROR")
@@ -71,6 +74,30 @@ def test_a_member_exits_with_the_outcome_of_its_job(outcome, workers, was_broken
         assert play.elapsed_s == pytest.approx(LIMITS.late_reader_s if was_broken else 0)
     else:
         assert play.elapsed_s == (0 if is_reachable else LIMITS.join_s)
+
+
+@pytest.mark.parametrize(
+    ("cause", "kind", "has_hang_timeout", "may_finish"),
+    [
+        (WORKER_FAILURE, OWN, True, True),
+        (WORKER_FAILURE, HUNG, False, True),
+        (MEMBERSHIP_CHANGE, OWN, False, True),
+        (WORKER_FAILURE, HUNG, True, False),
+        (STOPPED_BY_OPERATOR, OWN, False, False),
+        (STORE_HOST_LEFT, OWN, False, False),
+    ],
+)
+def test_healthy_workers_of_a_failed_job_may_finish_before_their_node_fails(
+    cause, kind, has_hang_timeout, may_finish
+):
+    record = RECORD._replace(phase=FAILED, cause=cause, root_cause=Failure(kind))
+    play = Play(phases.Concluding(make_round(0, record)), make_member(has_hang_timeout=has_hang_timeout))
+    play.script.news = News(RUNNING)
+    play.run(do.StopWorkers, until_s=2 * LIMITS.lifetime_s)
+    assert (bool(play.all(do.DismissGuard)), bool(play.all(do.StopWorkers))) == (may_finish, not may_finish)
+    play.script.news = News(SUCCEEDED)
+    assert play.run().trouble is Trouble.CLOSED
+    assert play.one(do.StopWorkers).order.is_job_over
 
 
 @pytest.mark.parametrize("phase", [RUNNING, SUCCEEDED, FAILED])

@@ -5,23 +5,22 @@ from __future__ import annotations
 import pytest
 from worker_samples import HANDLES_ERROR
 
+from rallypoint.model.job.evidence import HUNG, OWN, Failure
 from rallypoint.model.job.machine.values import Sequel, StopOrder
 from rallypoint.model.workers import descendants, devices, outcome, stopping
-from rallypoint.model.workers.descendants import Delivery, Handlers, Process, SignalHistory
-from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.model.workers.descendants import Delivery, Process, SignalHistory
+from rallypoint.model.workers.status import Sample, Track, Usage, WorkerStatus
 from rallypoint.model.workers.stopping import (
     SIGINT,
     SIGKILL,
     SIGTERM,
     Leftover,
     LivingWorker,
+    SignalLeftovers,
     Stop,
     StopState,
     Survey,
-    TerminateLeftovers,
 )
-
-RELAY, END_RELAY, DUE_RELAY = 55, 56, 58
 
 
 @pytest.mark.parametrize("first", [SIGINT, SIGTERM])
@@ -89,7 +88,7 @@ def test_a_hook_that_keeps_failing_leaves_the_handler_its_time():
         ({}, 4, False, 7),
         ({}, 99, False, 9),
         ({"was_signalled": True}, 0, False, None),
-        ({"may_run_inherited_handler": True}, 0, False, None),
+        ({"may_run_inherited_handler": True}, 99, False, None),
         ({}, 0, True, None),
     ],
 )
@@ -98,7 +97,7 @@ def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_w
     for now in range(10):
         leftover = Leftover(7, is_fork=True, work=min(now, works_until), **traits)
         machine, actions, _ = stopping.step_stop(machine, Survey((LivingWorker(0),) * has_worker, (leftover,)), now)
-        times += [now for it in actions if isinstance(it, stopping.TerminateLeftovers)]
+        times += [now for it in actions if isinstance(it, stopping.SignalLeftovers)]
     assert min(times, default=None) == due_s
 
 
@@ -116,9 +115,9 @@ def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, 
     machine, times = StopState(Stop(SIGTERM, 30), 0), []
     for now in range(30):
         usage = Usage(*(amount * (100 + now) for amount in each_second))
-        child = descendants.describe_leftover(SignalHistory(), Process(7, 1, 1), usage, _catching(), lacks_hook=False)
+        child = descendants.describe_leftover(SignalHistory(), Process(7, 1, 1), usage, catches_sigterm=False)
         machine, actions, _ = stopping.step_stop(machine, Survey((), (child,), has_files=has_files), now)
-        times += [now for it in actions if isinstance(it, TerminateLeftovers)]
+        times += [now for it in actions if isinstance(it, SignalLeftovers)]
     assert min(times) == due_s
 
 
@@ -131,46 +130,7 @@ def test_a_stop_waits_for_a_leftover_whose_connections_move_much_data(queues, du
     machine, times = StopState(Stop(SIGTERM, 30), 0), []
     for now in range(30):
         machine, actions, _ = stopping.step_stop(machine, Survey((), (Leftover(7, unsent_bytes=queues[now % 2]),)), now)
-        times += [now for it in actions if isinstance(it, TerminateLeftovers)]
-    assert min(times) == due_s
-
-
-@pytest.mark.parametrize(
-    ("timeout_s", "status", "has_files", "until_s", "due_s"),
-    [
-        (30, WorkerStatus(), False, 0, 5),
-        (900, WorkerStatus(), False, 0, 5),
-        (6, WorkerStatus(), False, 0, 1),
-        (30, WorkerStatus(is_saving=True), False, 4, 9),
-        (30, WorkerStatus(is_saving=True), False, 99, 14),
-        (30, WorkerStatus(is_silent=True), False, 99, 14),
-        (30, WorkerStatus(is_in_collective=True), False, 7, 12),
-        (30, WorkerStatus(), True, 99, 14),
-        (30, WorkerStatus(is_saving=True), True, 20, 25),
-        (30, WorkerStatus(is_saving=True, position="/lib/multiprocessing/popen_fork.py:24:0"), False, 99, 5),
-    ],
-)
-def test_forks_get_their_signal_once_the_script_has_not_saved_for_a_while(timeout_s, status, has_files, until_s, due_s):
-    machine, times = StopState(Stop(SIGTERM, timeout_s), 0), []
-    before = Survey((LivingWorker(0),), delaying_scripts={0: Sample(status)}, has_files=has_files)
-    after = Survey((LivingWorker(0),), delaying_scripts={0: Sample(WorkerStatus())})
-    for now in range(30):
-        machine, actions, _ = stopping.step_stop(machine, before if now <= until_s else after, now)
-        times += [now] * (stopping.SignalForks(0) in actions)
-    assert min(times) == due_s
-
-
-@pytest.mark.parametrize(
-    ("position", "cpu_share", "due_s"),
-    [("train.py:1:0", 1, 14), ("train.py:1:0", 0.01, 5), ("/lib/multiprocessing/connection.py:1:0", 1, 5)],
-    ids=["a long step", "it polls", "it drains a queue"],
-)
-def test_forks_keep_working_for_a_script_that_computes(position, cpu_share, due_s):
-    machine, times = StopState(Stop(SIGTERM, 30), 0), []
-    for now in range(30):
-        script = Sample(WorkerStatus(position=position), Usage(cpu_s=100 + cpu_share * now))
-        machine, actions, _ = stopping.step_stop(machine, Survey((LivingWorker(0),), delaying_scripts={0: script}), now)
-        times += [now] * (stopping.SignalForks(0) in actions)
+        times += [now for it in actions if isinstance(it, SignalLeftovers)]
     assert min(times) == due_s
 
 
@@ -182,7 +142,7 @@ def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, t
     for now in range(30):
         script = Leftover(6, was_signalled=was_signalled, is_script=True)
         machine, actions, _ = stopping.step_stop(machine, Survey((), (script, fork)), now)
-        times += [now for it in actions if isinstance(it, stopping.TerminateLeftovers)]
+        times += [now for it in actions if isinstance(it, stopping.SignalLeftovers)]
     assert min(times) == due_s
 
 
@@ -196,39 +156,12 @@ def test_new_workers_wait_for_held_devices_and_for_npus_after_a_failure(device, 
     assert bool(devices.why_devices_are_busy(last, [7] * is_held, 100 + seconds)) == (seconds < limit)
 
 
-def _catching(*numbers: int) -> Handlers:
-    return Handlers(lambda _, number: number in numbers, {SIGTERM: RELAY}, END_RELAY, DUE_RELAY)
-
-
-@pytest.mark.parametrize("number", [SIGTERM, SIGKILL])
-@pytest.mark.parametrize("caught", [SIGTERM, RELAY])
-@pytest.mark.parametrize("is_fork", [False, True])
-def test_only_a_fork_that_catches_the_relay_is_shielded(number, caught, is_fork):
-    """The worker 1 has the children 2 and 3 in its group, and the child 4 outside it."""
-    everyone = Process(1, 0, 1, is_fork), Process(2, 1, 1, is_fork), Process(3, 1, 1), Process(4, 1, 4, is_fork)
-    history, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, _catching(caught))
-    if is_fork and (number, caught) == (SIGTERM, RELAY):
-        assert set(deliveries) == {Delivery(1, number), Delivery(2, RELAY), Delivery(3, number)}
-        assert descendants.end_delay(history, 1, everyone, _catching(DUE_RELAY))[1] == (Delivery(2, DUE_RELAY),)
-    else:
-        assert deliveries == (Delivery(1, number, includes_group=True),)
-        assert descendants.end_delay(history, 1, everyone, _catching(DUE_RELAY))[1] == ()
-
-
-@pytest.mark.parametrize("caught", [(SIGTERM,), (SIGTERM, RELAY, DUE_RELAY)], ids=["before the handler", "after it"])
-def test_a_data_loader_is_spared_whenever_it_was_started(caught):
-    everyone = [Process(2, 1, 1, is_fork=True, only_loads_data=True)]
-    history, deliveries = descendants.signal_group(SignalHistory(), 1, SIGTERM, everyone, _catching(*caught))
-    assert set(deliveries) - {Delivery(2, RELAY)} == {Delivery(1, SIGTERM)}
-    assert descendants.end_delay(history, 1, everyone, _catching(*caught))[1] == ()
-
-
 @pytest.mark.parametrize("number", [SIGTERM, SIGKILL])
 @pytest.mark.parametrize("parent", ["a fork server", "a fork server's child", "a script"])
 def test_of_the_parents_of_data_loaders_only_a_fork_server_is_spared(parent, number):
     loader = Process(3, 2, 1, is_fork=True, only_loads_data=True, descends_from_fork_server=parent != "a script")
     everyone = [Process(2, 1, 1, is_fork=parent == "a fork server's child"), loader]
-    _, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, _catching())
+    _, deliveries = descendants.signal_group(SignalHistory(), 1, number, everyone, lambda _: False)
     is_signalled = any(it.pid == 2 or it.includes_group for it in deliveries)
     assert is_signalled == (parent != "a fork server" or number == SIGKILL)
 
@@ -238,25 +171,10 @@ def test_of_the_parents_of_data_loaders_only_a_fork_server_is_spared(parent, num
 def test_only_a_child_that_is_started_after_the_signal_counts_as_signalled(is_new, is_repeated):
     parent, child, grandchild = Process(2, 1, 1), Process(3, 2, 3), Process(4, 3, 3)
     before = [parent] if is_new else [parent, child]
-    history, _ = descendants.signal_group(SignalHistory(), 1, SIGTERM, before, _catching())
+    history, _ = descendants.signal_group(SignalHistory(), 1, SIGTERM, before, lambda _: False)
     if is_repeated:
-        history, _ = descendants.signal_group(history, 1, SIGTERM, [parent, child], _catching())
+        history, _ = descendants.signal_group(history, 1, SIGTERM, [parent, child], lambda _: False)
     assert descendants.note_leftovers(history, [parent, child, grandchild]).signalled == ({2, 3, 4} if is_new else {2})
-
-
-@pytest.mark.parametrize("kind", ["fork", "loader", "program"])
-@pytest.mark.parametrize("has_relay", [False, True])
-@pytest.mark.parametrize("lacks_hook", [False, True])
-def test_a_leftover_is_ended_by_the_relay_unless_it_loads_data(kind, has_relay, lacks_hook):
-    process = Process(2, 1, 1, is_fork=kind != "program", only_loads_data=kind == "loader")
-    handlers = _catching(SIGTERM, END_RELAY) if has_relay else _catching(SIGTERM)
-    history, delivery = descendants.terminate_leftover(SignalHistory(), 2, process, handlers)
-    assert delivery == Delivery(2, END_RELAY if kind == "fork" and has_relay else SIGTERM)
-    leftover = descendants.describe_leftover(history, process, Usage(), handlers, lacks_hook=lacks_hook)
-    assert leftover.was_signalled
-    for usage in Usage(written_bytes=1), Usage(cpu_s=60):
-        assert descendants.describe_leftover(history, process, usage, handlers, lacks_hook=lacks_hook).work > 0
-    assert leftover.may_run_inherited_handler == (lacks_hook and process.is_fork and not has_relay)
 
 
 @pytest.mark.parametrize("are_forks", [[True], [False], [False, True, True]])
@@ -266,14 +184,14 @@ def test_idle_forks_end_after_three_seconds_and_other_programs_after_them(are_fo
     for now in range(8):
         leftovers = (Leftover(pid, is_fork, was_signalled=pid in signalled_at) for pid, is_fork in enumerate(are_forks))
         state, actions, _ = stopping.step_stop(state, Survey((), tuple(leftovers)), now)
-        signalled_at |= {pid: now for it in actions if isinstance(it, TerminateLeftovers) for pid in it.pids}
+        signalled_at |= {pid: now for it in actions if isinstance(it, SignalLeftovers) for pid in it.pids}
     assert signalled_at == {pid: 3 if is_fork or not any(are_forks) else 6 for pid, is_fork in enumerate(are_forks)}
 
 
 @pytest.mark.parametrize("sequel", list(Sequel))
 def test_only_a_final_success_leaves_processes_alone(sequel):
-    assert stopping.plan_stop(StopOrder(sequel), (), 30, False, False) is not None
-    after_success = stopping.plan_stop(StopOrder(sequel), (), 30, True, False)
+    assert stopping.plan_stop(StopOrder(sequel), (), 30, False, False, False) is not None
+    after_success = stopping.plan_stop(StopOrder(sequel), (), 30, True, False, False)
     assert (after_success is not None) == (sequel is Sequel.NEXT_ROUND)
 
 
@@ -283,7 +201,7 @@ def test_only_a_final_success_leaves_processes_alone(sequel):
 def test_workers_get_the_signal_of_their_agent_or_else_a_handled_one_of_a_peer(received, of_peer, expected):
     handled = {1, 10}
     assert (
-        stopping.plan_stop(StopOrder(Sequel.NEXT_ROUND, received, of_peer), handled, 30, False, False).number
+        stopping.plan_stop(StopOrder(Sequel.NEXT_ROUND, received, of_peer), handled, 30, False, False, False).number
         == expected
     )
 
@@ -335,3 +253,81 @@ def test_a_worker_that_writes_when_another_fails_may_finish(stop, has_handler, w
 def test_the_kernel_is_asked_for_handlers_only_without_a_hook(is_caught):
     statuses = WorkerStatus(handlers=(SIGINT,)), WorkerStatus(handlers=(SIGTERM,)), WorkerStatus()
     assert [outcome.has_script_handler(it, SIGTERM, lambda: is_caught) for it in statuses] == [False, True, is_caught]
+
+
+@pytest.mark.parametrize(
+    ("order", "has_failed_exit", "spares"),
+    [
+        (StopOrder(Sequel.ERROR, received_signal=SIGTERM, has_lost_peer=True), False, False),
+        (StopOrder(Sequel.END_OF_WORK), True, False),
+        (StopOrder(Sequel.NEXT_ROUND), False, False),
+        (StopOrder(Sequel.NEXT_ROUND, root_cause=Failure(OWN)), False, False),
+        (StopOrder(Sequel.NEXT_ROUND, root_cause=Failure(HUNG)), False, True),
+        (StopOrder(Sequel.NEXT_ROUND, has_lost_peer=True), False, True),
+        (StopOrder(Sequel.NEXT_ROUND, peer_signal=SIGTERM), False, True),
+        (StopOrder(Sequel.NEXT_ROUND, is_commanded=True), False, True),
+        (StopOrder(Sequel.END_OF_WORK, root_cause=Failure(OWN)), False, True),
+    ],
+)
+def test_forks_are_spared_exactly_where_torchrun_would_send_no_signal(order, has_failed_exit, spares):
+    stop = stopping.plan_stop(order, {SIGTERM}, 30, False, has_failed_exit, has_failed_exit)
+    actions = stopping.step_stop(StopState(stop, 0), Survey((LivingWorker(0),)), 0).actions
+    assert actions == (stopping.SignalWorkers(frozenset({0}), SIGTERM, spares_forks=spares),)
+
+
+@pytest.mark.parametrize("is_spared", [False, True])
+def test_a_signal_reaches_the_group_without_its_data_loaders_and_spared_forks(is_spared):
+    fork, program, loader = Process(2, 1, 1, True), Process(3, 1, 1), Process(4, 1, 1, True, only_loads_data=True)
+    everyone = fork, program, loader, Process(5, 1, 5, True)
+    _, deliveries = descendants.signal_group(SignalHistory(), 1, SIGTERM, everyone, lambda _: is_spared)
+    assert set(deliveries) == {Delivery(pid, SIGTERM) for pid in ((1, 3) if is_spared else (1, 2, 3))}
+
+
+def test_an_idle_fork_with_a_handler_is_killed_so_that_it_neither_saves_nor_delays_the_next_round():
+    fork = descendants.describe_leftover(SignalHistory(), Process(7, 1, 1, True), Usage(), catches_sigterm=True)
+    first = stopping.step_stop(StopState(Stop(SIGTERM, 30), 0), Survey((), (fork,)), 0)
+    assert first.actions == ()
+    assert SignalLeftovers(frozenset({7}), SIGKILL) in stopping.step_stop(first.state, Survey((), (fork,)), 3).actions
+
+
+@pytest.mark.parametrize(("works_until", "end_s"), [(0, 3), (8, 11), (99, 30)])
+@pytest.mark.parametrize(("is_job_over", "may_train"), [(True, True), (True, False), (False, False), (False, True)])
+def test_a_last_stop_ends_only_the_leftovers_that_could_train_beside_a_round(
+    is_job_over, may_train, works_until, end_s
+):
+    """It waits while they work, because a container ends with its agent."""
+    machine, done = StopState(Stop(SIGTERM, 30, is_final=True, is_job_over=is_job_over), 0), []
+    for now in range(31):
+        leftover = Leftover(7, work=min(now, works_until), may_train=may_train)
+        machine, actions, wake_at = stopping.step_stop(machine, Survey((), (leftover,)), now)
+        done += [it for it in actions if not isinstance(it, stopping.TellOfWait)]
+        if wake_at is None:
+            break
+    if may_train and not is_job_over:
+        assert (done[0], done[-1]) == (SignalLeftovers(frozenset({7})), stopping.KillAll())
+    else:
+        assert (done, now) == ([], end_s)
+
+
+ON_DEVICE = WorkerStatus(collectives={"0": 9}, is_asynchronous=True, is_in_collective=True)
+
+
+@pytest.mark.parametrize(
+    ("other", "idle_s", "are_blocked"),
+    [
+        (ON_DEVICE, 2, True),
+        (WorkerStatus(is_in_collective=True), 2, True),
+        (ON_DEVICE, 0, False),
+        (ON_DEVICE._replace(is_asynchronous=False), 2, False),
+        (ON_DEVICE._replace(is_in_collective=False), 2, False),
+        (ON_DEVICE._replace(is_saving=True), 2, False),
+        (ON_DEVICE._replace(errors=("RuntimeError",)), 2, False),
+        (None, 2, False),
+    ],
+    ids=["device", "set-up", "advances", "gloo", "computes", "saves", "cleans up", "no hook"],
+)
+def test_workers_are_blocked_only_if_each_is_seen_to_wait_for_its_peers(other, idle_s, are_blocked):
+    tracks = {0: Track(Sample(ON_DEVICE), 2, 0, 0, 0)}
+    if other is not None:
+        tracks[1] = Track(Sample(other), idle_s, 0, 0, 0)
+    assert outcome.are_blocked({0, 1}, tracks) == are_blocked

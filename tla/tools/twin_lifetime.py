@@ -18,6 +18,7 @@ CONSTANTS = Constants(
     renews_from_reply="FromReply",
     has_early_word="EarlyWord",
     has_late_stop="LateStop",
+    has_early_dismissal="EarlyDismissal",
     workers="",
 )
 

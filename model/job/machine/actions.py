@@ -535,6 +535,11 @@ class LimitLifetime(WorkerAction):
 
 
 @dataclass(frozen=True)
+class DismissGuard(WorkerAction):
+    """Let the workers outlive their agent and their lifetime, because no other node can begin a round."""
+
+
+@dataclass(frozen=True)
 class StopWorkers(WorkerAction):
     """It is answered by ``WorkersStopped``."""
 

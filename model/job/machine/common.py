@@ -118,11 +118,11 @@ def remember_round(node: NodeState, round: Round) -> NodeState:
 
 def order_stop(round: Round | None, sequel: Sequel, *, is_cut_off: bool = False) -> StopOrder:
     if round is None:
-        return StopOrder(sequel, has_lost_peer=is_cut_off)
+        return StopOrder(sequel, has_lost_peer=is_cut_off, is_job_over=sequel is Sequel.END_OF_WORK)
     record = round.record
     has_lost_peer = is_cut_off or round.later_record is not None or bool(record.missing)
     order = StopOrder(sequel, peer_signal=record.stop_signal, has_lost_peer=has_lost_peer, root_cause=record.root_cause)
-    return replace(order, is_commanded=bool(record.orders and record.signal_time))
+    return replace(order, is_commanded=bool(record.orders and record.signal_time), is_job_over=record.phase in ENDED)
 
 
 def restart(returning: Returning, node: NodeState, now: float, reason: str) -> Ready:

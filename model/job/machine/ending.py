@@ -9,6 +9,7 @@ from rallypoint.model.job.limits import closed_store_s, poll_interval_s
 from rallypoint.model.job.machine.actions import (
     Action,
     AwaitNews,
+    DismissGuard,
     Log,
     RaiseError,
     ReadExitBarrier,
@@ -56,16 +57,32 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
             return sleep(phase, node, now + node.limits.late_reader_s, "a node without a heartbeat may read the end")
         case Done() | Woken() if record.phase == SUCCEEDED:
             return end_work(round, node, "the job has succeeded")
+        case Done() if round.me.workers == RUNNING and _may_workers_finish(record, node):
+            phase = replace(phase, deadline=now + node.limits.traceback_s, may_finish=True)
+            return perform(phase, node, DismissGuard(), AwaitNews(poll_interval_s(round.size)))
         case Done() if round.me.workers == RUNNING:
             phase = replace(phase, deadline=now + node.limits.traceback_s)
             return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
         case News(workers) if workers == RUNNING and now < phase.deadline:
             return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
+        case News(workers, are_blocked=False) if workers == RUNNING and phase.may_finish:
+            ready = perform(replace(phase, has_told=True), node, AwaitNews(poll_interval_s(round.size)))
+            line = "no round follows, so the workers of this node may finish; send a signal to this agent to stop them"
+            return ready if phase.has_told else ready.after(Log(line, "WARNING"))
         case Done() | News():
             problem = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed: {phase.summary}")
             reporting = Reporting(RaiseError(problem, has_failed_elsewhere=True))
             return enter(Stopping(order_stop(round, Sequel.END_OF_WORK), reporting, round), node, "the job has failed")
     return None
+
+
+def _may_workers_finish(record: Record, node: NodeState) -> bool:
+    """Return whether the healthy workers of a failed job run until they end by themselves, as under PyTorch's agent.
+
+    A hung worker would never end, and a user who has set ``hang_timeout`` has asked for its stop.
+    """
+    has_hung = record.root_cause is not None and record.root_cause.is_hang
+    return node.rules.lets_workers_finish(record) and not (has_hung and node.setup.has_hang_timeout)
 
 
 def _announce_end(phase: Concluding, node: NodeState, summary: str) -> Ready:

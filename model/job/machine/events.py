@@ -276,6 +276,8 @@ class News(Event):
     """It is false if the store would have notified this node of a change of the record."""
     fatal_exit: Failure | None = None
     """A worker that has exited with one of ``fatal_exit_codes``."""
+    are_blocked: bool = False
+    """Whether all running workers are seen to wait for their peers in a call that may not notice a loss."""
 
 
 @dataclass(frozen=True)

@@ -16,11 +16,11 @@ from rallypoint.model.job.machine.actions import (
     PassBarrierAsPyTorch,
     StartWorkers,
 )
-from rallypoint.model.job.machine.common import depart_finished, end_work, restart
+from rallypoint.model.job.machine.common import depart_finished, end_work, order_stop, restart
 from rallypoint.model.job.machine.events import DevicesChecked, Done, Entered, Event, Failed, HandlerAnswered, News
 from rallypoint.model.job.machine.phases import AwaitingDevices, Failing, Mixed, Returning, Stopping
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform
-from rallypoint.model.job.machine.values import Problem, Sequel, StopOrder, Trouble
+from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
 from rallypoint.model.job.node import EXIT, RESTART, WAIT, decide_in_mixed_round
 
 
@@ -34,7 +34,9 @@ def step_mixed(phase: Mixed, event: Event, node: NodeState, now: float) -> Ready
             return perform(phase, node, AwaitNews(node.setup.monitor_interval_s))
         case News(fatal_exit=Failure() as failure):
             failing = Failing(failure._replace(host=node.setup.label), round_id="")
-            return enter(Stopping(StopOrder(Sequel.END_OF_WORK), failing), node, "an exit code forbids a restart")
+            return enter(
+                Stopping(order_stop(None, Sequel.END_OF_WORK), failing), node, "an exit code forbids a restart"
+            )
         case News(workers) if workers == SUCCEEDED != phase.workers:
             return perform(replace(phase, workers=workers), node, EnterExitBarrier())
         case News(workers):

@@ -359,6 +359,10 @@ class Concluding(InRound):
 
     summary: str = ""
     deadline: float = 0.0
+    """Until then, no worker is stopped, so that it can fail with its own error."""
+    may_finish: bool = False
+    """Whether the workers may run on after that, unless they are blocked."""
+    has_told: bool = False
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ from rallypoint.model.job.machine.actions import (
     CloseWorkerStore,
     CollectOffers,
     Connect,
+    DismissGuard,
     ForgetEarlierRounds,
     Log,
     OpenWorkerStore,
@@ -130,7 +131,8 @@ def step_starting(phase: Starting, event: Event, node: NodeState, now: float) ->
         case MembershipRead() | Confirmed() | RollCalled():
             return _start_workers(phase, node)
         case Done(StartWorkers()):
-            return enter(Running(phase.round, changed_at=now), node, "its workers have started")
+            ready = enter(Running(phase.round, changed_at=now), node, "its workers have started")
+            return ready.after(DismissGuard()) if node.setup.is_alone else ready
         case Failed(Problem(Trouble.UNREACHABLE | Trouble.INTERRUPTED) as problem):
             node = remember_round(node, phase.round)
             return enter(Withdrawing(phase.entering.joining, problem), node, "the round has broken")

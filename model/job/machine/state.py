@@ -44,6 +44,9 @@ class Setup(NamedTuple):
     is_notified: bool = False
     """Whether the store notifies the members of a change of the record."""
     release: Release = Release()
+    is_alone: bool = False
+    """Whether no other node can ever find this job, so that nobody can take it over."""
+    has_hang_timeout: bool = False
 
 
 class Place(NamedTuple):

@@ -145,6 +145,8 @@ def give_up(phase: Phase, problem: Problem, node: NodeState, now: float, signal:
         isinstance(phase, Stopping) and phase.order.sequel is Sequel.END_OF_WORK
     )
     order = replace(order_stop(round, Sequel.END_OF_WORK if has_ended else Sequel.ERROR), received_signal=signal)
+    if node.setup.is_alone or (signal and node.link.hosts_store):
+        order = replace(order, is_job_over=True)
     then: Phase = Reporting(RaiseError(problem))
     if round is not None and problem.kind is not Trouble.UNREACHABLE:
         timers = phase.timers if isinstance(phase, Running) else NO_TIMERS

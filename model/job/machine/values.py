@@ -88,6 +88,8 @@ class StopOrder:
     root_cause: Failure | None = None
     is_commanded: bool = False
     """Whether an operator has ended the round, so that there is no hurry."""
+    is_job_over: bool = False
+    """Whether it is certain that no round follows on any node."""
 
 
 class Topic(Enum):

@@ -13,12 +13,12 @@ from rallypoint.model.workers.stopping import (
     KillAll,
     Leftover,
     LivingWorker,
+    SignalLeftovers,
     SignalWorkers,
     Stop,
     StopState,
     Survey,
     TellOfWait,
-    TerminateLeftovers,
 )
 from rallypoint.testing.contracts.contract import Contract
 
@@ -78,7 +78,7 @@ def a_worker_that_may_be_training_gets_its_signal_at_once(stop: Stop, has_errors
 def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> None:
     surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
     for now, _, step in play(stop, surveys):
-        assert TerminateLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
+        assert SignalLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
 
 
 @Contract.drawing(seconds=st.integers(2, 9999), timeout=st.integers(1, 999))

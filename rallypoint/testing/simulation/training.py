@@ -231,7 +231,7 @@ class WorkerProcess(Child):
         """When it has got a signal other than SIGKILL."""
         self.group: list[WorkerProcess] = []
         self.device: devices.Device | None = None
-        self.is_hung = self.is_stopping = self.is_saving = self.was_killed = False
+        self.is_hung = self.is_stopping = self.is_saving = self.was_killed = self._has_begun = False
         self.habit = (
             agent.habits[int(environment["LOCAL_RANK"]) % len(agent.habits)] if agent.spec.stop_s else Habit.NONE
         )
@@ -262,12 +262,17 @@ class WorkerProcess(Child):
             is_uncaught=bool(self._error) and not self.record.is_running,
             is_exiting=not self.record.is_running,
             collectives=collectives,
-            is_in_collective=is_waiting,
+            is_in_collective=is_waiting or self._is_connecting,
+            is_asynchronous=is_waiting and self._training.collectives_hang,
             has_runtime_error=self._error.startswith("RuntimeError"),
             uses_torch=True,
             is_saving=self.is_saving or (self._marks_saves and self._has_save_under_way),
         )
         return status if self.device is None else self.device.describe(status)
+
+    @property
+    def _is_connecting(self) -> bool:
+        return self._has_begun and self.record.is_running and self.record.connected_at is None and not self.is_hung
 
     def list_written_files(self) -> list[WrittenFile]:
         files = [WrittenFile("progress", 1, is_appended=True)] if self.record.is_running else []
@@ -372,6 +377,7 @@ class WorkerProcess(Child):
     def _join_store(self) -> None:
         if not self.record.is_running or self.is_stopping or self.is_hung:
             return
+        self._has_begun = True
         network, environment = self._training.network, self.record.environment
         address = network.names.get(environment["MASTER_ADDR"], environment["MASTER_ADDR"])
         port = int(environment["MASTER_PORT"])

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from scripts import ScriptJob, needs_option
+from scripts import ScriptJob
 from test_processes import is_alive
 
 from rallypoint.impl.workers import guard
@@ -31,25 +31,22 @@ pytestmark = pytest.mark.ci
 
 @pytest.mark.parametrize("event", ["the worker dies", "a node joins"])
 @isolated(120)
-def test_a_fork_that_outlives_its_script_runs_its_own_handler_and_no_inherited_one(event):
+def test_a_fork_runs_an_inherited_handler_only_where_it_would_under_torchrun(event):
     script = """
         if ROUND > 1:
             say("restarted"), sys.exit()
         worker = os.getpid()
         signal.signal(signal.SIGTERM, lambda *_: (say("saved", is_stale=os.getpid() != worker), os._exit(1)))
-        for has_own_handler in False, True:
-            if not os.fork():
-                if has_own_handler:
-                    signal.signal(signal.SIGTERM, lambda *_: (say("cleaned"), os._exit(0)))
-                say("forked"), time.sleep(100)
+        if not os.fork():
+            say("forked"), time.sleep(100)
         wait_for("fail")
         os._exit(1)
     """
     job = ScriptJob(C10D, "1:2", "--max-restarts=1").runs(script, "A")
-    forks = job.hears("forked", 2)
+    forks = job.hears("forked")
     job.start("B") if event == "a node joins" else job.touch("fail")
     job.hears("restarted")
-    assert (len(job.said("cleaned")), job.said("saved", is_stale=True)) == (1, [])
+    assert len(job.said("saved", is_stale=True)) == (event == "a node joins")
     assert not any(os.path.exists(f"/proc/{fork['pid']}") for fork in forks)
     assert "--shutdown-timeout" not in job.log("A")
 
@@ -97,20 +94,24 @@ def test_a_stop_waits_for_an_upload_from_memory_through_a_slow_connection():
 
 @pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])
 @isolated(120)
-def test_a_daemon_of_the_worker_ends_and_a_submitted_job_with_its_marks_goes_on(limit):
+def test_a_restart_ends_a_daemon_of_the_worker_and_a_submitted_job_with_its_marks_goes_on(limit):
     script = """
         import subprocess
+        if ROUND > 1:
+            sys.exit()
         daemon = subprocess.Popen(["/bin/sleep", "100"], env={}, start_new_session=True)
         say("started", daemon=daemon.pid, environment=dict(os.environ))
         wait_for("fail")
         sys.exit(1)
     """
-    job = ScriptJob(C10D, "1").runs(script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (limit, limit)))
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(
+        script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (limit, limit))
+    )
     (worker,) = job.hears("started")
     with subprocess.Popen(["sleep", "100"], env=worker["environment"]) as submitted:
         resource.prlimit(submitted.pid, RLIMIT_LOCKS, resource.prlimit(worker["pid"], RLIMIT_LOCKS))
         job.touch("fail")
-        job.ends(A=1)
+        job.ends(A=0)
         alive = is_alive(worker["daemon"]), is_alive(submitted.pid)
         submitted.kill()
     assert alive == (False, True)
@@ -136,27 +137,6 @@ def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
     job.send_signal("A", signal.SIGTERM)
     job.ends(A=1)
     assert job.said("saved")
-
-
-@needs_option("--shutdown-timeout")
-@isolated(120)
-def test_a_fork_gets_its_signal_although_the_agent_dies_during_the_delay():
-    script = """
-        warned = []
-        signal.signal(signal.SIGTERM, lambda *_: warned.append(1))
-        child = os.fork()
-        say("started")
-        while not warned:
-            time.sleep(0.05)
-        if child:
-            os.wait(), say("saved")
-    """
-    job = ScriptJob(C10D, "1", "--shutdown-timeout=12").runs(script, "A")
-    job.hears("started", 2)
-    job.send_signal("A", signal.SIGTERM)
-    job.until(lambda: "sent SIGTERM" in job.log("A"))
-    job.send_signal("A", signal.SIGKILL)
-    assert wait_until(lambda: job.said("saved"), 60)
 
 
 def test_of_wrapped_workers_only_the_children_of_their_handlers_count_as_signalled():

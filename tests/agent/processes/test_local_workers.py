@@ -70,10 +70,10 @@ class _Node:
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
         return {it: f"<frames of {FIRST_RANK + it}>" for it in local_ranks}
 
-    def send_signal(self, local_rank: int, number: int, *, spares_children: bool = False) -> None:
+    def send_signal(self, local_rank: int, number: int, *, spares_children: bool, spares_forks: bool) -> None:
         self.sent.append((local_rank, number, spares_children))
 
-    def kill(self) -> None:
+    def kill(self, reach: object) -> None:
         self.exit_codes |= dict.fromkeys(self.running, -9)
 
     def catches(self, local_rank: int, number: int) -> bool:

@@ -97,6 +97,34 @@ def test_a_worker_that_has_raised_finishes_its_finally_block(restarts):
 
 @needs_option("--signals-to-handle")
 @isolated(120)
+def test_a_healthy_worker_finishes_after_the_job_has_failed():
+    script = """
+        if RANK:
+            sys.exit(3)
+        wait_for("evaluated"), say("saved")
+    """
+    job = ScriptJob(C10D, "2").runs(script, "A", "B")
+    job.until(lambda: "no round follows" in job.logs())
+    job.touch("evaluated")
+    job.ends(A=1, B=1)
+    assert job.said("saved")
+    assert "sent SIGTERM" not in job.logs()
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+@isolated(120)
+def test_only_a_worker_that_nobody_can_replace_outlives_its_agent(is_alone):
+    job = ScriptJob(C10D, "1", *["--rdzv-id=none"] * is_alone).runs('say("started"), wait_for("go"), say("saved")', "A")
+    (worker,) = job.hears("started")
+    time.sleep(0.5)  # A quick worker can speak before its agent has turned to the guard.
+    job.send_signal("A", signal.SIGKILL)
+    assert wait_until(lambda: not is_alive(worker["pid"]), 2 if is_alone else 60) != is_alone
+    job.touch("go")
+    assert wait_until(lambda: not is_alive(worker["pid"]), 60)
+    assert bool(job.said("saved")) == is_alone
+
+
+@isolated(120)
 def test_a_program_that_outlives_its_wrapper_finishes_its_checkpoint():
     script = """
         signal.signal(signal.SIGUSR1, lambda *_: (wait_for("saved"), say("saved"), sys.exit()))

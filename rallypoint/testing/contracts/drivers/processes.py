@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from rallypoint.impl.workers import guard, procfs
 from rallypoint.impl.workers.fencing import Guard
 from rallypoint.impl.workers.processes import WorkerProcesses
+from rallypoint.model.workers.stopping import Reach
 from rallypoint.testing.contracts.drivers.isolation import (
     ProcessContract,
     await_that,
@@ -106,7 +107,7 @@ STOP_SIGNALS = st.sampled_from([int(signal.SIGTERM), int(signal.SIGUSR1)])
 
 
 @ProcessContract.drawing(number=STOP_SIGNALS)
-def a_fork_runs_its_own_handler_and_never_an_inherited_one(number: int, is_wrapped: bool, spares: bool) -> None:
+def a_fork_gets_its_workers_signal_unless_it_is_spared(number: int, is_wrapped: bool, spares: bool) -> None:
     """The heir is a fork that has kept the script's handler, and the saver has installed its own."""
     with open_round() as processes:
         script = Script(FORKS.format(number=number), processes.environment(0), wrapper=WRAPPER if is_wrapped else ())
@@ -115,26 +116,23 @@ def a_fork_runs_its_own_handler_and_never_an_inherited_one(number: int, is_wrapp
         worker, heir, saver, loader, program = script.read_numbers()
         assert processes.catches(0, number)
         assert not processes.catches(0, signal.SIGUSR2)
-        processes.send_signal(0, number, spares_children=spares)
-        handled = {f"script {worker}"} if spares else {f"script {worker}", f"own {saver}"}
+        processes.send_signal(0, number, spares_forks=spares)
+        everyone = {f"script {worker}", f"script {heir}", f"own {saver}"}
+        handled = {f"script {worker}"} if spares else everyone
         await_that(lambda: handled <= set(read_file("handled").splitlines()))
-        assert processes.find_delaying_scripts() == (set() if spares else {0})
         leftovers = {it.pid: it for it in processes.list_leftovers()}
         for pid in heir, saver, program:
-            assert leftovers[pid].is_fork == (pid != program)
-            assert not leftovers[pid].was_signalled
-            assert not leftovers[pid].only_loads_data
-            assert not leftovers[pid].may_run_inherited_handler
-        assert loader not in leftovers or leftovers[loader].only_loads_data
-        for pid in heir, saver, loader, program:
-            if pid in leftovers:
-                processes.terminate_leftover(pid)
-        await_that(lambda: not any(map(is_alive, (heir, loader, program))))
-        if number == signal.SIGTERM:
-            handled.add(f"own {saver}")
-            await_that(lambda: f"own {saver}" in read_file("handled"))
-            assert [it.was_signalled for it in processes.list_leftovers() if it.pid == saver] == [True]
+            is_fork = pid != program
+            assert leftovers[pid].is_fork == leftovers[pid].may_train == is_fork
+            assert leftovers[pid].was_signalled == (is_fork and not spares)
+            assert leftovers[pid].may_run_inherited_handler == (is_fork and number == signal.SIGTERM)
+        assert leftovers[loader].only_loads_data
         assert sorted(read_file("handled").splitlines()) == sorted(handled)
+        processes.signal_spared_forks(number)
+        await_that(lambda: everyone <= set(read_file("handled").splitlines()))
+        processes.kill(Reach.TRAINING)
+        assert [pid for pid in (worker, heir, saver, loader, program) if is_alive(pid)] == [program]
+        assert sorted(read_file("handled").splitlines()) == sorted(everyone)
 
 
 @ProcessContract.drawing(name=st.text("() Z1\n", max_size=8), max_cases=10)

@@ -189,17 +189,22 @@ def _may_have_died_in_stop(history: History, worker: Worker) -> bool:
     return bool(deaths) and (has_other_fault or can_grow)
 
 
-@ENDINGS.add("WorkersEndWithAgent", workers_of_ended_agents)
+@excuse("docs/guides/migration.md#a-guard-process-beside-each-agent")
+def job_had_failed(history: History, worker: Worker) -> bool:
+    """A worker may outlive an agent that was killed after the job had failed, because no round follows."""
+    node = history.nodes[worker.node]
+    lines = history.log.find(Says.JOB_FAILURE)
+    return not node.has_exited_by_itself and any(it.node == worker.node and it.time <= node.exited_at for it in lines)
+
+
+@ENDINGS.add("WorkersEndWithAgent", workers_of_ended_agents, unless=[job_had_failed])
 def workers_end_with_their_agent(history: History, worker: Worker) -> Iterator[str]:
-    """Workers and their children end within a second of their agent, or with the stop in which it has died."""
+    """Workers end within a second of their agent, or with the stop in which it has died."""
     alive_at = history.cluster.now if worker.ended_at is None else worker.ended_at
     stop_s = limits.SHUTDOWN_TIMEOUT_S if _may_have_died_in_stop(history, worker) else 0
     deadline = history.nodes[worker.node].exited_at + stop_s + 1 + history.cluster.slack_s
     if alive_at > deadline:
         yield f"the worker with rank {worker.rank} has outlived {worker.node}"
-    for child in children_of(history, worker.node) if history.cluster.is_simulated else ():
-        if child.worker is worker and min(child.ends_at, history.cluster.now) > deadline:
-            yield f"a child of the worker with rank {worker.rank} has outlived {worker.node}"
 
 
 def _was_cut_off(history: History, name: str, time: float) -> bool:
@@ -271,7 +276,18 @@ def node_hosts_the_next_job(history: History, name: str) -> bool:
     return is_new_host and history.has_ended and node.started_at >= _last_group_began_at(history)
 
 
+@excuse("docs/guides/migration.md#how-workers-are-stopped")
+def worker_runs_on(history: History, name: str) -> bool:
+    """A node of a failed job may stay while one of its workers runs without waiting for a peer, because that worker
+    could be saving. An agent cannot tell it from one that hangs.
+    """
+    has_failed = any(line.node == name for line in history.log.find(Says.JOB_FAILURE))
+    hangs = (fault for _, fault in history.faults_of({FaultKind.HANG_WORKER}) if fault.node == name)
+    return has_failed and any(hangs) and any(worker.is_running for worker in history.workers_of(name))
+
+
 REASONS_TO_STAY = (
+    worker_runs_on,
     newcomer_gave_up_alone,
     only_cut_off_nodes_exited,
     node_has_missed_the_outcome,
