@@ -87,9 +87,7 @@ def test_a_member_exits_with_the_outcome_of_its_job(outcome, workers, was_broken
         (STORE_HOST_LEFT, OWN, False, False),
     ],
 )
-def test_healthy_workers_of_a_failed_job_may_finish_before_their_node_fails(
-    cause, kind, has_hang_timeout, may_finish
-):
+def test_healthy_workers_of_a_failed_job_may_finish_before_their_node_fails(cause, kind, has_hang_timeout, may_finish):
     record = RECORD._replace(phase=FAILED, cause=cause, root_cause=Failure(kind))
     play = Play(phases.Concluding(make_round(0, record)), make_member(has_hang_timeout=has_hang_timeout))
     play.script.news = News(RUNNING)
