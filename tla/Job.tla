@@ -1214,7 +1214,7 @@ OneRoundAtATime == \A i, j \in Slots : IsWhole(i) /\ IsWhole(j) => w[i].given.ro
 
 \* A round whose workers run on without a guard has lost a member for good.  So it is never whole again, and
 \* OneRoundAtATime holds however long those workers live, even if the store is lost or another job follows.
-UnguardedRoundIsBroken == Members # {} /\ LetsWorkersFinish(Record) => \E i \in Members : ~TakesPart(i, Record.round)
+UnguardedRoundIsBroken == Record.round > 0 /\ LetsWorkersFinish(Record) => \E i \in Members : ~TakesPart(i, Record.round)
 
 \* A worker never enters the process group of another round: running workers of two rounds never share a port.
 NoStaleWorkerJoins ==

@@ -26,7 +26,7 @@ ConstantLemmas == AnyWorkerCounts /\ AnyRoles
 -----------------------------------------------------------------------------
 (* The invariant. *)
 
-Records == [round : Nat, phase : STRING, restarts : Int, cause : Any, suspect : Any, streak : Any,
+Records == [round : Nat, phase : STRING, restarts : Int, cause : STRING, suspect : Any, streak : Any,
             replace_suspect : Any, missing : Any, expected : Any, full : Any, admitted : Any,
             last_suspect : Any, probed : Any, announced : Any, is_fatal : Any, doubt : BOOLEAN]
 Offers == FiniteSubsets([node : Slots, round : Int, last_rank : Int, workers_running : BOOLEAN])
@@ -43,7 +43,7 @@ Types ==
                   intact : Any, coordinator : Coordinators, stalled : Coordinators, mail : [Slots -> Assignments],
                   unpublished : Any, collapsed : Any, culprit : Any, hangs : Any, saving : Any, save_overdue : Any,
                   closed : Any, listed : Any, copies : Any, rounds : Any, launch : Any, lost : Any]
-    /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, failure : Any, report : STRING,
+    /\ w \in [Slots -> [pc : STRING, given : Assignments, workers : STRING, failure : STRING, report : STRING,
                         leaving : BOOLEAN, guarded : BOOLEAN, memory : Any]]
     /\ left \in Any     \* so the proof holds for all budgets, also for those with a default
     /\ hist \in Any
@@ -96,6 +96,12 @@ EarlierRoundsAreBroken ==
     \A i \in Slots : \A a \in Held(i) : a.round < Record.round =>
         \E k \in Slots : k \in a.members /\ ~TakesPart(k, a.round)
 
+\* So has a round in which workers have failed.
+HasFailedWorkers(r) == r.phase = "suspected" \/ LetsWorkersFinish(r)
+FatalExitEndsWorkers == \A i \in Slots : w[i].failure = "fatal" => ~Runs(i)
+FailedRoundsAreBroken ==
+    Record.round > 0 /\ HasFailedWorkers(Record) => \E k \in Slots : k \in Members /\ ~TakesPart(k, Record.round)
+
 \* A port that a node may use is busy, and belongs to one round.
 Used(i) == {a \in {w[i].given} : Runs(i)} \cup {a \in {store.mail[i]} : MayStart(i)}
 UsedPortsAreBusy ==
@@ -105,7 +111,7 @@ PortsAreApart == \A i, j \in Slots : \A a \in Used(i), b \in Used(j) : a.port = 
 Invariant ==
     /\ Types /\ NobodyIsAhead /\ HeldAgree /\ HeldUnique /\ HeldFit /\ HeldCountAll
     /\ IdleHasNoWorkers /\ HeldByMembers /\ WorkersAreWatched /\ ReportsAreTrue /\ OffersAreTrue /\ SnapshotsAreTrue
-    /\ EarlierRoundsAreBroken /\ UsedPortsAreBusy /\ PortsAreApart
+    /\ EarlierRoundsAreBroken /\ FatalExitEndsWorkers /\ FailedRoundsAreBroken /\ UsedPortsAreBusy /\ PortsAreApart
 
 -----------------------------------------------------------------------------
 (* The plan, in each state that satisfies the invariant. *)
@@ -133,7 +139,8 @@ AboutNewMembers == NewMembersType /\ InOrderOfRanks /\ NobodyIsAdded
 PlanType == PlanRound \in [action : STRING, record : Records, ordered : Seq(Int)]
 PlanCountsRounds == PlanRound.record.round = Coordinator.record.round + (IF PlanRound.action = "start" THEN 1 ELSE 0)
 PlanIsFenced == PlanRound.action = "start" /\ Coordinator.record.round > 0 => \E i \in Slots : i \in Coordinator.stopped
-AboutPlan == PlanType /\ PlanCountsRounds /\ PlanIsFenced
+PlanFailsNoWorkers == HasFailedWorkers(PlanRound.record) => PlanRound.action # "start" /\ HasFailedWorkers(Coordinator.record)
+AboutPlan == PlanType /\ PlanCountsRounds /\ PlanIsFenced /\ PlanFailsNoWorkers
 
 \* Their workers get ranks that do not overlap, and that lie below the number of all workers.
 Nodes == Elements(PlanRound.ordered)
@@ -176,11 +183,14 @@ ReliesOn ==
      OffersAreTrue |-> {NobodyIsAhead, IdleHasNoWorkers, PlanCountsRounds},
      SnapshotsAreTrue |-> {ReportsAreTrue, OffersAreTrue, PlanCountsRounds},
      EarlierRoundsAreBroken |-> {NobodyIsAhead, HeldByMembers, SnapshotsAreTrue, PlanCountsRounds, PlanIsFenced},
+     FatalExitEndsWorkers |-> {},
+     FailedRoundsAreBroken |-> {NobodyIsAhead, FatalExitEndsWorkers, HeldByMembers, PlanCountsRounds, PlanFailsNoWorkers},
+     UnguardedRoundIsBroken |-> {FailedRoundsAreBroken},
      UsedPortsAreBusy |-> {IdleHasNoWorkers, HeldByMembers, WorkersAreWatched, SnapshotsAreTrue, PlanCountsRounds},
      PortsAreApart |-> {IdleHasNoWorkers, HeldByMembers, SnapshotsAreTrue, UsedPortsAreBusy},
      GroupOffered |-> {}, PlacesType |-> {GroupOffered}, FollowPlaces |-> {}, GroupRanksDense |-> {FollowPlaces'},
      NewMembersType |-> {GroupRanksDense}, InOrderOfRanks |-> {GroupRanksDense}, NobodyIsAdded |-> {GroupRanksDense},
-     PlanType |-> {}, PlanCountsRounds |-> {}, PlanIsFenced |-> {},
+     PlanType |-> {}, PlanCountsRounds |-> {}, PlanIsFenced |-> {}, PlanFailsNoWorkers |-> {},
      NodesPlanned |-> {}, OrderType |-> {NodesPlanned}, OrderHasNoTies |-> {NodesPlanned},
      PlannedType |-> {}, PlannedUnique |-> {OrderHasNoTies}, PlannedUniqueInRole |-> {OrderHasNoTies},
      PlannedFit |-> {}, PlannedAgree |-> {}, PlannedCountAll |-> {},
@@ -188,4 +198,5 @@ ReliesOn ==
      OneRoundAtATime |-> {NobodyIsAhead, IdleHasNoWorkers, EarlierRoundsAreBroken}, NoStaleWorkerJoins |-> {PortsAreApart}]
 
 Proved == WorkerRanksUnique /\ WorkerRanksDense /\ RoundAgrees /\ OneRoundAtATime /\ NoStaleWorkerJoins
+          /\ UnguardedRoundIsBroken
 =============================================================================

@@ -95,7 +95,7 @@ from rallypoint.model.job.machine.events import (
     WorkersExamined,
     WorkersStopped,
 )
-from rallypoint.model.job.machine.values import Sequel, StopOrder, Trouble
+from rallypoint.model.job.machine.values import Occupation, Sequel, StopOrder, Trouble
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.workers import outcome
 from rallypoint.model.workers.parking import is_restart_ordered
@@ -322,8 +322,8 @@ class RallypointAgent(AgentSelector):
     def has_guard_struck(self) -> bool:
         return (workers := self._workers) is not None and workers.processes.has_expired
 
-    def are_workers_blocked(self) -> bool:
-        return self._workers is not None and self._workers.are_blocked
+    def find_occupation(self) -> Occupation:
+        return Occupation.UNKNOWN if self._workers is None else self._workers.occupation
 
     def is_interruptible(self) -> bool:
         return self._signals.handles_sigterm()

@@ -69,7 +69,7 @@ from rallypoint.model.job.machine.events import Asked, Done, Event, Failed, News
 from rallypoint.model.job.machine.obeying import respond_while_waiting
 from rallypoint.model.job.machine.phases import Phase
 from rallypoint.model.job.machine.state import Ready, Setup
-from rallypoint.model.job.machine.values import Link, Problem, Topic
+from rallypoint.model.job.machine.values import Link, Occupation, Problem, Topic
 from rallypoint.model.job.record import Record
 from rallypoint.model.job.rules import Rules
 from rallypoint.model.job.state import STOPPED
@@ -104,7 +104,7 @@ class Agent(Protocol):
 
     def has_guard_struck(self) -> bool: ...
 
-    def are_workers_blocked(self) -> bool: ...
+    def find_occupation(self) -> Occupation: ...
 
     def is_interruptible(self) -> bool: ...
 
@@ -244,8 +244,8 @@ class Driver:
         sign = neighbour.sign if neighbour.refused.is_set() else None
         has_guard_struck = workers == FAILED and self._agent.has_guard_struck()
         fatal_exit = self._agent.find_fatal_exit() if workers == FAILED else None
-        are_blocked = wait.has_workers and self._agent.are_workers_blocked()
-        return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit, are_blocked)
+        occupation = self._agent.find_occupation()
+        return News(workers, has_guard_struck, sign, self._job.may_have_changed(), fatal_exit, occupation)
 
     def _obey_while_waiting(self, record: Record, job: JobStore) -> None:
         """Act on a record while this node waits: start workers in advance, answer an inquiry, or leave.

@@ -14,6 +14,7 @@ from rallypoint.impl.core.log import tell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.impl.workers.interface import Processes
 from rallypoint.model.job.machine.actions import Log
+from rallypoint.model.job.machine.values import Occupation
 from rallypoint.model.job.progress import Advances
 from rallypoint.model.workers import hangs, outcome
 from rallypoint.model.workers.hangs import Counters, HangWatch
@@ -86,8 +87,8 @@ class WorkerWatch:
         local_rank = hangs.find_hang(self._watch, self._current, self._clock)
         return None if local_rank is None else (local_rank, self._clock - self._watch.progress_at)
 
-    def are_blocked(self) -> bool:
-        return outcome.are_blocked(self._processes.running, self._current)
+    def find_occupation(self) -> Occupation:
+        return outcome.find_occupation(self._processes.running, self._current)
 
     def has_watchdog_fired(self) -> bool:
         with suppress(DistError):

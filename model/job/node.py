@@ -199,7 +199,7 @@ def _judge_round(rules: Rules, node: Node, seen: Observation, call: RollCall) ->
 
     While too few nodes remain for another round, the workers go on for the grace period. If the missing node is back by
     then, nobody restarts. ``hang_timeout`` still applies to workers that wait for that node. A standby counts as
-    remaining until its heartbeat has expired.
+    remaining until its heartbeat has expired. A node whose workers do without their peers never ends the grace period.
     """
     record = seen.record
     if rules.has_succeeded(call):

@@ -9,9 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import ABORT_CODES, HUNG, PEER, WAITED, WAITING, Evidence, Failure, Progress
+from rallypoint.model.job.evidence import (
+    ABORT_CODES,
+    BUSY,
+    HUNG,
+    IDLE,
+    PEER,
+    WAITED,
+    WAITING,
+    Evidence,
+    Failure,
+    Progress,
+)
 from rallypoint.model.job.limits import Limits
-from rallypoint.model.job.machine.values import Sequel, StopOrder
+from rallypoint.model.job.machine.values import Occupation, Sequel, StopOrder
 from rallypoint.model.job.record import RUNNING
 from rallypoint.model.workers.failures import (
     SHELL_SIGNAL_BASE,
@@ -21,6 +32,8 @@ from rallypoint.model.workers.failures import (
     most_telling,
 )
 from rallypoint.model.workers.status import Track, WorkerStatus
+
+LONGEST_STEP_S = 10.0  # A worker that has made no collective for so long does not seem to train with its peers.
 
 
 def find_failed_exits(exit_codes: Mapping[int, int | None], signalled: Collection[int]) -> dict[int, int]:
@@ -76,15 +89,23 @@ def are_ending(exit_codes: Mapping[int, int | None], forewarned: Collection[int]
     return is_job_ending or bool(exit_codes or forewarned)
 
 
-def are_blocked(running: Collection[int], tracks: Mapping[int, Track]) -> bool:
-    """Return whether each running worker does nothing but wait for its peers, in a call that may not notice a loss.
+def find_occupation(running: Collection[int], tracks: Mapping[int, Track]) -> Occupation:
+    seen = [tracks[local_rank] for local_rank in running if local_rank in tracks]
+    if any(map(_is_independent, seen)):
+        return Occupation.INDEPENDENT
+    are_blocked = bool(seen) and len(seen) == len(running) and all(map(_is_blocked, seen))
+    return Occupation.BLOCKED if are_blocked else Occupation.UNKNOWN
 
-    That is a collective of a device, or the set-up of the first process group. gloo's collectives fail by themselves.
-    """
-    return bool(running) and all(local_rank in tracks and _is_blocked(tracks[local_rank]) for local_rank in running)
+
+def _is_independent(track: Track) -> bool:
+    status = track.sample.status
+    if status.is_in_collective or track.sampled_at - track.advanced_at < LONGEST_STEP_S:
+        return False
+    return status.is_saving or status.in_long_phase or not status.collectives or track.posture in (BUSY, IDLE)
 
 
 def _is_blocked(track: Track) -> bool:
+    """A collective of gloo fails by itself. That of a device may not, and neither does the set-up of a first group."""
     status = track.sample.status
     if status.errors or status.is_saving or status.in_long_phase or track.bulk_bytes:
         return False

@@ -31,7 +31,16 @@ from rallypoint.model.job.identity import Launch
 from rallypoint.model.job.machine import actions as do
 from rallypoint.model.job.machine import background, events, life, phases, updates
 from rallypoint.model.job.machine.events import News
-from rallypoint.model.job.machine.values import Link, Problem, Sequel, StopOrder, Trouble, Witness, WorkerStart
+from rallypoint.model.job.machine.values import (
+    Link,
+    Occupation,
+    Problem,
+    Sequel,
+    StopOrder,
+    Trouble,
+    Witness,
+    WorkerStart,
+)
 from rallypoint.model.job.record import (
     ACTIVE,
     ENDED,
@@ -61,7 +70,7 @@ def test_a_member_exits_with_the_outcome_of_its_job(outcome, workers, was_broken
     round = make_round(0, RECORD._replace(phase=outcome), workers=FAILED if workers == FAILED else RUNNING)
     node = make_member(link={"hosts_store": hosts_store}, store_outlives_job=not hosts_store)
     play = Play(phases.Concluding(replace(round, was_broken=was_broken)), node, is_reachable=is_reachable)
-    play.script.news = News(RUNNING if workers == RUNNING else FAILED, are_blocked=True)
+    play.script.news = News(RUNNING if workers == RUNNING else FAILED, occupation=Occupation.BLOCKED)
     play.script.answers[do.StopWorkers] = events.WorkersStopped(had_failed=workers != RUNNING)
     line = play.run().one(do.Log)
     assert line.level == ("INFO" if outcome == SUCCEEDED else "ERROR")

@@ -25,7 +25,7 @@ from rallypoint.model.job.limits import poll_interval_s, roll_call_delay_s, sile
 from rallypoint.model.job.machine import actions as do
 from rallypoint.model.job.machine import events, phases
 from rallypoint.model.job.machine.events import News, WorkersExamined
-from rallypoint.model.job.machine.values import Problem, SaveStatus, Sequel, Trouble
+from rallypoint.model.job.machine.values import Occupation, Problem, SaveStatus, Sequel, Trouble
 from rallypoint.model.job.record import (
     FINISHED,
     FINISHING,
@@ -117,6 +117,13 @@ def test_healthy_workers_stop_for_a_lost_node_only_if_a_round_can_follow(rank, l
     order = play.run(do.RestartWorkers).one(do.RestartWorkers).order
     assert play.has_waited(LIMITS.grace_s if low == 3 else POLL_S + roll_call_delay_s(rank, 3))
     assert (order.has_lost_peer, play.script.record.missing, play.script.record.restarts) == (True, (2,), 0)
+
+
+@pytest.mark.parametrize("low", [2, 3])
+def test_a_worker_that_needs_no_peer_is_stopped_only_for_a_round_that_can_form(low):
+    play = play_member(0, make_member(0, rules=Rules(low, 3)), living=WITHOUT_C)
+    play.script.news = News(RUNNING, occupation=Occupation.INDEPENDENT)
+    assert play.run(do.RestartWorkers, until_s=3 * LIMITS.grace_s).did(do.RestartWorkers) == (low == 2)
 
 
 @pytest.mark.parametrize("rank", [0, 1])

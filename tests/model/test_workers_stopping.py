@@ -6,7 +6,7 @@ import pytest
 from worker_samples import HANDLES_ERROR
 
 from rallypoint.model.job.evidence import HUNG, OWN, Failure
-from rallypoint.model.job.machine.values import Sequel, StopOrder
+from rallypoint.model.job.machine.values import Occupation, Sequel, StopOrder
 from rallypoint.model.workers import descendants, devices, outcome, stopping
 from rallypoint.model.workers.descendants import Delivery, Process, SignalHistory
 from rallypoint.model.workers.status import Sample, Track, Usage, WorkerStatus
@@ -330,4 +330,21 @@ def test_workers_are_blocked_only_if_each_is_seen_to_wait_for_its_peers(other, i
     tracks = {0: Track(Sample(ON_DEVICE), 2, 0, 0, 0)}
     if other is not None:
         tracks[1] = Track(Sample(other), idle_s, 0, 0, 0)
-    assert outcome.are_blocked({0, 1}, tracks) == are_blocked
+    assert (outcome.find_occupation({0, 1}, tracks) is Occupation.BLOCKED) == are_blocked
+
+
+@pytest.mark.parametrize(
+    ("other", "seconds", "is_independent"),
+    [
+        (WorkerStatus(), 60, True),
+        (WorkerStatus(collectives={"0": 9}), 60, True),
+        (ON_DEVICE._replace(is_in_collective=False, is_saving=True), 60, True),
+        (WorkerStatus(collectives={"0": 9}), 1, False),
+        (ON_DEVICE._replace(is_asynchronous=False), 60, False),
+        (ON_DEVICE._replace(is_in_collective=False), 60, False),
+    ],
+    ids=["no group", "evaluates", "saves", "trains", "waits", "may wait"],
+)
+def test_one_worker_that_needs_no_peer_makes_its_node_independent(other, seconds, is_independent):
+    tracks = {0: Track(Sample(ON_DEVICE), seconds, 0, 0, 0), 1: Track(Sample(other), seconds, 0, 0, 0)}
+    assert (outcome.find_occupation({0, 1}, tracks) is Occupation.INDEPENDENT) == is_independent

@@ -36,7 +36,7 @@ from rallypoint.model.job.machine.events import (
 from rallypoint.model.job.machine.phases import Concluding, Failing, Reporting, ShutOut, Stopping
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import NoteFatalExit
-from rallypoint.model.job.machine.values import Problem, Sequel, Trouble
+from rallypoint.model.job.machine.values import Occupation, Problem, Sequel, Trouble
 from rallypoint.model.job.record import ENDED, RUNNING, STOPPED_BY_OPERATOR, Record
 from rallypoint.model.job.roster import Roster
 from rallypoint.model.job.state import NO_RECORD
@@ -65,7 +65,7 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
             return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
         case News(workers) if workers == RUNNING and now < phase.deadline:
             return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
-        case News(workers, are_blocked=False) if workers == RUNNING and phase.may_finish:
+        case News(workers) if workers == RUNNING and phase.may_finish and event.occupation is not Occupation.BLOCKED:
             ready = perform(replace(phase, has_told=True), node, AwaitNews(poll_interval_s(round.size)))
             line = "no round follows, so the workers of this node may finish; send a signal to this agent to stop them"
             return ready if phase.has_told else ready.after(Log(line, "WARNING"))

@@ -10,7 +10,7 @@ from rallypoint.model.job.fates import NO_FATES, Fates
 from rallypoint.model.job.fencing import GivenPort, Sign
 from rallypoint.model.job.holders import NOTHING, Holding
 from rallypoint.model.job.machine.actions import Action
-from rallypoint.model.job.machine.values import Meeting, Problem, SaveStatus, SignOfLife, Topic
+from rallypoint.model.job.machine.values import Meeting, Occupation, Problem, SaveStatus, SignOfLife, Topic
 from rallypoint.model.job.ranks import Ranks
 from rallypoint.model.job.record import Member, Record, RollCall
 from rallypoint.model.job.roster import Roster
@@ -276,8 +276,7 @@ class News(Event):
     """It is false if the store would have notified this node of a change of the record."""
     fatal_exit: Failure | None = None
     """A worker that has exited with one of ``fatal_exit_codes``."""
-    are_blocked: bool = False
-    """Whether all running workers are seen to wait for their peers in a call that may not notice a loss."""
+    occupation: Occupation = Occupation.UNKNOWN
 
 
 @dataclass(frozen=True)

@@ -264,6 +264,8 @@ class Running(InRound):
     failed_probes: int = 0
     has_settled: bool = False
     """Whether it has waited for ``signal_settle_s``."""
+    is_independent: bool = False
+    """Whether a worker was last seen to do without its peers, so that the loss of one need not end its work."""
 
 
 @dataclass(frozen=True)

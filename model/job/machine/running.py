@@ -84,7 +84,7 @@ from rallypoint.model.job.machine.phases import (
 from rallypoint.model.job.machine.saving import explain_wait, is_watching, note_published, observe_saves, publish_status
 from rallypoint.model.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.job.machine.updates import NoteSignal
-from rallypoint.model.job.machine.values import Problem, SaveStatus, SignOfLife, Trouble
+from rallypoint.model.job.machine.values import Occupation, Problem, SaveStatus, SignOfLife, Trouble
 from rallypoint.model.job.node import (
     CALL_ROLL,
     DEPART,
@@ -255,6 +255,8 @@ def _assume_living(phase: Running, node: NodeState, now: float, members: tuple[M
 def _take_news(phase: Running, news: News, node: NodeState, now: float) -> Ready:
     if news.fatal_exit is not None:
         phase = _with_me(phase, fatal_exit=news.fatal_exit._replace(host=node.setup.label))
+    if news.workers != STOPPED:
+        phase = replace(phase, is_independent=news.occupation is Occupation.INDEPENDENT)
     round = phase.round
     if round.me.workers == RUNNING and news.workers == FAILED:
         node = node._replace(down_since=node.down_since or now)
@@ -382,7 +384,7 @@ def _take_roll_call(phase: Running, node: NodeState, now: float, call: RollCall)
         others = tuple(rank for rank in call.missing if rank != me.rank)
         probing = Probing(phase, me.round_id, others, node.limits.finishing_probe_s)
         return enter(probing, node, "a round with finished nodes cannot regroup")
-    is_grace_over = missing_s > grace_s
+    is_grace_over = missing_s > grace_s and not (me.workers == RUNNING and phase.is_independent)
     if is_suspected:
         stop_s = max((call.members[rank].stop_timeout for rank in call.silent), default=0.0)
         is_grace_over = _elapsed(phase.timers.suspected, now) > silence_s(stop_s)

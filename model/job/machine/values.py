@@ -66,6 +66,14 @@ class WorkerStart:
     """When the guard is to kill the workers unless their lifetime is renewed."""
 
 
+class Occupation(Enum):
+    """What the running workers of a node are seen to do."""
+
+    UNKNOWN = "they train, or their hooks tell nothing else"
+    BLOCKED = "all wait for their peers, in a call that may not notice a loss"
+    INDEPENDENT = "one does without its peers, as in a last evaluation or save"
+
+
 class Sequel(Enum):
     """What follows when the workers have stopped."""
 

@@ -89,13 +89,12 @@ def test_a_worker_that_has_raised_finishes_its_finally_block(restarts):
     job = ScriptJob(C10D, "2", f"--max-restarts={restarts}").runs(script, "AB")
     job.hears("flushing")
     job.touch("fail")
-    job.says("A", "waiting up to 30 s for rank 0 to finish handling an exception")
+    job.says("A", "waiting up to 30 s for rank 0 to finish handling an exception" if restarts else "no round follows")
     job.touch("flushed")
     job.hears("flushed")
     job.says("A", "rank 0 has failed with exit code 1: ValueError: sample 4711 is damaged")
 
 
-@needs_option("--signals-to-handle")
 @isolated(120)
 def test_a_healthy_worker_finishes_after_the_job_has_failed():
     script = """
@@ -103,7 +102,7 @@ def test_a_healthy_worker_finishes_after_the_job_has_failed():
             sys.exit(3)
         wait_for("evaluated"), say("saved")
     """
-    job = ScriptJob(C10D, "2").runs(script, "A", "B")
+    job = ScriptJob(C10D, "2").runs(script, "AB")
     job.until(lambda: "no round follows" in job.logs())
     job.touch("evaluated")
     job.ends(A=1, B=1)
@@ -124,6 +123,7 @@ def test_only_a_worker_that_nobody_can_replace_outlives_its_agent(is_alone):
     assert bool(job.said("saved")) == is_alone
 
 
+@needs_option("--signals-to-handle")
 @isolated(120)
 def test_a_program_that_outlives_its_wrapper_finishes_its_checkpoint():
     script = """

@@ -278,12 +278,11 @@ def node_hosts_the_next_job(history: History, name: str) -> bool:
 
 @excuse("docs/guides/migration.md#how-workers-are-stopped")
 def worker_runs_on(history: History, name: str) -> bool:
-    """A node of a failed job may stay while one of its workers runs without waiting for a peer, because that worker
-    could be saving. An agent cannot tell it from one that hangs.
+    """The members may stay while a worker runs without waiting for a peer, because it could be saving. Without
+    ``hang_timeout``, an agent cannot tell it from one that hangs.
     """
-    has_failed = any(line.node == name for line in history.log.find(Says.JOB_FAILURE))
-    hangs = (fault for _, fault in history.faults_of({FaultKind.HANG_WORKER}) if fault.node == name)
-    return has_failed and any(hangs) and any(worker.is_running for worker in history.workers_of(name))
+    hung = {fault.node for _, fault in history.faults_of({FaultKind.HANG_WORKER})}
+    return any(worker.is_running for other in hung for worker in history.workers_of(other))
 
 
 REASONS_TO_STAY = (
