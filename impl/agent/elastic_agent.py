@@ -75,6 +75,7 @@ from rallypoint.model.job.machine.actions import (
     ForwardSignal,
     Handover,
     LimitLifetime,
+    LogStacks,
     PassBarrierAsPyTorch,
     RaiseError,
     RestartWorkers,
@@ -285,6 +286,8 @@ class RallypointAgent(AgentSelector):
                 workers.processes.kill_at(kill_time)
             case DismissGuard() if workers is not None:
                 workers.processes.dismiss_guard()
+            case LogStacks(root_cause) if workers is not None:
+                workers.log_stacks(root_cause)
             case ExamineWorkers() if workers is not None:
                 return WorkersExamined(workers.evidence(), workers.was_killed)
             case ExamineWorkers():

@@ -87,8 +87,8 @@ class WorkerWatch:
         local_rank = hangs.find_hang(self._watch, self._current, self._clock)
         return None if local_rank is None else (local_rank, self._clock - self._watch.progress_at)
 
-    def find_occupation(self) -> Occupation:
-        return outcome.find_occupation(self._processes.running, self._current)
+    def find_occupation(self, awaiting_state: set[int]) -> Occupation:
+        return outcome.find_occupation(self._processes.running, self._current, awaiting_state)
 
     def has_watchdog_fired(self) -> bool:
         with suppress(DistError):

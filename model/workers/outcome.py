@@ -6,7 +6,7 @@ are ``forewarned``, it was the signal of another node that leaves.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 
 from rallypoint.model.job import FAILED, SUCCEEDED
 from rallypoint.model.job.evidence import (
@@ -89,11 +89,13 @@ def are_ending(exit_codes: Mapping[int, int | None], forewarned: Collection[int]
     return is_job_ending or bool(exit_codes or forewarned)
 
 
-def find_occupation(running: Collection[int], tracks: Mapping[int, Track]) -> Occupation:
-    seen = [tracks[local_rank] for local_rank in running if local_rank in tracks]
+def find_occupation(running: Set[int], tracks: Mapping[int, Track], awaiting_state: Set[int]) -> Occupation:
+    """The workers in ``awaiting_state`` are inside ``rounds``, and have not completed the round's hand-over."""
+    others = running - awaiting_state
+    seen = [tracks[local_rank] for local_rank in others if local_rank in tracks]
     if any(map(_is_independent, seen)):
         return Occupation.INDEPENDENT
-    are_blocked = bool(seen) and len(seen) == len(running) and all(map(_is_blocked, seen))
+    are_blocked = bool(running) and len(seen) == len(others) and all(map(_is_blocked, seen))
     return Occupation.BLOCKED if are_blocked else Occupation.UNKNOWN
 
 

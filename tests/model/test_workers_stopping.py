@@ -330,7 +330,8 @@ def test_workers_are_blocked_only_if_each_is_seen_to_wait_for_its_peers(other, i
     tracks = {0: Track(Sample(ON_DEVICE), 2, 0, 0, 0)}
     if other is not None:
         tracks[1] = Track(Sample(other), idle_s, 0, 0, 0)
-    assert (outcome.find_occupation({0, 1}, tracks) is Occupation.BLOCKED) == are_blocked
+    assert (outcome.find_occupation({0, 1}, tracks, set()) is Occupation.BLOCKED) == are_blocked
+    assert outcome.find_occupation({0, 1}, tracks, awaiting_state={1}) is Occupation.BLOCKED
 
 
 @pytest.mark.parametrize(
@@ -347,4 +348,4 @@ def test_workers_are_blocked_only_if_each_is_seen_to_wait_for_its_peers(other, i
 )
 def test_one_worker_that_needs_no_peer_makes_its_node_independent(other, seconds, is_independent):
     tracks = {0: Track(Sample(ON_DEVICE), seconds, 0, 0, 0), 1: Track(Sample(other), seconds, 0, 0, 0)}
-    assert (outcome.find_occupation({0, 1}, tracks) is Occupation.INDEPENDENT) == is_independent
+    assert (outcome.find_occupation({0, 1}, tracks, set()) is Occupation.INDEPENDENT) == is_independent

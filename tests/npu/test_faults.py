@@ -194,6 +194,10 @@ def test_the_culprit_is_named_or_nobody_is(environment, name):
     fault = FAULTS[name]
     job = NpuJob(C10D, "2", "--max-restarts=0", conf=fault.conf)
     job.run_on(environment, "AB", FAILING.format(fault=fault), rounds=1)
+    if not fault.conf and "900" in f"{fault.code} {fault.pause_s}":  # Without hang_timeout, a sleeping worker stays.
+        job.until(lambda: all("the job has failed" in job.log(node) for node in "AB"))
+        for node in "AB":
+            job.send_signal(node, signal.SIGTERM)
     job.ends(A=1, B=1)
     assert len(job.said("trained")) == 2, job.logs()
     check_verdict(job, fault)

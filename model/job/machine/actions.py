@@ -11,7 +11,7 @@ from rallypoint.model.core.waiting import LastCall
 from rallypoint.model.job.assignments import Address, Application, Assignment, Neighbour
 from rallypoint.model.job.commands import Answer
 from rallypoint.model.job.events import Decided, Planned, Started
-from rallypoint.model.job.evidence import Evidence
+from rallypoint.model.job.evidence import Evidence, Failure
 from rallypoint.model.job.fencing import GivenPort
 from rallypoint.model.job.machine.values import Problem, SaveStatus, StopOrder, WorkerStart
 from rallypoint.model.job.ranks import Offer, Ranks
@@ -537,6 +537,13 @@ class LimitLifetime(WorkerAction):
 @dataclass(frozen=True)
 class DismissGuard(WorkerAction):
     """Let the workers outlive their agent and their lifetime, because no other node can begin a round."""
+
+
+@dataclass(frozen=True)
+class LogStacks(WorkerAction):
+    """Log the stacks of the workers that may explain this failure, as a stop does."""
+
+    root_cause: Failure | None
 
 
 @dataclass(frozen=True)

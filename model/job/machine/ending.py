@@ -11,6 +11,7 @@ from rallypoint.model.job.machine.actions import (
     AwaitNews,
     DismissGuard,
     Log,
+    LogStacks,
     RaiseError,
     ReadExitBarrier,
     ReadRecord,
@@ -59,7 +60,8 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
             return end_work(round, node, "the job has succeeded")
         case Done() if round.me.workers == RUNNING and _may_workers_finish(record, node):
             phase = replace(phase, deadline=now + node.limits.traceback_s, may_finish=True)
-            return perform(phase, node, DismissGuard(), AwaitNews(poll_interval_s(round.size)))
+            news = AwaitNews(poll_interval_s(round.size))
+            return perform(phase, node, DismissGuard(), LogStacks(record.root_cause), news)
         case Done() if round.me.workers == RUNNING:
             phase = replace(phase, deadline=now + node.limits.traceback_s)
             return perform(phase, node, AwaitNews(poll_interval_s(round.size)))

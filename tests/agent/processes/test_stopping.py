@@ -113,7 +113,8 @@ def test_a_healthy_worker_finishes_after_the_job_has_failed():
 @pytest.mark.parametrize("is_alone", [False, True])
 @isolated(120)
 def test_only_a_worker_that_nobody_can_replace_outlives_its_agent(is_alone):
-    job = ScriptJob(C10D, "1", *["--rdzv-id=none"] * is_alone).runs('say("started"), wait_for("go"), say("saved")', "A")
+    job = ScriptJob(C10D, "1").runs('say("started"), wait_for("go"), say("saved")', "")
+    job.start("A", "--rdzv-id=none" if is_alone else "--rdzv-id=job")
     (worker,) = job.hears("started")
     time.sleep(0.5)  # A quick worker can speak before its agent has turned to the guard.
     job.send_signal("A", signal.SIGKILL)

@@ -279,8 +279,10 @@ def node_hosts_the_next_job(history: History, name: str) -> bool:
 @excuse("docs/guides/migration.md#how-workers-are-stopped")
 def worker_runs_on(history: History, name: str) -> bool:
     """The members may stay while a worker runs without waiting for a peer, because it could be saving. Without
-    ``hang_timeout``, an agent cannot tell it from one that hangs.
+    ``hang_timeout``, an agent cannot tell it from one that hangs, or from one that waits on plain sockets.
     """
+    if not simulated(history) and any(line.node == name for line in history.log.find(Says.JOB_FAILURE)):
+        return any(worker.is_running for worker in history.workers_of(name))
     hung = {fault.node for _, fault in history.faults_of({FaultKind.HANG_WORKER})}
     return any(worker.is_running for other in hung for worker in history.workers_of(other))
 
