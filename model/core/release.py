@@ -20,4 +20,4 @@ def describe_conflict(one: str, its_release: Release, other: str, others_release
     if its_release.protocol == others_release.protocol:
         return ""
     versions = f"{one} runs rallypoint {its_release.version}, and {other} runs rallypoint {others_release.version}"
-    return f"{versions}. These versions cannot share a job: install the same one everywhere"
+    return f"{versions}. These versions cannot share a job: install one version everywhere"
