@@ -23,7 +23,7 @@ API, TEST_BUG, ENVIRONMENT = "API", "test's own bug", "environment"
 
 NO_LOCAL_ADDR = (
     "it builds EtcdRendezvousHandler without local_addr, which has no default value in the handler (the files of "
-    "2.7.1 to 2.10.0; repaired in that of 2.11.0)"
+    "2.6.0 to 2.10.0; repaired in that of 2.11.0)"
 )
 
 

@@ -45,7 +45,7 @@ _REASONS_ZH = (
     "用例文件属于另一版本的 torch：它导入的内部名称在此处不存在",
     "用例文件不适用于此版本的 Python",
     "用例文件在执行用例之前自行退出，PyTorch 的用例在设置了 CIRCLECI 时即如此",
-    "构造 EtcdRendezvousHandler 时没有传入 local_addr，而该参数没有默认值（2.7.1 至 2.10.0 的用例文件；2.11.0 已修正）",
+    "构造 EtcdRendezvousHandler 时没有传入 local_addr，而该参数没有默认值（2.6.0 至 2.10.0 的用例文件；2.11.0 已修正）",
     "用例把 mock 用作另一个 mock 的 spec，Python 3.11 不接受",
     "用例替换的是 datetime.utcnow，而代码调用的是 datetime.now(timezone.utc)",
     "用例把 keep_alive_interval 写成 timedelta，而该选项应为秒数",
