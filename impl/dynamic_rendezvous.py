@@ -130,6 +130,9 @@ def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = 
     with record_creation_failure(params, "create_etcd_v2_handler"):
         options = parse_options(params.config, "etcd-v2")
         backend, store = open_backend(params)
+        backend.marks_writes = (
+            False  # As on a TCPStore, all nodes that write equal bytes may be told that they have won.
+        )
         with rendezvous_errors("cannot use etcd"):
             wait_for_store(backend.check_access, options.timeout)
             check_password(store.client, STATE_PREFIX)

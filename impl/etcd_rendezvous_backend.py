@@ -2,13 +2,14 @@
 
 The state machine in ``model/register`` chooses each request and the result of each call. This module performs them.
 
-etcd v2 does not record who has made a change, so after a lost message ``set_state`` looks for its bytes in etcd's
-history. Two backends that set the same state with the same token can therefore both report success. That history is
-gone if etcd has had 1,000 events since the token's state was replaced, or since a call without a token began. The call
-then reports success if the state has its bytes, and otherwise raises an error. The header of ``tla/Register.tla`` lists
-all rare exceptions to ``tla/AtomicRegister.tla``.
+After a lost message, ``set_state`` looks for its write in the current state, and then in etcd's history. That history
+is gone if etcd has had 1,000 events since the token's state was replaced, or since a call without a token began. The
+call then raises an error. The header of ``tla/Register.tla`` lists all rare exceptions to ``tla/AtomicRegister.tla``.
 
 On the wire as upstream: ``PREFIX/RUN-ID`` holds the base64 of the state, with a TTL; the token is its modifiedIndex.
+A write is known by its mark, which is 16 random characters after the base64. They are outside its alphabet, so
+upstream's backend skips them.
+
 Upstream's state is a pickle, and upstream's handler loads whatever it finds: who can write this key runs code in every
 agent, defect D-L. Give the key to nobody else: etcd users, a network of its own. Agents of
 ``--rdzv-backend=rallypoint-etcd-v2`` load only what ``dynamic/safe_pickle.py`` has checked.
@@ -19,12 +20,14 @@ from __future__ import annotations
 import math
 import operator
 import re
+import secrets
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, SupportsIndex
+from typing import TYPE_CHECKING, Any, SupportsIndex, TypeGuard
 
 from torch.distributed.elastic.rendezvous.api import (
     RendezvousConnectionError,
@@ -35,18 +38,28 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBa
 
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.store.exactly_once import perform_write, retry_until_answered, step_client
-from rallypoint.impl.store.keyspace import HistoryLostError
-from rallypoint.impl.store.v2 import TOO_LARGE, KeyValue
+from rallypoint.impl.store.exactly_once import IF_ABSENT, key_history, replacing_event, retry_until_answered
+from rallypoint.impl.store.keyspace import HistoryLostError, retry_with_backoff
+from rallypoint.impl.store.v2 import MARK_LENGTH, MARKS, KeyValue
 from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import READ_TIMEOUT, Answer, EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import checked_key, joined_key, key_segment
 from rallypoint.impl.transport.pytorch_errors import also, pytorch_errors
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd.store import ALREADY_EXISTS, COMPARE_FAILED, NOT_A_FILE, NOT_FOUND, Create, Get
+from rallypoint.model.etcd.store import (
+    ALREADY_EXISTS,
+    COMPARE_FAILED,
+    NOT_A_FILE,
+    NOT_FOUND,
+    CasIndex,
+    Create,
+    Done,
+    Failed,
+    Get,
+)
 from rallypoint.model.register import operation as register
-from rallypoint.model.register.operation import ABSENT, FOUND, IDLE, WRITTEN, Client
+from rallypoint.model.register.operation import ABSENT, FOUND, IDLE, WRITTEN, Client, Find, FindConfirmation
 
 if TYPE_CHECKING:
     import etcd
@@ -55,8 +68,10 @@ STATE_PREFIX = "/torch/elastic/rendezvous"
 STORE_PREFIX = "/torch/elastic/store"
 LONGEST = 10**9  # seconds, for read_timeout and ttl
 EMPTY = "===="  # base64 of an empty state, other than an empty value, which nobody writes on purpose (defect B-D)
+MAX_TEXT_BYTES = 10 * 2**20 - 100  # etcd reads at most 10 MiB of a form, which also has the mark and the other fields.
 
 CHANGED = frozenset({NOT_FOUND, COMPARE_FAILED, ALREADY_EXISTS, NOT_A_FILE})
+_NOT_FOUND = Refusal(NOT_FOUND, "", 0)
 
 Current = tuple[bytes, int]
 
@@ -93,6 +108,8 @@ class EtcdRendezvousBackend(RendezvousBackend):
         self._key = checked_key(joined_key(key_prefix or "", key_segment(run_id)))
         self._ttl = ttl if ttl and ttl > 0 else self._DEFAULT_TTL
         self.before_creation: Callable[[int, float], None] | None = None
+        self.marks_writes = True
+        """A caller to which it does not matter who has written equal bytes can do without marks and confirmations."""
 
     @property
     def name(self) -> str:
@@ -109,7 +126,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
         self._timeout = min(seconds, self._timeout)
 
     def get_state(self) -> Current | None:
-        """Read the state.
+        """Read the state. If another backend is just creating it, this completes the creation with a write.
 
         Returns:
             The state and its token, or None if there is no state.
@@ -125,8 +142,9 @@ class EtcdRendezvousBackend(RendezvousBackend):
     def set_state(self, state: bytes, token: Any = None) -> tuple[bytes, int, bool] | None:
         """Write the state, unless another client has changed it.
 
-        If the reply is lost, the backend finds out whether its write has taken effect (defect B-A). A call that
-        raises an error may still take effect. A call with a token never creates a state.
+        If the reply is lost, the backend finds out whether its write has taken effect (defect B-A), also if
+        another client writes equal bytes. A call that raises an error may still take effect. A call with a token never
+        creates a state.
 
         Args:
             state: The new state.
@@ -138,9 +156,16 @@ class EtcdRendezvousBackend(RendezvousBackend):
 
         Raises:
             RendezvousConnectionError: etcd cannot be reached or used.
-            RendezvousStateError: The stored state is corrupt.
+            RendezvousStateError: The stored state is corrupt, or the new one has more than about 7.5 MB.
         """
-        client = register.start_set(register.HARDENED, Client(), _encoded(state), _parse_token(token))
+        text = _encoded(state)
+        if (size := len(text) + 2 * text.count("+")) > MAX_TEXT_BYTES:  # A form has "%2B" for each "+".
+            raise _refusal(
+                f"The state of {len(state)} bytes is too large for etcd: it has {size} bytes when it is encoded, and "
+                f"the limit is {MAX_TEXT_BYTES}, which is about 7.5 MB of state."
+            )
+        mark = "".join(MARKS[int(digit, 16)] for digit in secrets.token_hex(MARK_LENGTH // 2)) * self.marks_writes
+        client = register.start_set(register.HARDENED, Client(), text, _parse_token(token), mark)
         with _rendezvous_errors():
             client, reply = self._run(client)
         if client.result in (WRITTEN, FOUND):
@@ -150,30 +175,75 @@ class EtcdRendezvousBackend(RendezvousBackend):
         return None if current is None else (*current, False)
 
     def _run(self, client: Client) -> tuple[Client, Answer | Refusal]:
-        """Perform the client's requests until its call has ended. Return the client, and etcd's last reply."""
+        """Perform the client's requests until its call has ended. Return the client, and the reply to its last read."""
         deadline, absent_at = self._deadline(), 0
-        while True:
-            if isinstance(register.want(client), Get):
-                reply = retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
-                client = step_client(client, reply)
-                if client.pc != IDLE and isinstance(register.want(client), Create):
-                    absent_at = absent_at or reply.index
-                    if self.before_creation is not None:
-                        self.before_creation(reply.index, deadline)
-            else:
-                client, reply = self._write(client, absent_at, deadline)
-            if client.pc == IDLE:
-                return client, reply
+        read: Answer | Refusal = _NOT_FOUND
 
-    def _write(self, client: Client, absent_at: int, deadline: float) -> tuple[Client, Answer | Refusal]:
-        """Perform the client's write, and raise for the refusals that the model does not know."""
-        client, reply = perform_write(self._http, self._key, {"ttl": str(self._ttl)}, client, absent_at, deadline)
-        if isinstance(reply, Refusal) and reply.code == TOO_LARGE:
-            size = len(b64decode(client.value or ""))
-            raise _refusal(f"The state of {size} bytes is too large for etcd (10 MB as base64).")
+        def attempt(unsure: bool) -> None:
+            nonlocal client, absent_at, read
+            if unsure:  # Only a write can have failed, because reads and searches repeat their own requests.
+                client = register.lost(register.HARDENED, client)
+            while client.pc != IDLE:
+                match request := register.want(client):
+                    case Get():
+                        reply = read = self._read(deadline)
+                    case Find():
+                        reply = self._find(request, absent_at, deadline)
+                    case FindConfirmation():
+                        reply = self._find_confirmation(request, deadline)
+                    case _:  # A helper keeps the creator's TTL.
+                        ttl = read.node.ttl if client.seen and isinstance(read, Answer) else None
+                        reply = self._write(request, ttl or self._ttl, deadline)
+                client = register.step(register.HARDENED, client, _for_model(reply))
+                if isinstance(request, Get) and client.pc == "create":
+                    absent_at = absent_at or read.index
+                    if self.before_creation is not None:
+                        self.before_creation(read.index, deadline)
+
+        retry_with_backoff(attempt, deadline, writes=client.value is not None)
+        return client, read
+
+    def _read(self, deadline: float) -> Answer | Refusal:
+        return retry_until_answered(self._http, "GET", self._key, {}, deadline).reply
+
+    def _write(self, request: Create | CasIndex, ttl: int, deadline: float) -> Answer | Refusal:
+        """Send a write once, and raise for the refusals that the model does not know."""
+        condition = {"prevIndex": str(request.prev_index)} if isinstance(request, CasIndex) else IF_ABSENT
+        reply = self._http.call("PUT", self._key, {"value": request.value, "ttl": str(ttl), **condition}, deadline)
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
             raise _refusal(f"etcd refuses the key {self._key}: {reply.cause}")
-        return client, reply
+        return reply
+
+    def _find(self, wanted: Find, absent_at: int, deadline: float) -> Answer | Refusal:
+        """Look for a write in the current state, which needs no watch, and then in etcd's history."""
+        found: Answer | Refusal | None = self._read(deadline)
+        if not _holds(found, wanted.value):
+            try:
+                if wanted.over:
+                    found = replacing_event(self._http, self._key, wanted.over, deadline)
+                else:
+                    events = key_history(self._http, self._key, absent_at, deadline)
+                    found = next((event for event in events if _holds(event, wanted.value)), None)
+            except HistoryLostError:
+                found = self._read(deadline)  # A late request may have arrived since the first read.
+                if not _holds(found, wanted.value):
+                    raise
+        if not _holds(found, wanted.value):
+            return _NOT_FOUND
+        # The index of a creation is wanted also if a helper has confirmed it.
+        return found if wanted.over else replace(found, node=replace(found.node, modified=found.node.created))
+
+    def _find_confirmation(self, wanted: FindConfirmation, deadline: float) -> Answer | Refusal:
+        """Look for a creation's confirmation. The call has succeeded in any case, so it waits little for a watch."""
+        texts = wanted.value + wanted.mark, wanted.value
+        found: Answer | Refusal | None = self._read(deadline)
+        if not _holds(found, texts[0]):
+            end = min(deadline, time.monotonic() + self._http.attempt_timeout + self._http.slack)
+            try:
+                found = replacing_event(self._http, self._key, wanted.over, end)
+            except (HistoryLostError, OutOfTimeError):
+                found = self._read(deadline)
+        return found if _holds(found, *texts) and found.node.created == wanted.over else _NOT_FOUND
 
     def _returned_state(self, client: Client, reply: Answer | Refusal) -> Current | None:
         """Return the state and the token of a call that has ended with this read."""
@@ -263,6 +333,19 @@ def _parse_token(token: object) -> int | None:
     return 0
 
 
+def _holds(reply: Answer | Refusal | None, *texts: str) -> TypeGuard[Answer]:
+    return isinstance(reply, Answer) and reply.node.value in texts
+
+
+def _for_model(reply: Answer | Refusal) -> register.Answer:
+    if isinstance(reply, Refusal):
+        return register.Answer(Failed(reply.code), 0)
+    node, text = reply.node, reply.node.value or ""
+    return register.Answer(
+        Done(node.value), node.modified, node.created == node.modified and without_mark(text) != text
+    )
+
+
 def _refusal(message: str) -> Exception:
     """Return the error for a request that etcd refuses. PyTorch's backend reports it as a failed connection."""
     return also(RendezvousStateError(message), RendezvousConnectionError)
@@ -272,8 +355,14 @@ def _encoded(state: bytes) -> str:
     return b64encode(state).decode() or EMPTY
 
 
+def without_mark(text: str) -> str:
+    """Return the base64 of a stored state."""
+    return text[:-MARK_LENGTH] if len(text) > MARK_LENGTH and not text[-MARK_LENGTH:].strip(MARKS) else text
+
+
 def _decoded(text: str) -> bytes:
-    """Decode a stored state. Raise RendezvousStateError for a text that ``_encoded`` cannot have written."""
+    """Decode a stored state. Raise RendezvousStateError for a text that no backend can have written."""
+    text = without_mark(text)
     if text == EMPTY:
         return b""
     try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rallypoint.model.explorer import Check
 from rallypoint.model.register import operation as register
-from rallypoint.model.register.system import Config, State, given
+from rallypoint.model.register.system import Config, Effect, State, given
 from rallypoint.spec.liveness import Liveness
 
 
@@ -21,11 +21,19 @@ def type_ok(config: Config, state: State) -> bool:
     )
 
 
+def _confirmations(state: State) -> list[Effect]:
+    """Return the writes that have replaced a creation by its own value."""
+    effects = state.store.effects
+    created = {(effect.modified, effect.value) for effect in effects if not effect.over}
+    return [effect for effect in effects if (effect.over, effect.value) in created]
+
+
 def no_lost_update(config: Config, state: State) -> bool:
     """A write takes effect once, and only on what its author saw: the state of its token, or none."""
-    values = [effect.value for effect in state.store.effects]
-    return len(values) == len(set(values)) and all(
-        effect.over == (given(effect.value) or 0) for effect in state.store.effects
+    confirmations = _confirmations(state)
+    updates = [effect for effect in state.store.effects if effect not in confirmations]
+    return len(updates) == len({effect.value for effect in updates}) and all(
+        effect.over == (given(effect.value) or 0) for effect in updates
     )
 
 
@@ -42,6 +50,12 @@ def own_write_is_success(config: Config, state: State) -> bool:
         for _, client in state.workers
         if client.value is not None and client.result not in ("", register.UNKNOWN)
     )
+
+
+def one_token_per_state(config: Config, state: State) -> bool:
+    """No client holds a token that a confirmation has made stale, although its state has stayed the same."""
+    replaced = {effect.over for effect in _confirmations(state)}
+    return not any(client.token in replaced for _, client in state.workers)
 
 
 def vanished_is_told(config: Config, state: State) -> bool:
@@ -68,6 +82,7 @@ INVARIANTS: dict[str, Check] = {
     "NoLostUpdate": no_lost_update,
     "TokenNeverCreates": token_never_creates,
     "OwnWriteIsSuccess": own_write_is_success,
+    "OneTokenPerState": one_token_per_state,
     "VanishedIsTold": vanished_is_told,
     "CreationReturnsState": creation_returns_state,
     "StopHasCause": stop_has_cause,

@@ -9,11 +9,17 @@
 (*   - get_state reads the key, and returns the state with its token (Get).                       *)
 (*   - set_state with a token writes on the condition that the token is still current (Swap).     *)
 (*   - set_state without a token reads the key (Look), and creates it if it is missing (Create).  *)
+(*     It then writes the same state again, without the mark that is explained below (Confirm).   *)
 (*   - If the write is not possible, set_state reads and returns the current state (Current).     *)
 (*                                                                                                *)
 (* A write without a reply may have taken effect, or may still do so. The client repeats it, and  *)
 (* if the repetition is refused, it searches etcd's history for the first attempt (Find). It also *)
 (* searches before it repeats a creation (Settle), which could otherwise take effect twice.       *)
+(*                                                                                                *)
+(* Two calls may write equal bytes, so each appends a mark that no other call has. PyTorch's      *)
+(* tests demand that a created state has none, and dropping it changes the token. So a client     *)
+(* that reads an unconfirmed creation confirms it before it returns a token (Help). The           *)
+(* creator then looks up that token (FindConfirmation).                                           *)
 (*                                                                                                *)
 (* The module implements AtomicRegister, which says what callers can rely on. It abstracts from   *)
 (* the following:                                                                                 *)
@@ -23,8 +29,11 @@
 (*   - A search of the history is one step, and is always right. The real one takes a read and    *)
 (*     some watches. It fails the call if its event is not among the 1000 that etcd keeps, and    *)
 (*     takes half a second without an event to mean that a missing key was not created.           *)
-(*   - All values differ. Real clients that write equal bytes with the same token, or while one   *)
-(*     of them creates the state, can take each other's write for their own after a lost reply.   *)
+(*     A creator that cannot find the confirmation of a replaced state returns a stale token.     *)
+(*   - All clients write equal bytes, which is the worst case. A value only names its call, and   *)
+(*     a search sees that name only if the write has a mark.                                      *)
+(*   - No client of PyTorch runs beside ours. It would not help to confirm a state, so its next   *)
+(*     write could be refused although the state has stayed the same.                             *)
 (*   - A client keeps only a state's token. The real one takes the value from the same reply.     *)
 (*   - A caller passes no token, one that cannot be an index, or the latest that it has received. *)
 (*     It makes one call at a time, and a crash is a GiveUp without a further call.               *)
@@ -59,9 +68,9 @@ CONSTANTS
 
 VARIABLES
     store,              \* the key's value, its modifiedIndex (0 if it is missing), and etcd's index
-    effects,            \* etcd's history of writes: <<index, value, index of the replaced state or 0>>
+    effects,            \* etcd's history of writes: <<index, value, index of the replaced state or 0, has a mark>>
     c,                  \* the state of each client, with the fields of Fresh
-    flying,             \* the delayed writes: <<a number of its own, "create" or "swap", token, value>>
+    flying,             \* the delayed writes: each has a number of its own, and the fields of WriteOf
     left                \* how many calls and faults of each kind may still happen
 
 \* All variables of the module.
@@ -82,6 +91,12 @@ VanishedIsAbsent == "vanished_is_absent" \in Rules
 \* A refused creation is repeated if the state that was in its way has vanished before it could be read.
 CreateAgain == "create_again" \in Rules
 
+\* A call appends a mark to its value, and a creator removes it again.
+Marks == "marks" \in Rules
+
+\* A client confirms another client's creation before it returns that state.
+HelpToConfirm == "help_to_confirm" \in Rules
+
 \* Each client has one of these slots.
 Slots == 0 .. (N - 1)
 
@@ -93,10 +108,17 @@ NoToken == -1
 Given(value) == value[3]
 
 -----------------------------------------------------------------------------
-(* What etcd does with a write. Its kind, "create" or "swap", is the pc of its sender. *)
+(* What etcd does with a write *)
 
-\* Does the condition of a write hold? A creation needs a missing key, and a swap the state of its token.
-Fits(what, given) == IF what = "create" THEN store.modified = 0 ELSE store.modified = given /\ given > 0
+\* The write that client x sends: the index of the state that it is to replace or 0, its value, and whether it has a mark.
+WriteOf(x) ==
+    CASE x.pc = "create" -> [over |-> 0, value |-> x.value, marked |-> Marks]
+      [] x.pc = "swap" -> [over |-> x.given, value |-> x.value, marked |-> Marks]
+      [] x.pc = "confirm" -> [over |-> x.created_at, value |-> x.value, marked |-> FALSE]
+      [] x.pc = "help" -> [over |-> x.created_at, value |-> x.seen, marked |-> TRUE]
+
+\* Does the condition of a write hold? A creation needs a missing key, and any other write the state of its index.
+Fits(write) == store.modified = write.over
 
 \* The key is missing, so there is no state.
 Absent == store.modified = 0
@@ -105,16 +127,27 @@ Absent == store.modified = 0
 Written(value) == [value |-> value, modified |-> store.index + 1, index |-> store.index + 1]
 
 \* etcd applies a write if its condition holds, and otherwise refuses it.
-Carried(what, given, value) ==
-    IF Fits(what, given)
-    THEN /\ store' = Written(value)
-         /\ effects' = Append(effects, <<store.index + 1, value, store.modified>>)
+Carried(write) ==
+    IF Fits(write)
+    THEN /\ store' = Written(write.value)
+         /\ effects' = Append(effects, <<store.index + 1, write.value, store.modified, write.marked>>)
     ELSE UNCHANGED <<store, effects>>
 
-\* The indices at which client x's write has taken effect: with its value, and on the state of its token.
+\* All writes that etcd has applied.
+Applied == {effects[k] : k \in DOMAIN effects}
+
+\* The key holds a creation that still has its mark.
+Unconfirmed == <<store.modified, store.value, 0, TRUE>> \in Applied
+
+\* The k-th write has replaced a creation by its own value. Confirmations has all such writes.
+Confirms(k) == k > 1 /\ effects[k - 1][3] = 0 /\ effects[k][3] # 0 /\ effects[k][2] = effects[k - 1][2]
+Confirmations == {effects[k] : k \in {m \in DOMAIN effects : Confirms(m)}}
+
+\* The indices of the writes that client x takes for its own: those on the state of its token, with its mark if any.
 OwnWrites(x) ==
     {effects[k][1] : k \in {m \in DOMAIN effects :
-        effects[m][2] = x.value /\ effects[m][3] = IF x.given = NoToken THEN 0 ELSE x.given}}
+        /\ effects[m][3] = IF x.given = NoToken THEN 0 ELSE x.given
+        /\ Marks => effects[m][4] /\ effects[m][2] = x.value}}
 
 \* Has the write of client x taken effect, and at which index did it first do so?
 Found(x) == OwnWrites(x) # {}
@@ -130,11 +163,13 @@ Fresh ==
      value |-> None,        \* the value that set_state is to write
      given |-> NoToken,     \* the token that was passed to set_state
      unsure |-> FALSE,      \* whether an earlier attempt of this write may have taken effect
-     result |-> ""]         \* how the latest call has ended, as TypeOK lists it
+     result |-> "",         \* how the latest call has ended, as TypeOK lists it
+     created_at |-> 0,      \* the index of the creation that the client is confirming
+     seen |-> None]         \* the value of that creation, if the client has only read it
 
 \* The call returns to its caller, with this result and this token.
 Ended(x, result, token) ==
-    [x EXCEPT !.pc = "idle", !.token = token, !.unsure = FALSE, !.result = result]
+    [x EXCEPT !.pc = "idle", !.token = token, !.unsure = FALSE, !.result = result, !.created_at = 0, !.seen = None]
 
 \* The client goes on with another request.
 At(x, pc) == [x EXCEPT !.pc = pc]
@@ -146,23 +181,44 @@ Begun(x, value, given) ==
                ELSE IF given = 0 /\ StrictTokens THEN "current"
                ELSE IF SettleFirst THEN "look" ELSE "create"]
 
-\* A write has got no reply. The client repeats a swap at once, but first searches for a creation.
-Lost(x) == [x EXCEPT !.unsure = TRUE, !.pc = IF @ = "create" /\ SettleFirst THEN "settle" ELSE @]
+\* A write has got no reply. The client repeats it at once, but first searches for a creation.
+Lost(x) ==
+    IF x.pc = "help" THEN x
+    ELSE [x EXCEPT !.unsure = TRUE, !.pc = IF @ = "create" /\ SettleFirst THEN "settle" ELSE @]
 
 \* etcd has refused the write. After a lost reply, the reason may be that the first attempt has succeeded.
 Refused(x) ==
     IF x.pc = "swap" /\ Absent /\ ~VanishedIsAbsent THEN Ended(x, "error", x.token)
     ELSE At(x, IF x.unsure /\ ReadBack THEN "find" ELSE "current")
 
+\* The write has taken effect at this index. That ends the call, unless a creation must lose its mark.
+Won(x, result, index) ==
+    IF Marks /\ x.given <= 0 THEN [x EXCEPT !.pc = "confirm", !.created_at = index] ELSE Ended(x, result, index)
+
 \* The client gets the reply to its write.
-OnWrite(x) == IF Fits(x.pc, x.given) THEN Ended(x, "written", store.index + 1) ELSE Refused(x)
+OnWrite(x) == IF Fits(WriteOf(x)) THEN Won(x, "written", store.index + 1) ELSE Refused(x)
 
-\* The call has succeeded if etcd's history has its write. If not, the client goes on at `otherwise`.
+\* The write has succeeded if etcd's history has it. If not, the client goes on at `otherwise`.
 OnFind(x, otherwise) ==
-    IF Found(x) THEN Ended(x, "found", FoundAt(x)) ELSE At(x, otherwise)
+    IF Found(x) THEN Won(x, "found", FoundAt(x)) ELSE At(x, otherwise)
 
-\* The call ends with what a read has found.
-OnRead(x, result) == IF Absent THEN Ended(x, "absent", NoToken) ELSE Ended(x, result, store.modified)
+\* The creation has succeeded in any case. If the confirmation is refused, only the token is unknown.
+OnConfirm(x) == IF Fits(WriteOf(x)) THEN Ended(x, "written", store.index + 1) ELSE At(x, "find_confirmation")
+
+\* Without a confirmation the state is gone, so the creation's own index is as stale as any token of it.
+OnFindConfirmation(x) ==
+    LET found == {write \in Confirmations : write[3] = x.created_at}
+    IN  Ended(x, "found", IF found = {} THEN x.created_at ELSE (CHOOSE write \in found : TRUE)[1])
+
+\* The helper reads again. Whatever the reply, the creation is no longer unconfirmed.
+OnHelp(x) == [x EXCEPT !.pc = IF x.value = None THEN "get" ELSE "current", !.created_at = 0, !.seen = None]
+
+\* The call ends with what a read has found, unless that state has yet to get its lasting token.
+OnRead(x, result) ==
+    IF Absent THEN Ended(x, "absent", NoToken)
+    ELSE IF Unconfirmed /\ HelpToConfirm
+    THEN [x EXCEPT !.pc = "help", !.created_at = store.modified, !.seen = store.value]
+    ELSE Ended(x, result, store.modified)
 
 \* The client returns the state that is in the way of its write. If there is none, only a write with a token has failed.
 OnCurrent(x) == IF Absent /\ x.given = NoToken /\ CreateAgain THEN At(x, "create") ELSE OnRead(x, "refused")
@@ -186,7 +242,7 @@ StartGet(i) ==
     /\ Become(i, [Fresh EXCEPT !.pc = "get", !.token = c[i].token])
     /\ Quiet
 
-\* An idle client calls set_state with a new value, and with no token, an impossible one, or its latest.
+\* An idle client calls set_state with a value that names this call, and with no token, an impossible one, or its latest.
 StartSet(i) ==
     /\ c[i].pc = "idle"
     /\ Pay("sets")
@@ -203,7 +259,7 @@ Look(i) ==
     /\ Quiet /\ UNCHANGED left
 
 \* etcd handles the write that client i sends.
-Write(i) == Carried(c[i].pc, c[i].given, c[i].value) /\ UNCHANGED flying
+Write(i) == Carried(WriteOf(c[i])) /\ UNCHANGED flying
 
 \* The client creates the key unless it exists, and gets the reply.
 Create(i) == c[i].pc = "create" /\ Write(i) /\ Become(i, OnWrite(c[i])) /\ UNCHANGED left
@@ -220,11 +276,20 @@ Find(i) == c[i].pc = "find" /\ Become(i, OnFind(c[i], "current")) /\ Quiet /\ UN
 \* The write was not possible, so the client reads the state that it has to return.
 Current(i) == c[i].pc = "current" /\ Become(i, OnCurrent(c[i])) /\ Quiet /\ UNCHANGED left
 
+\* The creator replaces its state by the same one without the mark, and gets the reply.
+Confirm(i) == c[i].pc = "confirm" /\ Write(i) /\ Become(i, OnConfirm(c[i])) /\ UNCHANGED left
+
+\* The confirmation was refused, so the creator searches for a helper's, or for its own earlier attempt.
+FindConfirmation(i) == c[i].pc = "find_confirmation" /\ Become(i, OnFindConfirmation(c[i])) /\ Quiet /\ UNCHANGED left
+
+\* The client confirms the creation that it has read, and gets the reply. It keeps the mark.
+Help(i) == c[i].pc = "help" /\ Write(i) /\ Become(i, OnHelp(c[i])) /\ UNCHANGED left
+
 -----------------------------------------------------------------------------
 (* Faults *)
 
 \* The next request of client i is a write.
-Writing(i) == c[i].pc \in {"create", "swap"}
+Writing(i) == c[i].pc \in {"create", "swap", "confirm", "help"}
 
 \* etcd applies or refuses a write, but the client gets no reply.
 LoseReply(i) == Writing(i) /\ Pay("lost_replies") /\ Write(i) /\ Become(i, Lost(c[i]))
@@ -233,7 +298,8 @@ LoseReply(i) == Writing(i) /\ Pay("lost_replies") /\ Write(i) /\ Become(i, Lost(
 Delay(i) ==
     /\ Writing(i)
     /\ Pay("delays")
-    /\ flying' = flying \cup {<<left.delays, c[i].pc, c[i].given, c[i].value>>}
+    /\ LET write == WriteOf(c[i])
+       IN  flying' = flying \cup {[number |-> left.delays, over |-> write.over, value |-> write.value, marked |-> write.marked]}
     /\ Become(i, Lost(c[i]))
     /\ UNCHANGED <<store, effects>>
 
@@ -247,13 +313,13 @@ GiveUp(i) ==
 \* A delayed write reaches etcd. Nobody waits for its reply any more.
 Arrive ==
     \E late \in flying :
-        /\ Carried(late[2], late[3], late[4])
+        /\ Carried(late)
         /\ flying' = flying \ {late}
         /\ UNCHANGED <<c, left>>
 
 \* A creation is delayed, or a client is about to repeat one.
 Creating ==
-    \/ \E late \in flying : late[2] = "create"
+    \/ \E late \in flying : late.over = 0
     \/ \E i \in Slots : c[i].pc = "create" /\ c[i].unsure
 
 \* The state expires, or somebody deletes it.
@@ -285,6 +351,9 @@ Next ==
     \/ \E i \in Slots : Settle(i)
     \/ \E i \in Slots : Find(i)
     \/ \E i \in Slots : Current(i)
+    \/ \E i \in Slots : Confirm(i)
+    \/ \E i \in Slots : FindConfirmation(i)
+    \/ \E i \in Slots : Help(i)
     \/ \E i \in Slots : LoseReply(i)
     \/ \E i \in Slots : Delay(i)
     \/ \E i \in Slots : GiveUp(i)
@@ -295,7 +364,9 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 \* The requests of client i that get a reply.
-Progress(i) == Get(i) \/ Look(i) \/ Create(i) \/ Swap(i) \/ Settle(i) \/ Find(i) \/ Current(i)
+Progress(i) ==
+    \/ Get(i) \/ Look(i) \/ Create(i) \/ Swap(i) \/ Settle(i) \/ Find(i) \/ Current(i)
+    \/ Confirm(i) \/ FindConfirmation(i) \/ Help(i)
 
 \* Each client keeps going. No call and no fault has to happen, and their budgets make the faults stop.
 Fair == Spec /\ \A i \in Slots : WF_vars(Progress(i))
@@ -312,15 +383,16 @@ Values == {effects[k][2] : k \in DOMAIN effects}
 TypeOK ==
     /\ \A k \in DOMAIN effects : \A m \in DOMAIN effects : k < m => effects[k][1] < effects[m][1]
     /\ \A i \in Slots :
-        /\ c[i].pc \in {"idle", "get", "look", "create", "swap", "settle", "find", "current"}
+        /\ c[i].pc \in
+            {"idle", "get", "look", "create", "swap", "settle", "find", "current", "confirm", "find_confirmation", "help"}
         /\ c[i].pc = "idle" => c[i].result \in
             {"", "written", "found", "refused", "absent", "error", "unknown", "read"}
 
 \* A write takes effect at most once, and only on what its author has seen: the state of its token, or none.
 NoLostUpdate ==
-    /\ Cardinality(Values) = Len(effects)
-    /\ \A k \in DOMAIN effects :
-        effects[k][3] = IF Given(effects[k][2]) = NoToken THEN 0 ELSE Given(effects[k][2])
+    /\ Cardinality(Values) = Cardinality(Applied \ Confirmations)
+    /\ \A write \in Applied \ Confirmations :
+        write[3] = IF Given(write[2]) = NoToken THEN 0 ELSE Given(write[2])
 
 \* A write that has a token, however wrong, never creates a state.
 TokenNeverCreates ==
@@ -331,6 +403,9 @@ OwnWriteIsSuccess ==
     \A i \in Slots :
         c[i].value # None /\ c[i].result \notin {"", "unknown"} =>
             (c[i].value \in Values <=> c[i].result \in {"written", "found"})
+
+\* No client holds a token that a confirmation has made stale, although its state has stayed the same.
+OneTokenPerState == \A write \in Confirmations : \A i \in Slots : c[i].token # write[3]
 
 \* A state that has vanished is reported as missing, and never as a connection error.
 VanishedIsTold == \A i \in Slots : c[i].result # "error"
@@ -344,7 +419,9 @@ StopHasCause ==
         c[i].result = "unknown" => Cardinality({k \in Slots : c[k].result = "unknown"}) <= GiveUps - left.give_ups
 
 \* Some call has not returned yet.
-SomeCallRuns == \E i \in Slots : c[i].pc \in {"get", "look", "create", "swap", "settle", "find", "current"}
+SomeCallRuns ==
+    \E i \in Slots :
+        c[i].pc \in {"get", "look", "create", "swap", "settle", "find", "current", "confirm", "find_confirmation", "help"}
 
 \* Once the faults stop, each call returns.
 EventuallyReturns == SomeCallRuns ~> \A i \in Slots : c[i].pc = "idle"
@@ -353,16 +430,20 @@ EventuallyReturns == SomeCallRuns ~> \A i \in Slots : c[i].pc = "idle"
 (* The refinement of AtomicRegister. A write takes effect when etcd applies it, whether or not its client learns of *)
 (* that. A read, or a write that fails, takes effect with the call's last read.                                     *)
 
+\* A confirmation changes nothing in the atomic register, where its state keeps the index of the creation.
+\* No other change of the key comes between the two.
+TokenOf(index) == IF \E k \in DOMAIN effects : effects[k][1] = index /\ Confirms(k) THEN index - 1 ELSE index
+
 \* The state that was written at this index, as AtomicRegister has it.
 StateAt(index) ==
     LET writes == {k \in DOMAIN effects : effects[k][1] = index}
     IN  IF writes = {} THEN [value |-> None, token |-> NoToken]
-        ELSE [value |-> effects[CHOOSE k \in writes : TRUE][2], token |-> index]
+        ELSE [value |-> effects[CHOOSE k \in writes : TRUE][2], token |-> TokenOf(index)]
 
 \* The latest call of client x. Once it has ended, only what the client returns to its caller counts.
 CallOf(x) ==
     LET Call(status, index) ==
-            [arguments |-> [value |-> x.value, token |-> x.given], status |-> status, returns |-> StateAt(index)]
+            [arguments |-> [value |-> x.value, token |-> TokenOf(x.given)], status |-> status, returns |-> StateAt(index)]
     IN  CASE x.pc # "idle" -> IF Found(x) THEN Call("written", FoundAt(x)) ELSE Call("pending", NoToken)
           [] x.result = "" -> Call("none", NoToken)
           [] x.result = "found" -> Call("written", x.token)
@@ -370,18 +451,19 @@ CallOf(x) ==
           [] x.result = "unknown" -> Call("unknown", NoToken)
           [] OTHER -> Call(x.result, x.token)
 
-\* The delayed writes that have outlived their calls, and that etcd would still apply.
+\* The delayed writes that have outlived their calls, and that would still change the state.
 Abandoned ==
-    {late \in flying : Fits(late[2], late[3]) /\ \A i \in Slots : c[i].pc = "idle" \/ c[i].value # late[4]}
+    {late \in flying :
+        Fits(late) /\ late.value # store.value /\ \A i \in Slots : c[i].pc = "idle" \/ c[i].value # late.value}
 
 \* The atomic register that the variables of this module stand for.
 Atomic == INSTANCE AtomicRegister WITH
     Clients <- Slots,
     Values <- Slots \X Nat \X Int,
-    state <- [value |-> store.value, token |-> IF Absent THEN NoToken ELSE store.modified],
-    last <- IF effects = <<>> THEN 0 ELSE effects[Len(effects)][1],
+    state <- [value |-> store.value, token |-> IF Absent THEN NoToken ELSE TokenOf(store.modified)],
+    last <- IF effects = <<>> THEN 0 ELSE TokenOf(effects[Len(effects)][1]),
     calls <- [i \in Slots |-> CallOf(c[i])],
-    late <- {[value |-> write[4], token |-> write[3]] : write \in Abandoned}
+    late <- {[value |-> write.value, token |-> TokenOf(Given(write.value))] : write \in Abandoned}
 
 \* Each step is a step of the atomic register, or changes nothing that it speaks of.
 ImplementsAtomicRegister == Atomic!Spec

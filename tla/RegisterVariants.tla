@@ -6,9 +6,10 @@
 EXTENDS Register
 
 \* get_state returns the state before the latest write, as a member of etcd that lags behind would.
+\* The first two writes are a creation and its confirmation.
 StaleRead(x, result) ==
     IF Absent THEN Ended(x, "absent", NoToken)
-    ELSE IF x.pc = "get" /\ Len(effects) > 1 THEN Ended(x, result, effects[Len(effects) - 1][1])
+    ELSE IF x.pc = "get" /\ Len(effects) > 2 THEN Ended(x, result, effects[Len(effects) - 1][1])
     ELSE Ended(x, result, store.modified)
 
 \* get_state never finds a state.

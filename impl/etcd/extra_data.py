@@ -11,7 +11,7 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError, Rendezvou
 from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import OutOfTimeError, retry_while_unavailable
 from rallypoint.impl.etcd.client import EtcdV2
-from rallypoint.impl.store.exactly_once import retry_until_answered, write_if_unchanged
+from rallypoint.impl.store.exactly_once import IF_ABSENT, key_history, retry_until_answered
 from rallypoint.impl.store.keyspace import HistoryLostError
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
@@ -42,8 +42,13 @@ def _try_to_publish(http: EtcdHttp, node: str, key: str, value: str, deadline: f
     data = _read(found.value if found else None)
     if data.get(key) == value:
         return True
-    try:
-        return write_if_unchanged(http, node, json.dumps({**data, key: value}), reply, deadline)
+    text, condition = json.dumps({**data, key: value}), {"prevIndex": str(found.modified)} if found else IF_ABSENT
+    outcome = retry_until_answered(http, "PUT", node, {"value": text, **condition}, deadline)
+    if isinstance(outcome.reply, Answer) or not outcome.unsure:
+        return isinstance(outcome.reply, Answer)
+    try:  # If an earlier attempt has taken effect, a second write could undo a peer's later one.
+        first = next(key_history(http, node, reply.index, deadline), None)
+        return first is not None and first.node.value == text
     except HistoryLostError:
         return False
 

@@ -9,7 +9,7 @@ and then stays silent delays a node until its next check (``WATCH_CHECK_INTERVAL
 ``ATTEMPT_TIMEOUT``.
 
 Buffering does not affect the v2 API. But there, only a watch can tell what became of a write whose reply was lost.
-Without one, that call of the store takes longer, and raises an error if another client has interfered.
+Without one, a call of the store or of the backend can take longer, and fails if another client has interfered.
 """
 
 from __future__ import annotations

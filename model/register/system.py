@@ -3,6 +3,9 @@
 A write has three possible fates. etcd applies it and the client sees the reply; or etcd applies it and the reply is
 lost; or it is delayed, and arrives at any moment after its sender has gone on. The state may also vanish at any moment,
 because it expires or is deleted. Every fault and every call has a budget, so there are finitely many states.
+
+All clients write equal bytes, which is the worst case. A value only tells the invariants which call has made a write,
+and a search of the history sees nothing but its mark.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import NamedTuple
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.store import NOT_FOUND, CasIndex, Create, Done, Failed, Store
 from rallypoint.model.register import operation as register
-from rallypoint.model.register.operation import IDLE, KEY, Answer, Client, Find, Request, Rules
+from rallypoint.model.register.operation import IDLE, KEY, Answer, Client, Find, FindConfirmation, Request, Rules
 from rallypoint.model.relation import Event, Move
 
 
@@ -61,6 +64,7 @@ class Effect(NamedTuple):
     value: str
     over: int
     """The index of the value that it replaced, or 0 if there was none."""
+    mark: str
 
 
 class Late(NamedTuple):
@@ -120,19 +124,33 @@ def given(value: str) -> int | None:
     return None if text == "-" else int(text)
 
 
-# TLA+: Carried, OwnWrites
+def split_mark(text: str) -> tuple[str, str]:
+    """Return the value and the mark of a stored text. In the model, a mark has the form #SLOT.NUMBER."""
+    value, sign, name = text.partition("#")
+    return value, sign + name
+
+
+# TLA+: OwnWrites, Confirmations
+def _is_wanted(effect: Effect, search: Find | FindConfirmation) -> bool:
+    marks = (split_mark(search.value)[1],) if isinstance(search, Find) else (search.mark, "")
+    return effect.over == search.over and effect.mark in marks
+
+
+# TLA+: Carried, Unconfirmed
 def apply(store: Etcd, request: Request) -> tuple[Etcd, Answer]:
     """Carry out a request, and add it to etcd's history if it writes. Return the store after it, and the answer."""
-    if isinstance(request, Find):
-        found = next((it for it in store.effects if (it.value, it.over) == (request.value, request.over)), None)
+    if isinstance(request, Find | FindConfirmation):
+        found = next((it for it in store.effects if _is_wanted(it, request)), None)
         return store, Answer(Failed(NOT_FOUND), 0) if found is None else Answer(Done(found.value), found.modified)
     before = store.keys.get(KEY)
     keys, reply = etcd.apply(store.keys, request)
     node = keys.get(KEY)
     modified = node.modified if node is not None and isinstance(reply, Done) else 0
     if keys == store.keys or node is None:
-        return store, Answer(reply, modified)
-    effect = Effect(keys.index, node.value or "", before.modified if before else 0)
+        is_unconfirmed = any(it.modified == modified and it.mark and not it.over for it in store.effects)
+        return store, Answer(reply, modified, is_unconfirmed)
+    value, mark = split_mark(node.value or "")
+    effect = Effect(keys.index, value, before.modified if before else 0, mark)
     return store._replace(keys=keys, effects=(*store.effects, effect)), Answer(reply, modified)
 
 
@@ -148,8 +166,9 @@ def _calls(config: Config, store: Etcd, slot: int, client: Client) -> Iterator[M
     yield Move("StartGet", store, register.start_get(client), "gets")
     counted = store._replace(sets=store.sets - 1)
     for token in (None, 0) if client.token is None else (None, 0, client.token):
-        value = f"{slot}.{store.sets}.{'-' if token is None else token}"
-        yield Move("StartSet", counted, register.start_set(config.rules, client, value, token), "sets")
+        name = f"{slot}.{store.sets}"
+        value = f"{name}.{'-' if token is None else token}"
+        yield Move("StartSet", counted, register.start_set(config.rules, client, value, token, f"#{name}"), "sets")
 
 
 def _requests(config: Config, store: Etcd, client: Client) -> Iterator[Move]:

@@ -13,7 +13,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 
 from rallypoint.impl.store.v2 import ANNOUNCEMENT, INTENTS
 from rallypoint.testing.calls.machine import OBSERVER, CallMachine
-from rallypoint.testing.calls.wire import HISTORY_EVENTS, Request
+from rallypoint.testing.calls.wire import ATTEMPT_S, HISTORY_EVENTS, Request
 from rallypoint.testing.linearizability import Operation
 
 PYTORCH = "PyTorch"
@@ -297,10 +297,9 @@ class BackendOracle(CallMachine):
         elif call.method == "get_state" and not call.error:
             yield call.as_operation(lambda register: [register] * (register.current == call.result), is_read=True)
         elif call.method == "set_state":
-            yield call.as_operation(partial(self.write_unseen if call.error else self.write, call))
+            is_token_unknown = call.error or self.may_miss_confirmation(call)
+            yield call.as_operation(partial(self.write_unseen if is_token_unknown else self.write, call))
             yield from self.create_again(call)
-            if not call.error and (self.cannot_know(call) or self.has_twin(call)):
-                yield Operation(call.start, None, partial(self.write_unseen, call))
 
     def are_leftovers_right(self, listing):
         """Our backend removes the keys of an earlier run of its id before it creates a state, and no other keys."""
@@ -312,19 +311,22 @@ class BackendOracle(CallMachine):
         return needed <= keys and not (is_ours and OLD_KEYS[1] in keys)
 
     def write(self, call, register):
-        """The exception: after a lost message, another client's write of the same bytes counts as the caller's own."""
         state, token = call.arguments
         if call.result is None or call.result[2] is False:
-            return [register] * (not register.accepts(token) and register.current == (call.result and call.result[:2]))
-        write = Write(token, state, call.result[1])
-        is_twin = write in register.writes and has_missed_reply(call)
-        is_twin |= register.current == call.result[:2] and self.cannot_know(call)
-        return register.write(write) + [register] * is_twin if call.result[0] == state else []
+            is_current = register.current == (call.result and call.result[:2]) or self.sees_unconfirmed(call, register)
+            return [register] * (not register.accepts(token) and is_current)
+        return register.write(Write(token, state, call.result[1])) if call.result[0] == state else []
 
-    def has_twin(self, call):
-        """Return whether an equal call has had the same result, so that this one may have lost track of its write."""
-        others = (it for it in self.calls if it is not call and it.arguments == call.arguments)
-        return has_missed_reply(call) and any(it.result == call.result or it.error for it in others)
+    def sees_unconfirmed(self, call, register):
+        """The exception: PyTorch's backend can return a created state with the token from before its confirmation."""
+        if not (call.client.startswith(PYTORCH) and call.result and register.current):
+            return False
+        return register.current[0] == call.result[0] and Write(None, *register.current) in register.writes
+
+    def may_miss_confirmation(self, call):
+        """The exception: a creator whose state has been replaced returns another stale token if its watch fails."""
+        has_failed = call.unanswered or call.foreign_events or call.end - call.start >= ATTEMPT_S
+        return has_created(call) and has_failed and any(request.kind == "watch" for request in call.requests)
 
     def write_unseen(self, call, register):
         """Return the registers after a write whose token only other calls may have learned."""
@@ -352,8 +354,7 @@ class BackendOracle(CallMachine):
     def cannot_know(self, call):
         """The exception: a reply was lost, and etcd may have forgotten the write that has replaced the token's state.
 
-        Then ``set_state`` may raise, or report success if the current state has its bytes. A creation may raise if
-        there is no state, because that may have come and vanished.
+        Then ``set_state`` may raise. So may a creation if there is no state, because that may have come and vanished.
         """
         if call.method != "set_state" or not has_missed_reply(call):
             return False

@@ -32,6 +32,8 @@ NEEDED = {
     "strict_tokens": ("TokenNeverCreates", Budget(sets=1), False),
     "vanished_is_absent": ("VanishedIsTold", Budget(sets=2, vanishings=1), False),
     "create_again": ("CreationReturnsState", Budget(sets=2, vanishings=1), False),
+    "marks": ("OwnWriteIsSuccess", Budget(sets=2, lost_replies=1), False),
+    "help_to_confirm": ("OneTokenPerState", Budget(sets=1, gets=1), False),
 }
 """For each switch, the property that is violated without it, and the settings that show the violation."""
 
@@ -131,10 +133,11 @@ def test_every_action_happens() -> None:
     config = ModelConfig(HARDENED, 2, Budget(sets=2, gets=1, lost_replies=1, delays=1, vanishings=1, give_ups=1))
     assert set(Explorer(config).explore().actions) == {
         *("StartGet", "StartSet", "Get", "Look", "Create", "Swap", "Settle", "Find", "Current"),
+        *("Confirm", "FindConfirmation", "Help"),
         *("LoseReply", "Delay", "GiveUp", "Arrive", "Vanish"),
     }
 
 
 def test_the_manifest_distinguishes_pytorchs_rules_from_the_hardened_ones() -> None:
     shown = {config.expected.property for config in VIOLATED if config.constants["Rules"] == []}
-    assert shown == INVARIANTS.keys() - {"TypeOK", "StopHasCause"}
+    assert shown == INVARIANTS.keys() - {"TypeOK", "StopHasCause", "OneTokenPerState"}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import asdict, fields
 
-from rallypoint.model.etcd.store import CasIndex
+from rallypoint.model.etcd.store import CasIndex, Create
 from rallypoint.model.register.operation import KEY, Client, Rules
-from rallypoint.model.register.system import Budget, Config, Late, State, given
+from rallypoint.model.register.system import Budget, Config, Late, State, given, split_mark
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import values as tla
 from rallypoint.tla.tools.constants import Constants
@@ -31,19 +31,24 @@ def _token(token: int | None) -> int:
 def _value(value: str | None) -> tuple[int, ...]:
     if value is None:
         return ()
+    value = split_mark(value)[0]
     slot, call, _ = value.split(".")
     return int(slot), int(call), _token(given(value))
 
 
 def _client(client: Client) -> Value:
+    """A value names its call, so TLA+ needs no field for the mark."""
+    plain = {name: value for name, value in asdict(client).items() if name != "mark"}
     tokens = {"token": _token(client.token), "given": _token(client.given)}
-    return canonical({**asdict(client), **tokens, "value": _value(client.value)})
+    return canonical({**plain, **tokens, "value": _value(client.value), "seen": _value(client.seen)})
 
 
 def _late(late: Late) -> Value:
-    swap = isinstance(late.request, CasIndex)
-    value = _value(getattr(late.request, "value", None))
-    return canonical((late.number, "swap" if swap else "create", value[2], value))
+    request = late.request
+    assert isinstance(request, Create | CasIndex)
+    over = request.prev_index if isinstance(request, CasIndex) else 0
+    text = request.value or ""
+    return canonical({"number": late.number, "over": over, "value": _value(text), "marked": bool(split_mark(text)[1])})
 
 
 def tla_state(config: Config, state: State) -> tla.State:
@@ -54,7 +59,7 @@ def tla_state(config: Config, state: State) -> tla.State:
         {
             "store": canonical({"value": _value(value), "modified": modified, "index": state.store.keys.index}),
             "effects": canonical(
-                [(effect.modified, _value(effect.value), effect.over) for effect in state.store.effects]
+                [(it.modified, _value(it.value), it.over, bool(it.mark)) for it in state.store.effects]
             ),
             "c": canonical({slot: _client(client) for slot, client in state.workers}),
             "flying": frozenset(map(_late, state.store.flying)),

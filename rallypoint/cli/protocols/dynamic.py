@@ -285,10 +285,11 @@ def report_of(key: str, text: str, ttl: float) -> Report:
         from torch.distributed.elastic.rendezvous import RendezvousStateError
 
         from rallypoint.impl.dynamic.shared_state import SharedState
+        from rallypoint.impl.etcd_rendezvous_backend import without_mark
     except ImportError as error:
         raise _torch_missing_error(error) from error
     try:
-        state = SharedState(None if text == NO_STATE else b64decode(text, validate=True))
+        state = SharedState(None if text == NO_STATE else b64decode(without_mark(text), validate=True))
         ages = {name: time.time() - beat.timestamp() for name, beat in state.heartbeats.items()}
         ends = f", at {clock(int(deadline.timestamp()))}" if (deadline := state.parsed.deadline) else ""
     except (RendezvousStateError, ValueError, OverflowError) as error:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from rallypoint.cli.protocols import etcd
-from rallypoint.model.register.operation import KEY, UPSTREAM, Answer, Find, Request, Rules
+from rallypoint.model.register.operation import KEY, UPSTREAM, Answer, Find, FindConfirmation, Request, Rules
 from rallypoint.model.register.system import Config, State
 
 HEADINGS = ("client", "etcd", "state")
 
 
 def request_text(request: Request | None) -> str:
+    if isinstance(request, FindConfirmation):
+        return f"find the confirmation of {request.value}"
     return f"find {request.value}" if isinstance(request, Find) else etcd.request_text(request)
 
 

@@ -22,7 +22,6 @@ from rallypoint.impl.etcd.rendezvous import Driver
 from rallypoint.impl.etcd3 import client as etcd3_client
 from rallypoint.impl.etcd3.rendezvous import Etcd3Rendezvous
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
-from rallypoint.impl.store.exactly_once import retry_until_answered, step_client
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3.store import Created
@@ -78,10 +77,10 @@ def _uncompared(perform: Any, request: etcd.Request, deadline: float) -> Any:
     return perform(request, deadline)
 
 
-def _written_without_token(http: Any, key: str, params: Any, client: Any, since: int, deadline: float) -> Any:
+def _written_without_token(backend: Any, request: Any, ttl: int, deadline: float) -> Any:
     """Overwrite the backend's state, whichever token the caller has given."""
-    reply = retry_until_answered(http, "PUT", key, {"value": client.value, **params}, deadline).reply
-    return step_client(client, reply), reply
+    exists = {"prevExist": "true"} if isinstance(request, etcd.CasIndex) else {}
+    return backend._http.call("PUT", backend._key, {"value": request.value, "ttl": str(ttl), **exists}, deadline)
 
 
 def _refusal_ignored(perform: Any, request: etcd.Request, deadline: float) -> Any:
@@ -113,7 +112,7 @@ FAULTS: dict[str, Fault] = {
     "confirm_skipped": _unsent(etcd.Cas, lambda request: docs.FROZEN in request.prev and "alive_" in request.value),
     "compare_dropped": [
         *_around(EtcdV2, "perform", _uncompared),
-        (etcd_rendezvous_backend, "perform_write", _written_without_token),
+        (etcd_rendezvous_backend.EtcdRendezvousBackend, "_write", _written_without_token),
         (etcd3_client, "_compare", lambda _: _ALWAYS),
         *_around(StateClient, "_write", lambda write, *asked: write(*asked) or write(*asked)),
     ],

@@ -71,9 +71,16 @@ def test_a_state_of_any_size_is_read_back(backend: EtcdRendezvousBackend, state:
     assert backend.get_state() == (state, token)
 
 
-def test_a_state_too_large_for_etcd_is_a_state_error(backend: EtcdRendezvousBackend) -> None:
-    with pytest.raises(RendezvousStateError, match="too large"):
-        backend.set_state(b"x" * 12_000_000)
+@pytest.mark.ci
+@pytest.mark.parametrize(("piece", "largest"), [(b"xxx", 2_621_415), (b"\xfb\xef\xbe", 873_805)], ids=["text", "plus"])
+def test_a_state_too_large_for_etcd_is_refused_at_once(
+    backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy, piece: bytes, largest: int
+) -> None:
+    """The second piece is "++++" in base64, which takes the most room in a request."""
+    with pytest.raises(RendezvousStateError, match=r"too large .* the limit is 10485660, which is about 7.5 MB"):
+        lossy.set_state(piece * (largest + 1))
+    assert not proxy.seen()
+    written(backend.set_state(piece * largest, written(backend.set_state(b""), b"")), piece * largest)
 
 
 @pytest.mark.parametrize("spelling", ["{}", "{}/", "/{}"])
@@ -224,7 +231,9 @@ def test_a_token_of_an_etcd_that_lost_its_data_returns_none_after_a_lost_reply(
 
 
 @pytest.mark.covers("B-D")
-@pytest.mark.parametrize("text", ["@@@@", "", "YQ==\n", "YQ", "YR==", "Y Q==", "=", "YQ==YQ==", "é", "YQ-_"])
+@pytest.mark.parametrize(
+    "text", ["." * 16, "YQ==" + "." * 15, "@@@@", "", "YQ==\n", "YQ", "YR==", "Y Q==", "=", "YQ==YQ==", "é", "YQ-_"]
+)
 def test_a_value_that_no_backend_could_have_written_is_a_state_error(
     backend: EtcdRendezvousBackend, etcd_server: EtcdServer, text: str
 ) -> None:

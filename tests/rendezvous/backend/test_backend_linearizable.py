@@ -122,7 +122,7 @@ def test_concurrent_calls_on_a_bad_network_are_linearizable(etcd_server: EtcdSer
     "planted",
     [
         (operation, "HARDENED", operation.Rules(read_back=False, settle_first=False)),
-        (etcd_rendezvous_backend, "perform_write", _written_without_token),
+        (etcd_rendezvous_backend.EtcdRendezvousBackend, "_write", _written_without_token),
     ],
     ids=["believes the refusal", "writes anyway"],
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 import etcd
 import pytest
@@ -12,7 +13,6 @@ from lossy_network import LossyNetwork, is_read
 
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.proxies.proxy import is_write
 from rallypoint.model.register import operation
 from rallypoint.model.register.operation import ABSENT, HARDENED, IDLE, TABLE, Client
 
@@ -64,6 +64,23 @@ def create_beside_a_state_that_vanishes(clients: Clients) -> object:
         return create(clients)
 
 
+def create_beside_a_reader(clients: Clients) -> object:
+    with clients.network.interrupting(lambda request: "prevIndex" in request.form, clients.peer.get_state):
+        return create(clients)
+
+
+def read_a_state_whose_creator_is_slow(clients: Clients) -> object:
+    """The roles are swapped, because only the requests of ``lossy`` can be held."""
+    with clients.network.interrupting(lambda request: "prevIndex" in request.form, clients.peer.get_state) as found:
+        clients.lossy.set_state(b"peer's")
+    return found.result()
+
+
+def create_after_an_equal_creation_and_lose_the_write(clients: Clients) -> object:
+    rival = partial(clients.peer.set_state, b"ours")
+    return clients.network.race(partial(create, clients), rival, "write", "after the loss")[0]
+
+
 def without_tokens(result: object) -> object:
     if not isinstance(result, tuple):
         return result
@@ -81,6 +98,7 @@ OURS = (b"ours", True)
         ("read_back", swap_and_lose_the_reply, OURS, (b"ours", False)),
         ("strict_tokens", write_with_impossible_token, None, OURS),
         ("create_again", create_beside_a_state_that_vanishes, OURS, None),
+        ("marks", create_after_an_equal_creation_and_lose_the_write, (b"ours", False), OURS),
     ],
 )
 def test_a_rule_of_the_model_decides_the_result(
@@ -96,14 +114,14 @@ def test_a_rule_of_the_model_decides_the_result(
     assert without_tokens(scenario(clients)) == (with_rule if is_on else without_rule)
 
 
-@pytest.mark.parametrize(("settles", "writes", "stored"), [(True, 1, None), (False, 2, (b"ours",))])
+@pytest.mark.parametrize(("settles", "creations", "stored"), [(True, 1, None), (False, 2, (b"ours",))])
 def test_the_model_decides_whether_a_lost_creation_is_repeated(
-    clients: Clients, monkeypatch: pytest.MonkeyPatch, settles: bool, writes: int, stored: object
+    clients: Clients, monkeypatch: pytest.MonkeyPatch, settles: bool, creations: int, stored: object
 ) -> None:
     if not settles:
         monkeypatch.setattr(operation, "lost", lambda rules, client: client)
     assert without_tokens(create_and_lose_the_reply_and_the_state(clients)) == (OURS, stored)
-    assert sum(map(is_write, clients.network.seen())) == writes
+    assert sum("prevExist" in request.form for request in clients.network.seen()) == creations
 
 
 SCENARIOS: dict[str, Scenario] = {
@@ -114,6 +132,9 @@ SCENARIOS: dict[str, Scenario] = {
     "settle": lambda clients: create_and_lose_the_reply_and_the_state(clients)[0],
     "find": swap_and_lose_the_reply,
     "current": lambda clients: (clients.peer.set_state(b"peer's"), create(clients))[1],
+    "confirm": create,
+    "find_confirmation": create_beside_a_reader,
+    "help": read_a_state_whose_creator_is_slow,
 }
 """For each state of the model, a call that passes through it and returns a state."""
 

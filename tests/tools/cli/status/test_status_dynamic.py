@@ -20,6 +20,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols import dynamic
 from rallypoint.defects.stage import OURS, UPSTREAM, Attempt, Side
+from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import KeyValue
@@ -192,6 +193,15 @@ def test_keys_of_an_old_job_hide_no_run_and_no_torch_hides_only_this_one(own_etc
 
 
 @pytest.mark.ci
+def test_status_reads_a_state_that_has_the_mark_of_our_backend(etcd_server):
+    backend = EtcdRendezvousBackend(etcd_server.get_client(), "marked", dynamic.STATES)
+    state = pickle.dumps(_RendezvousState())
+    backend.set_state(state, backend.set_state(state)[1])
+    told = said("status", etcd_server.get_endpoint(), "--run-id", "marked")[1]
+    assert told["members"] == []
+    assert told["status"] != "broken"
+
+
 @isolated(100)
 def test_gc_removes_the_rounds_of_runs_without_a_state(monkeypatch):
     """It keeps the rounds of a living run, whatever key its id maps to, and those of a run that begins meanwhile."""
