@@ -25,6 +25,22 @@ def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
         exec(story)
 
 
+def test_a_backend_without_marks_is_found(monkeypatch):
+    def create_equal_states():
+        state = BackendMachine()
+        state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+        state.set_state(client="A", state=b"x", faults=["write: lost", "next: held for 2 steps"])
+        state.pytorch_sets_state(state=b"x")
+        state.teardown()
+
+    create_equal_states()
+    with closing(SimulatedTestbed(1, Symptom.RESET)) as testbed:
+        register = testbed.module("rallypoint.model.register.operation")
+        monkeypatch.setattr(register, "HARDENED", register.Rules(marks=False))
+    with pytest.raises(NotLinearizableError):
+        create_equal_states()
+
+
 def test_a_write_that_was_never_sent_to_an_advertised_member_is_not_in_doubt():
     state = BackendMachine()
     state.etcd_starts(3, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0, one_endpoint=True)
