@@ -96,7 +96,7 @@ def node_came_after_the_end(history: History, name: str) -> bool:
     """
     started_at = history.nodes[name].started_at
     delays = (fault.seconds for _, fault in history.faults_between(started_at, started_at + limits.REGISTRATION_S))
-    arrived_at = started_at + limits.REGISTRATION_S + sum(delays)
+    arrived_at = started_at + limits.REGISTRATION_S + history.cluster.slack_s + sum(delays)
     return not history.workers_of(name) and any(group.ended_at <= arrived_at for group in successes(history))
 
 
