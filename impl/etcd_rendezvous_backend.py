@@ -39,8 +39,9 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBa
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.exactly_once import IF_ABSENT, key_history, replacing_event, retry_until_answered
-from rallypoint.impl.store.keyspace import HistoryLostError, retry_with_backoff
-from rallypoint.impl.store.v2 import MARK_LENGTH, MARKS, KeyValue
+from rallypoint.impl.store.retries import HistoryLostError, retry_with_backoff
+from rallypoint.impl.store.v2 import KeyValue
+from rallypoint.impl.store.v2_format import MARK_LENGTH, MARKS
 from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.impl.transport.etcd_endpoints import ATTEMPT_TIMEOUT, EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import READ_TIMEOUT, Answer, EtcdHttp, Refusal

@@ -1,25 +1,16 @@
 """``torch.distributed.Store`` on etcd: drop-in for ``torch.distributed.elastic.rendezvous.etcd_store``.
 
-It has the keys and values of upstream's store in etcd (see ``store/v2.py``), the whole of torch's Store interface, and
-one read per ``get`` instead of a listing of the directory (defect S-I). ``model/store`` chooses each request of a call.
+It has the keys and values of upstream's store in etcd (``store/v2_format.py``), the whole of torch's Store interface,
+and one read per ``get`` instead of a listing of the directory (defect S-I). ``model/store`` chooses each request.
 ``rallypoint tlc store-late-write`` checks for two clients that each call takes effect once.
 
-On the v2 API, a call whose message was lost can be *in doubt*. It then raises ``DistStoreError``. There are two cases:
+On the v2 API, a call whose message was lost can be *in doubt*, and then raises ``DistStoreError``. That happens if
+another client changes the key during the call, and etcd's history cannot tell what has happened, because etcd has had
+more than 1,000 events or a proxy lets no watch through. ``rallypoint explore store-in-doubt`` prints such a run.
 
-* Another client changes the key during the call, and etcd's history cannot tell what has happened, because etcd has had
-  more than 1,000 events or a proxy lets no watch through. The deletion of one of the few keys with the same hash counts
-  as a change, and so does a late request of a deletion, even one of the same call. So does the record that an overtaken
-  ``delete_key`` leaves if it does not end well. ``rallypoint explore store-in-doubt`` prints such a run.
-* A ``delete_key`` that others have overtaken twice goes on with fewer requests. It is in doubt if it then loses a
-  message while another such call deletes the key (``store-unclaimed-in-doubt``).
-
-The v2 API cannot refuse a late request that creates a key again after its deletion. This store ignores that value, but
-PyTorch's store and rallypoint 0.5.0 or earlier see it (``store-void-value``). After a lost message, a deletion by such
-a release can also be taken for that of our call, or make our call create the key twice.
-
-On the v2 API, the store keeps small records below its prefix, which go only with the prefix. Deletions leave up to
-1,024 of each of two kinds. Each creation without a reply leaves one, and so does each overtaken ``delete_key`` that
-does not end well. Most values end with characters outside the base64 alphabet, which PyTorch's store skips.
+On the v2 API, a deleted key leaves a tombstone for two hours, so that a late request cannot create it again. This
+assumes that no request is delayed for more than one hour, and a call repeats a creation for at most one hour. PyTorch's
+store takes a tombstone for a key that it cannot decode (``store-pytorch-finds-tombstone``).
 """
 
 from __future__ import annotations
@@ -38,8 +29,9 @@ from torch.distributed.distributed_c10d import Store
 
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import OutOfTimeError
-from rallypoint.impl.store.keyspace import HistoryLostError, Slot
-from rallypoint.impl.store.v2 import KeyValue, UnreadableError
+from rallypoint.impl.store.retries import HistoryLostError
+from rallypoint.impl.store.running import Slot, UnreadableError
+from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
@@ -48,6 +40,7 @@ from rallypoint.impl.transport.latency import MAX_SLACK_S
 from rallypoint.impl.transport.pytorch_errors import UnencodableTextError, also, pytorch_errors
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.store.calls import INT64, Call
+from rallypoint.model.store.operation import find_outdated
 
 if TYPE_CHECKING:
     import etcd
@@ -77,8 +70,6 @@ class _Wait:
         self._http = http
         self.seconds = seconds
         self.end = time.monotonic() + seconds
-        self.read_at = 0
-        """etcd's index when the latest key was found."""
 
     def deadline(self) -> float:
         """Return when the next requests must end. All of them together get the slack for a slow etcd only once."""
@@ -101,7 +92,7 @@ class EtcdStore(Store):
     also read the values of their keys, because that API has no other way.
 
     A write is repeated until no other client comes between it and its read, so faster clients can make it time out. On
-    the v2 API, that also holds for a ``set`` among calls of ``add``, ``append`` or ``compare_set``.
+    the v2 API, that also holds for a ``set`` among other kinds of writes, or among sets of decimal numbers.
 
     All methods can raise the errors below. Each is also an instance of the class that PyTorch's store raises.
 
@@ -114,7 +105,7 @@ class EtcdStore(Store):
 
     Raises:
         StoreTimeoutError: The call has timed out. This is a ``DistStoreError`` and a ``LookupError``.
-        DistNetworkError: etcd lacks the API, TLS has failed, or the user was refused.
+        DistNetworkError: etcd lacks the API, TLS has failed, the user was refused, or a key or value is too large.
         DistStoreError: A stored value is not base64, or it is unknown whether a write has taken effect.
         TypeError: A key or a value has another type.
         ValueError: ``add`` has found a value that is not a number.
@@ -204,13 +195,13 @@ class EtcdStore(Store):
         wanted = _as_key_list(keys)
         with self._translated_errors("check", *wanted):
             deadline = self._deadline()
-            return all(value is not None for value in self._read_values(wanted, lambda: deadline))
+            return all(slot.value is not None for slot in self._read_in_order(wanted, lambda: deadline))
 
     def read_many(self, keys: Iterable[Text]) -> list[bytes | None]:
         """Return the current values of the keys, with None for each absent one."""
         wanted = _as_key_list(keys)
         with self._translated_errors("read", *wanted):
-            return list(self._read_values(wanted, self._deadline))
+            return [slot.value for slot in self._read_in_order(wanted, self._deadline)]
 
     @pytorch_errors()
     def delete_key(self, key: Text) -> bool:
@@ -219,11 +210,11 @@ class EtcdStore(Store):
 
     def delete_many(self, keys: Iterable[Text]) -> None:
         """Delete those of the keys that are there."""
-        self._delete_each(keys, Call("delete_key"))
+        self._write_many("delete", [(_bytes(key), Call("delete_key")) for key in _as_key_list(keys)])
 
     def discard_many(self, keys: Iterable[Text]) -> None:
-        """Do the same with fewer requests, for rallypoint's own clean-up of keys that nobody writes any more."""
-        self._delete_each(keys, Call("discard_many"))
+        """Do the same without tombstones, for rallypoint's own clean-up of keys that nobody writes any more."""
+        self._write_many("delete", [(_bytes(key), Call("discard_many")) for key in _as_key_list(keys)])
 
     def num_keys(self) -> int:
         """Return the number of keys, without the queues. This reads the whole store."""
@@ -246,10 +237,8 @@ class EtcdStore(Store):
         names, texts = _as_key_list(keys), _as_key_list(values)
         if len(names) != len(texts):
             raise dist.DistStoreError(f"multi_set of {len(names)} keys and {len(texts)} values")
-        pairs = list(zip(names, texts, strict=True))
-        if not self._write_in_batches("multi_set", {_bytes(name): _bytes(text) for name, text in pairs}):
-            for name, text in pairs:
-                self.set(name, text)
+        calls = [(_bytes(name), Call("set", _bytes(text))) for name, text in zip(names, texts, strict=True)]
+        self._write_many("multi_set", calls)
 
     def queue_push(self, key: Text, value: Text) -> None:
         """Append an item to a queue; queues and keys of the same name are different things."""
@@ -270,7 +259,6 @@ class EtcdStore(Store):
         Raises:
             QueueEmptyError: The queue is empty, and ``block`` is false.
         """
-        names = self._kv.queue_names(_bytes(key))
         taken: list[bytes] = []
 
         def change(old: bytes | None) -> bytes | None:
@@ -279,7 +267,7 @@ class EtcdStore(Store):
             return rest if comma else None
 
         with self._translated_errors("queue_pop", key):
-            wait = _Wait(self._seconds(), self._kv.http)
+            names, wait = self._kv.queue_names(_bytes(key)), _Wait(self._seconds(), self._kv.http)
             while True:
                 slot = self._kv.read(names, wait.deadline())
                 if slot.value and self._kv.update(names, change, wait.deadline()) is not None and taken:
@@ -320,39 +308,35 @@ class EtcdStore(Store):
     def _run(self, key: Text, call: Call) -> Any:
         """Make a call that does not wait, and return its result."""
         with self._translated_errors(call.name, key):
-            return self._kv.run(call, self._names(key), self._deadline()).result
+            return self._kv.run(call, self._names(key), self._deadline()).client.result
 
-    def _write_in_batches(self, what: str, values: dict[bytes, bytes | None]) -> bool:
-        with self._translated_errors(what, *values):
-            return self._kv.write_in_batches(values, self._deadline)
+    def _write_many(self, what: str, calls: list[tuple[bytes, Call]]) -> None:
+        with self._translated_errors(what, *(key for key, _ in calls)):
+            self._kv.write_many(calls, self._deadline)
+
+    def _read_in_order(self, keys: list[Text], deadline: Callable[[], float], wait: _Wait | None = None) -> list[Slot]:
+        """Read the keys at the same time, and those again that are older than a read before them in the list.
+
+        With a ``wait``, also wait for the absent ones. About half of the others come before the one in the middle.
+        """
+        slots: dict[int, Slot] = {}
+        due = list(range(len(keys)))
+        while True:
+            slots.update(zip(due, self._kv.read_many([_bytes(keys[it]) for it in due], deadline), strict=True))
+            if wait and (due := [position for position in due if slots[position].value is None]):
+                middle = due.pop(len(due) // 2)
+                slots[middle] = self._await(keys[middle], wait)
+            elif not (due := find_outdated([slot.entry for slot in slots.values()])):
+                return list(slots.values())
 
     def _wait_for_values(self, what: str, keys: Iterable[Text], seconds: float) -> list[bytes]:
-        """Wait for these keys, and return their values.
-
-        While this waits for one key, most of the others come as well. So those are read together again.
-        """
         wanted, wait = _as_key_list(keys), _Wait(seconds, self._kv.http)
-        values: dict[int, bytes] = {}
         with self._translated_errors(what, *wanted):
-            missing = list(range(len(wanted)))
-            while found := self._kv.read_at_once([_bytes(wanted[index]) for index in missing], wait.deadline()):
-                values |= {index: value for index, value in zip(missing, found, strict=True) if value is not None}
-                if missing := [index for index in missing if index not in values]:
-                    last = missing.pop()
-                    values[last] = self._await(wanted[last], wait)
-            return [values[index] if index in values else self._await(key, wait) for index, key in enumerate(wanted)]
+            if len(wanted) == 1:
+                return [self._await(wanted[0], wait).value or b""]
+            return [slot.value or b"" for slot in self._read_in_order(wanted, wait.deadline, wait)]
 
-    def _delete_each(self, keys: Iterable[Text], call: Call) -> None:
-        wanted = _as_key_list(keys)
-        if not self._write_in_batches("delete", dict.fromkeys(map(_bytes, wanted))):
-            for key in wanted:
-                self._run(key, call)
-
-    def _read_values(self, keys: list[Text], deadline: Callable[[], float]) -> Iterable[bytes | None]:
-        values = self._kv.read_at_once([_bytes(key) for key in keys], deadline())
-        return values or (self._kv.read(self._names(key), deadline()).value for key in keys)
-
-    def _await(self, key: Text, wait: _Wait) -> bytes:
+    def _await(self, key: Text, wait: _Wait) -> Slot:
         should_abort = False
 
         def watch(slot: Slot) -> float:
@@ -363,10 +347,7 @@ class EtcdStore(Store):
             should_abort = self.should_abort()
             return wait.deadline()
 
-        client = self._kv.run(Call("get"), self._names(key), wait.deadline(), watch, wait.read_at)
-        wait.read_at = client.old.read_at
-        assert isinstance(client.result, bytes)
-        return client.result
+        return self._kv.run(Call("get"), self._names(key), wait.deadline(), watch).requests.slot
 
     def _wait_on(self, slot: Slot, wait: _Wait, key: Text) -> None:
         if time.monotonic() >= wait.end:
@@ -423,4 +404,4 @@ def _as_key_list(keys: Iterable[Text]) -> list[Text]:
 
 
 def _format_keys(*keys: Text) -> str:
-    return ", ".join(key if isinstance(key, str) else repr(bytes(key)) for key in keys[:5])
+    return ", ".join(key[:200] if isinstance(key, str) else repr(bytes(key[:200])) for key in keys[:5])

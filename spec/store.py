@@ -10,8 +10,19 @@ from collections.abc import Iterator
 
 from rallypoint.model.explorer import Check
 from rallypoint.model.store import calls
-from rallypoint.model.store.operation import IDLE, IN_DOUBT, OUTCOMES, READ, TABLE, TIMED_OUT, WRITTEN, Client
-from rallypoint.model.store.system import Config, State, effects_of, handle, number_of, value_in
+from rallypoint.model.store.operation import (
+    IDLE,
+    IN_DOUBT,
+    OUTCOMES,
+    READ,
+    TABLE,
+    TIMED_OUT,
+    UNREADABLE,
+    WRITTEN,
+    Client,
+    want,
+)
+from rallypoint.model.store.system import Config, State, effects_of, handle
 from rallypoint.spec.liveness import Liveness
 
 
@@ -29,7 +40,7 @@ def type_ok(config: Config, state: State) -> bool:
 
 def at_most_once(config: Config, state: State) -> bool:
     """No call takes effect twice."""
-    numbers = [number_of(change.mark) for change in state.store.changes if change.is_effect]
+    numbers = [change.number for change in state.store.changes if change.number]
     return len(numbers) == len(set(numbers))
 
 
@@ -37,11 +48,11 @@ def no_late_effect(config: Config, state: State) -> bool:
     """A delayed write can take effect only while its call runs, or after that has timed out."""
     etcd = state.store
     may_write = {number for number, _ in etcd.abandoned}
-    may_write |= {number_of(client.mark) for client in _clients(state) if client.pc != IDLE}
+    may_write |= {client.mark for client in _clients(state) if client.pc != IDLE}
     return all(
-        number_of(change.mark) in may_write or not change.is_effect
+        late.sender.mark in may_write
+        or handle(config.rules, etcd, late.slot, late.sender, want(config.rules, late.sender))[0].key == etcd.key
         for late in etcd.flying
-        for change in handle(config.rules, etcd, late.slot, late.sender)[0].changes[len(etcd.changes) :]
     )
 
 
@@ -51,7 +62,7 @@ def result_is_true(config: Config, state: State) -> bool:
     ``set`` and ``discard_many`` return nothing. They may also end because another client's write has superseded them.
     """
     return all(
-        [change.found for change in effects_of(state.store, number_of(client.mark))]
+        [change.found for change in effects_of(state.store, client.mark)]
         == ([client.old.value] if client.outcome == WRITTEN else [])
         for client in _clients(state)
         if client.outcome in (READ, WRITTEN) and client.call.name not in ("set", "discard_many")
@@ -59,17 +70,18 @@ def result_is_true(config: Config, state: State) -> bool:
 
 
 def doubt_has_cause(config: Config, state: State) -> bool:
-    """A call ends in doubt only on v2, and only for one of two reasons.
+    """A call ends in doubt only on v2, and only if etcd has forgotten an event of the key since the call's read.
 
-    Either etcd has forgotten its history since the call's read, or this call and another have deleted without claims.
+    Besides, the key's latest event is not the call's own.
     """
     etcd = state.store
-
-    def has_cause(client: Client) -> bool:
-        has_rival = bool(etcd.concluded or etcd.intents - {client.mark})
-        return client.old.read_at < etcd.forgotten or (client.has_intent and has_rival)
-
-    return all(not config.rules.v3 and has_cause(client) for client in _clients(state) if client.outcome == IN_DOUBT)
+    return all(
+        not config.rules.v3
+        and any(client.old.read_at < change.at <= etcd.forgotten for change in etcd.changes)
+        and etcd.changes[-1].number != client.mark
+        for client in _clients(state)
+        if client.outcome == IN_DOUBT
+    )
 
 
 def stop_has_cause(config: Config, state: State) -> bool:
@@ -88,19 +100,14 @@ INVARIANTS: dict[str, Check] = {
 }
 
 
-def never_void(config: Config, state: State) -> bool:
-    """etcd never holds a value that the store ignores. PyTorch's store and rallypoint 0.5.0 would return it."""
-    return state.store.key.value == value_in(state.store)
+def never_unreadable(config: Config, state: State) -> bool:
+    """No call of PyTorch's store fails on what it has read."""
+    return all(client.outcome != UNREADABLE for client in _clients(state))
 
 
 def never_in_doubt(config: Config, state: State) -> bool:
     """No call ends in doubt."""
     return all(client.outcome != IN_DOUBT for client in _clients(state))
-
-
-def never_resolved(config: Config, state: State) -> bool:
-    """No call goes on with a creation whose history etcd has forgotten."""
-    return all(client.pc != "deletions" for client in _clients(state))
 
 
 def never_late(config: Config, state: State) -> bool:
@@ -109,9 +116,8 @@ def never_late(config: Config, state: State) -> bool:
 
 
 NEVER: dict[str, Check] = {
-    "NeverVoid": never_void,
+    "NeverUnreadable": never_unreadable,
     "NeverInDoubt": never_in_doubt,
-    "NeverResolved": never_resolved,
     "NeverLate": never_late,
 }
 
@@ -119,7 +125,7 @@ NEVER: dict[str, Check] = {
 # TLA+: EventuallyReturns
 def could_return(config: Config, state: State) -> bool:
     """Some call has not ended, and does not wait for a key that is absent."""
-    value = value_in(state.store)
+    value = state.store.key.value
     return any(client.pc != IDLE and not calls.is_blocked(client.call, value) for client in _clients(state))
 
 

@@ -8,6 +8,7 @@
 (*                                                                                                *)
 (* A call for several keys is one call for each of them. A number stands for its decimal digits.  *)
 (* The module leaves out the errors for a value that is corrupt, too large or no number.          *)
+(* AtomicStore.cfg lets TLC run it alone.                                                         *)
 (**************************************************************************************************)
 EXTENDS Integers
 
@@ -20,9 +21,9 @@ VARIABLES
     value,      \* the key's value, or Absent
     calls,      \* each client's latest call, its status, and its result
     late,       \* the calls that have raised an error, and can still take effect
-    sets        \* how many calls of set have written. Each call notes this number when it begins
+    hidden      \* the clients whose set would have left no trace at some moment since its start
 
-vars == <<value, calls, late, sets>>
+vars == <<value, calls, late, hidden>>
 
 \* An absent key, which also stands for Python's None, and the empty value. Most calls take one for the other.
 Absent == -1
@@ -49,16 +50,26 @@ Result(call, v) ==
       [] OTHER -> Absent
 
 \* At first nobody has made a call.
-Init == value = First /\ late = {} /\ sets = 0 /\ \A i \in Clients : calls[i].status = "none"
+Call(name, argument, expected, number) == [name |-> name, argument |-> argument, expected |-> expected, number |-> number]
+Init ==
+    /\ value = First /\ late = {} /\ hidden = {}
+    /\ calls = [i \in Clients |-> [call |-> Call("check", 0, 0, 0), status |-> "none", result |-> Absent]]
 
 \* Client i makes a call.
 Start(i) ==
-    /\ calls[i].status # "pending" /\ calls'[i].call \in Calls
-    /\ calls' = [calls EXCEPT ![i] = [call |-> calls'[i].call, began |-> sets, status |-> "pending", result |-> Absent]]
-    /\ UNCHANGED <<value, late, sets>>
+    /\ calls[i].status # "pending"
+    /\ \E call \in Calls : calls' = [calls EXCEPT ![i] = [call |-> call, status |-> "pending", result |-> Absent]]
+    /\ hidden' = hidden \ {i}
+    /\ UNCHANGED <<value, late>>
+
+\* Does a call that changes the value from u to v hide a set? It does if it is a set or a deletion, which do not look at
+\* the value that they replace, or if it leaves the value of that set.
+Hides(name, u, v, set) == set.name = "set" /\ (name = "set" \/ (v # u /\ v \in {Absent, set.argument}))
 
 \* A call changes the key.
-Apply(call) == value' = After(call, value) /\ sets' = IF call.name = "set" THEN sets + 1 ELSE sets
+Apply(call) ==
+    /\ value' = After(call, value)
+    /\ hidden' = hidden \cup {i \in Clients : Hides(call.name, value, value', calls[i].call)}
 
 \* The call of client i takes effect, and gets the result that it will return.
 TakeEffect(i) ==
@@ -67,20 +78,20 @@ TakeEffect(i) ==
     /\ calls' = [calls EXCEPT ![i].status = "done", ![i].result = Result(calls[i].call, value)]
     /\ UNCHANGED late
 
-\* A set may end without a write if the key has its value, or if another set has written since its start. No caller can
-\* tell: if set(1) and set(2) overlap and the key ends as 2, set(1) may have taken effect directly before set(2).
+\* A set may end without a write if the key has its value, or if another call has hidden it. No caller can tell: if
+\* set(1) and set(2) overlap and the key ends as 2, set(1) may have taken effect directly before set(2).
 TakeEffectUnseen(i) ==
     /\ calls[i].status = "pending" /\ calls[i].call.name = "set"
-    /\ value = calls[i].call.argument \/ sets > calls[i].began
+    /\ value = calls[i].call.argument \/ i \in hidden
     /\ calls' = [calls EXCEPT ![i].status = "done"]
-    /\ UNCHANGED <<value, late, sets>>
+    /\ UNCHANGED <<value, late, hidden>>
 
 \* A call raises an error, before or after it has taken effect. A pending write may still be on its way.
 Raise(i) ==
     /\ calls[i].status \in {"pending", "done"}
     /\ late' \in IF calls[i].status = "pending" THEN {late, late \cup {calls[i].call}} ELSE {late}
     /\ calls' = [calls EXCEPT ![i].status = "raised", ![i].result = Absent]
-    /\ UNCHANGED <<value, sets>>
+    /\ UNCHANGED <<value, hidden>>
 
 \* A call takes effect after it has raised an error.
 TakeEffectLate == \E call \in late : Apply(call) /\ late' = late \ {call} /\ UNCHANGED calls
@@ -91,4 +102,9 @@ Spec == Init /\ [][Next]_vars
 
 \* No call stays pending, unless it waits for a key that is absent again and again.
 NoCallStays == \A i \in Clients : []<>(calls[i].status # "pending" \/ IsBlocked(calls[i].call, value))
+
+\* The instance of AtomicStore.cfg: a few calls, and a bound for the value, which add would raise forever.
+SomeCalls == {Call("get", 0, 0, 1), Call("set", Empty, 0, 1), Call("add", 1, 0, 1), Call("delete_key", 0, 0, 1)}
+IsSmall == value <= 2
+TypeOK == value >= Absent /\ \A i \in Clients : calls[i].status \in {"none", "pending", "done", "raised"}
 =============================================================================

@@ -1,10 +1,10 @@
 --------------------------- MODULE StoreVariants ---------------------------
 (**************************************************************************************************)
-(* A wrong read, which a cfg file can put in the place of OnVerify. It shows that the refinement  *)
-(* of AtomicStore is what specifies a read.                                                       *)
+(* A wrong read, which a cfg file can put in the place of OnRead. It shows that the refinement of *)
+(* AtomicStore is what specifies a read.                                                          *)
 (**************************************************************************************************)
 EXTENDS Store
 
-\* A reader does not consult the cancellations, and so returns a void value.
-Unverified(x, cancelledAt) == Decide(x)
+\* A reader takes a tombstone for the empty value.
+TombstoneIsEmpty(x, entry) == Decide(x, IF entry.token > 0 THEN [entry EXCEPT !.value = Meaning!OrEmpty(@)] ELSE entry)
 =============================================================================

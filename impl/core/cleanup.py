@@ -7,7 +7,7 @@ from typing import Any
 
 
 def discard_keys(store: Any, keys: Sequence[str]) -> None:
-    """Delete the keys without asking which of them existed. On etcd, that takes fewer requests than ``delete_key``."""
+    """Delete keys that nobody writes any more. On etcd's v2 API, that leaves no tombstones, unlike ``delete_key``."""
     if hasattr(store, "discard_many"):
         store.discard_many(keys)
     else:

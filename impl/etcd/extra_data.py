@@ -12,7 +12,7 @@ from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import OutOfTimeError, retry_while_unavailable
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.store.exactly_once import IF_ABSENT, key_history, retry_until_answered
-from rallypoint.impl.store.keyspace import HistoryLostError
+from rallypoint.impl.store.retries import HistoryLostError
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.model.etcd import store as etcd

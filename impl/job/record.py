@@ -188,7 +188,7 @@ class JobStore:
     def write_save_status(self, ticket: str, status: SaveStatus) -> None:
         with _connection_errors():
             if status is SaveStatus.UNKNOWN:
-                discard_keys(self._store, [f"saving/{ticket}"])
+                self._store.delete_key(f"saving/{ticket}")
             else:
                 self._store.set(f"saving/{ticket}", status.value.encode())
 

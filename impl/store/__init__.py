@@ -1,1 +1,1 @@
-"""The keys of ``EtcdStore``. ``keyspace.py`` runs ``model/store``, and ``v2.py`` and ``v3.py`` send its requests."""
+"""The keys of ``EtcdStore``. ``running.py`` runs ``model/store``, and ``v2.py`` and ``v3.py`` send its requests."""

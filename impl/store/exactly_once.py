@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import chain, repeat
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
-from rallypoint.impl.store.keyspace import HistoryLostError, retry_with_backoff
+from rallypoint.impl.store.retries import HistoryLostError, retry_with_backoff
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import INDEX_CLEARED, Answer, EtcdHttp, Refusal
 
@@ -43,36 +43,28 @@ def retry_until_answered(http: EtcdHttp, method: str, key: str, params: Mapping[
     return retry_with_backoff(attempt, deadline, writes=method != "GET")
 
 
-def replacing_event(http: EtcdHttp, key: str, token: int, deadline: float) -> Answer | None:
+def replacing_event(http: EtcdHttp, key: str, token: int, deadline: float, since: int = 0) -> Answer | None:
     """Return the event that replaced or deleted the value with this modifiedIndex, or None if there is none.
 
-    The value may be older than etcd's history.
+    The token 0 asks for the key's creation. The key had the token at index ``since``, or when it was written. That may
+    be longer ago than etcd's history.
     """
+    start = max(token, since)
     with suppress(_IndexClearedError):
-        return next(key_history(http, key, token, deadline, existed=True), None)
+        events = key_history(http, key, start, deadline, existed=True)
+        return next((event for event in events if token or not event.replaced), None)
     margin = 0  # The history moves on between the read and the watch.
     while margin < HISTORY_EVENTS:
-        since = retry_until_answered(http, "GET", key, {}, deadline).reply.index - HISTORY_EVENTS + margin
+        oldest = retry_until_answered(http, "GET", key, {}, deadline).reply.index - HISTORY_EVENTS + margin
         try:
-            first = next(key_history(http, key, max(token, since), deadline), None)
+            first = next(key_history(http, key, max(start, oldest), deadline), None)
         except _IndexClearedError:
             margin = 2 * margin + 10
             continue
         if first is not None and first.replaced == token:
             return first
         break
-    raise HistoryLostError(f"etcd's history of {key} after index {token} is gone")
-
-
-def events_below(http: EtcdHttp, folder: str, indices: range, deadline: float) -> Iterator[Answer]:
-    """Yield the events below a folder that have these indices. It must have an event after them."""
-    index = indices.start
-    while index in indices:
-        event = _event(http, folder, index, deadline, exists=True, recursive=True)
-        assert event is not None
-        if event.node.modified in indices:
-            yield event
-        index = event.node.modified + 1
+    raise HistoryLostError(f"etcd's history of {key} after index {start} is gone")
 
 
 def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existed: bool = False) -> Iterator[Answer]:
@@ -93,9 +85,7 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
         index = event.node.modified + 1
 
 
-def _event(
-    http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool, recursive: bool = False
-) -> Answer | None:
+def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool) -> Answer | None:
     """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while.
 
     A proxy may let no watch through. So the history counts as lost when watches have missed an event for half of the
@@ -107,9 +97,9 @@ def _event(
     while (began := time.monotonic()) < end:
         event = None
         with suppress(EtcdUnavailable):
-            event = http.watch(key, index, end, recursive=recursive)
+            event = http.watch(key, index, end, recursive=False)
         if isinstance(event, Answer):
-            if recursive or f"{key}/".startswith(f"{event.node.key}/"):
+            if f"{key}/".startswith(f"{event.node.key}/"):
                 return event
             index = event.node.modified + 1  # etcd tells the deletion of a folder /run-1 to who asks for /run-10, too
             continue

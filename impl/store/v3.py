@@ -14,12 +14,14 @@ import os
 import secrets
 import time
 from base64 import b64encode
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import Protocol, TypeAlias
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
-from rallypoint.impl.store.keyspace import MIN_KEYS_AT_ONCE, KeySpace, Requests, Slot, retry_with_backoff, run_call
+from rallypoint.impl.store.keyspace import MAX_KEY_BYTES, KeySpace
+from rallypoint.impl.store.retries import retry_with_backoff
+from rallypoint.impl.store.running import Deadline, Requests, RunningCall, Slot, run_calls
 from rallypoint.impl.transport.etcd3_http import (
     NOT_FOUND,
     Answer,
@@ -38,6 +40,7 @@ from rallypoint.model.store.calls import Call
 
 MAX_BATCH_KEYS = 127  # By default etcd allows 128 operations in a transaction, and the fence is one of them.
 MAX_BATCH_BYTES = 1 << 20  # By default it allows 1.5 MiB in a request.
+MAX_VALUE_BYTES = 10 << 20  # It advises against a higher limit than this.
 
 _Write: TypeAlias = tuple[str, bytes | None]
 """The name of a key and its new value, or None to delete it."""
@@ -63,16 +66,17 @@ class KeyValue3(KeySpace[Etcd3Http]):
         """By process: the fences that no call has at this time, and the revision at which each was written last."""
 
     def names(self, key: bytes) -> tuple[str, ...]:
-        """Return the name of a key, for the other methods."""
+        self.refuse_if_larger("key", len(key), MAX_KEY_BYTES)
         return (f"{self.root}/k/{_text(key)}",)
 
     def queue_names(self, key: bytes) -> tuple[str, ...]:
         """Return the name of a queue, for ``read`` and ``update``."""
+        self.refuse_if_larger("key", len(key), MAX_KEY_BYTES)
         return (f"{self.root}/q/{_text(key)}",)
 
     @contextmanager
-    def _requests(self, call: Call, names: tuple[str, ...]) -> Iterator[_Requests]:
-        """Lend a fence to the call. If that raises an error, the next write with the fence cancels the call's own."""
+    def _requests(self, names: tuple[str, ...]) -> Iterator[_Requests]:
+        """Lend a fence to the call. If that raises an error, the next write with the fence voids the call's own."""
         idle = self._fences.setdefault(os.getpid(), [])
         try:
             fence = idle.pop()
@@ -84,34 +88,35 @@ class KeyValue3(KeySpace[Etcd3Http]):
         finally:
             idle.append((fence[0], requests.fence))
 
-    def read_at_once(self, keys: Sequence[bytes], deadline: float) -> list[bytes | None] | None:
-        """Read the range of many keys in one directory. A full etcd can refuse a transaction, even one of reads."""
-        if len(keys) < MIN_KEYS_AT_ONCE or len({key.rpartition(b"/")[0] for key in keys}) > 1:
-            return None
-        first, last = (self.names(key)[0] for key in (min(keys), max(keys)))
-        fields = {"key": as_base64(first), "range_end": as_base64(last + "\0")}
-        answer = self._range(fields, deadline)
-        values = {found.key[len(f"{self.root}/k/".encode()) :]: found.value for found in answer.found}
-        return [values.get(key) for key in keys]
+    def read_many(self, keys: Sequence[bytes], deadline: Deadline) -> list[Slot]:
+        """Read exactly these keys, with one transaction for each batch.
 
-    def write_in_batches(self, values: Mapping[bytes, bytes | None], deadline: Callable[[], float]) -> bool:
-        """Write the values with one transaction for each batch. If they are too few, write none and return False."""
-        if len(values) < MIN_KEYS_AT_ONCE:
-            return False
-        for batch in _batches([(self.names(key)[0], value) for key, value in values.items()]):
+        A full etcd refuses even such a transaction, and its reply can be too large. Single reads still work then.
+        """
+        slots: list[Slot] = []
+        with suppress(EtcdUnavailable, TooLargeError):
+            while len(keys) - len(slots) > 1:
+                names = [self.names(key)[0] for key in keys[len(slots) : len(slots) + MAX_BATCH_KEYS]]
+                reads = [{"request_range": {"key": as_base64(name)}} for name in names]
+                answer = self.ask("/kv/txn", {"success": reads}, deadline())
+                slots += [_slot(name, part, answer.revision) for name, part in zip(names, answer.parts, strict=True)]
+        return slots + super().read_many(keys[len(slots) :], deadline)
+
+    def write_many(self, calls: Sequence[tuple[bytes, Call]], deadline: Deadline) -> None:
+        """Write the last value of each key, with one transaction for each batch."""
+        values = {self.names(key)[0]: call.argument if call.name == "set" else None for key, call in calls}
+        for batch in _batches(list(values.items())):
             self._write_batch(batch, deadline)
-        return True
 
-    def _write_batch(self, batch: Sequence[_Write], deadline: Callable[[], float]) -> None:
+    def _write_batch(self, batch: Sequence[_Write], deadline: Deadline) -> None:
         """Write a batch in one transaction.
 
         An etcd whose limits are lower than the default gets the batch in halves.
         """
         try:
-            call = Call("set")
-            with self._requests(call, (batch[0][0],)) as requests:
+            with self._requests((batch[0][0],)) as requests:
                 requests.batch = batch
-                run_call(call, requests, deadline())
+                run_calls([RunningCall(Call("set"), requests, deadline)])
         except TooLargeError:
             if len(batch) == 1:
                 raise
@@ -133,7 +138,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
             with closing(stream):
                 end = min(deadline, time.monotonic() + self.http.attempt_timeout)
                 # The first line says that the watch has begun.
-                if self.read(slot.names, deadline).modified == slot.modified and len(stream.lines(end)) == 1:
+                if self.read(slot.names, deadline).entry.token == slot.entry.token and len(stream.lines(end)) == 1:
                     stream.lines(end)
         except (EtcdUnavailable, OSError, OutOfTimeError):
             sleep_within(BACKOFF_PAUSES_S[0], deadline)
@@ -141,7 +146,8 @@ class KeyValue3(KeySpace[Etcd3Http]):
     def keys(self, deadline: float) -> list[bytes]:
         """Return all keys, in no particular order; queues are not keys."""
         first = f"{self.root}/k/"
-        answer = self._range({**prefix_range(first), "keys_only": True}, deadline)
+        fields = {**prefix_range(first), "keys_only": True}
+        answer = retry_with_backoff(lambda _: self.ask("/kv/range", fields, deadline), deadline, writes=False)
         return [found.key[len(first.encode()) :] for found in answer.found]
 
     def ask(self, path: str, fields: Fields, deadline: float, lease: int = 0) -> Answer:
@@ -152,9 +158,6 @@ class KeyValue3(KeySpace[Etcd3Http]):
             self.lifetime.ensure(lease, deadline)
         return answer
 
-    def _range(self, fields: Fields, deadline: float) -> Answer:
-        return retry_with_backoff(lambda _: self.ask("/kv/range", fields, deadline), deadline, writes=False)
-
 
 class _Requests(Requests):
     """The requests of one call on the v3 API."""
@@ -164,28 +167,27 @@ class _Requests(Requests):
     def __init__(self, space: KeyValue3, names: tuple[str, ...], fence_name: str, fence: int) -> None:
         super().__init__(names)
         self._space, self._fence_name, self.fence = space, fence_name, fence
-        self._fence_mark = b""
+        self._fence_mark = 0
         self.batch: Sequence[_Write] = ()
         """If there are any, these writes are sent in place of the call's own."""
 
     def read(self, deadline: float) -> Slot:
         answer = self._space.ask("/kv/range", {"key": as_base64(self.slot.name)}, deadline)
-        value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
-        return Slot(self.slot.names, self.slot.name, value, modified, answer.revision)
+        return _slot(self.slot.name, answer, answer.revision)
 
-    def send(self, request: store.Request, deadline: float) -> store.Answer:
-        if isinstance(request, store.Find):  # It follows a refusal or a cancellation, whose reply has told the fence.
-            return store.Answer(self.fence if self._fence_mark == b"%x" % request.write.mark else 0)
-        if isinstance(request, store.Cancel):
-            return self._transact([], [], request.fence, 0, deadline)
-        assert isinstance(request, store.Write)
+    def send(self, request: store.Write | store.Find, deadline: float) -> store.Answer:
+        if isinstance(request, store.Find):
+            self._transact([], [], request.write.fence, 0, deadline)
+            return store.Answer(self.fence if self._fence_mark == request.write.mark else 0, fence=self.fence)
         conditions = [] if request.token is None else [_unchanged(self.slot.name, request.token)]
         writes = self.batch or [(self.slot.name, request.value)]
-        return self._transact(conditions, writes, request.fence, request.mark, deadline)
+        self._space.refuse_if_larger("value", max(len(value or b"") for _, value in writes), MAX_VALUE_BYTES)
+        has_held = self._transact(conditions, writes, request.fence, request.mark, deadline)
+        return store.Answer(self.fence if has_held else 0, fence=self.fence)
 
     def _transact(
         self, conditions: list[Fields], writes: Sequence[_Write], fence: int, mark: int, deadline: float
-    ) -> store.Answer:
+    ) -> bool:
         """Make the writes and put the mark into the fence, if the conditions hold and the fence is unchanged."""
         puts = sum(value is not None for _, value in writes)
         lease = 0 if self._space.lifetime is None else self._space.lifetime.choose(puts)
@@ -196,10 +198,16 @@ class _Requests(Requests):
         }
         answer = self._space.ask("/kv/txn", fields, deadline, lease)
         if answer.held:
-            self.fence, self._fence_mark = answer.revision, b"%x" % mark
+            self.fence, self._fence_mark = answer.revision, mark
         else:
-            self.fence, self._fence_mark = next(((it.modified, it.value) for it in answer.parts[0].found), (0, b""))
-        return store.Answer(answer.revision if answer.held else 0, fence=self.fence)
+            found = ((it.modified, int(it.value, 16)) for it in answer.parts[0].found)
+            self.fence, self._fence_mark = next(found, (0, 0))
+        return answer.held
+
+
+def _slot(name: str, answer: Answer, revision: int) -> Slot:
+    value, modified = (answer.found[0].value, answer.found[0].modified) if answer.found else (None, 0)
+    return Slot((name,), name, store.Entry(value, modified, revision))
 
 
 def _operation(name: str, value: bytes | None, lease: int) -> Fields:
@@ -217,7 +225,8 @@ def _batches(writes: Sequence[_Write]) -> Iterator[Sequence[_Write]]:
             yield writes[start:index]
             start, size = index, 0
         size += added
-    yield writes[start:]
+    if writes:
+        yield writes[start:]
 
 
 def _text(key: bytes) -> str:

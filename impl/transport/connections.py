@@ -22,7 +22,7 @@ from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrad
 from rallypoint.impl.core.addresses import connect_in_order
 from rallypoint.impl.transport.credentials import Certificates
 
-MAX_IDLE_CONNECTIONS = 4  # connections that are kept for the next requests
+MAX_IDLE_CONNECTIONS = 32  # So many are kept for the next requests, and used by a store's call for many keys.
 RECEIVE_BYTES = 1 << 16  # bytes
 HTTP2_SETTINGS_FRAME = b"\x04" + bytes(
     5

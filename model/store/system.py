@@ -2,27 +2,27 @@
 
 A write has three possible fates. etcd handles it and the client sees the reply; or etcd handles it and the reply is
 lost; or it is delayed, and arrives at any moment after its sender has gone on. etcd may forget its history at any
-moment. Every fault and every call has a budget, so there are finitely many states.
+moment, and a tombstone may expire. Every fault and every call has a budget, so there are finitely many states.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rallypoint.model.relation import Event, Move
 from rallypoint.model.store import operation as store
+from rallypoint.model.store import pytorch
 from rallypoint.model.store.calls import Call
-from rallypoint.model.store.operation import FORGOTTEN, IDLE, INTENDED, Answer, Client, Entry, Request, Rules
+from rallypoint.model.store.operation import FORGOTTEN, IDLE, TIMED_OUT, Answer, Client, Entry, Request, Rules
 
 MENU = (
-    *(Call(name) for name in ("get", "wait", "check", "delete_key", "discard_many")),
+    *(Call(name) for name in ("get", "wait", "check", "delete_key", "discard_many", "set")),
     *(Call("add", b"1"), Call("append", b"3")),
-    *(Call("compare_set", b"1", b""), Call("compare_set", b"2", b"1")),
+    *(Call("compare_set", b"1", b""), Call("compare_set", b"", b"1")),
 )
 """The calls that every client can make, besides a ``set`` of its slot plus 1. Several lead to the same value."""
-MARKS_PER_CALL = 10  # The n-th call has the marks from 10 * n on.
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +37,8 @@ class Budget:
     """A write is delayed."""
     forgettings: int = 0
     """So many other keys change that etcd forgets all events of this one."""
+    expiries: int = 0
+    """A tombstone expires."""
     give_ups: int = 0
     """A call times out."""
 
@@ -53,6 +55,8 @@ class Config:
     """The calls that the clients make."""
     filled: bool = False
     """Whether the key holds the value 1 at first."""
+    theirs: tuple[int, ...] = ()
+    """The slots of the clients that are PyTorch's."""
 
 
 class Change(NamedTuple):
@@ -62,14 +66,14 @@ class Change(NamedTuple):
     over: int
     """The token that the key had before."""
     mark: int
-    """The mark of its request. etcd does not keep that of a deletion."""
-    deletes: bool
-    is_effect: bool
-    """Whether a call takes effect with it. A claim, a confirmation and a void creation are no effects."""
+    """The mark that etcd has stored with it, or 0."""
+    value: bytes | None
     found: bytes | None
-    """The value that the store had before."""
+    """The value that the key had before."""
+    number: int
+    """The number of the call that has taken effect with it, or 0 for an expiry."""
     name: str
-    """The name of its call."""
+    """The name of that call."""
 
 
 class Late(NamedTuple):
@@ -91,23 +95,15 @@ class Etcd(NamedTuple):
     changes: tuple[Change, ...]
     forgotten: int
     """The events up to this index are gone from the history."""
-    cancelled: frozenset[tuple[int, int]]
-    """On v2, the mark and the index of each cancellation."""
-    announced: int
-    """On v2, the index of the latest announcement."""
-    concluded: int
-    """On v2, the index of the latest announcement of a deleter without a claim."""
-    intents: frozenset[int]
-    """On v2, the marks of the calls that have declared their intent, and have not withdrawn it."""
     fences: tuple[tuple[int, int], ...]
     """On v3, the index of each client's fence, and the mark that it holds."""
     began: tuple[int, ...]
-    """For each client, how many calls of ``set`` had taken effect when its latest call began."""
+    """For each client, etcd's index when its latest call began, if that is a ``set``."""
     flying: frozenset[Late]
     abandoned: frozenset[tuple[int, Call]]
     """The numbered calls that have timed out while a write of theirs could still take effect."""
     calls: int
-    """The number of the next call."""
+    """The number of the next call, which is also its mark."""
     delays: int
     """The number of the next delayed request."""
 
@@ -137,153 +133,108 @@ def initial(config: Config) -> State:
     """Return the state in which all clients are idle."""
     key = Entry(b"1", 1) if config.filled else Entry()
     budget, fences, began = config.budget, ((0, 0),) * config.workers, (0,) * config.workers
-    empty: frozenset[Any] = frozenset()
-    etcd = Etcd(key, key.token, (), 0, empty, 0, 0, empty, fences, began, empty, empty, budget.calls, budget.delays)
+    etcd = Etcd(key, key.token, (), 0, fences, began, frozenset(), frozenset(), budget.calls, budget.delays)
     return State(etcd, tuple(Worker(slot, Client()) for slot in range(config.workers)), budget)
-
-
-def number_of(mark: int) -> int:
-    """Return the number of the call that a mark belongs to."""
-    return mark // MARKS_PER_CALL
-
-
-def cancelled_at(etcd: Etcd, mark: int) -> int:
-    """Return the index at which the creation with this mark was cancelled, or 0."""
-    return dict(etcd.cancelled).get(mark, 0)
-
-
-def value_in(etcd: Etcd) -> bytes | None:
-    """Return the value that the store has: that of the key, unless it is void."""
-    key = etcd.key
-    return None if key.is_unconfirmed and store.is_void(key.token, cancelled_at(etcd, key.mark)) else key.value
 
 
 def effects_of(etcd: Etcd, number: int) -> list[Change]:
     """Return the events with which the call of this number has taken effect."""
-    return [change for change in etcd.changes if change.is_effect and number_of(change.mark) == number]
+    return [change for change in etcd.changes if change.number == number]
 
 
 def _with_fence(etcd: Etcd, slot: int, mark: int) -> Etcd:
     return etcd._replace(fences=(*etcd.fences[:slot], (etcd.last, mark), *etcd.fences[slot + 1 :]))
 
 
-# TLA+: Fits, Changed
+def _changed(etcd: Etcd, key: Entry, sender: Client) -> Etcd:
+    """Return etcd after an event that leaves the key like this."""
+    old, index = etcd.key, etcd.last + 1
+    change = Change(index, old.token, key.mark, key.value, old.value, sender.mark, sender.call.name)
+    return etcd._replace(key=key, last=index, changes=(*etcd.changes, change))
+
+
+# TLA+: Fits, Written
 def _written(rules: Rules, etcd: Etcd, slot: int, write: store.Write, sender: Client) -> Etcd:
     """Apply a write if its conditions hold."""
     if write.token not in (None, etcd.key.token) or write.fence != etcd.fences[slot][0]:
         return etcd
-    index, deletes = etcd.last + 1, write.value is None
-    is_effect = sender.pc == "write" and not (write.is_unconfirmed and cancelled_at(etcd, write.mark))
-    change = Change(index, etcd.key.token, write.mark, deletes, is_effect, value_in(etcd), sender.call.name)
-    kind = write.is_unconfirmed, write.is_set, write.is_claim
-    key = Entry() if deletes else Entry(write.value, index, 0, write.mark, *kind)
-    etcd = etcd._replace(key=key, last=index, changes=(*etcd.changes, change))
-    return _with_fence(etcd, slot, write.mark) if rules.v3 else etcd
+    key = Entry() if write.removes else Entry(write.value, etcd.last + 1, 0, write.mark, not write.token)
+    after = _changed(etcd, key, sender)
+    return _with_fence(after, slot, write.mark) if rules.v3 else after
 
 
-def _cancelled(rules: Rules, etcd: Etcd, slot: int, cancel: store.Cancel) -> Etcd:
-    """Apply a cancellation, unless an earlier request has made it needless."""
-    after = etcd._replace(last=etcd.last + 1)
+# TLA+: FoundAt, Searched
+def _search(rules: Rules, etcd: Etcd, slot: int, find: store.Find) -> tuple[Etcd, int]:
+    """Return etcd after a search, and the index at which that finds the write, or 0, or FORGOTTEN."""
+    write, (fence, mark) = find.write, etcd.fences[slot]
     if rules.v3:
-        return _with_fence(after, slot, 0) if cancel.fence == etcd.fences[slot][0] else etcd
-    if cancelled_at(etcd, cancel.mark):
-        return etcd
-    return after._replace(cancelled=etcd.cancelled | {(cancel.mark, after.last)})
+        closes = rules.close_fence and fence == write.fence
+        return _with_fence(etcd._replace(last=etcd.last + 1), slot, 0) if closes else etcd, fence * (mark == write.mark)
+    change = next(it for it in etcd.changes if it.at > find.since and it.over == write.token)
+    is_own = not write.removes and (change.value, change.mark) == (write.value, write.mark)
+    return etcd, FORGOTTEN if change.at <= etcd.forgotten else change.at * is_own
 
 
-def _found_at(rules: Rules, etcd: Etcd, slot: int, find: store.Find) -> int:
-    """Return the index at which a search finds the write, or 0, or FORGOTTEN."""
-    write = find.write
-    if rules.v3:
-        index, mark = etcd.fences[slot]
-        return index if mark == write.mark else 0
-    if not write.token:
-        own = (change.at for change in etcd.changes if change.is_effect and change.mark == write.mark)
-        return FORGOTTEN if find.since < etcd.forgotten else next(own, 0)
-    [change] = (change for change in etcd.changes if change.over == write.token)
-    if (change.at if rules.search_any_history else write.token + 1) <= etcd.forgotten:
-        return FORGOTTEN
-    is_own = change.deletes if write.value is None else change.mark == write.mark
-    return change.at if is_own else 0
-
-
-# TLA+: Handled, AnswerTo
-def handle(rules: Rules, etcd: Etcd, slot: int, sender: Client) -> tuple[Etcd, Answer]:
-    """Carry out the request that a client wants. Return etcd after it, and the answer."""
-    match request := store.want(rules, sender):
-        case store.Write():
-            after = _written(rules, etcd, slot, request, sender)
-            return after, Answer(after.last if after != etcd else 0, fence=after.fences[slot][0])
-        case store.Cancel():
-            after = _cancelled(rules, etcd, slot, request)
-            return after, Answer(fence=after.fences[slot][0])
-        case store.Announce():
-            return etcd._replace(last=etcd.last + 1, announced=etcd.last + 1), Answer()
-        case store.Conclude():
-            return etcd._replace(last=etcd.last + 1, concluded=etcd.last + 1), Answer()
-        case store.Intend():
-            intents = etcd.intents | {request.mark} if request.is_declared else etcd.intents - {request.mark}
-            return etcd._replace(last=etcd.last + 1, intents=intents), Answer()
-        case store.ReadAnnouncement():
-            latest = max(etcd.concluded, etcd.announced if request.with_claims else 0)
-            return etcd, Answer(INTENDED if etcd.intents - {request.mark} else latest)
-        case store.ReadCancellation():
-            return etcd, Answer(cancelled_at(etcd, request.mark))
-        case store.Find():
-            return etcd, Answer(_found_at(rules, etcd, slot, request))
+# TLA+: Handled
+def handle(rules: Rules, etcd: Etcd, slot: int, sender: Client, request: Request) -> tuple[Etcd, Answer]:
+    """Carry out the request of a client. Return etcd after it, and the answer."""
+    if isinstance(request, store.Write):
+        after = _written(rules, etcd, slot, request, sender)
+        return after, Answer(after.last if after != etcd else 0, fence=after.fences[slot][0])
+    if isinstance(request, store.Find):
+        after, index = _search(rules, etcd, slot, request)
+        return after, Answer(index, fence=after.fences[slot][0])
     return etcd, Answer(entry=etcd.key._replace(read_at=etcd.last))
 
 
-# TLA+: Wakes, Overtakes
-def is_answered(etcd: Etcd, client: Client, request: Request) -> bool:
-    """Does etcd answer the request now? A watch needs an event, or a history that no longer has its index.
+# TLA+: TheirWriteOf
+def _as_theirs(etcd: Etcd, client: Client, write: store.Write) -> store.Write:
+    """PyTorch's write has no mark, and its swap compares the key's text in place of the token."""
+    has_text = write.token and (etcd.key.value, etcd.key.mark) == (client.old.value, client.old.mark)
+    return write._replace(mark=0, token=etcd.key.token if has_text else write.token)
 
-    Two deleters could overtake each other's claims forever. The model lets each do so once, and then lets it wait.
-    """
-    if isinstance(request, store.Watch):
-        return request.after < etcd.forgotten or any(request.after < change.at for change in etcd.changes)
-    claims = [it for it in etcd.changes if it.mark and it.over and not it.is_effect]
-    has_claimed = any(claim.mark == client.mark for claim in claims)
-    overtakes = any(claim.at == client.token == etcd.key.token and claim.mark != client.mark for claim in claims)
-    return not (client.pc == "claim" and has_claimed and overtakes)
+
+def _wakes(etcd: Etcd, watch: store.Watch) -> bool:
+    """A watch ends with an event, or if the history no longer has its index."""
+    return watch.after < etcd.forgotten or any(watch.after < change.at for change in etcd.changes)
 
 
 def moves(config: Config, etcd: Etcd, worker: Worker) -> Iterator[Move]:
     """Yield all steps that one client can take. The caller checks the budget."""
     slot, client = worker
-    for move in (
-        _calls(config, etcd, slot, client) if client.pc == IDLE else _requests(config.rules, etcd, slot, client)
-    ):
+    for move in (_calls if client.pc == IDLE else _requests)(config, etcd, slot, client):
         yield move._replace(worker=Worker(slot, move.worker))
 
 
-# TLA+: SetsDone
 def _calls(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator[Move]:
     """Yield the calls that an idle client can begin."""
-    sets = sum(change.is_effect and change.name == "set" for change in etcd.changes)
-    counted = etcd._replace(calls=etcd.calls - 1, began=(*etcd.began[:slot], sets, *etcd.began[slot + 1 :]))
     for call in (*MENU, Call("set", b"%d" % (slot + 1))):
-        if call.name in config.names:
-            yield Move(
-                "Start", counted, store.start(config.rules, call, etcd.calls * MARKS_PER_CALL, client.fence), "calls"
-            )
+        began = (*etcd.began[:slot], etcd.last * (call.name == "set"), *etcd.began[slot + 1 :])
+        counted = etcd._replace(calls=etcd.calls - 1, began=began)
+        if call.name in config.names and slot not in config.theirs:
+            yield Move("Start", counted, store.start(config.rules, call, etcd.calls, client.fence), "calls")
+        elif call.name in config.names and call.name in pytorch.NAMES:
+            yield Move("Start", counted, pytorch.start(call, etcd.calls), "calls")
 
 
-def _requests(rules: Rules, etcd: Etcd, slot: int, client: Client) -> Iterator[Move]:
+def _requests(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator[Move]:
     """Yield the ways in which the client's next request can end."""
-    request = store.want(rules, client)
-    after, answer = handle(rules, etcd, slot, client)
-    if is_answered(etcd, client, request):
-        yield Move(store.TABLE[client.pc].action, after, store.step(rules, client, answer), None, request, answer)
-    if isinstance(request, store.Write | store.Cancel | store.Announce | store.Intend | store.Conclude):
-        unsure = store.lost(rules, client)
-        yield Move("LoseReply", after, unsure, "lost_replies", request, answer)
+    rules, is_theirs, request = config.rules, slot in config.theirs, store.want(config.rules, client)
+    if is_theirs and isinstance(request, store.Write):
+        request = _as_theirs(etcd, client, request)
+    after, answer = handle(rules, etcd, slot, client, request)
+    if not isinstance(request, store.Watch) or _wakes(etcd, request):
+        stepped = (pytorch.step if is_theirs else store.step)(rules, client, answer)
+        yield Move(store.TABLE[client.pc].action, after, stepped, None, request, answer)
+    if is_theirs:
+        return
+    if client.pc == "write" or (client.pc == "find" and rules.v3):
+        yield Move("LoseReply", after, store.lost(client), "lost_replies", request, answer)
         delayed = etcd._replace(flying=etcd.flying | {Late(etcd.delays, slot, client)}, delays=etcd.delays - 1)
-        yield Move("Delay", delayed, unsure, "delays", request)
-    number = number_of(client.mark)
-    if client.pc in ("write", "cancel") and not effects_of(etcd, number):
-        etcd = etcd._replace(abandoned=etcd.abandoned | {(number, client.call)})
-    yield Move("GiveUp", etcd, store.give_up(client), "give_ups")
+        yield Move("Delay", delayed, store.lost(client), "delays", request)
+        if not effects_of(etcd, client.mark):
+            etcd = etcd._replace(abandoned=etcd.abandoned | {(client.mark, client.call)})
+    yield Move("GiveUp", etcd, store.ended(client, TIMED_OUT), "give_ups")
 
 
 def results_of(config: Config, etcd: Etcd, worker: Worker) -> dict[str, str | bool]:
@@ -291,18 +242,26 @@ def results_of(config: Config, etcd: Etcd, worker: Worker) -> dict[str, str | bo
     return {"type": type(worker.client.result).__name__, "is_true": bool(worker.client.result)}
 
 
+def _is_creating(client: Client) -> bool:
+    return client.has_tried and client.token == 0 and (client.pc == "write" or client.is_unsure)
+
+
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
-    """Return no keys, because none of them expires."""
-    return ()
+    """Return the key while this client's creation is unsettled, because a tombstone outlasts that."""
+    return ("key",) * _is_creating(worker.client)
 
 
+# TLA+: OutlastsCreations
 def environment(rules: Rules, etcd: Etcd, held: frozenset[str]) -> Iterator[Event]:
-    """Yield all steps that no client takes: a delayed request arrives, or etcd forgets its history."""
+    """Yield all steps that no client takes: a delayed request arrives, etcd forgets, or a tombstone expires."""
     for late in sorted(etcd.flying, key=lambda late: late.number):
-        after, answer = handle(rules, etcd, late.slot, late.sender)
         request = store.want(rules, late.sender)
+        after, answer = handle(rules, etcd, late.slot, late.sender, request)
         yield Event("Arrive", after._replace(flying=etcd.flying - {late}), None, None, request, answer)
     yield Event("Forget", etcd._replace(last=etcd.last + 1, forgotten=etcd.last + 1), "forgettings")
+    is_needed = held or any(_is_creating(late.sender) for late in etcd.flying)
+    if etcd.key.token and etcd.key.value is None and not (is_needed and rules.tombstones_last):
+        yield Event("Expire", _changed(etcd, Entry(), Client()), "expiries")
 
 
 def remember(rules: Rules, history: None, before: Etcd, after: Etcd) -> None:

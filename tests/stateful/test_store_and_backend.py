@@ -13,9 +13,9 @@ pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
 
 
 def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
-    """The store no longer cancels a creation whose reply has not come."""
+    """A deletion leaves no tombstone, so a late creation succeeds."""
     with closing(SimulatedTestbed(1, Symptom.RESET)) as testbed:
-        rules = testbed.module("rallypoint.model.store.operation").Rules(cancel_creations=False)
+        rules = testbed.module("rallypoint.model.store.operation").Rules(tombstones=False)
         monkeypatch.setattr(testbed.module("rallypoint.impl.store.v2")._Requests, "rules", rules)
     with pytest.raises(NotLinearizableError) as failure:
         V2StoreMachine.run(200, max_failures=1)

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from samples import sized
 
-from rallypoint.impl.store import exactly_once
-from rallypoint.impl.store import keyspace as etcd_keyspace
+from rallypoint.impl.store import exactly_once, retries
 from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy, is_write
 
 
@@ -47,7 +46,7 @@ class LossyNetwork(FaultProxy):
         self._loss, self.has_lost = MESSAGES[message], False
         try:
             with pytest.MonkeyPatch.context() as patch:  # These two waits would take most of the test's time.
-                patch.setattr(etcd_keyspace, "BACKOFF_PAUSES_S", (0.001, 0.1))
+                patch.setattr(retries, "BACKOFF_PAUSES_S", (0.001, 0.1))
                 if message == "write":  # The client searches etcd's history for a write that cannot be there.
                     patch.setattr(exactly_once, "HISTORY_WAIT_S", 0.01)
                 yield

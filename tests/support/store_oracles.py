@@ -11,7 +11,6 @@ from store_specification import BLOCKS, EMPTY, NO_NUMBER, DictStore, Register, W
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
 
-from rallypoint.impl.store.v2 import ANNOUNCEMENT, INTENTS
 from rallypoint.testing.calls.machine import OBSERVER, CallMachine
 from rallypoint.testing.calls.wire import ATTEMPT_S, HISTORY_EVENTS, Request
 from rallypoint.testing.linearizability import Operation
@@ -34,10 +33,6 @@ def is_creation(request):
 
 def has_created(call):
     return call.method == "set_state" and call.arguments[1] is None and bool(call.result) and call.result[2]
-
-
-def writes_record(requests, kind):
-    return any(request.kind == "write" and kind in request.target for request in requests)
 
 
 def has_missed_reply(call):
@@ -180,8 +175,9 @@ class StoreOracle(CallMachine):
                 self.ask("compare_set", key, b"", b"last")
 
     def clean_up(self):
-        if any(call.late for call in self.calls):
-            self.ask("discard_many", [key for key, value in self.seen.items() if value is not None])
+        """``discard_many`` is only for keys that no late request can write."""
+        method = "delete_many" if any(call.late for call in self.calls) else "discard_many"
+        self.ask(method, [key for key, value in self.seen.items() if value is not None])
 
     def explain(self, call):
         earlier, effect = None, partial(self.apply_in_pytorch, call) if call.client.startswith(PYTORCH) else apply
@@ -192,18 +188,12 @@ class StoreOracle(CallMachine):
                 yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
 
     def apply_in_pytorch(self, call, method, arguments, result, state):
-        """The exception: in an absent key, PyTorch's store can see a creation that arrives after it was cancelled."""
-        states = apply(method, arguments, result, state)
-        key = arguments[0][0] if method == "check" else arguments[0]
-        creators = (
-            it
-            for it in self.calls
-            if it.start < call.end and any(map(is_creation, it.late)) and key not in DictStore(state).values
-        )
-        for creation in (part[:2] for other in creators for part in split_writes(other) if part[1][0] == key):
-            (created,) = apply(*creation, ANY_RESULT, state)
-            states += [after if method in WRITES else state for after in apply(method, arguments, result, created)]
-        return states
+        """The exception: to the ``check`` of PyTorch's store, a key that ours has deleted is still there."""
+        if method == "check" and result is True:
+            writes = (part for other in self.calls if other.start < call.end for part in split_writes(other))
+            if any(part[0] in ("delete_key", "discard") and part[1][0] == arguments[0][0] for part in writes):
+                return [state]
+        return apply(method, arguments, result, state)
 
     def explain_delay(self, call, start):
         if call.method == "queue_pop" and call.arguments[1]:
@@ -225,18 +215,10 @@ class StoreOracle(CallMachine):
         return self.timeout, self.timeout * max(1, keys)
 
     def may_raise(self, call):
-        """The exception: the v2 API may have forgotten whose write has changed a key, and never says who deleted it.
-
-        An intent that stays and a late announcement of the call itself look like those of a rival.
-        """
-        if not (self.api == "v2" and has_missed_reply(call) and "may or may not" in str(call.error)):
-            return False
-        intents = [it for it in self.calls if it is not call and writes_record(it.requests, INTENTS)]
-        rivals = [*find_rivals(call, self.calls), *filter(has_missed_reply, intents)]
-        rivals = [it for it in rivals if written_keys(it) & written_keys(call)]
-        if len(call.foreign_events) >= HISTORY_EVENTS:
-            return bool(rivals) or writes_record(call.late, ANNOUNCEMENT)
-        return writes_record(call.requests, INTENTS) and any(it in intents for it in rivals)
+        """The exception: the v2 API may have forgotten whose write has changed a key."""
+        is_in_doubt = self.api == "v2" and has_missed_reply(call) and "may or may not" in str(call.error)
+        has_rival = any(written_keys(it) & written_keys(call) for it in find_rivals(call, self.calls))
+        return is_in_doubt and has_rival and len(call.foreign_events) >= HISTORY_EVENTS
 
 
 class BackendOracle(CallMachine):

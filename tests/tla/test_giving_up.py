@@ -29,7 +29,7 @@ MISTAKES = {
     "register-vanished": ("Lost", 'Wrong(x) == Ended(x, "unknown", x.token)', "StopHasCause"),
     "register-live": ("Refused", "Wrong(x) == x", "EventuallyReturns"),
     "late-node": ("ToAnnounce", 'Wrong(x) == "wait"', "EventuallyTold"),
-    "store-calls": ("Retry", 'Wrong(x) == Ended(x, "timed out")', "StopHasCause"),
+    "store-calls": ("Conclude", 'Wrong(x, index, fence) == Ended(x, "timed out")', "StopHasCause"),
 }
 
 

@@ -10,10 +10,11 @@ from rallypoint.model.store.operation import TABLE, Rules
 from rallypoint.model.store.system import Budget, Config
 from rallypoint.spec.declarations import switches
 from rallypoint.spec.protocols import STORE
+from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import twin_store
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.tlc import run_all, state_graph
+from rallypoint.tla.tools.tlc import run, run_all, state_graph
 from rallypoint.tla.tools.twin import model_graph
 
 pytestmark = pytest.mark.ci
@@ -23,7 +24,9 @@ HOLDING = [name for name, config in CONFIGS.items() if config.expected.verdict =
 OTHERS = [name for name, config in CONFIGS.items() if name not in HOLDING and config.time != "long"]
 
 
-@pytest.mark.parametrize("name", slow_except(HOLDING, "store-late-write", "store-forgotten", "store-v3-one-client"))
+@pytest.mark.parametrize(
+    "name", slow_except(HOLDING, "store-lost-reply", "store-beside-pytorch", "store-v3-one-client")
+)
 def test_tlc_and_the_model_have_the_same_graph(name):
     """TLC checks the refinement of AtomicStore in the same run. The states include what each call returns."""
     config = CONFIGS[name]
@@ -33,7 +36,7 @@ def test_tlc_and_the_model_have_the_same_graph(name):
     assert not difference, difference
 
 
-@pytest.mark.parametrize("name", slow_except(OTHERS, "store-released", "store-unverified-read"))
+@pytest.mark.parametrize("name", slow_except(OTHERS, "store-without-tombstones", "store-tombstone-as-value"))
 def test_tlc_has_the_verdict_of_the_manifest(name):
     [(_, result)] = run_all([CONFIGS[name].job()], parallel=1)
     assert CONFIGS[name].surprises(result) == []
@@ -43,7 +46,7 @@ def test_tlc_has_the_verdict_of_the_manifest(name):
 def test_a_planted_difference_is_found():
     config = CONFIGS["store-v3-one-client"]
     _, graph = state_graph(config.job())
-    planted = replace(twin_store.model_config(config), rules=Rules(v3=True, cancel_creations=False))
+    planted = replace(twin_store.model_config(config), rules=Rules(v3=True, close_fence=False))
     assert compare(graph, model_graph(planted, twin_store.tla_state))
 
 
@@ -58,8 +61,14 @@ def test_each_configuration_that_holds_checks_the_refinement_or_liveness():
 
 
 def test_every_action_happens():
-    budget = Budget(calls=2, delays=1, lost_replies=1, forgettings=1, give_ups=1)
-    configs = (Config(Rules(patience=patience), 1, budget, ("set", "wait", "delete_key")) for patience in (0, 2))
-    actions = {action for config in configs for action in Explorer(config).explore().actions}
-    faults = {"LoseReply", "Delay", "GiveUp", "Arrive", "Forget"}
-    assert actions == {"Start", *(row.action for row in TABLE.values()), *faults}
+    budget = Budget(calls=2, delays=1, lost_replies=1, forgettings=1, expiries=1, give_ups=1)
+    actions = Explorer(Config(Rules(), 2, budget, ("add", "wait", "delete_key"))).explore().actions
+    faults = {"LoseReply", "Delay", "GiveUp", "Arrive", "Forget", "Expire"}
+    assert set(actions) == {"Start", *(row.action for row in TABLE.values()), *faults}
+
+
+def test_tlc_runs_the_atomic_store_alone():
+    cfg = (SPEC_DIR / "AtomicStore.cfg").read_text(encoding="utf-8")
+    result = run(replace(CONFIGS["store-calls"].job(), module="AtomicStore", cfg=cfg, generated={}, coverage=False))
+    assert result.verdict == "holds"
+    assert result.states > 100

@@ -63,6 +63,7 @@ _LATER_CONSTANTS: Mapping[str, Mapping[str, Constant]] = {
     "Rendezvous3": {"Addresses": False, "LateGrants": 0},
     "Handover": {"HasAfterStep": False, "Drains": 0, "GiveUps": 0},
     "Lifetime": {"MayDie": False, "EarlyWord": False, "LateStop": False},
+    "Store": {"Theirs": [], "Expiries": 0},
 }
 
 

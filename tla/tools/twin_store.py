@@ -41,11 +41,9 @@ def _call(call: Call) -> dict[str, Any]:
 def _client(client: Client) -> Value:
     translated = {
         "call": _call(client.call),
-        "seen": _entry(client.seen),
         "old": _entry(client.old),
         "new": _value(client.new),
         "token": -1 if client.token is None else client.token,
-        "write": {"pc": client.write.pc, "unsure": client.write.unsure},
         "result": int(client.result) if isinstance(client.result, bool) else _value(client.result),
     }
     return canonical(client._asdict() | translated)
@@ -56,13 +54,11 @@ def tla_state(config: Config, state: State) -> tla.State:
     etcd = state.store
     record = {
         "key": _entry(etcd.key),
-        "changes": [{**change._asdict(), "found": _value(change.found)} for change in etcd.changes],
+        "changes": [{**it._asdict(), "value": _value(it.value), "found": _value(it.found)} for it in etcd.changes],
         "fences": dict(enumerate(etcd.fences)),
         "began": dict(enumerate(etcd.began)),
-        **{
-            name: getattr(etcd, name)
-            for name in ("last", "forgotten", "cancelled", "announced", "concluded", "intents")
-        },
+        "last": etcd.last,
+        "forgotten": etcd.forgotten,
     }
     return tla.State(
         {

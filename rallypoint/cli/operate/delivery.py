@@ -10,8 +10,8 @@ from contextlib import suppress
 from rallypoint.cli.shared.runs import TCPSTORE, Runs
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.core.version import RELEASE
-from rallypoint.impl.store.keyspace import HistoryLostError
-from rallypoint.impl.store.v2 import UnreadableError
+from rallypoint.impl.store.retries import HistoryLostError
+from rallypoint.impl.store.running import UnreadableError
 from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.etcd.document import CLOSED

@@ -17,7 +17,7 @@ from rallypoint.cli.status.report import WAITING, Member, Report, clock, span
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.dynamic.trace import Told, view_of
 from rallypoint.impl.etcd_options import OPTIONS
-from rallypoint.impl.store.keyspace import HistoryLostError
+from rallypoint.impl.store.retries import HistoryLostError
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport.etcd_address import Access, bracketed
 from rallypoint.impl.transport.etcd_http import NO_V2, Answer, EtcdHttp, Node

@@ -85,8 +85,6 @@ def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Seq
         modules = {file for config in configs for file in _module_files(config.module)}
         python = [change for change in changes if not change.is_tla and change.file in protocol_files(protocol)]
         tla = [change for change in changes if change.file in modules]
-        if protocol == STORE:
-            python, tla = ([it for it in side if _concerns_store(it)] for side in (python, tla))
         new_configs = [config for config in configs if _entry(config) != old_entries.get(config.name)]
         if python or tla or new_configs:
             new_properties = _checked(configs) - _checked(it for it in old if of_module(it.module) == protocol)
@@ -96,17 +94,6 @@ def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Seq
 
 def _checked(configs: Iterable[Config]) -> frozenset[str]:
     return frozenset(name for config in configs for name in (*config.invariants, *config.tlc_properties))
-
-
-def _concerns_store(change: Change) -> bool:
-    """The store uses a few of the register's definitions, and has others of the same names itself."""
-    users = {"model/register/operation.py": "model/store/operation.py", "tla/Register.tla": "tla/Store.tla"}
-    if change.file not in users or change.name == REST:
-        return True
-    names = re.findall(r"(?:\bregister\.|\bReg!)(\w+)", (ROOT / users[change.file]).read_text(encoding="utf-8"))
-    known = list(definitions_in(change.file).values())
-    used = _used_by((definition for definition in known if definition.name in names), known)
-    return change.after is None or any(definition.name == change.name for definition in used)
 
 
 def _entry(config: Config) -> Config:

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 from rallypoint.cli.status.report import Report
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.store.keyspace import KeySpace
-from rallypoint.impl.store.v2 import UnreadableError
+from rallypoint.impl.store.running import UnreadableError
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
 from rallypoint.model.core.codec import decode

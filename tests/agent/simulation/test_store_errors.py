@@ -52,9 +52,9 @@ def test_a_job_starts_restarts_and_ends_on_a_slow_store(backend, overload, conf)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("backend", "limit_s"), [(ETCD3, 130), (ETCD, 265)])
+@pytest.mark.parametrize(("backend", "limit_s"), [(ETCD3, 130), (ETCD, 150)])
 def test_a_large_job_restarts_on_a_slow_etcd_without_reading_the_keys_of_its_nodes_one_by_one(backend, limit_s):
-    """One more request for each node would add 26 s. On v2, rank 0 needs six for each node, to create two keys."""
+    """One more request for each node would add 26 s."""
     names = [f"N{number}" for number in range(24)]
     with SimulatedCluster(JobSpec(backend, 24, 24, max_restarts=1)) as cluster:
         start(cluster, names)

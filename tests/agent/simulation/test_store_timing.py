@@ -1,12 +1,12 @@
 """Calls of ``EtcdStore`` end in time beside a faster client and across outages, on the simulated clock."""
 
 import itertools
-import math
 from contextlib import closing
 
 import pytest
 from store_oracles import PYTORCH, StoreOracle
 
+from rallypoint.model.store.operation import MAX_DELAY_S, TOMBSTONE_TTL_S
 from rallypoint.testing.calls.machine import MAX_SLACK_S
 from rallypoint.testing.calls.wire import Call
 
@@ -67,12 +67,28 @@ def test_a_distant_client_deletes_a_key_that_changes_every_35_ms(rival, method):
             assert (call.result, call.error) == (True, None)
 
 
-def test_with_claims_alone_that_call_times_out(monkeypatch):
+def test_a_creation_is_not_repeated_after_its_tombstone_could_have_expired():
     clients = Clients()
+    clients.timeout = 10 * TOMBSTONE_TTL_S
     with closing(clients.testbed) as testbed:
-        rules = testbed.module("rallypoint.model.store.operation").Rules(patience=math.inf)
-        monkeypatch.setattr(testbed.module("rallypoint.impl.store.v2")._Requests, "rules", rules)
-        assert "not done in time" in str(delete_beside_a_writer(clients, PYTORCH, "set").error)
+        clients.call("A", "add", "k", 1, faults=["write: reply lost", "next: held for 4 steps"])
+        clients.member_stalls(member=0, how="is down", seconds=2 * TOMBSTONE_TTL_S)
+        [call] = (call for call in clients.calls if call.method == "add")
+        testbed.wire.break_connections([call])
+        testbed.run_until(lambda: call.has_ended, TOMBSTONE_TTL_S)
+        assert "may have taken effect" in str(call.error)
+        assert call.end - call.start == pytest.approx(MAX_DELAY_S, abs=1)
+
+
+def test_a_read_of_64_keys_takes_at_most_three_round_trips():
+    clients, keys = Clients(), [str(number) for number in range(64)]
+    with closing(clients.testbed) as testbed:
+        clients.ask("multi_set", keys, keys)
+        clients.move_away("A")
+        call = clients.run_program("A", lambda store: store.multi_get(keys))
+        testbed.run_until(lambda: call.has_ended, 60)
+        assert call.result == [key.encode() for key in keys]
+        assert call.end - call.start < 3 * ROUND_TRIP_S
 
 
 def test_a_wait_gets_the_slack_for_a_slow_etcd_once_and_not_for_each_key():

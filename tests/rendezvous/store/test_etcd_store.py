@@ -23,11 +23,11 @@ from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as UpstreamStore
 
 import rallypoint.impl.etcd_store
+from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
-from rallypoint.impl.store import keyspace as etcd_keyspace
-from rallypoint.impl.store.exactly_once import OutOfTimeError
-from rallypoint.impl.store.v2 import CANCELLATION, AgentKeyValue, KeyValue
+from rallypoint.impl.store import running
+from rallypoint.impl.store.v2 import AgentKeyValue, KeyValue
 from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
@@ -58,8 +58,9 @@ def test_our_store_and_pytorchs_read_each_others_values(
 ) -> None:
     client = etcd_server.get_client()
     theirs: Any = UpstreamStore(client, prefix, timedelta(seconds=5))
-    etcd_store.set("k", "v")
-    assert client.read(f"{prefix}/{b64encode(b'k').decode()}").value == b64encode(b"v").decode()
+    for value in (b"u", b"v", b"v"):
+        etcd_store.set("k", value)
+        assert client.read(f"{prefix}/{b64encode(b'k').decode()}").value == b64encode(value).decode()
     assert theirs.get("k") == b"v"
     for value in ("", "a", "ab", "abc", b"\x00\xff\xfe"):  # every length of padding, before a mark
         etcd_store.append("a", value)
@@ -101,18 +102,71 @@ def test_a_foreign_key_is_ignored_and_a_foreign_value_is_an_error(
 def test_a_value_too_large_for_etcd_is_an_error(etcd_store: EtcdStore) -> None:
     etcd_store.set("k", b"x" * 3_000_000)
     assert len(etcd_store.get("k")) == 3_000_000
-    with pytest.raises(dist.DistNetworkError, match=r"too large for etcd: 16000000 bytes .* below 10 MB"):
+    with pytest.raises(dist.DistNetworkError, match=r"too large for etcd: 12000000 bytes .* within 7864000"):
         etcd_store.set("k", b"x" * 12_000_000)
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("size", [1_600_000, 12_000_000])
+@pytest.mark.parametrize("size", [1_600_000, 5_000_000])
 def test_a_value_too_large_for_etcd_is_an_error_at_once_over_v3(http: EtcdHttp, prefix: str, size: int) -> None:
     """Etcd refuses the first, gRPC the second before etcd sees it."""
     store = EtcdStore(Etcd3Http(http.access), prefix, timedelta(days=1))  # A retry until the timeout would hang.
     with pytest.raises(dist.DistNetworkError, match=rf"large.*about {size // 10**6}\d+ bytes.*1572864 unless"):
         store.set("k", b"x" * size)
     store.set("k", "small")
+
+
+@pytest.mark.parametrize("client", [EtcdHttp, Etcd3Http])
+@pytest.mark.parametrize(("key", "value", "what"), [(1_000_000, 1, "key"), (1, 70_000_000, "value")])
+def test_what_is_far_too_large_is_not_sent(proxy, prefix, client, key, value, what):
+    store = EtcdStore(client(Access(((proxy.host, proxy.port),))), prefix)
+    with pytest.raises(dist.DistNetworkError, match=f"the {what} is too large") as caught:
+        store.set("k" * key, b"x" * value)
+    assert len(str(caught.value)) < 300
+    assert not any(map(is_write, proxy.seen()))
+
+
+@pytest.mark.v3
+def test_a_call_for_many_keys_on_v3_reads_exactly_those_in_one_request(server, prefix):
+    keys = [f"{number}/key" for number in range(64)]
+    with FaultProxy(("127.0.0.1", server.get_port())) as proxy:
+        store = EtcdStore(Etcd3Http(Access(((proxy.host, proxy.port),))), prefix)
+        store.multi_set([*keys, "3/large"], [*keys, "x" * 100_000])
+        before = len(proxy.seen())
+        assert store.multi_get(keys) == [key.encode() for key in keys]
+        [request] = proxy.seen()[before:]
+    assert b"range_end" not in request.body
+
+
+def test_an_interrupt_ends_the_threads_of_a_call_for_many_keys(http, prefix, monkeypatch):
+    call, sent, interrupted = http.call, [], threading.Event()
+
+    def interrupt_the_caller(*request):
+        sent.append(request)
+        if threading.current_thread() is threading.main_thread():
+            raise KeyboardInterrupt
+        interrupted.wait(20)
+        return call(*request)
+
+    monkeypatch.setattr(http, "call", interrupt_the_caller)
+    with pytest.raises(KeyboardInterrupt):
+        EtcdStore(http, prefix).wait(map(str, range(1000)))
+    threads = [thread for thread in threading.enumerate() if thread.name == "rallypoint-store"]
+    interrupted.set()
+    for thread in threads:
+        thread.join(20)
+    assert threads
+    assert not any(thread.is_alive() for thread in threads)
+    assert len(sent) <= len(threads) + 1
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["ascending", "descending"])
+def test_a_wait_for_keys_that_come_one_by_one_reads_each_a_few_times(http, proxy, prefix, order, monkeypatch):
+    keys, writer = [f"{number:03}" for number in range(64)], EtcdStore(http, prefix)
+    store, coming = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix), iter(keys[::order])
+    monkeypatch.setattr(store._kv, "await_change", lambda *_: writer.set(next(coming), ""))
+    store.wait(keys)
+    assert len(proxy.seen()) <= 5 * len(keys)
 
 
 @pytest.mark.covers("S-I", "R27")
@@ -146,7 +200,7 @@ def test_the_requests_per_member_do_not_grow_with_the_job(proxy: FaultProxy, pre
         store.set(f"rank{number}", "address")
         store.add("arrived", 1)
     store.wait([f"rank{number}" for number in range(members)])
-    assert len(proxy.seen()) <= 6 * members + 1  # Each of the new keys also needs a confirmation.
+    assert len(proxy.seen()) <= 5 * members
 
 
 @pytest.mark.covers("R27")
@@ -159,7 +213,7 @@ def test_a_barrier_reads_two_small_keys(proxy: FaultProxy, prefix: str, etcd_sto
         etcd_store.barrier("b", 2)
         waiting.result(10)
     names = {f"{prefix}/{b64encode(key).decode()}" for key in (b"b/num_members", b"b/last_member")}
-    assert {one.key for one in proxy.seen() if CANCELLATION not in one.key} <= names
+    assert {one.key for one in proxy.seen()} <= names
 
 
 # Waiting
@@ -294,7 +348,7 @@ def test_an_etcd_without_v2_is_named() -> None:
 
 def test_a_wait_is_aborted_when_the_round_ends(etcd_store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([False, True])
-    monkeypatch.setattr(rallypoint.impl.etcd_store, "LOOK", 0.1)
+    monkeypatch.setattr(rallypoint.impl.etcd_store, "ABORT_CHECK_INTERVAL_S", 0.1)
     etcd_store.should_abort = lambda: next(answers)
     with pytest.raises(DistStoreError, match="the round ended while this node waited for k"):
         etcd_store.wait(["k"], timedelta(seconds=60))
@@ -379,7 +433,7 @@ def test_a_pause_after_a_refused_write_ends_by_the_deadline(
         space.put(names, os.urandom(8), deadline)  # so the write that follows is refused
         return b"mine"
 
-    monkeypatch.setattr(etcd_keyspace, "random", SimpleNamespace(uniform=lambda *_: 1 if len(pauses) < 5 else 3600))
+    monkeypatch.setattr(running, "random", SimpleNamespace(uniform=lambda *_: 1 if len(pauses) < 5 else 3600))
     with pytest.raises(OutOfTimeError):
         space.update(names, overtaken, deadline)
     assert len(pauses) > 5

@@ -1,5 +1,6 @@
 """EtcdStore on a real etcd when a request arrives after its call has returned, or when etcd forgets its history."""
 
+import binascii
 import itertools
 import json
 import time
@@ -19,7 +20,7 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import FORM, EtcdHttp
 from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
-from rallypoint.model.store.operation import Rules
+from rallypoint.model.store.operation import TOMBSTONE_TTL_S
 
 each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
 
@@ -107,7 +108,7 @@ def test_extra_data_is_not_written_again_after_a_lost_reply(network, server, pre
     assert other.load_extra_data(1, "k") == "after second"
 
 
-def test_a_read_of_many_keys_ignores_a_late_creation(network, server, prefix):
+def test_a_read_of_many_keys_finds_no_deleted_key(network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
     network.fault = Fault.DROP_REQUEST
     store.set("k", "1")
@@ -168,57 +169,82 @@ def test_a_lost_creation_is_repeated_on_a_busy_etcd_unless_the_key_may_have_been
 def test_a_deletion_without_a_reply_succeeds_on_a_busy_etcd(network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
     other.multi_set(["k", "another key"], ["1", "2"])
-    network.picks = lambda exchange: exchange.method == "DELETE"
     network.fault = Fault.DROP_REPLY
     network.meanwhile = lambda: (other.delete_key("another key"), forget_history(server, prefix))
     assert store.delete_key("k") is True
 
 
-@pytest.mark.parametrize("rival", ["ours", "PyTorch's"])
-def test_a_set_ends_although_a_faster_client_sets_the_key_all_the_time(rival, network, server, prefix):
+@pytest.mark.parametrize(("rival", "text"), [("ours", "step {}"), ("PyTorch's", "{}")])
+def test_a_set_ends_although_a_faster_client_sets_the_key_all_the_time(rival, text, network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
     if rival != "ours":
         other = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix)
-    values = map(str, itertools.count())
+    values = map(text.format, itertools.count())
     network._decide = lambda *_: other.set("k", next(values))
     store.set_timeout(timedelta(seconds=10))
     store.set("k", "mine")
     assert len(network.seen()) <= 5
 
 
-def refuse_claims(network, rival):
-    """Let the rival add to the key before each request that would claim it."""
-
-    def decide(exchange, client):
-        if exchange.method == "PUT" and "prevIndex" in exchange.form:
-            rival.add("k", 1)
-        return Network._decide(network, exchange, client)
-
-    network._decide = decide
+def test_a_set_is_not_lost_beside_an_add_of_pytorchs_store(network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    theirs = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix)
+    other.set("k", "1")
+    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: theirs.add("k", 1)
+    store.set("k", "10")
+    assert other.get("k") == b"10"
 
 
-@pytest.mark.parametrize("fault", [None, Fault.DROP_REQUEST, Fault.DROP_REPLY])
-def test_a_deletion_without_a_claim_survives_a_lost_message(fault, network, server, prefix):
-    store, rival = open_stores("v2", network, server, prefix)
-    refuse_claims(network, rival)
-    network.picks = lambda exchange: exchange.method == "DELETE"
-    for _ in range(2):  # The second call would be in doubt if the first had left its intent.
-        rival.set("k", "0")
-        network.fault = fault
-        assert store.delete_key("k") is True
-        assert rival.list_keys() == []
+def test_a_late_add_counts_once_beside_pytorchs_store(network, server, prefix):
+    store, _ = open_stores("v2", network, server, prefix)
+    theirs, sums = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix), []
+    network.fault = Fault.DROP_REQUEST
+    network.meanwhile = lambda: (network.deliver_lost_request(), sums.append(theirs.add("k", 1)))
+    assert (store.add("k", 1), sums, theirs.get("k")) == (1, [2], b"2")
 
 
-def test_of_two_deletions_without_claims_only_one_returns_true(network, server, prefix, monkeypatch):
-    monkeypatch.setattr("rallypoint.impl.store.v2._Requests.rules", Rules(patience=0))
+@pytest.mark.parametrize(("fault", "results"), [(Fault.DROP_REQUEST, [True, False]), (Fault.DROP_REPLY, [False, True])])
+def test_of_two_deletions_only_one_returns_true(fault, results, network, server, prefix):
     store, rival = open_stores("v2", network, server, prefix)
     rival.set("k", "0")
-    results = []
-    network.picks = lambda exchange: exchange.method == "DELETE"
-    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: results.append(rival.delete_key("k"))
-    with pytest.raises(DistStoreError, match="may or may not"):
-        store.delete_key("k")
-    assert results == [True]
+    found = []
+    network.fault, network.meanwhile = fault, lambda: found.append(rival.delete_key("k"))
+    found.append(store.delete_key("k"))
+    assert found == results
+
+
+def test_only_a_tombstone_expires(network, server, prefix):
+    store, _ = open_stores("v2", network, server, prefix)
+    client = etcd.Client("127.0.0.1", server.get_port())
+    store.set("k", "1")
+    store.delete_key("k")
+    assert client.read(f"{prefix}/aw==").ttl == pytest.approx(TOMBSTONE_TTL_S, abs=60)
+    with pytest.raises(binascii.Error):
+        PyTorchStore(client, prefix).get("k")
+    store.set("k", "2")
+    assert client.read(f"{prefix}/aw==").ttl is None
+
+
+def test_the_values_that_release_0_6_0_has_stored_are_read(network, server, prefix):
+    """The samples are in the order of their writes. A creation after its cancellation counts as absent."""
+    client, mark = etcd.Client("127.0.0.1", server.get_port()), ",:;!~^*()[]{}<>."
+    stored = {
+        "YQ==": f"MQ=={mark}",  # add
+        "Yg==": f"Mg=={mark},",  # set over a value
+        "Yw==": f"Mw=={mark}:",  # a deletion that was begun
+        "ZA==": f"NA=={mark}.",  # a creation
+        "~c~123456789abcdef0": "",
+        "ZQ==": f"NQ=={mark}.",  # a late creation
+        "_deleted-7": "",
+        "_deleting-7/concluded": "",
+    }
+    for name, text in stored.items():
+        client.write(f"{prefix}/{name}", text)
+    store, _ = open_stores("v2", network, server, prefix)
+    for reader in (store, EtcdStore(AgentKeyValue(store.client, prefix), prefix)):
+        assert reader.read_many(list("abcde")) == [b"1", b"2", b"3", b"4", None]
+        assert sorted(reader.list_keys()) == list("abcd")
+    assert [store.add(key, 10) for key in "abcde"] == [11, 12, 13, 14, 10]
 
 
 def test_set_repairs_a_corrupt_value(network, server, prefix):
@@ -248,10 +274,12 @@ def test_a_late_creation_under_one_name_of_a_key_does_not_hide_the_other(network
     assert other.read_many(["ab?xyz"]) == [b"1"]
 
 
-def test_a_wait_for_several_keys_does_not_believe_a_member_that_lags(http, prefix, monkeypatch):
-    store = EtcdStore(http, prefix)
-    store.multi_set(["a", "b"], ["1", "old"])
-    outdated, call = http.call("GET", f"{prefix}/Yg==", {}, time.monotonic() + 20), http.call
-    store.set("b", "new")
-    monkeypatch.setattr(http, "call", lambda *request: outdated if request[2] else call(*request))
-    assert store.multi_get(["a", "b"]) == [b"1", b"new"]
+@pytest.mark.parametrize("read", ["multi_get", "read_many"])
+def test_no_read_of_several_keys_is_older_than_the_one_before_it(read, http, prefix, monkeypatch):
+    store, call = EtcdStore(http, prefix), http.call
+    store.multi_set(["data", "flag"], ["old", "old"])
+    outdated = [call("GET", f"{prefix}/ZGF0YQ==", {}, time.monotonic() + 20)]
+    store.multi_set(["data", "flag"], ["new", "new"])
+    monkeypatch.setattr(http, "call", lambda *it: outdated.pop() if outdated and "ZGF0YQ" in it[1] else call(*it))
+    assert getattr(store, read)(["flag", "data"]) == [b"new", b"new"]
+    assert not outdated

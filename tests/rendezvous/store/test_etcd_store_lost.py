@@ -76,7 +76,7 @@ def test_a_write_with_an_unknown_outcome_is_an_error_and_is_not_repeated(
         result = pool.submit(store.add, "k", 1)
         proxy.await_seen(lambda one: one.fault is Fault.DROP_REPLY and one.status is not None)
         etcd_store.set("k", "100")
-        list(pool.map(lambda number: etcd_store.set(f"noise{number}", ""), range(510)))
+        list(pool.map(lambda number: etcd_store.set(f"noise{number}", ""), range(1010)))
         gate.set()
         with pytest.raises(DistStoreError, match="may or may not"):
             result.result(10)
