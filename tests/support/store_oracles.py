@@ -18,7 +18,7 @@ from rallypoint.testing.linearizability import Operation
 PYTORCH = "PyTorch"
 """The client that uses PyTorch's own classes. It gets no faults, because it is known not to survive them."""
 AGENT = "B"
-"""The client whose store reads many keys with one request, as that of our agents does."""
+"""On v2, this client has the store of our agents. It reads many keys with one request, and writes them in any order."""
 CLONE = "C"
 PREFIX, RUN_ID, TTL_S = "/store", "run", 10**6
 OLD_KEYS, FOREIGN_KEY = [f"torch.rendezvous.{RUN_ID}.0/{key}" for key in "ab"], f"torch.rendezvous.{RUN_ID}.1.0/a"
@@ -183,7 +183,9 @@ class StoreOracle(CallMachine):
         earlier, effect = None, partial(self.apply_in_pytorch, call) if call.client.startswith(PYTORCH) else apply
         for part in split(call):
             if part[0] in WRITES:
-                yield (earlier := call.as_operation(partial(effect, *part), after=earlier, key=find_key(*part)))
+                write = call.as_operation(partial(effect, *part), after=earlier, key=find_key(*part))
+                earlier = None if self.api == "v2" and call.client.startswith(AGENT) else write
+                yield write
             else:
                 yield call.as_operation(partial(effect, *part), is_read=True, key=find_key(*part))
 

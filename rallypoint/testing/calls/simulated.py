@@ -167,4 +167,5 @@ class SimulatedTestbed(Testbed):
 
     def _note_sender(self, connection: Socket) -> None:
         if isinstance(member := self._etcd.members.get(connection.peer.process), _WiredMember):
-            member.senders[connection.peer] = self._calls[current_task()]
+            task = current_task()  # A call for many keys starts threads of its own.
+            member.senders[connection.peer] = self._calls[task.parent or task]

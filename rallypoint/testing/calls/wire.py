@@ -117,7 +117,8 @@ class Request(NamedTuple):
     def kind(self) -> str:
         if self.target == "/v3/watch" or "wait=true" in self.target:
             return "watch"
-        return "read" if self.method == "GET" or self.target == "/v3/kv/range" else "write"
+        is_v3_read = self.target == "/v3/kv/range" or (self.target == "/v3/kv/txn" and "request_put" not in self.body)
+        return "read" if self.method == "GET" or is_v3_read else "write"
 
     def timeout_reply(self, symptom: Symptom = Symptom.ERROR) -> bytes:
         """Return what etcd or a proxy answers in place of the result. The request may still be committed."""
