@@ -19,7 +19,7 @@ from rallypoint.tla.tools.modules import read_source, settable
 from rallypoint.tla.tools.tlc import Job
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
-_LATER_DEFINITIONS = ("StopHasCause", "ResultsOf", "OneTokenPerState")
+_LATER_DEFINITIONS = ("StopHasCause", "ResultsOf", "OneTokenPerState", "UnguardedRoundIsBroken")
 """The manifests name these, but a stored copy of the modules may lack them, and is then checked without them."""
 
 

@@ -62,7 +62,7 @@ _LATER_CONSTANTS: Mapping[str, Mapping[str, Constant]] = {
     "Rendezvous": {"Addresses": False, "Delays": 0},
     "Rendezvous3": {"Addresses": False, "LateGrants": 0},
     "Handover": {"HasAfterStep": False, "Drains": 0, "GiveUps": 0},
-    "Lifetime": {"MayDie": False, "EarlyWord": False, "LateStop": False},
+    "Lifetime": {"MayDie": False, "EarlyWord": False, "LateStop": False, "MayEnd": False, "EarlyDismissal": False},
     "Store": {"Theirs": [], "Expiries": 0},
 }
 
