@@ -14,7 +14,7 @@ from scripted_jobs import (
 )
 
 from rallypoint.testing.campaign import simulate
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec, Outcome
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
 from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.kernel import current_process
@@ -259,3 +259,33 @@ def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
         cluster.inject(Fault(FaultKind.CUT_STORE, "B", 12))
         assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 2, 500)
         assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2])
+
+
+@pytest.mark.parametrize("backend", [C10D, ETCD3])
+@pytest.mark.parametrize("saver", "AB")
+@pytest.mark.parametrize("is_agent_killed", [False, True])
+def test_a_last_save_outlasts_the_failure_of_its_job_and_the_workers_lifetime(backend, saver, is_agent_killed):
+    (other,) = set("AB") - {saver}
+    with punctual_cluster(JobSpec(backend, 2, 2, max_restarts=0)) as cluster:
+        start(cluster, "AB", **{saver: NodeSpec(finish_s=200), other: NodeSpec(finish_s=10)})
+        cluster.finish_training()
+        cluster.advance(2)
+        cluster.inject(Fault(FaultKind.FAIL_WORKER, other))
+        cluster.advance(20)
+        assert cluster.exit_codes() == {other: 1}, cluster.timeline()
+        if is_agent_killed:
+            cluster.inject(Fault(FaultKind.KILL_AGENT, saver))
+        cluster.advance(200)
+        assert [it.outcome for it in cluster.workers() if it.node == saver] == [Outcome.FINISHED], cluster.timeline()
+        assert is_agent_killed or cluster.exit_codes()[saver] == 1
+
+
+@pytest.mark.parametrize("backend", [C10D, ETCD3])
+def test_a_last_save_outlasts_the_grace_period_for_a_lost_node(backend):
+    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+        start(cluster, "AB", A=NodeSpec(finish_s=100), B=NodeSpec(finish_s=10))
+        cluster.finish_training()
+        cluster.advance(2)
+        cluster.inject(Fault(FaultKind.KILL, "B"))
+        cluster.advance(100)
+        assert [it.outcome for it in cluster.workers() if it.node == "A"] == [Outcome.FINISHED], cluster.timeline()

@@ -199,12 +199,16 @@ def job_had_failed(history: History, worker: Worker) -> bool:
 
 @ENDINGS.add("WorkersEndWithAgent", workers_of_ended_agents, unless=[job_had_failed])
 def workers_end_with_their_agent(history: History, worker: Worker) -> Iterator[str]:
-    """Workers end within a second of their agent, or with the stop in which it has died."""
+    """Workers that run when their agent dies end with their children, within a second or with the stop under way."""
     alive_at = history.cluster.now if worker.ended_at is None else worker.ended_at
     stop_s = limits.SHUTDOWN_TIMEOUT_S if _may_have_died_in_stop(history, worker) else 0
     deadline = history.nodes[worker.node].exited_at + stop_s + 1 + history.cluster.slack_s
     if alive_at > deadline:
         yield f"the worker with rank {worker.rank} has outlived {worker.node}"
+    was_running = alive_at >= history.nodes[worker.node].exited_at
+    for child in children_of(history, worker.node) if history.cluster.is_simulated and was_running else ():
+        if child.worker is worker and min(child.ends_at, history.cluster.now) > deadline:
+            yield f"a child of the worker with rank {worker.rank} has outlived {worker.node}"
 
 
 def _was_cut_off(history: History, name: str, time: float) -> bool:
