@@ -71,7 +71,7 @@ def test_the_save_is_completed_and_a_new_agent_starts_its_worker_only_then(keep_
         output = stack.enter_context(log.open("a"))
 
         def start_agent():
-            launch = ["--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}"]
+            launch = ["--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}", "--rdzv-id=job"]
             launch += [f"--rdzv-conf=keep_workers={keep_workers}", "train.py"]
             command = [sys.executable, "-m", "torch.distributed.run", *launch]
             agent = stack.enter_context(subprocess.Popen(command, cwd=folder, stderr=output))
