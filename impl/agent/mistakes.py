@@ -31,7 +31,7 @@ _CHECKING_FUNCTIONS = (
 _FOREIGN_ARGUMENTS = (AttributeError, TypeError)
 """Launchers such as accelerate fill in torchrun's arguments themselves, with any types. Advice must not fail them."""
 _BACKEND_NAMES = ("rallypoint", *(f"rallypoint-{name}" for name in BACKENDS))
-_LOOPBACK = re.compile(r"(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?")
+_LOOPBACK = re.compile(r"(https?://)?(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?/?")
 
 
 def explain_rejections() -> None:

@@ -27,6 +27,7 @@ from rallypoint.impl.transport.etcd_endpoints import (
     EtcdUnavailable,
     MissingApiError,
     Request,
+    UnfitAddressError,
     no_quorum_error,
 )
 from rallypoint.impl.transport.watches import WATCH_REPLY_S
@@ -59,7 +60,17 @@ PROXY_LIMIT = "the request is too large for a proxy in front of it (nginx: clien
 UNFIT_MEMBER = ("not supported for learner", "not capable", "not leader")
 _BRANCHES = ("failure", "success")  # of a transaction, by whether its compares held
 FULL = "compact and defragment it, then disarm the alarm"
-NO_V3 = "name an etcd from 3.4 on that serves the v3 API as JSON (--enable-grpc-gateway, which is the default)"
+NO_V3 = (
+    "name an etcd from 3.4 on with its JSON gateway (--enable-grpc-gateway). A configuration file needs "
+    "`enable-grpc-gateway: true`, and `etcd grpc-proxy` has no gateway"
+)
+# The gateway is a client of its own etcd. With TLS 1.3 it may only see that connection end, as at any shutdown.
+GATEWAY_REFUSED = ("remote error: tls", "certificate authentication failed")
+GATEWAY_CUT_OFF = ("broken pipe", "connection closed", "closed connection", "connection reset")
+OWN_CERTIFICATE = (
+    "the gateway connects to etcd with etcd's own certificate (--cert-file), so that must allow clientAuth, come from "
+    "--trusted-ca-file, and pass any --client-cert-allowed-hostname"
+)
 
 
 class TooLargeError(UnusableError):
@@ -348,6 +359,10 @@ def _refusal(code: int, reason: str, where: str) -> Refusal:
         raise MissingApiError("this server has no v3 API", where, NO_V3)
     if code in REFUSED and not any(text in reason for text in UNFIT_MEMBER):
         return Refusal(code, reason)
+    if any(text in reason for text in GATEWAY_REFUSED):
+        raise UnfitAddressError(f"etcd refuses its own JSON gateway: {reason[:200]}", where, OWN_CERTIFICATE)
     if "no leader" in reason:
         raise no_quorum_error(where)
-    raise EtcdUnavailable(f"etcd at {where} says: {reason[:200]}", maybe_applied=True)
+    is_cut_off = where.startswith("https:") and any(text in reason for text in GATEWAY_CUT_OFF)
+    hint = f"; if that is always so: {OWN_CERTIFICATE}" if is_cut_off else ""
+    raise EtcdUnavailable(f"etcd at {where} says: {reason[:200]}{hint}", maybe_applied=True)

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rallypoint.impl.transport.credentials import read_password
-from rallypoint.impl.transport.etcd3_http import NO_V3, Etcd3Http
-from rallypoint.impl.transport.etcd_address import Access, parse_endpoints
-from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.impl.transport.credentials import PasswordRefusedError, read_password
+from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd_address import Access, parse_endpoints, protocol_of
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable, UnfitAddressError
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.errors import UnusableError
 
@@ -26,7 +26,7 @@ def access_of(params: RendezvousParameters, protocol: str) -> Access:
 
 
 def access_to(endpoint: str, protocol: str, config: Mapping[str, Any]) -> Access:
-    """``endpoint``: HOST[:PORT],...; "" is localhost.
+    """``endpoint``: as ``parse_endpoints`` takes it; "" is localhost. If it begins with https://, that is the protocol.
 
     Raises ValueError for an endpoint that is none, and for a password that cannot be told.
     """
@@ -36,7 +36,7 @@ def access_to(endpoint: str, protocol: str, config: Mapping[str, Any]) -> Access
             raise ValueError(f"not a host: {host!r}")
     return Access(
         endpoints=endpoints,
-        protocol=protocol,
+        protocol=protocol_of(endpoint, protocol),
         ca_cert=config.get("ca_cert") or config.get("cacert"),
         cert=config.get("ssl_cert") or config.get("cert"),
         key=config.get("ssl_cert_key") or config.get("key"),
@@ -56,11 +56,9 @@ def is_v2_unprotected(http: EtcdHttp, key: str, deadline: float) -> bool:
     ):
         try:
             http3.check(key, deadline)
-        except EtcdUnavailable:
+        except (EtcdUnavailable, UnfitAddressError):
             return False
-        except UnusableError as error:
-            if error.todo == NO_V3:
-                return False
+        except UnusableError:
             with contextlib.suppress(EtcdUnavailable, UnusableError):
                 http2.check(key, deadline)
                 return True
@@ -68,11 +66,19 @@ def is_v2_unprotected(http: EtcdHttp, key: str, deadline: float) -> bool:
 
 
 def check_password(http: EtcdHttp, key: str) -> None:
-    """Have the v3 API check the user's password where the v2 API checks none. Raises UnusableError if it is wrong."""
+    """Have the v3 API check the user's password where the v2 API checks none. Raises UnusableError if it is wrong.
+
+    The job does not need the v3 API, so any other failure there says nothing.
+    """
     deadline = time.monotonic() + 2 * http.attempt_timeout
     if http.access.username is not None and is_v2_unprotected(http, key, deadline):
-        with contextlib.closing(Etcd3Http(http.access)) as http3, contextlib.suppress(EtcdUnavailable):
-            http3.log_in(deadline)
+        with contextlib.closing(Etcd3Http(http.access)) as http3:
+            try:
+                http3.log_in(deadline)
+            except PasswordRefusedError:
+                raise
+            except (EtcdUnavailable, UnusableError):
+                pass
 
 
 def _password(config: Mapping[str, Any]) -> str | None:

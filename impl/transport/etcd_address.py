@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,25 +55,46 @@ def bracketed(host: str) -> str:
 
 
 def parse_endpoints(text: str, default_port: int = 2379) -> tuple[tuple[str, int], ...]:
-    """("host", port) pairs of ``HOST[:PORT],...``; IPv6 addresses in brackets, or bare without a port.
+    """Return the hosts and ports of ``[http[s]://]HOST[:PORT][/],...``. An IPv6 address needs brackets before a port.
 
     Raises ValueError for anything else, without what may be a password: ``USER:PASSWORD@HOST`` with a mistyped @.
     """
+    return tuple((url.hostname or "", default_port if url.port is None else url.port) for url in _urls(text))
+
+
+def protocol_of(text: str, protocol: str) -> str:
+    """Return the protocol of these endpoints, given that of the options. Raises ValueError if they contradict."""
+    schemes = {url.scheme for url in _urls(text)}
+    if "https" in schemes:
+        protocol = "https"
+    if "http" in schemes and protocol == "https":
+        raise ValueError("an endpoint begins with http://, but the protocol is https: write https:// in all of them")
+    return protocol
+
+
+def _urls(text: str) -> list[SplitResult]:
     if "@" in text:
         raise ValueError("not HOST:PORT: a user and a password are options of their own")
-    return tuple(_endpoint(part.strip(), default_port) for part in text.split(",") if part.strip())
+    return [_url(part.strip()) for part in text.split(",") if part.strip()]
 
 
-def _endpoint(text: str, default_port: int) -> tuple[str, int]:
-    host, colon, _ = text.partition(":")
-    wrong = ValueError(f"not HOST:PORT: {host + colon + '...' * len(colon)!r}")
+def _url(text: str) -> SplitResult:
+    scheme, _, place = text.rpartition("://")
+    host, colon, _ = place.partition(":")
+    wrong = f"not HOST:PORT: {host + colon + '...' * len(colon)!r}"
+    if scheme.lower() not in ("", "http", "https"):
+        raise ValueError(f"{wrong}; only http:// or https:// may come before the host")
+    if place.count(":") > 1 and not place.startswith("["):
+        if re.search(r"[^:]:\d{4,}/?$", place):
+            raise ValueError(f"{wrong}; put an IPv6 address in brackets, as in [::1]:2379")
+        place = f"[{place}]"
     try:
-        if text.count(":") > 1 and not text.startswith("["):
-            return str(IPv6Address(text)), default_port
-        address = urlsplit(f"//{text}")
-        found, port = address.hostname, address.port
+        url = urlsplit(f"{scheme}://{place}" if scheme else f"//{place}")
+        url.port  # noqa: B018 (It raises ValueError.)
+        if place.startswith("["):
+            IPv6Address(url.hostname)
     except ValueError:
-        raise wrong from None
-    if not found or address.path or address.query or address.fragment or any(letter.isspace() for letter in text):
-        raise wrong
-    return found, default_port if port is None else port
+        raise ValueError(f"{wrong}; a port is a number up to 65535, and only an IPv6 address has brackets") from None
+    if not url.hostname or url.path.strip("/") or url.query or url.fragment or re.search(r"\s", text):
+        raise ValueError(f"{wrong}; give a host and a port, without a path or a blank")
+    return url

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import asdict
 from importlib.util import find_spec
@@ -16,6 +15,7 @@ from rallypoint.cli.doctor.probes import ENVIRONMENT, ENVIRONMENT_OF_JOBS
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import access_options, json_option, write_json
 from rallypoint.cli.shared.progress import activity
+from rallypoint.impl.transport.etcd_address import parse_endpoints
 from rallypoint.model.errors import UnusableError
 
 STYLES = {Verdict.OK: "green", Verdict.ABSENT: "dim", Verdict.NOT_CHECKED: "yellow"}
@@ -26,21 +26,23 @@ FEATURES = {
 """The name and the installation of each optional feature that has several conditions."""
 
 
-def _hosts_and_ports(ctx: click.Context, param: click.Parameter, value: str | None) -> list[tuple[str, int]]:
-    found = []
+def _check_endpoint(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Each entry needs a port, because the port tells which kind of server is meant."""
     for entry in () if value is None else value.split(","):
-        parts = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([^\s:/\[\]]+)):([0-9]{1,5})", entry)
-        if parts is None or not 0 < int(parts[3]) < 1 << 16:
+        try:
+            [(_, port)] = parse_endpoints(entry, default_port=0)
+        except ValueError:
+            port = 0
+        if not port:
             raise click.BadParameter(f"{entry!r} is not HOST:PORT with a port from 1 to 65535", ctx, param)
-        found.append((parts[1] or parts[2], int(parts[3])))
-    return found
+    return value
 
 
 @click.command("doctor")
 @click.option(
     "--endpoint",
     metavar="HOST:PORT[,...]",
-    callback=_hosts_and_ports,
+    callback=_check_endpoint,
     help="Check this etcd or TCPStore, and what jobs on it need. Nothing is written to it.",
 )
 @click.option(
@@ -51,7 +53,7 @@ def _hosts_and_ports(ctx: click.Context, param: click.Parameter, value: str | No
 @click.option("--prefix", help="With --endpoint: the etcd_prefix of the runs, to check what --username may do there.")
 @access_options
 @json_option
-def command(endpoint: list[tuple[str, int]], patches: bool, json_file: Path | None, **access: str | None) -> int:
+def command(endpoint: str | None, patches: bool, json_file: Path | None, **access: str | None) -> int:
     """Check the environment, and say how to get what is missing.
 
     Without --endpoint, this checks what a job needs. If the extra `check` is installed, it also checks what
@@ -75,7 +77,7 @@ def command(endpoint: list[tuple[str, int]], patches: bool, json_file: Path | No
     if endpoint:
         from rallypoint.cli.doctor.servers import server_probes
 
-        server, probes = server_probes(*endpoint[0], access, endpoint[1:])
+        server, probes = server_probes(endpoint, access)
         user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
@@ -96,8 +98,7 @@ def command(endpoint: list[tuple[str, int]], patches: bool, json_file: Path | No
     write_json(json_file, {"usable": not unmet, "conditions": found})
     for condition in conditions:
         if endpoint and condition.name.startswith("endpoint") and not condition.met:
-            where = ",".join(f"{host}:{port}" for host, port in endpoint)
-            raise UnusableError(condition.found, f"--endpoint {where}", condition.todo)
+            raise UnusableError(condition.found, f"--endpoint {endpoint}", condition.todo)
     return 1 if unmet else 0
 
 

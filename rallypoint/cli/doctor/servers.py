@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import socket
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from http import HTTPStatus
@@ -18,7 +19,7 @@ from rallypoint.cli.shared.runs import ETCD, TCPSTORE
 from rallypoint.cli.shared.sight import RunInspector
 from rallypoint.impl.core.addresses import resolve
 from rallypoint.impl.transport.connections import ConnectionPool, NotConnectedError, Stream
-from rallypoint.impl.transport.etcd3_http import FULL, NO_V3, Etcd3Http, as_base64
+from rallypoint.impl.transport.etcd3_http import FULL, NAMELESS, NO_V3, OWN_CERTIFICATE, Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_access import is_v2_unprotected
 from rallypoint.impl.transport.etcd_address import Access, bracketed
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable, translate_network_error
@@ -30,6 +31,11 @@ from rallypoint.model.errors import UnusableError
 
 PATIENCE = 5  # The timeout of one request, in seconds.
 WATCH_ATTEMPTS = 4
+RECOMMENDED_ETCD = ((3, 4, 42), (3, 5, 28), (3, 6, 9))  # Of each series, the first release without the faults below.
+OLD_ETCD = (
+    f"warning: upgrade to etcd {', '.join('.'.join(map(str, one)) for one in RECOMMENDED_ETCD)} or later. Older "
+    "releases can serve stale reads, and some revoke the leases of healthy nodes when the leader's disk stalls"
+)
 
 
 def kind(where: str, options: str) -> Finding:
@@ -65,7 +71,12 @@ def etcd(where: str, options: str) -> Finding:
     problems, todo = _describe_problems(bad)
     if not good:
         return Finding(bad[0].verdict, problems, todo)
-    return Finding(Verdict.OK, f"{good[0].found}; jobs pass over: {problems}", todo) if bad else good[0]
+    shown = next((it for it in good if it.todo), good[0])
+    if not bad:
+        return shown
+    return Finding(
+        Verdict.OK, f"{shown.found}; jobs pass over: {problems}", "; ".join(filter(None, (todo, shown.todo)))
+    )
 
 
 def members(where: str, options: str) -> Finding:
@@ -114,7 +125,7 @@ def _check_address(access: Access, host: str, port: int, address: str, where: st
             if reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
                 found = f"{where} answers, but cannot serve (HTTP status {reply.status})"
                 return Finding(Verdict.BROKEN, found, "if that is a proxy, check that it reaches a running etcd")
-            version = json.loads(reply.content)["etcdserver"]
+            version = str(json.loads(reply.content)["etcdserver"])
             health = json.loads(server.ask("GET", "/health", {}, b"", time.monotonic() + 2 * PATIENCE).content)
         is_healthy, reason = health["health"] == "true", health.get("reason") or "it does not say why"
     except NotConnectedError as error:
@@ -136,12 +147,19 @@ def _check_address(access: Access, host: str, port: int, address: str, where: st
         cause = translate_network_error(error, where) if isinstance(error, OSError) else None
         if isinstance(cause, UnusableError):
             return Finding(Verdict.BROKEN, f"{cause.what} ({where})", cause.todo)
-        return Finding(Verdict.BROKEN, f"{where} answers, but not as an etcd does", "correct --endpoint")
+        todo = "correct --endpoint; if that is an `etcd grpc-proxy`, which has no JSON gateway, name etcd itself"
+        return Finding(Verdict.BROKEN, f"{where} answers, but not as an etcd does", todo)
     if not is_healthy:
         todo = "check the other members: a majority must be running and reach each other"
         found = f"etcd {version} at {where} answers that it is not healthy: {reason}"
         return Finding(Verdict.BROKEN, found, FULL if "NOSPACE" in reason else todo)
-    return Finding(Verdict.OK, f"etcd {version} answers, and is healthy")
+    return Finding(Verdict.OK, f"etcd {version} answers, and is healthy", OLD_ETCD if is_outdated(version) else "")
+
+
+def is_outdated(version: str) -> bool:
+    """Return whether this etcd is older than the recommended release of its series."""
+    release = tuple(map(int, re.findall(r"\d+", version)[:3]))
+    return release < RECOMMENDED_ETCD[0] or any(first[:2] <= release < first for first in RECOMMENDED_ETCD)
 
 
 def _speaks_tls(host: str, port: int) -> bool:
@@ -171,8 +189,10 @@ def etcd_api(where: str, options: str) -> Finding:
             return Finding(Verdict.BROKEN, f"{name}: {error}", "see etcd's log")
     there = [name for name in ("v2", "v3") if name not in refusals or refusals[name].todo not in {NO_V2, NO_V3}]
     if not there:
-        todo = "start etcd with --enable-v2, or with its gRPC gateway on, as it is by default"
-        return Finding(Verdict.BROKEN, "neither the v2 API nor v3 as JSON", todo)
+        return Finding(Verdict.BROKEN, "neither the v2 API nor v3 as JSON", f"start etcd with --enable-v2, or {NO_V3}")
+    if "v3" in refusals and refusals["v3"].todo in {OWN_CERTIFICATE, NAMELESS}:
+        verdict, api = (Verdict.BROKEN, "v3") if "v2" in refusals else (Verdict.OK, "v2, but not v3")
+        return Finding(verdict, f"{api}: {refusals['v3'].what}", refusals["v3"].todo)
     found = {
         "v2": "v2",
         "v3": "v3, and no v2: for the backends rallypoint and rallypoint-etcd3",
@@ -188,7 +208,7 @@ def etcd_api(where: str, options: str) -> Finding:
         found += "; etcd asks for a user: --username and --password-file try one"
     if "v3" not in refusals and not _can_watch(http3, key):
         return Finding(Verdict.OK, f"{found}; but v3's watches stay silent or are refused, so jobs poll", PROXY_ADVICE)
-    return Finding(Verdict.OK, found)
+    return Finding(Verdict.OK, found, "" if "v3" in there else f"for rallypoint-etcd3, {NO_V3}")
 
 
 def _can_watch(http: Etcd3Http, key: str) -> bool:
@@ -215,20 +235,14 @@ SERVERS: dict[str, tuple[tuple[str, ...], tuple[Probe, ...]]] = {
 """For each kind of server: the names of the probes of this machine, and the probes of the server."""
 
 
-def server_probes(
-    host: str, port: int, access: Mapping[str, str | None], others: Sequence[tuple[str, int]] = ()
-) -> tuple[str, list[Probe]]:
-    """Return the kind of the server at this address, and the probes of what jobs need to use it with these options.
-
-    ``others`` are the further members of an etcd.
-    """
-    endpoint = ",".join(f"{bracketed(name)}:{number}" for name, number in [(host, port), *others])
+def server_probes(endpoint: str, access: Mapping[str, str | None]) -> tuple[str, list[Probe]]:
+    """Return the kind of the server at this endpoint, and the probes of what jobs need to use it with these options."""
     arguments = (endpoint, json.dumps(access))
     found = run(Probe("kind", kind, seconds=120, arguments=arguments))
     # If the options are wrong, the probe of etcd says why.
     server = found.found if found.verdict is Verdict.OK else ETCD.name
     names, of_server = SERVERS[server]
-    if server == ETCD.name and others:
+    if server == ETCD.name and "," in endpoint:
         of_server = (*of_server, Probe("members", members, needs=("endpoint",), seconds=120))
     here = [probe for probe in ENVIRONMENT if probe.name in names]
     return server, here + [replace(probe, arguments=arguments) for probe in of_server]

@@ -404,8 +404,8 @@ def test_gc_distinguishes_a_refused_user_from_an_empty_etcd(capsys: pytest.Captu
         assert "nothing to remove" in capsys.readouterr().out
 
 
-@pytest.mark.v3
-def test_a_certificate_with_a_name_is_refused_in_etcds_words(tmp_path: Path) -> None:
+@pytest.mark.parametrize("enable_v2", [pytest.param(False, marks=pytest.mark.v3), True])
+def test_only_the_v3_api_refuses_a_certificate_with_a_name(enable_v2: bool, tmp_path: Path) -> None:
     """Authentication is switched on. The server's own certificate does not give anybody the rights of a user."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
@@ -413,7 +413,7 @@ def test_a_certificate_with_a_name_is_refused_in_etcds_words(tmp_path: Path) -> 
         certificate = authority.issue_cert("localhost", "127.0.0.1", common_name=common_name)
         certificate.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / f"{name}.pem"))
     ca, named, nameless = (str(tmp_path / f"{name}.pem") for name in ("ca", "named", "nameless"))
-    with EtcdServer(enable_v2=False, tls=ServerTls(named, named, ca, verify_clients=True)) as server:
+    with EtcdServer(enable_v2=enable_v2, tls=ServerTls(named, named, ca, verify_clients=True)) as server:
         endpoint = server.get_endpoint()
         http = Etcd3Http(Access((("localhost", server.get_port()),), "https", ca, nameless))
         for path, fields in (
@@ -425,6 +425,10 @@ def test_a_certificate_with_a_name_is_refused_in_etcds_words(tmp_path: Path) -> 
             assert isinstance(http.call(f"/auth/{path}", fields, time.monotonic() + 30), Answer)
         tls = {"protocol": "https", "cacert": ca}
         user = {"username": "root", "password": PASSWORD}
+        if enable_v2:
+            for backend in "rallypoint-etcd", "rallypoint-etcd-v2":
+                meets(backend, f"https://{endpoint}", "job", cacert=ca, cert=named, **user)
+            return
         said = refusal("rallypoint-etcd3", endpoint, "job", **tls, cert=named, **user)
         assert "CommonName of client" in said
         assert "give a certificate without a common name (CN)" in said

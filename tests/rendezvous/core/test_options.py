@@ -160,7 +160,7 @@ def test_an_invalid_password_file_is_named(content: bytes, says: str, tmp_path: 
     assert SECRET not in "".join(traceback.format_exception(caught.value))
 
 
-@pytest.mark.parametrize("endpoint", ["host:port", "a b", "a\nb:1", "h:1#x", "http://h:1", "h:99999", ","])
+@pytest.mark.parametrize("endpoint", ["host:port", "a b", "a\nb:1", "h:1#x", "unix://h:1", "h:99999", ","])
 def test_an_invalid_endpoint_is_refused(endpoint: str) -> None:
     with pytest.raises(ValueError, match=r"HOST:PORT|endpoint|not a host"):
         create_rdzv_handler(params(endpoint, "job", 1, 1))

@@ -394,7 +394,7 @@ def _plain(reply: model.Reply | None) -> object:
 @pytest.mark.parametrize(
     ("status", "content", "meaning"),
     [
-        (404, b"404 page not found\n", "no v3 API"),
+        (404, b"404 page not found\n", "no v3 API.*configuration file.*grpc-proxy"),
         (200, b"<html>", "not one of etcd"),
         (200, b"[1]", "not one of etcd"),
         (400, b'{"error":"etcdserver: user name is empty","code":3}', "refused the user"),
@@ -407,6 +407,22 @@ def _plain(reply: model.Reply | None) -> object:
 def test_an_unusable_reply_raises_an_error_that_names_the_cause(status: int, content: bytes, meaning: str) -> None:
     with pytest.raises((UnusableError, EtcdUnavailable), match=meaning):
         parse_reply(status, content, "http://etcd:2379")
+
+
+@pytest.mark.parametrize(
+    ("message", "kind"),
+    [
+        ("transport: authentication handshake failed: remote error: tls: bad certificate", UnusableError),
+        ("transport: authentication handshake failed: client certificate authentication failed", UnusableError),
+        ("error reading server preface: remote error: tls: unknown certificate authority", UnusableError),
+        ("write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe", EtcdUnavailable),
+        ("tls: use of closed connection", EtcdUnavailable),
+    ],
+)
+def test_a_gateway_that_etcd_refuses_is_explained(message: str, kind: type[Exception]) -> None:
+    """These are the words of etcd 3.4, 3.5.1 and 3.5.30. A connection that has merely ended may work the next time."""
+    with pytest.raises(kind, match="--cert-file"):
+        parse_reply(503, json.dumps({"code": 14, "message": message}).encode(), "https://etcd:2379")
 
 
 def test_lease_not_found_is_returned_as_a_refusal_and_not_raised() -> None:

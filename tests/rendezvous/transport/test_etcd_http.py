@@ -17,6 +17,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport import connections
+from rallypoint.impl.transport.etcd_access import access_to
 from rallypoint.impl.transport.etcd_address import Access, parse_endpoints
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
@@ -134,6 +135,8 @@ def read_until_answered(v2: EtcdV2, end: float) -> model.Reply | None:
         ("a:1, b ,[::1]:3", (("a", 1), ("b", 2379), ("::1", 3))),
         ("::1", (("::1", 2379),)),
         ("[::1]", (("::1", 2379),)),
+        ("fd00::1:2", (("fd00::1:2", 2379),)),
+        ("http://a:1,HTTPS://[::1]:2/,b:3/", (("a", 1), ("::1", 2), ("b", 3))),
         ("", ()),
     ],
 )
@@ -142,10 +145,30 @@ def test_a_list_of_endpoints_is_parsed(text: str, expected: tuple[tuple[str, int
 
 
 @pytest.mark.covers("B-M")
-@pytest.mark.parametrize("text", ["h:x", "h:70000", ":1", "u@h:1", "h/p", "[::1", "http://h:1"])
-def test_an_invalid_endpoint_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="not HOST:PORT"):
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("h:x", "a port is a number"),
+        ("h:70000", "up to 65535"),
+        (":1", "give a host"),
+        ("u@h:1", "options of their own"),
+        ("h/p", "without a path"),
+        ("[::1", "brackets"),
+        ("::1:2479", "put an IPv6 address in brackets"),
+        ("unix://h:1", "only http:// or https://"),
+    ],
+)
+def test_an_invalid_endpoint_is_refused(text: str, advice: str) -> None:
+    with pytest.raises(ValueError, match=f"not HOST:PORT.*{advice}"):
         parse_endpoints(text)
+
+
+def test_a_scheme_turns_tls_on_and_never_off() -> None:
+    assert access_to("https://a:1,b:1", "http", {"cacert": "ca.pem"}).protocol == "https"
+    assert access_to("http://a:1", "http", {}).protocol == "http"
+    for endpoint, protocol in ("http://a:1", "https"), ("https://a:1,http://b:1", "http"):
+        with pytest.raises(ValueError, match="write https://"):
+            access_to(endpoint, protocol, {})
 
 
 @pytest.mark.covers("B-M")

@@ -130,7 +130,7 @@ def test_bad_input_is_one_line_and_exit_2(shell: Shell, arguments: list[str], sa
 
 @pytest.mark.parametrize(
     "endpoint",
-    ["", "nonsense", "host:", ":2379", "host:0", "host:65536", "host:+1", "http://host:2379", "::1:2379", "a b:1"],
+    ["", "nonsense", "host:", ":2379", "host:0", "host:65536", "host:+1", "unix://host:2379", "::1:2379", "a b:1"],
 )
 @pytest.mark.ci
 def test_an_endpoint_that_cannot_be_one_is_refused(shell: Shell, endpoint: str) -> None:
@@ -318,7 +318,7 @@ def test_doctor_finds_all_that_check_needs(shell: Shell) -> None:
 
 @pytest.mark.ci
 def test_doctor_on_a_server_asks_for_what_jobs_need(shell: Shell, etcd_server: EtcdServer) -> None:
-    code, found = doctor(shell, "--endpoint", f"127.0.0.1:{etcd_server.get_port()}")
+    code, found = doctor(shell, "--endpoint", f"http://127.0.0.1:{etcd_server.get_port()}/")
     assert code == 0
     assert list(found) == ["python", "python-etcd", "torch", "device autoload", "endpoint", "endpoint API", "runs"]
     assert found["endpoint"]["found"] == f"etcd {find_etcd().version} answers, and is healthy"

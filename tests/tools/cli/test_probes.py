@@ -17,7 +17,7 @@ import pytest
 from rallypoint.cli.doctor import probes, servers
 from rallypoint.cli.doctor.command import absent_features
 from rallypoint.cli.doctor.conditions import Condition, Finding, Probe, Verdict, examine, run
-from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.live.processes.child import wait_until
 
 
@@ -312,3 +312,11 @@ def test_doctor_tries_a_user_on_both_apis(tmp_path: Path) -> None:
         assert ("v2 is open to all" in known.found) is enable_v2
         assert unknown.found == "v3: etcd refused the user"
         assert "password" in unknown.todo
+
+
+def test_doctor_warns_of_an_etcd_with_known_faults(etcd_server: EtcdServer) -> None:
+    assert all(map(servers.is_outdated, ["3.3.27", "3.4.41", "3.5.1", "3.5.27", "3.6.0-rc.1", "3.6.8"]))
+    assert not any(map(servers.is_outdated, ["3.4.42", "3.5.28", "3.5.30", "3.6.9", "3.6.14", "3.7.0", "4.0.0"]))
+    finding, _ = found_on(etcd_server)
+    assert finding.verdict is Verdict.OK
+    assert ("upgrade to etcd 3.4.42, 3.5.28, 3.6.9" in finding.todo) is servers.is_outdated(find_etcd().version)
