@@ -11,9 +11,12 @@ from results import ROOT, Record, Results
 from tables import digits, spread, table
 
 RESULTS = ROOT / "benchmarks/results/etcd_classes.json"
+CALL_RESULTS = RESULTS.with_name("etcd_calls.json")
 PYTORCH, OURS = SIDES = ("PyTorch", "rallypoint")
+OURS_V3 = "rallypoint on v3"
 FIRST, NEXT = ROUNDS = ("the first rendezvous", "after a lost node")
-DURABLE = ", with fsync"
+DELAY_MS = 5
+DURABLE, DISTANT = ", with fsync", f", behind {DELAY_MS} ms"
 
 
 def values_of(records: Sequence[Record], name: str) -> list[float]:
@@ -27,7 +30,7 @@ def seconds_of(records: Sequence[Record]) -> list[float]:
 def cell(records: Sequence[Record], name: str) -> str:
     """Return the median and the range, followed by what went wrong in any run."""
     texts = [spread(values)] if (values := values_of(records, name)) else []
-    if name == "requests":
+    if name != "ms":
         texts = [re.sub(r"\.0+\b", "", text) for text in texts]
     else:
         texts += ["one run"] if len(values) == 1 else []
@@ -52,8 +55,23 @@ def rounds_table(results: Results, part: str) -> str:
     return table(_head("nodes", "ms", "requests"), rows)
 
 
-def calls_table(results: Results) -> str:
-    calls = dict.fromkeys(record.part.removesuffix(DURABLE) for record in results.records if record.part not in ROUNDS)
+def calls_tables(results: Results) -> str:
+    parts = dict.fromkeys(record.part for record in results.records if record.part not in ROUNDS)
+    near = _near_table(results, [part for part in parts if not part.endswith((DURABLE, DISTANT))])
+    distant = [part for part in parts if part.endswith(DISTANT)]
+    return f"{near}\n\n{_distant_table(results, distant)}" if distant else near
+
+
+def _distant_table(results: Results, parts: Sequence[str]) -> str:
+    columns = [(side, name) for name in ("ms", "round trips") for side in (*SIDES, OURS_V3)]
+    rows = [
+        [part.removesuffix(DISTANT), *(cell(results.runs(part, side, 1), name) for side, name in columns)]
+        for part in parts
+    ]
+    return table([f"call{DISTANT}", *(f"{side}, {name}" for side, name in columns)], rows)
+
+
+def _near_table(results: Results, calls: Sequence[str]) -> str:
     rows = [
         [call, *_cells(results, call, 1, "ms", "requests"), *_cells(results, call + DURABLE, 1, "ms")] for call in calls
     ]

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import etcd_report
+import large_jobs
 import machine
 import plan
 import restart_traffic
@@ -157,12 +158,12 @@ def _provenance(results: Results, command: str) -> str:
     )
 
 
-def _etcd_figures(results: Results) -> dict[str, str]:
+def _etcd_figures(results: Results, calls: Results) -> dict[str, str]:
     return {
         "etcd-machine": _provenance(results, "make figures-etcd"),
         "etcd-first": etcd_report.rounds_table(results, etcd_report.FIRST),
         "etcd-next": etcd_report.rounds_table(results, etcd_report.NEXT),
-        "etcd-calls": etcd_report.calls_table(results),
+        "etcd-calls": f"{etcd_report.calls_tables(calls)}\n\n{_provenance(calls, 'make figures-etcd')}",
         **{name: etcd_report.headline(results, sentence) for name, sentence in RENDEZVOUS_SENTENCES.items()},
     }
 
@@ -233,11 +234,12 @@ def figures(jobs: Results) -> dict[str, str]:
     """Return the text of each marked region, by its name. ``jobs`` are the results of ``run.py``."""
     return {
         **_job_figures(jobs),
-        **_etcd_figures(Results.load(etcd_report.RESULTS)),
+        **_etcd_figures(Results.load(etcd_report.RESULTS), Results.load(etcd_report.CALL_RESULTS)),
         **_real_model_figures(Results.load(TIME_LOST_RESULTS)),
         **_torchft_figures(Results.load(TORCHFT_RESULTS)),
         "traffic": f"{_traffic_table()}\n\nA restart counts from the fault until "
         f"{restart_traffic.AFTERMATH_S} s after the new workers have connected.",
+        "large-jobs": large_jobs.report(large_jobs.load(large_jobs.RESULTS)),
         "settings": _settings_table(),
     }
 

@@ -23,8 +23,7 @@ from rallypoint.testing.simulation.cluster import LAUNCH_S
 from rallypoint.testing.simulation.network import Control, Socket
 
 RESULTS = Path(__file__).with_name("results") / "restart_traffic.json"
-BACKENDS = ("rallypoint-c10d", "rallypoint-etcd3")
-SIZES = (64, 256, 1024)
+SIZES = {"rallypoint-c10d": (64, 256, 1024), "rallypoint-etcd3": (64, 256, 1024), "rallypoint-etcd": (64, 256)}
 FAULTS = {"a worker fails": FaultKind.FAIL_WORKER, "a node is replaced": FaultKind.KILL}
 AFTERMATH_S = 2  # The nodes delete the keys of the last round in this time.
 STANDBY_S = 5  # By then, all nodes have seen the standby.
@@ -123,14 +122,14 @@ def store(file: Path, traffic: Traffic) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--backends", nargs="+", choices=BACKENDS, default=BACKENDS)
-    parser.add_argument("--sizes", nargs="+", type=int, default=SIZES, help="numbers of nodes, from 2 on")
+    parser.add_argument("--backends", nargs="+", choices=SIZES, default=SIZES)
+    parser.add_argument("--sizes", nargs="+", type=int, help="numbers of nodes, from 2 on")
     parser.add_argument("--out", type=Path, default=RESULTS, help="the result file")
     options = parser.parse_args()
-    if min(options.sizes) < 2:
+    if options.sizes and min(options.sizes) < 2:
         parser.error("--sizes: a job needs at least 2 nodes, because one of them is killed")
     for backend in options.backends:
-        for nodes in options.sizes:
+        for nodes in options.sizes or SIZES[backend]:
             with training_job(backend, nodes) as cluster:
                 for fault, kind in FAULTS.items():
                     traffic = count(backend, nodes, fault, restart(cluster, kind))
