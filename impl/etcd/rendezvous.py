@@ -309,7 +309,7 @@ class EtcdRendezvous(PyTorchMethods):
     def _read_round(self, deadline: float) -> tuple[_Round, int]:
         """Return the round, and etcd's index at the first read."""
         with self._translated_errors():
-            text, index = self._read_document(deadline), self._side_driver.client.last_index
+            text, index = self._read_document(deadline), self._driver.client.last_index
             document = None if text is None else docs.parse(text)
             if document is None or document.version is None:
                 return (text, document, ()), index

@@ -191,8 +191,8 @@ def etcd_api(where: str, options: str) -> Finding:
     if not there:
         return Finding(Verdict.BROKEN, "neither the v2 API nor v3 as JSON", f"start etcd with --enable-v2, or {NO_V3}")
     if "v3" in refusals and refusals["v3"].todo in {OWN_CERTIFICATE, NAMELESS}:
-        verdict, api = (Verdict.BROKEN, "v3") if "v2" in refusals else (Verdict.OK, "v2, but not v3")
-        return Finding(verdict, f"{api}: {refusals['v3'].what}", refusals["v3"].todo)
+        verdict, which = (Verdict.BROKEN, "v3") if "v2" in refusals else (Verdict.OK, "v2, but not v3")
+        return Finding(verdict, f"{which}: {refusals['v3'].what}", refusals["v3"].todo)
     found = {
         "v2": "v2",
         "v3": "v3, and no v2: for the backends rallypoint and rallypoint-etcd3",
