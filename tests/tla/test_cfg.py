@@ -45,6 +45,7 @@ def check(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Check:
         ('"', "QUOTATION MARK"),
         ("INVARIANT NamedRight, BelowMax", "',' after INVARIANT"),
         ("(* one (* in another *)", "the comment is not closed"),
+        ('CONSTANT "`"', "is the value of no constant"),
         ("CONSTANT Max = 1", "Max has a value already"),
     ],
 )

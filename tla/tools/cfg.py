@@ -88,7 +88,7 @@ class Cfg:
 
     def _sections(self) -> dict[str, list[Token]]:
         sections: dict[str, list[Token]] = defaultdict(list)
-        keyword = ""
+        keyword = previous = ""
         for token in self._tokens():
             if (word := _PLURALS.get(token.text, token.text)) in _KEYWORDS:
                 keyword = word
@@ -96,8 +96,11 @@ class Cfg:
                 raise self._refusal(token.start, f"{token.text!r} is no keyword", "begin with one, such as CONSTANT")
             elif keyword != "CONSTANT" and not re.fullmatch(r"\w+", token.text):
                 raise self._refusal(token.start, f"{token.text!r} after {keyword}", "list only names, between spaces")
+            elif token.text.startswith('"') and previous not in ("=", "{", ",", "(", "]"):
+                raise self._refusal(token.start, f"{token.text} is the value of no constant", "remove it")
             else:
                 sections[keyword].append(token)
+            previous = token.text
         return sections
 
     def _tokens(self) -> Iterator[Token]:
