@@ -35,7 +35,8 @@ def show_folders(
         click.echo(printable(problem), err=True)
     if len(problems) > MAX_PROBLEMS:
         click.echo(f"and {len(problems) - MAX_PROBLEMS} more files could not be read in full", err=True)
-    jobs = _select(find_jobs(files, time.time()), run_id, ", ".join(map(str, folders)))
+    found = find_jobs(files, time.time())
+    jobs = _select(found, run_id, ", ".join(map(str, folders)))
     if metrics:
         from rallypoint.cli.status.metrics import history_exposition
 
@@ -48,7 +49,7 @@ def show_folders(
         wide_console().print(_render_job(jobs[-1]))
     write_json(json_file, {"jobs": [_job_json(job) for job in jobs]})
     if html_file is not None:
-        write_text(html_file, draw_page(jobs[-1]), "the page")
+        write_text(html_file, draw_page(jobs[-1], [job for job in found if job is not jobs[-1]]), "the page")
 
 
 def _select(jobs: list[Job], run_id: str | None, where: str) -> list[Job]:

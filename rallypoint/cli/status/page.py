@@ -59,7 +59,8 @@ def _escape(text: str) -> str:
     return text if isinstance(text, _Markup) else html.escape(printable(text))
 
 
-def draw_page(job: Job) -> str:
+def draw_page(job: Job, others: Sequence[Job] = ()) -> str:
+    """Return the page of a job. It also names the ``others`` whose history is in the same folders."""
     pages = files("rallypoint.cli") / "pages"
     style = "".join((pages / name).read_text(encoding="utf-8") for name in ("base.css", "history.css"))
     activity = "stands still" if job.stands_still else "is running"
@@ -73,6 +74,7 @@ def draw_page(job: Job) -> str:
         _tag("h1", headline),
         _tag("p.state", state[:1].upper() + state[1:]),
         _tag("p.soft", f"Last progress: {wording.describe_progress(job)}"),
+        *(_tag("p.soft", line) for line in (_date_final_failure(job), _name_others(others)) if line),
     )
     body = _tag("main", header, _draw_figures(job), _draw_timeline(job), _draw_hosts(job), _draw_rounds(job))
     return (
@@ -81,6 +83,20 @@ def draw_page(job: Job) -> str:
         """<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">"""
         f"{_tag('title', headline)}<style>{style}</style></head><body>{body}</body></html>\n"
     )
+
+
+def _date_final_failure(job: Job) -> str:
+    return f"Last failure: {_date(_find_failure_time(job.rounds[-1]))}" if job.rounds and job.final_failures else ""
+
+
+def _name_others(others: Sequence[Job]) -> str:
+    names = list_names([f"{job.job_id} (run “{job.run_id}”, {_date(job.began)})" for job in reversed(others)])
+    return f"Other jobs in this history, which --run-id selects: {names}" if others else ""
+
+
+def _find_failure_time(round: Round) -> float:
+    """Return when the failures that have ended this round happened, as far as the history knows."""
+    return round.stalled_at or (round.periods[-1].end if round.periods else round.started)
 
 
 def _keep_units(text: str) -> str:
@@ -181,7 +197,7 @@ def _find_marks(job: Job) -> dict[str, list[tuple[float, str]]]:
     marks, names = defaultdict(list), set(job.names.values())
     sequels = [(round.failures, wording.describe_causes(job, round)) for round in job.rounds[1:]]
     for round, (failures, text) in zip(job.rounds, [*sequels, (job.final_failures, job.summary)], strict=False):
-        moment = round.stalled_at or (round.periods[-1].end if round.periods else round.started)
+        moment = _find_failure_time(round)
         for failure in failures:
             marks[failure.node if failure.node in names else failure.host].append((moment, f"{_date(moment)}: {text}"))
     return marks
@@ -268,7 +284,8 @@ def _draw_hosts(job: Job) -> _Markup:
 
 def _draw_rounds(job: Job) -> _Markup:
     heads = "Round", "Began", "Nodes", "Cause", "Time lost before it"
-    rows = [_draw_round(job, round) for round in reversed(job.rounds[-MAX_ROUNDS:])]
+    pairs = list(zip([None, *job.rounds], job.rounds, strict=False))
+    rows = [_draw_round(job, before, round) for before, round in reversed(pairs[-MAX_ROUNDS:])]
     content = [_draw_table(heads, rows[:OPEN_ROUNDS]) if rows else _tag("p.soft", "No round has formed.")]
     if earlier := rows[OPEN_ROUNDS:]:
         content.append(_tag("details", _tag("summary", f"{len(earlier)} earlier rounds"), _draw_table(heads, earlier)))
@@ -277,7 +294,7 @@ def _draw_rounds(job: Job) -> _Markup:
     return _tag("section", _tag("h2", "Rounds"), *content)
 
 
-def _draw_round(job: Job, round: Round) -> _Markup:
+def _draw_round(job: Job, before: Round | None, round: Round) -> _Markup:
     lost = round.lost
     parts = (
         ()
@@ -285,12 +302,13 @@ def _draw_round(job: Job, round: Round) -> _Markup:
         else (wording.describe_time_lost(lost.total), _tag("small", _keep_units(lost.describe_parts())))
     )
     day, hour = _date(round.started).split()
+    failed = [_tag("small", f"at {_date(_find_failure_time(before))}")] if before and round.failures else []
     return _tag(
         "tr",
         _tag("th.round", str(round.number), scope="row"),
         _tag("td.time", hour, _tag("small", day)),
         _tag("td.nodes", count_nodes(round.size), _tag("small", list_names(wording.list_members(job, round)))),
-        _tag("td.wide", wording.describe_causes(job, round)),
+        _tag("td.wide", wording.describe_causes(job, round), *failed),
         _tag("td.lost", *parts),
     )
 

@@ -55,7 +55,9 @@ def describe_state_without_total(job: Job) -> str:
 
 def describe_progress(job: Job) -> str:
     if job.last_progress is None:
-        return "not seen"
+        seen = [max(it.training_at or 0, it.watched_until) for it in job.rounds if it.is_training_seen]
+        seen += [it.stalled_at or 0 for it in job.rounds if it.is_stall_seen]
+        return f"{clock(int(max(seen)))} or later; none was recorded after that" if seen else "not seen"
     until = "the end" if job.ending else "the last sign of life"
     return f"{clock(int(job.last_progress))}, {describe_duration(job.ended - job.last_progress)} before {until}"
 

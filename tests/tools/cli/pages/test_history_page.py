@@ -1,8 +1,10 @@
 """The page of a job's history, in a real browser."""
 
+import time
+
 import pytest
 from browsing import FAINT
-from histories import write_long_job, write_short_job
+from histories import BEGAN, Agent, write_end, write_long_job, write_round, write_short_job
 
 from rallypoint.cli.main import main
 
@@ -41,3 +43,24 @@ def test_a_long_history_fits_every_screen_and_can_be_read(browser, tmp_path):
             "return [...document.querySelectorAll('th, td')].every(it => it.scrollWidth <= it.clientWidth)"
         )
         assert browser.js(FAINT) == []
+
+
+def test_the_text_has_the_times_of_failures_and_of_progress_and_names_other_jobs(browser, tmp_path):
+    def date(seconds):
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(BEGAN + seconds))
+
+    earlier = [Agent(tmp_path, "gpu1", -500, run_id="earlier")]
+    write_round(earlier, 1, -490, job="older")
+    write_end(earlier, -400, job="older")
+    agent = Agent(tmp_path, "gpu1")
+    write_round([agent], 1, 10)
+    write_round([agent], 2, 500, cause="a worker hung on gpu1", failed=("gpu1", "hung"), survivors=[agent])
+    agent.write(700, "stall", round=2, is_seen=False)
+    failures = [{"host": "gpu1", "node": "gpu1", "kind": "failed"}]
+    agent.write(710, "end", job="job", outcome="failed", summary="it has failed", is_member=True, failures=failures)
+    open_page(browser, tmp_path)
+    text = browser.js("return document.body.innerText")
+    assert f"a worker hung on gpu1\nat {date(490)}" in text
+    assert f"Last failure: {date(700)}" in text
+    assert f"Last progress: {date(520)} or later" in text
+    assert "Other jobs in this history, which --run-id selects: older (run “earlier”" in text
