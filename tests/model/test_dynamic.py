@@ -11,7 +11,7 @@ import pytest
 from message_facts import mentions
 from samples import slow_except
 
-from rallypoint.cli.explore.page import Walker
+from rallypoint.cli.explore.walker import Walker
 from rallypoint.cli.shared import spaces
 from rallypoint.model.dynamic import agent, membership, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs

@@ -47,7 +47,8 @@ SAMPLED = "not seen to fail = no state on these walks broke it; other states wer
 @click.option(
     "--serve",
     is_flag=True,
-    help="Print the address of a page on which you choose each step by hand. Needs one CONFIG.",
+    help="Print the address of a page on which you choose each step by hand. "
+    "Needs one CONFIG of a rendezvous, the store or the register.",
 )
 @json_option
 def command(

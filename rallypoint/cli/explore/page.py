@@ -1,7 +1,8 @@
 """``rallypoint explore CONFIG --serve``: the server of a page on which a person steps through the model.
 
-The server keeps no state, because each request names the whole path. It listens only on the loopback address, and
-refuses requests from other sites. It ends on Ctrl-C, or after an hour without a request. The page is in ``pages/``.
+The server keeps no state, because each request names the configuration and the whole path. It listens only on the
+loopback address. Other sites may link to the page, but can ask for nothing else. It ends on Ctrl-C, or after an hour
+without a request. The page is in ``pages/``, and ``walker.py`` describes the runs.
 """
 
 from __future__ import annotations
@@ -10,29 +11,23 @@ import json
 import sys
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, urlencode
 
 import click
 
-from rallypoint.cli.protocols.registry import model_text, run_text
-from rallypoint.cli.shared.spaces import CHOICES, Model
-from rallypoint.live.model_walks.paths import MAX_STEPS, ModelPath, dumps, why_unplayable
+from rallypoint.cli.explore.walker import Walker
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd.participant import MEMBER
-from rallypoint.model.relation import paid, relation, slot_of
-from rallypoint.model.walks import label
-from rallypoint.spec.protocols import PROTOCOLS
-from rallypoint.spec.sequence import STYLE, figure
+from rallypoint.spec.sequence import STYLE
 from rallypoint.tla.tools import manifest
 
 PAGES = Path(__file__).parents[1] / "pages"
+PORT = 29380  # It is the same at each start, so that links keep working.
 IDLE = 3600.0  # The server ends after so many seconds without a request.
 ATTEMPT = 10.0  # The timeout of one connection, in seconds.
 CONNECTIONS = 16  # The most connections at a time. A browser opens 6.
@@ -46,103 +41,26 @@ HEADERS = {
 }
 
 
-class Walker(Model):
-    """Describes the states of one configuration for the page."""
-
-    def __init__(self, entry: manifest.Config, changes: Sequence[str]) -> None:
-        """Raises UnusableError for a configuration that has no nodes."""
-        super().__init__(manifest.changed(entry, changes))
-        if self.protocol not in PROTOCOLS:
-            raise UnusableError(f"{entry.name} has no nodes to follow", entry.module, "search it without --serve")
-        self.changes = tuple(changes)
-        self.system = relation(self.space)
-        self._steps: Callable[[Any], dict[str, Any]] = lru_cache(4096)(self._steps_from)
-
-    def _steps_from(self, state: Any) -> dict[str, Any]:
-        """Return the possible steps by name. If several have the same name, all but the first get a number."""
-        found: dict[str, Any] = {}
-        times: Counter[str] = Counter()
-        for step in self.system.steps(self.space, state):
-            name = label(step)
-            times[name] += 1
-            found[name if times[name] == 1 else f"{name} ({times[name]})"] = step
-        return found
-
-    def look(self, path: Sequence[str]) -> dict[str, Any]:
-        """Describe the state at the end of a path. Raises ValueError if the model cannot take that path."""
-        if len(path) > MAX_STEPS:
-            raise ValueError(f"a path has at most {MAX_STEPS} steps")
-        run: list[Any] = []
-        state = self.system.initial(self.space)
-        for name in path:
-            step = self._steps(state).get(name)
-            if step is None:
-                raise ValueError(f"step {len(run) + 1}, {name!r}, cannot be taken")
-            run.append(step)
-            state = step.state
-        return {
-            "name": self.config.name,
-            "about": self.config.about,
-            "path": path,
-            "text": dumps(ModelPath(self.config.name, self.changes, path)),
-            "left out": why_unplayable(self.space, path),
-            "workers": [self._worker(worker) for worker in state.workers],
-            "steps": [self._step(state, name, step) for name, step in self._steps(state).items()],
-            "document": model_text(self.protocol).state_text(self.space.rules, state),
-            "keys": run_text(self.protocol).keys(state),
-            "invariants": self._check_invariants(run),
-            "drawing": figure("The path so far", self.events(run)) if run else "",
-        }
-
-    def _step(self, state: Any, name: str, step: Any) -> dict[str, Any]:
-        cost = paid(state.left, step.state.left)
-        after = None if step.slot is None else step.state.workers[step.slot]
-        (row,) = self.rows([step])
-        return {
-            "label": name,
-            "action": step.action,
-            "worker": step.slot,
-            "asks": row["request"],
-            "gets": row["reply"],
-            "then": "" if after is None else self._describe_state(after),
-            "kind": "step" if cost is None else "choice" if cost in CHOICES else "fault",
-            "left": None if cost is None else getattr(state.left, cost),
-        }
-
-    def _check_invariants(self, run: Sequence[Any]) -> list[dict[str, Any]]:
-        """Say for each invariant whether it holds after the run, and which step has violated it first."""
-        states = [self.system.initial(self.space), *(step.state for step in run)]
-        found = []
-        for name, check in self.protocol.properties.INVARIANTS.items():
-            broken = [number for number, state in enumerate(states) if not check(self.space, state)]
-            now = bool(broken) and broken[-1] == len(run)
-            says = " ".join((check.__doc__ or "").split())
-            found.append({"name": name, "says": says, "first": broken[0] if broken else None, "holds": not now})
-        return found
-
-    def _worker(self, worker: Any) -> dict[str, Any]:
-        whose = self.whose(slot_of(worker))
-        return {"id": worker.id, "reason": self._describe_state(worker), "whose": whose, "member": worker.pc == MEMBER}
-
-    def _describe_state(self, worker: Any) -> str:
-        """Describe a node's state in the model's own words."""
-        reason: str = self.system.reason(self.space, worker)
-        if worker.pc == MEMBER:
-            return f"{reason} of version {worker.version}: rank {worker.rank} of {worker.world}"
-        return reason.replace("_", " ")
-
-
-# --- the server -------------------------------------------------------------------------------------------------------
+@lru_cache(8)
+def _walker(name: str, *changes: str) -> Walker:
+    (entry,) = manifest.select(manifest.load_manifest(), [name])
+    return Walker(entry, changes)
 
 
 class Server(ThreadingHTTPServer):
-    """Serves on a free loopback port. ``asked`` is the time of the last request, on the monotonic clock."""
+    """Serves on this loopback port, or on a free one if it is taken. ``start`` is the address of the first page.
+
+    ``asked`` is the time of the last request, on the monotonic clock.
+    """
 
     timeout = 1.0
 
-    def __init__(self, walker: Walker) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.walker = walker
+    def __init__(self, name: str, changes: Sequence[str] = (), port: int = 0) -> None:
+        """Raises UnusableError if the page cannot show this configuration."""
+        _walker(name, *changes)
+        super().__init__(("127.0.0.1", port), _Handler)
+        query = urlencode({"model": name, "set": changes}, doseq=True, safe="=")
+        self.start = f"http://127.0.0.1:{self.server_port}/?{query}"
         self.asked = time.monotonic()
         self._free = threading.BoundedSemaphore(CONNECTIONS)
         style = "".join((PAGES / name).read_text(encoding="utf-8") for name in ("base.css", "explore.css"))
@@ -153,9 +71,12 @@ class Server(ThreadingHTTPServer):
             "/drawing.css": ("text/css", STYLE),
         }
 
-    @property
-    def address(self) -> str:
-        return f"127.0.0.1:{self.server_port}"
+    def server_bind(self) -> None:
+        try:
+            super().server_bind()
+        except OSError:
+            self.server_address = ("127.0.0.1", 0)
+            super().server_bind()
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """Refuse a connection if ``CONNECTIONS`` are open already."""
@@ -183,41 +104,45 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.server.asked = time.monotonic()
-        place, _, query = self.path.partition("?")
-        if not self._is_from_own_page():
+        place, _, text = self.path.partition("?")
+        query = parse_qs(text)
+        if not self._is_allowed(place):
             self._respond(HTTPStatus.FORBIDDEN, "text/plain", "only for the page on this machine")
+        elif place == "/" and "model" not in query:
+            self._respond(HTTPStatus.FOUND, "text/plain", "", Location=self.server.start)
         elif place == "/state":
-            self._state(parse_qs(query).get("path", ["[]"])[0])
+            self._state(query)
         elif place in self.server.files:
             self._respond(HTTPStatus.OK, *self.server.files[place])
         else:
             self._respond(HTTPStatus.NOT_FOUND, "text/plain", "no such page")
 
-    def _is_from_own_page(self) -> bool:
-        """Return False for a request of another site's page, even if its name resolves to us (DNS rebinding)."""
-        ours = self.server.address
+    def _is_allowed(self, place: str) -> bool:
+        """Refuse another site's name that resolves to us (DNS rebinding), and another site's request for data."""
+        host = self.headers.get("Host")
+        is_from_own_page = self.headers.get("Sec-Fetch-Site") in (None, "none", "same-origin")
         return (
-            self.headers.get("Host") == ours
-            and self.headers.get("Origin") in (None, f"http://{ours}")
-            and self.headers.get("Sec-Fetch-Site") in (None, "none", "same-origin")
+            host in (f"127.0.0.1:{self.server.server_port}", f"localhost:{self.server.server_port}")
+            and self.headers.get("Origin") in (None, f"http://{host}")
+            and (is_from_own_page or place == "/")
         )
 
-    def _state(self, text: str) -> None:
+    def _state(self, query: Mapping[str, Sequence[str]]) -> None:
         try:
-            path = json.loads(text)
+            path = json.loads(query.get("path", ["[]"])[0])
             if not isinstance(path, list) or not all(isinstance(name, str) for name in path):
                 raise ValueError("a path is a list of names")
-            found = self.server.walker.look(path)
-        except (ValueError, RecursionError) as error:
+            found = _walker(query.get("model", [""])[0], *query.get("set", ())).look(path)
+        except (ValueError, RecursionError, UnusableError) as error:
             self._respond(HTTPStatus.BAD_REQUEST, "text/plain", str(error))
         else:
             self._respond(HTTPStatus.OK, "application/json", json.dumps(found))
 
-    def _respond(self, status: HTTPStatus, kind: str, text: str) -> None:
+    def _respond(self, status: HTTPStatus, kind: str, text: str, **headers: str) -> None:
         data = text.encode()
         self.send_response(status)
         about = {"Content-Type": f"{kind}; charset=utf-8", "Content-Length": str(len(data))}
-        for name, value in {**HEADERS, **about}.items():
+        for name, value in {**HEADERS, **about, **headers}.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(data)
@@ -228,9 +153,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 def serve(entry: manifest.Config, changes: Sequence[str]) -> int:
     """Serve until Ctrl-C, or until there has been no request for ``IDLE`` seconds."""
-    with Server(Walker(entry, changes)) as server:
+    with Server(entry.name, changes, PORT) as server:
         try:
-            click.echo(f"http://{server.address}/ walks through {entry.name}; Ctrl-C ends it")
+            click.echo(f"{server.start} walks through {entry.name}; Ctrl-C ends it")
             while time.monotonic() - server.asked < IDLE:
                 server.handle_request()
         except KeyboardInterrupt:

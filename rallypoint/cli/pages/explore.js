@@ -1,7 +1,8 @@
-// The page for walking through the model. The path is in the address, so the browser's own "back" steps back, too.
+// The page for walking through the model. The address has the configuration and the path, so it works as a link, and
+// the browser's own "back" steps back, too.
 "use strict";
 const $ = id => document.getElementById(id);
-let path = [], asked = 0, chosen = "";
+let path = [], asked = 0;
 
 function make(tag, kind, ...inside) {
   const element = document.createElement(tag);
@@ -10,60 +11,98 @@ function make(tag, kind, ...inside) {
   return element;
 }
 
-function go(next, why) {
-  chosen = why;
-  location.hash = next.length ? encodeURIComponent(JSON.stringify(next)) : "";
+function go(next) {
+  path = next;
+  location.hash = encodeURIComponent(JSON.stringify(next));
 }
 
-function stepButton(step, number) {
+function exchange(step) {
+  return step.asks + (step.gets && ` → ${step.gets}`);
+}
+
+function recall(step, index) {
+  return [`Step ${index + 1}, ${step.label}`, step.asks && ": ", make("span", "mono", exchange(step))];
+}
+
+function stepButton(step, from) {
   const left = step.left === null ? "" : make("small", "soft", `${step.left} left`);
-  const key = number < 10 ? make("kbd", "", String(number)) : "";
-  const button = make("button", step.kind, make("strong", "", step.action), make("small", "", left, key));
-  if (step.asks) button.append(make("span", "mono", step.asks + (step.gets && ` → ${step.gets}`)));
+  const button = make("button", step.kind, make("strong", "", step.action), make("small", "", left));
+  if (step.asks) button.append(make("span", "mono", exchange(step)));
   if (step.then) button.append(make("span", "", `then: ${step.then}`));
   button.type = "button";
   button.dataset.label = step.label;
-  if (number < 10) button.setAttribute("aria-keyshortcuts", String(number));
-  button.addEventListener("click", () => go([...path, step.label], step.label));
+  button.dataset.worker = step.worker;
+  button.addEventListener("click", () => go([...from, step.label]));
   return make("li", "", button);
 }
 
-function show(state) {
-  const order = { step: 0, choice: 1, fault: 2 };
-  const steps = state.steps.toSorted((one, other) => order[one.kind] - order[other.kind]);
-  let number = 0;
-  const listed = (whose, kinds) => steps.filter(step => step.worker === whose && kinds.includes(step.kind)).map(step => stepButton(step, ++number));
-  document.title = `${state.name}, step ${path.length}: rallypoint explore`;
-  $("name").textContent = state.name;
-  $("about").textContent = state.about;
+function showSteps(state) {
+  const listed = (whose, ...kinds) => kinds.flatMap(kind => state.steps.filter(step => step.worker === whose && step.kind === kind)).map(step => stepButton(step, state.path));
   $("workers").replaceChildren(...state.workers.map((worker, slot) => {
-    const own = listed(slot, ["step"]), others = listed(slot, ["choice", "fault"]);
+    const own = listed(slot, "step"), others = listed(slot, "choice", "fault");
+    const last = state.taken.findLastIndex(step => step.worker === slot);
     const card = make("article", worker.member ? "card member" : "card",
-      make("h2", "", `Node ${slot}`, make("small", "soft", `${worker.whose}, id ${worker.id}`)), make("p", "reason", worker.reason),
-      own.length ? make("ul", "steps", ...own) : make("p", "soft", "This node has no step to take."));
+      make("h2", "", worker.name, make("small", "soft", worker.whose)), make("p", "reason", worker.reason),
+      own.length ? make("ul", "steps", ...own) : make("p", "soft", "It has no ordinary step to take."));
     if (others.length) card.append(make("p", "others", "Faults and other events:"), make("ul", "steps", ...others));
+    if (last >= 0) card.append(make("p", "others", "How it got here:"), make("p", "recalled", ...recall(state.taken[last], last)));
     return card;
   }));
-  $("document").textContent = state.document;
-  $("keys").replaceChildren(...state.keys.map(([key, value, ttl]) => make("li", "", key, value && ` = ${value}`, ttl ? make("em", "", "  has a TTL") : "")));
-  $("events").replaceChildren(...listed(null, ["step", "choice", "fault"]));
-  const broken = state.invariants.filter(one => !one.holds);
-  $("broken").textContent = broken.length ? `${broken.length} violated` : `all ${state.invariants.length} hold`;
-  $("invariants").replaceChildren(...state.invariants.toSorted((one, other) => one.holds - other.holds).map(one => {
-    const since = one.first === null ? "" : make("small", "soft", ` violated at step ${one.first}`);
-    const item = make("details", one.holds ? "" : "bad", make("summary", "", make("span", "sign", one.name), since), make("p", "", one.says));
-    item.open = !one.holds;
-    return make("li", "", item);
-  }));
-  $("length").textContent = path.length === 1 ? "1 step" : `${path.length} steps`;
+  $("events").replaceChildren(...listed(null, "step", "choice", "fault"));
+  // Only ordinary steps get a key, so that a repeated key injects no fault.
+  [...document.querySelectorAll("button.step")].slice(0, 9).forEach((button, index) => {
+    button.setAttribute("aria-keyshortcuts", index + 1);
+    button.querySelector("small").append(make("kbd", "", String(index + 1)));
+  });
+}
+
+function propertyItem(one) {
+  const violated = one.first !== null;
+  const notes = [violated && `violated at step ${one.first}`, !one.checked && "not checked here", one.expected && "this configuration exists to violate it"];
+  const item = make("details", violated ? "bad" : one.checked ? "" : "unchecked",
+    make("summary", "", make("span", "sign", one.name), " ", make("small", "soft", notes.filter(Boolean).join("; "))), make("p", "", one.says));
+  item.open = violated;
+  return make("li", "", item);
+}
+
+function showProperties(properties, broken) {
+  const unchecked = properties.filter(one => !one.checked);
+  const first = new Set([...broken, ...properties.filter(one => one.expected), ...unchecked]);
+  const others = properties.filter(one => !first.has(one));
+  $("broken").textContent = (broken.length ? `${broken.length} violated` : `${properties.length - unchecked.length} hold so far`)
+    + (unchecked.length ? `, ${unchecked.length} not checked here` : "");
+  $("properties").replaceChildren(...[...first].map(propertyItem));
+  $("rest").textContent = `${others.length} ${first.size ? "other " : ""}invariants hold so far`;
+  $("invariants").replaceChildren(...others.map(propertyItem));
+}
+
+function showPath(state) {
+  const faults = state.taken.flatMap((step, index) => step.kind === "fault" ? [make("li", "recalled", ...recall(step, index))] : []);
+  $("faults").replaceChildren(...faults.length ? [make("li", "others", "Faults in this run:"), ...faults] : []);
+  $("length").textContent = state.path.length === 1 ? "1 step" : `${state.path.length} steps`;
   $("share").textContent = state["left out"] ? `It stays in the model: ${state["left out"]}.`
     : "Save this line as path.json; “rallypoint replay path.json” runs it with real requests on a real etcd.";
   $("text").textContent = state.text;
   $("copy").textContent = "Copy";
   $("drawing").innerHTML = state.drawing; // our own server's SVG, whose words are escaped; scripts cannot run in it
-  $("back").disabled = $("again").disabled = path.length === 0;
-  say(broken.length ? `Step ${path.length}: ${broken.map(one => one.name).join(", ")} violated.`
-    : path.length ? `Step ${path.length}: ${path.at(-1)}.` : "Choose a step. Faults are red; each may happen as often as it says.", broken.length > 0);
+  $("drawing").scrollTop = $("drawing").scrollHeight;
+}
+
+function show(state) {
+  const broken = state.properties.filter(one => one.first !== null), steps = state.path.length;
+  document.title = `${state.name}, step ${steps}: rallypoint explore`;
+  $("name").textContent = state.name;
+  $("about").textContent = state.about;
+  $("set").textContent = state.set.length ? `Changed here: ${state.set.join(", ")}.` : "";
+  $("document").textContent = state.document;
+  $("keys").replaceChildren(...state.keys.map(([key, value, ttl]) => make("li", "", key, value && ` = ${value}`, ttl ? make("em", "", "  has a TTL") : "")));
+  showSteps(state);
+  showProperties(state.properties, broken);
+  showPath(state);
+  $("back").disabled = $("again").disabled = steps === 0;
+  const now = steps ? `Step ${steps}: ${state.path.at(-1)}.` : "Choose a step. Faults are red; each may happen as often as it says.";
+  say([now, ...broken.map(one => `${one.name} was violated at step ${one.first}.`)].join(" "), broken.length > 0);
+  $("end").textContent = state.end;
 }
 
 function say(words, bad) {
@@ -71,33 +110,36 @@ function say(words, bad) {
   $("said").classList.toggle("bad", bad);
 }
 
-function refocus() {
-  // The button that was pressed is gone: stay with the same worker.
-  if (!chosen) return;
-  const again = [...document.querySelectorAll("[data-label]")];
-  const whose = chosen.split(" ").at(-1);
-  (again.find(one => one.dataset.label.split(" ").at(-1) === whose) ?? again[0] ?? $("back")).focus({ preventScroll: true });
-  chosen = "";
+function refocus(worker) {
+  // The button that had the focus is gone. Stay with its node, and never move to a fault.
+  const next = document.querySelector(`button.step[data-worker="${worker}"]`) ?? document.querySelector("button.step");
+  (next ?? $("workers")).focus({ preventScroll: true });
 }
 
 async function load() {
   const mine = ++asked;
   try {
-    const next = location.hash.length > 1 ? JSON.parse(decodeURIComponent(location.hash.slice(1))) : [];
-    const answer = await fetch(`state?path=${encodeURIComponent(JSON.stringify(next))}`);
+    path = location.hash.length > 1 ? [...JSON.parse(decodeURIComponent(location.hash.slice(1)))] : [];
+  } catch {
+    say("The address holds no path.", true);
+    return;
+  }
+  try {
+    const answer = await fetch(`state${location.search}&path=${encodeURIComponent(JSON.stringify(path))}`);
     const body = answer.ok ? await answer.json() : await answer.text();
     if (mine !== asked) return;
-    if (!answer.ok) { say(`This path does not exist: ${body}.`, true); return; }
-    path = next;
+    if (!answer.ok) { say(`This run does not exist: ${body}.`, true); return; }
+    const { worker } = document.activeElement.dataset;
     show(body);
-    refocus();
-  } catch (error) {
-    if (mine === asked) say(error instanceof TypeError ? "The server has ended: start “rallypoint explore --serve” again." : "The address holds no path.", true);
+    if (worker) refocus(worker);
+  } catch {
+    if (mine === asked) say("The server has ended: start “rallypoint explore --serve” again.", true);
   }
 }
 
-$("back").addEventListener("click", () => go(path.slice(0, -1), path.at(-1)));
-$("again").addEventListener("click", () => go([], ""));
+$("skip").addEventListener("click", () => $("workers").focus());
+$("back").addEventListener("click", () => go(path.slice(0, -1)));
+$("again").addEventListener("click", () => go([]));
 $("copy").addEventListener("click", async () => {
   getSelection().selectAllChildren($("text"));
   try { await navigator.clipboard.writeText($("text").textContent); $("copy").textContent = "Copied"; }
@@ -105,8 +147,7 @@ $("copy").addEventListener("click", async () => {
 });
 addEventListener("keydown", event => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
-  if (event.key === "b" && path.length) $("back").click();
-  else document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"][data-label]`)?.click();
+  document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`)?.click();
 });
 addEventListener("hashchange", load);
 load();

@@ -26,6 +26,13 @@ class ModelText(typing.Protocol):
         """Return whether the node in this slot follows PyTorch's rules."""
 
 
+class ClientText(ModelText, typing.Protocol):
+    """The module of a model that has clients in place of nodes."""
+
+    def client_text(self, client: Any, /) -> str:
+        """Say which call a client makes and how far it is, or how its last call has ended."""
+
+
 class Protocol(ModelText, typing.Protocol):
     """The module of a rendezvous protocol, which also has live and recorded runs."""
 

@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from rallypoint.cli.protocols import ModelText, dynamic, etcd, etcd3, handover, job, lifetime, register, store
+from rallypoint.cli.protocols import (
+    ClientText,
+    ModelText,
+    dynamic,
+    etcd,
+    etcd3,
+    handover,
+    job,
+    lifetime,
+    register,
+    store,
+)
 from rallypoint.cli.protocols import Protocol as RunText
 from rallypoint.spec.protocols import Protocol
 
 _RUN_TEXTS: dict[str, RunText] = {"etcd": etcd, "etcd3": etcd3, "dynamic": dynamic}
+_CLIENT_TEXTS: dict[str, ClientText] = {"register": register, "store": store}
 _MODEL_TEXTS: dict[str, ModelText] = {
     **_RUN_TEXTS,
-    "register": register,
-    "store": store,
+    **_CLIENT_TEXTS,
     "job": job,
     "lifetime": lifetime,
     "handover": handover,
@@ -20,6 +31,11 @@ _MODEL_TEXTS: dict[str, ModelText] = {
 def model_text(protocol: Protocol) -> ModelText:
     """Return what describes the requests and states of a model."""
     return _MODEL_TEXTS[protocol.name]
+
+
+def client_text(protocol: Protocol) -> ClientText:
+    """Return what describes the clients of the store or of the register."""
+    return _CLIENT_TEXTS[protocol.name]
 
 
 def run_text(protocol: Protocol) -> RunText:

@@ -35,6 +35,12 @@ def state_text(rules: Rules, state: State) -> str:
     return "; ".join([_entry_text(state.store.key), *calls])
 
 
+def client_text(client: Client) -> str:
+    if client.pc in store.TABLE:
+        return f"{_call_text(client)}: {store.TABLE[client.pc].about}"
+    return f"idle; {_call_text(client)}" if client.mark else "idle"
+
+
 def _call_text(client: Client) -> str:
     name, argument, expected, _ = client.call
     arguments = (expected, argument) if name == "compare_set" else (argument,) if argument or name == "set" else ()

@@ -20,13 +20,14 @@ from rallypoint.spec import liveness
 from rallypoint.spec.protocols import Protocol, of_module
 from rallypoint.spec.sequence import Event
 from rallypoint.tla.tools import twin
+from rallypoint.tla.tools.faults import CALLS
 from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.manifest import Config
 
 MAX_STATES = 1_000_000
 DRAWN_STATES = 2_000
 
-CHOICES = {"rejoins", "closes", "finishes", "restarts", "sets", "gets"}
+CHOICES = {"rejoins", "closes", "finishes", "restarts", *CALLS}
 """The budgets for steps that a node chooses to take. All other budgets limit faults."""
 
 set_option = click.option(

@@ -72,7 +72,7 @@ def configuration(chosen: ModelPath) -> Config:
 def why_unplayable(config: object, path: Sequence[str]) -> str:
     """Return why this path cannot run live, or "" if it can."""
     if not isinstance(config, Config):
-        return "paths run over etcd's v2 API only"
+        return "only paths of the rendezvous on etcd's v2 API can run live"
     rules = config.rules
     if rules.reread or config.theirs or not all(getattr(rules, name) for name in HARDENING):
         return "only our own nodes under all their rules can run live; “rallypoint defects” shows PyTorch's"

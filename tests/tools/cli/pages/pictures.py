@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from browsing import Browser, opened
 
-from rallypoint.cli.explore.page import Server, Walker
+from rallypoint.cli.explore.page import Server
 from rallypoint.cli.shared.spaces import explore
 from rallypoint.spec.sequence import svg
 from rallypoint.tla.tools.manifest import load_manifest, select
@@ -34,7 +34,7 @@ def photograph(browser: Browser, address: str, *, dark: bool) -> bytes:
     browser.look(WIDTH, dark=dark)
     browser.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
     browser.get("about:blank")
-    browser.get(f"http://{address}/#{quote(json.dumps(PATH))}")
+    browser.get(f"{address}#{quote(json.dumps(PATH))}")
     deadline = time.monotonic() + 10
     while f", step {len(PATH)}:" not in browser.title:
         assert time.monotonic() < deadline, browser.title
@@ -47,11 +47,10 @@ def photograph(browser: Browser, address: str, *, dark: bool) -> bytes:
 def main() -> None:
     PLACE.mkdir(exist_ok=True)
     (PLACE / "counterexample.svg").write_text(counterexample(), encoding="utf-8")
-    (entry,) = select(load_manifest(), [WALKED])
-    with Server(Walker(entry, [])) as server, opened() as browser:
+    with Server(WALKED) as server, opened() as browser:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         for name, dark in (("explorer", False), ("explorer-dark", True)):
-            (PLACE / f"{name}.webp").write_bytes(photograph(browser, server.address, dark=dark))
+            (PLACE / f"{name}.webp").write_bytes(photograph(browser, server.start, dark=dark))
         server.shutdown()
 
 

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 from browsing import FAINT, Browser
+from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 
 from rallypoint.cli.explore import page as explore_page
-from rallypoint.cli.explore.page import Server, Walker
+from rallypoint.cli.explore.page import Server
+from rallypoint.cli.explore.walker import Walker
 from rallypoint.cli.main import main
 from rallypoint.tla.tools.manifest import load_manifest, select
 
@@ -30,8 +34,7 @@ CONFIG = "lost-reply-upstream"
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
-    (entry,) = select(load_manifest(), [CONFIG])
-    with Server(Walker(entry, ["Crashes=1"])) as server:
+    with Server(CONFIG, ["Crashes=1"]) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
         yield server
@@ -50,7 +53,7 @@ def ask(server: Server, path: str, **headers: str) -> tuple[int, str]:
 
 
 def state(server: Server, *path: str) -> dict[str, Any]:
-    status, text = ask(server, f"/state?path={quote(json.dumps(path))}")
+    status, text = ask(server, f"/state?model={CONFIG}&set=Crashes=1&path={quote(json.dumps(path))}")
     assert status == 200, text
     found: dict[str, Any] = json.loads(text)
     return found
@@ -69,10 +72,40 @@ def press(browser: Browser, label: str, steps: int) -> None:
     settled(browser, steps)
 
 
+def visit(browser: Browser, server: Server, model: str, path: Sequence[str] = ()) -> None:
+    browser.get("about:blank")
+    browser.get(f"http://127.0.0.1:{server.server_port}/?model={model}#{quote(json.dumps(path))}")
+    settled(browser, len(path))
+
+
+def text_of(browser: Browser, selector: str) -> str:
+    return browser.find_element(By.CSS_SELECTOR, selector).text
+
+
+def type_keys(browser: Browser, *keys: str) -> None:
+    ActionChains(browser).send_keys(*keys).perform()
+
+
+def walker_of(name: str, *changes: str) -> Walker:
+    return Walker(select(load_manifest(), [name])[0], changes)
+
+
+def ordinary_steps(name: str, path: Sequence[str] = (), most: int = 60) -> list[str]:
+    """Go on with the first ordinary step, as long as there is one."""
+    walker, path = walker_of(name), list(path)
+    while len(path) < most and (steps := [it for it in walker.look(path)["steps"] if it["kind"] == "step"]):
+        path.append(steps[0]["label"])
+    return path
+
+
+def of_node_0(actions: str) -> list[str]:
+    return [f"{action} 0" for action in actions.split()]
+
+
 def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Server) -> None:
     (entry,) = select(load_manifest(), [CONFIG])
     browser.look(1280)
-    browser.get(f"http://{server.address}/")
+    browser.get(server.start)
     settled(browser, 0)
     assert browser.find_element(By.ID, "name").text == CONFIG
     press(browser, "InitCounter 0", 1)
@@ -87,12 +120,127 @@ def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Serv
     settled(browser, 2)
 
     path = violating(entry.name)
-    browser.get(f"http://{server.address}/#{quote(json.dumps(path[:-1]))}")
-    settled(browser, len(path) - 1)
+    visit(browser, server, CONFIG, path[:-1])
     assert "violated" not in browser.find_element(By.ID, "said").text
     press(browser, path[-1], len(path))
-    assert browser.find_element(By.ID, "said").text == f"Step {len(path)}: FinalAllConfirmed violated."
+    assert f"FinalAllConfirmed was violated at step {len(path)}." in text_of(browser, "#said")
     assert browser.complaints() == []
+
+
+@pytest.mark.parametrize("before", [[], ["InitCounter 1"]])
+def test_a_node_with_both_places_is_a_violation(browser: Browser, server: Server, before: list[str]) -> None:
+    opening = "InitCounter Create ReadCounter Bump MakeDirectory Publish"
+    path = [*before, *of_node_0(f"{opening} JoinRead LoseReply Join JoinRead Join")]
+    visit(browser, server, CONFIG, path)
+    assert text_of(browser, "#properties .bad summary") == f"OneSlotEach violated at step {len(path)}"
+
+
+def test_a_leader_that_admits_two_nodes_in_turn_violates_nothing() -> None:
+    walker, path = walker_of("crash", "N=3", "Min=3", "Max=3"), list[str]()
+    while steps := [it for it in walker.look(path)["steps"] if it["kind"] == "step"]:
+        path.append(steps[0]["label"])
+    assert path.count("Join 0") == 2
+    assert [it["name"] for it in walker.look(path)["properties"] if it["first"] is not None] == []
+
+
+def test_the_configurations_own_property_is_shown(browser: Browser, server: Server) -> None:
+    visit(browser, server, "reach-final", ordinary_steps("reach-final"))
+    assert text_of(browser, "#properties .bad summary").startswith("NeverFinal violated at step")
+    visit(browser, server, "dead-participant-upstream")
+    assert text_of(browser, "#properties .unchecked summary").startswith("EventuallyFree not checked here")
+    assert text_of(browser, "#broken").endswith("hold so far, 1 not checked here")
+
+
+def test_a_violation_stays_marked_when_a_later_state_is_right(browser: Browser, server: Server) -> None:
+    path = [*violating(CONFIG), "LoseRun"]
+    visit(browser, server, f"{CONFIG}&set=LostRuns=1", path)
+    assert text_of(browser, "#properties .bad summary").startswith(
+        f"FinalAllConfirmed violated at step {len(path) - 1}"
+    )
+    assert text_of(browser, "#broken") == "1 violated"
+
+
+def test_the_page_says_why_no_step_is_left(browser: Browser, server: Server) -> None:
+    path = [*of_node_0("InitCounter LoseReply Create Read"), "InitCounter 1", "Create 1", "Read 1"]
+    visit(browser, server, CONFIG, path[:-1])
+    assert text_of(browser, "#end") == ""
+    press(browser, path[-1], len(path))
+    assert re.match(r"No step is left: .* Used up: LostReplies=1\. .*Expiries=0", text_of(browser, "#end"))
+
+
+def test_the_page_explains_the_run_that_was_taken(browser: Browser, server: Server) -> None:
+    visit(browser, server, CONFIG, of_node_0("InitCounter Create ReadCounter LoseReply Bump"))
+    assert text_of(browser, ".card .reason") == "has failed with an exception"
+    assert text_of(browser, ".card .recalled").startswith("Step 5, Bump 0: ")
+    assert re.fullmatch(r"Step 4, LoseReply 0: .* \(lost\)", text_of(browser, "#faults .recalled"))
+
+
+def test_no_description_leans_on_the_one_before_it() -> None:
+    assert [config.name for config in load_manifest() if config.about.startswith("The same")] == []
+
+
+@pytest.mark.parametrize(("name", "result"), [("store-calls", "returns"), ("register-lost-reply", "has returned")])
+def test_a_client_makes_a_call(browser: Browser, server: Server, name: str, result: str) -> None:
+    visit(browser, server, name)
+    assert text_of(browser, ".card h2").startswith("Client 0")
+    for steps in 1, 2:
+        type_keys(browser, "1")
+        settled(browser, steps)
+    assert text_of(browser, ".card .reason").startswith("idle")
+    assert result in text_of(browser, ".card .reason")
+    assert browser.js("return document.querySelectorAll('#drawing .fault').length") == 0
+
+
+def test_an_address_is_a_link_to_the_same_run(browser: Browser, server: Server, tmp_path: Path) -> None:
+    """The server was started for another configuration, and the link is on another site."""
+    link = f"http://localhost:{server.server_port}/?model=crash&set=N=3#{quote(json.dumps(['Crash 2']))}"
+    (tmp_path / "notes.html").write_text(f'<a href="{link}">the run</a>')
+    browser.get((tmp_path / "notes.html").as_uri())
+    browser.find_element(By.TAG_NAME, "a").click()
+    settled(browser, 1)
+    assert (text_of(browser, "#name"), text_of(browser, "#set")) == ("crash", "Changed here: N=3.")
+    browser.get(f"http://127.0.0.1:{server.server_port}/")
+    settled(browser, 0)
+    assert browser.current_url.endswith(f"/?model={CONFIG}&set=Crashes=1")
+
+
+def test_a_server_takes_the_same_port_again_unless_that_is_in_use() -> None:
+    with Server("crash") as first, Server("crash", port=first.server_port) as second:
+        assert second.server_port != first.server_port
+    with Server("crash", port=first.server_port) as third:
+        assert third.start == first.start
+
+
+def test_the_keyboard_keeps_the_run_and_the_diagram_shows_its_end(browser: Browser, server: Server) -> None:
+    browser.look(1280)
+    visit(browser, server, CONFIG, violating(CONFIG)[:21])
+    last, box = (
+        browser.js("return [...document.querySelectorAll(arguments[0])].at(-1).getBoundingClientRect()", selector)
+        for selector in ("#drawing .number", "#drawing")
+    )
+    assert box["top"] < last["top"] < last["bottom"] < box["bottom"]
+    assert box["top"] < 900
+    address = browser.current_url
+    type_keys(browser, Keys.TAB, Keys.ENTER)
+    assert (browser.switch_to.active_element.get_attribute("id"), browser.current_url) == ("workers", address)
+    browser.find_element(By.ID, "back").send_keys(Keys.ENTER)
+    settled(browser, 20)
+    type_keys(browser, Keys.ENTER, Keys.ENTER)
+    settled(browser, 18)
+
+
+@pytest.mark.parametrize("key", ["1", Keys.ENTER], ids=["digit", "enter"])
+def test_a_repeated_key_injects_no_fault(browser: Browser, server: Server, key: str) -> None:
+    path = ordinary_steps("crash")
+    visit(browser, server, "crash", path[:-2])
+    press(browser, path[-2], len(path) - 1)
+    type_keys(browser, key)
+    settled(browser, len(path))
+    address = browser.current_url
+    type_keys(browser, key, key)
+    assert browser.current_url == address
+    assert text_of(browser, "#end").startswith("No ordinary step is left")
+    assert text_of(browser, "button.fault").startswith("Crash")
 
 
 def violating(name: str) -> list[str]:
@@ -113,9 +261,7 @@ def test_the_page_fits_the_screen_and_has_enough_contrast(
     browser: Browser, server: Server, width: int, dark: bool
 ) -> None:
     browser.look(width, dark=dark)
-    browser.get("about:blank")
-    browser.get(f"http://{server.address}/#{quote(json.dumps(['InitCounter 0', 'Create 0', 'Crash 0']))}")
-    settled(browser, 3)
+    visit(browser, server, f"{CONFIG}&set=Crashes=1", ["InitCounter 0", "Create 0", "Crash 0"])
     assert browser.js("return document.documentElement.scrollWidth") <= width
     assert browser.js(FAINT) == []
 
@@ -140,11 +286,17 @@ def test_requests_from_other_pages_are_refused(server: Server, headers: dict[str
 
 @pytest.mark.parametrize("path", ["[", "{}", '["Nonsense 0"]', json.dumps(["InitCounter 0"] * 501), "[" * 9999])
 def test_an_invalid_path_gets_a_one_line_error(server: Server, path: str) -> None:
-    status, text = ask(server, f"/state?path={quote(path)}")
+    status, text = ask(server, f"/state?model={CONFIG}&path={quote(path)}")
     assert status == 400
     assert "\n" not in text
     assert ask(server, "/../main.py")[0] == 404
-    assert ask(server, "http://[::1/", Host=server.address)[0] == 404
+    assert ask(server, "http://[::1/", Host=f"localhost:{server.server_port}")[0] == 404
+
+
+@pytest.mark.parametrize("query", ["", "model=nowhere", "model=job-crash", "model=crash&set=N=x"])
+def test_an_invalid_configuration_gets_a_one_line_error(server: Server, query: str) -> None:
+    status, text = ask(server, f"/state?{query}")
+    assert (status, "\n" in text) == (400, False)
 
 
 def test_the_command_serves_until_it_is_interrupted() -> None:
@@ -152,7 +304,7 @@ def test_the_command_serves_until_it_is_interrupted() -> None:
     with subprocess.Popen([command, "explore", "crash", "--serve"], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         line = process.stdout.readline()
-        assert line.startswith("http://127.0.0.1:")
+        assert re.match(r"http://127.0.0.1:\d+/\?model=crash ", line)
         process.send_signal(signal.SIGINT)
         assert process.wait(20) == 0
 
@@ -201,7 +353,7 @@ def test_a_path_that_cannot_be_replayed_gets_a_one_line_error(
     assert error.count("\n") == 1
 
 
-@pytest.mark.parametrize("arguments", [[], ["crash", "expiry"], ["register-stale"]])
+@pytest.mark.parametrize("arguments", [[], ["crash", "expiry"], ["job-crash"]])
 def test_what_cannot_be_served_is_one_line(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["explore", *arguments, "--serve"]) == 2
     assert capsys.readouterr().err.count("\n") == 1

@@ -1,0 +1,162 @@
+"""Describes a run of the model for the page of ``--serve``: its last state, the next steps, and the properties."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, replace
+from functools import lru_cache
+from typing import Any
+
+from rallypoint.cli.protocols.registry import client_text, model_text, run_text
+from rallypoint.cli.shared.spaces import CHOICES, Model
+from rallypoint.live.model_walks.paths import MAX_STEPS, ModelPath, dumps, why_unplayable
+from rallypoint.model import relation
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.etcd.participant import MEMBER
+from rallypoint.model.relation import Step, paid
+from rallypoint.model.walks import label
+from rallypoint.spec.etcd import find_second_place
+from rallypoint.spec.protocols import PROTOCOLS, REGISTER, STORE
+from rallypoint.spec.sequence import figure
+from rallypoint.tla.tools import manifest
+from rallypoint.tla.tools.faults import CALLS
+
+_FOUND_IN_RUNS = {"OneSlotEach": find_second_place}
+"""The invariants of which a run can tell more than its states do."""
+_ENDINGS = {"fatal": "has failed with an exception", "timed_out": "has timed out", "crashed": "has crashed"}
+
+
+class Walker(Model):
+    """Describes the runs of one configuration."""
+
+    def __init__(self, entry: manifest.Config, changes: Sequence[str]) -> None:
+        """Raises UnusableError for an invalid change, or for a model that the page cannot show."""
+        super().__init__(manifest.changed(entry, changes))
+        if self.protocol not in (*PROTOCOLS, REGISTER, STORE):
+            what = "the page shows only the rendezvous, the store and the register"
+            raise UnusableError(what, f"{entry.name} is about the {self.protocol.title}", "search it without --serve")
+        self.changes = tuple(changes)
+        self._has_nodes = self.protocol in PROTOCOLS
+        self._system = relation.relation(self.space)
+        self._steps: Callable[[Any], dict[str, Step]] = lru_cache(4096)(self._steps_from)
+
+    def look(self, path: Sequence[str]) -> dict[str, Any]:
+        """Describe the state at the end of a path. Raises ValueError if the model cannot take that path."""
+        states, run = self._follow(path)
+        state = states[-1]
+        taken = [self._describe_step(*each) for each in zip(states, path, run, strict=False)]
+        offered = self._steps(state) if len(path) < MAX_STEPS else {}
+        steps = [self._describe_step(state, name, step) for name, step in offered.items()]
+        return {
+            "name": self.config.name,
+            "about": self.config.about,
+            "set": self.changes,
+            "path": path,
+            "text": dumps(ModelPath(self.config.name, self.changes, path)),
+            "left out": why_unplayable(self.space, path),
+            "workers": [self._describe_worker(slot, worker) for slot, worker in enumerate(state.workers)],
+            "steps": steps,
+            "taken": taken,
+            "end": self._explain_end(state, steps),
+            "document": model_text(self.protocol).state_text(self.space.rules, state),
+            "keys": run_text(self.protocol).keys(state) if self._has_nodes else [],
+            "properties": list(self._check_properties(states, run)),
+            "drawing": figure("The path so far", self.events(run)) if run else "",
+        }
+
+    def _follow(self, path: Sequence[str]) -> tuple[list[Any], list[Step]]:
+        """Return the states of a path, beginning with the initial one, and its steps."""
+        if len(path) > MAX_STEPS:
+            raise ValueError(f"a path has at most {MAX_STEPS} steps")
+        states, run = [self._system.initial(self.space)], list[Step]()
+        for name in path:
+            step = self._steps(states[-1]).get(name)
+            if step is None:
+                raise ValueError(f"step {len(run) + 1}, {name!r}, cannot be taken")
+            run.append(step)
+            states.append(step.state)
+        return states, run
+
+    def _steps_from(self, state: Any) -> dict[str, Step]:
+        """Return the possible steps by name. If several have the same name, all but the first get a number."""
+        found: dict[str, Step] = {}
+        times: Counter[str] = Counter()
+        for step in relation.steps(self.space, state):
+            name = label(step)
+            times[name] += 1
+            found[name if times[name] == 1 else f"{name} ({times[name]})"] = step
+        return found
+
+    def _describe_step(self, before: Any, name: str, step: Step) -> dict[str, Any]:
+        cost = paid(before.left, step.state.left)
+        (row,) = self.rows([step])
+        return {
+            "label": name,
+            "action": step.action,
+            "worker": step.slot,
+            "asks": row["request"],
+            "gets": row["reply"],
+            "then": "" if step.slot is None else self._describe_state(step.state.workers[step.slot]),
+            "kind": "step" if cost in (None, *CALLS) else "choice" if cost in CHOICES else "fault",
+            "left": None if cost is None else getattr(before.left, cost),
+        }
+
+    def _describe_worker(self, slot: int, worker: Any) -> dict[str, Any]:
+        return {
+            "name": f"{'Node' if self._has_nodes else 'Client'} {slot}",
+            "whose": self.whose(slot) + f", id {worker.id}" * self._has_nodes,
+            "reason": self._describe_state(worker),
+            "member": worker.pc == MEMBER,
+        }
+
+    def _describe_state(self, worker: Any) -> str:
+        """Describe a node's or a client's state in the model's own words."""
+        if not self._has_nodes:
+            return client_text(self.protocol).client_text(worker.client)
+        reason: str = self._system.reason(self.space, worker)
+        if worker.pc == MEMBER:
+            return f"{reason} of version {worker.version}: rank {worker.rank} of {worker.world}"
+        return _ENDINGS.get(reason, reason.replace("_", " "))
+
+    def _explain_end(self, state: Any, offered: Sequence[dict[str, Any]]) -> str:
+        """Say why no ordinary step is offered, and which budgets keep the run from going on. Otherwise, return ""."""
+        if any(step["kind"] == "step" for step in offered):
+            return ""
+        if self._steps(state) and not offered:
+            return f"No step is offered, because a path has at most {MAX_STEPS} steps."
+        budget = asdict(self.space.budget)
+        spent = [name for name, left in asdict(state.left).items() if not left]
+        refilled = state._replace(left=replace(state.left, **dict.fromkeys(spent, 1)))
+        wanted = {paid(refilled.left, step.state.left) for step in relation.steps(self.space, refilled)}
+
+        def listed(heading: str, names: Sequence[str]) -> str:
+            constants = ", ".join(f"{name.title().replace('_', '')}={budget[name]}" for name in names)
+            return f" {heading}: {constants}." if names else ""
+
+        return (
+            f"No {'ordinary ' * bool(offered)}step is left: each {'node' if self._has_nodes else 'client'} waits or "
+            "has ended."
+            + listed("Used up", [name for name in spent if budget[name]])
+            + listed("A higher limit would allow a step", [name for name in spent if name in wanted])
+        )
+
+    def _check_properties(self, states: Sequence[Any], run: Sequence[Step]) -> Iterator[dict[str, Any]]:
+        """Yield the configuration's properties and the model's invariants, each with the step that has violated it."""
+        config, properties = self.config, self.protocol.properties
+        checks = {**properties.INVARIANTS, **properties.NEVER}
+        for name in dict.fromkeys((*config.tlc_properties, *config.invariants, *properties.INVARIANTS)):
+            check = checks.get(name)
+            found = [number for number, state in enumerate(states) if not check(self.space, state)] if check else []
+            if name in _FOUND_IN_RUNS and (number := _FOUND_IN_RUNS[name](self.space, run)):
+                found.append(number)
+            says = (check.__doc__ or "") if check else f"“rallypoint tlc {config.name}” checks it on all runs."
+            if name in properties.NEVER:
+                says += " This is no promise: its violation shows that a run can get there."
+            yield {
+                "name": name,
+                "says": " ".join(says.split()),
+                "checked": check is not None,
+                "expected": name == config.expected.property,
+                "first": min(found, default=None),
+            }
