@@ -349,3 +349,10 @@ def test_workers_are_blocked_only_if_each_is_seen_to_wait_for_its_peers(other, i
 def test_one_worker_that_needs_no_peer_makes_its_node_independent(other, seconds, is_independent):
     tracks = {0: Track(Sample(ON_DEVICE), seconds, 0, 0, 0), 1: Track(Sample(other), seconds, 0, 0, 0)}
     assert (outcome.find_occupation({0, 1}, tracks, set()) is Occupation.INDEPENDENT) == is_independent
+
+
+@pytest.mark.parametrize("is_commanded", [False, True])
+def test_an_operators_stop_also_ends_a_fork_that_trains(is_commanded):
+    order = StopOrder(Sequel.END_OF_WORK, is_commanded=is_commanded, is_job_over=True)
+    reach = stopping.plan_stop(order, (), 30, False, False, False).reach
+    assert (reach.covers(may_train=True), reach.covers(may_train=False)) == (is_commanded, False)
