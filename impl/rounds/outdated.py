@@ -87,15 +87,8 @@ def suspend_forks() -> None:
 
     Forks inherit the script's handlers, and a pool of ``multiprocessing`` ends its forks with SIGTERM.
     """
-
-    def restore_keyboard_interrupt() -> None:
-        wrapper = signal.getsignal(signal.SIGINT)
-        if isinstance(wrapper, _SuspendedHandler) and wrapper.handler is signal.default_int_handler:
-            _replace_handler(signal.SIGINT, wrapper.handler)  # The hook would take it for a handler of the script.
-
     _fork_flags.append(flag := mmap.mmap(-1, 1))
     flag[0] = True
-    os.register_at_fork(after_in_child=restore_keyboard_interrupt)
 
 
 def resume() -> None:

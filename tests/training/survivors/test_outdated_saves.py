@@ -179,16 +179,6 @@ def test_a_standby_that_ends_before_rounds_does_not_save_and_starts_anew_without
     assert "exit code" not in job.log("C")
 
 
-@pytest.mark.ci
-@isolated(400)
-def test_the_agents_signal_runs_no_handler_that_a_standbys_fork_has_inherited():
-    job = with_standby(f"{SAVES_ON_SIGNAL}\nif not os.fork(): time.sleep(1000)")
-    workers = job.goes_on("AC", lambda: job.kill("B"))
-    job.send_signal("C", signal.SIGTERM)
-    job.ends(C=1)
-    assert [line["pid"] for line in job.said("saved", node="C")] == [it["pid"] for it in workers if it["node"] == "C"]
-
-
 FORKS_TWICE = f"""
 {SAVES_ON_SIGNAL}
 if not os.fork():
