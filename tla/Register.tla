@@ -432,13 +432,16 @@ EventuallyReturns == SomeCallRuns ~> \A i \in Slots : c[i].pc = "idle"
 
 \* A confirmation changes nothing in the atomic register, where its state keeps the index of the creation.
 \* No other change of the key comes between the two.
-TokenOf(index) == IF \E k \in DOMAIN effects : effects[k][1] = index /\ Confirms(k) THEN index - 1 ELSE index
+TokenOf(index) == IF index > 1 /\ \E k \in DOMAIN effects : Confirms(k) /\ effects[k][1] = index THEN index - 1 ELSE index
 
-\* The state that was written at this index, as AtomicRegister has it.
+\* The state that the k-th write has stored, as AtomicRegister has it.
+StateOf(k) == [value |-> effects[k][2], token |-> effects[k][IF Confirms(k) THEN 3 ELSE 1]]
+
+\* The state that was written at this index. The outer set makes TLC evaluate the argument only once.
 StateAt(index) ==
-    LET writes == {k \in DOMAIN effects : effects[k][1] = index}
-    IN  IF writes = {} THEN [value |-> None, token |-> NoToken]
-        ELSE [value |-> effects[CHOOSE k \in writes : TRUE][2], token |-> TokenOf(index)]
+    CHOOSE state \in {IF \E k \in DOMAIN effects : effects[k][1] = at
+                      THEN StateOf(CHOOSE k \in DOMAIN effects : effects[k][1] = at)
+                      ELSE [value |-> None, token |-> NoToken] : at \in {index}} : TRUE
 
 \* The latest call of client x. Once it has ended, only what the client returns to its caller counts.
 CallOf(x) ==
@@ -460,8 +463,8 @@ Abandoned ==
 Atomic == INSTANCE AtomicRegister WITH
     Clients <- Slots,
     Values <- Slots \X Nat \X Int,
-    state <- [value |-> store.value, token |-> IF Absent THEN NoToken ELSE TokenOf(store.modified)],
-    last <- IF effects = <<>> THEN 0 ELSE TokenOf(effects[Len(effects)][1]),
+    state <- [value |-> store.value, token |-> IF Absent THEN NoToken ELSE StateOf(Len(effects)).token],
+    last <- IF effects = <<>> THEN 0 ELSE StateOf(Len(effects)).token,
     calls <- [i \in Slots |-> CallOf(c[i])],
     late <- {[value |-> write.value, token |-> TokenOf(Given(write.value))] : write \in Abandoned}
 
