@@ -96,7 +96,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             "If another program has the port, name a free one"
         )
         place = StoreLocation(store, store.rounds, store.rounds, (host, port), name, todo, store.serves, store.close)
-        place = place._replace(first_node_number=FIRST_FOLLOWER_ID, slack=store.slack)
+        place = place._replace(first_node_number=FIRST_FOLLOWER_ID, slack=store.slack, disconnect=store.disconnect)
         return _handler(params, options, place, LeaderClient, agent_store)
 
 
@@ -140,9 +140,8 @@ def create_etcd_v2_handler(params: RendezvousParameters, *, agent_store: bool = 
         rounds = store.clone()
         rounds.set_timeout(timedelta(seconds=POLL_TIMEOUT_S))
         endpoint = store.client.access.endpoints[0]
-        place = StoreLocation(
-            backend, rounds, store, endpoint, "etcd", "is etcd running?", slack=lambda: store.client.slack
-        )
+        place = StoreLocation(backend, rounds, store, endpoint, "etcd", "is etcd running?")
+        place = place._replace(slack=lambda: store.client.slack, disconnect=store.client.close)
         return _handler(params, options, place, StateClient, agent_store)
 
 

@@ -584,6 +584,14 @@ Told(x) == MembershipStatus(x, FullView(x)) > 0
 \* Is the member told to rejoin for another reason than the nodes that wait?
 IsRoundOver(x) == Told(x) /\ (x.then = "wait" \/ store.document.closed \/ TellLoss(x, store.document))
 
+\* Does the job go on without this member? Its round is lost, and enough other nodes are alive for the next one.
+IsLeftBehind(x, v) ==
+    Cardinality(v.document.beating \ (v.lost \cup {x.id})) >= MinOf(x.id) /\ IsRoundOver(x) /\ ShouldAbortWait(x, v)
+
+\* Does shutdown() close the run? It never does so for a node that waits, has given up, has left, or was left behind.
+\* A handler that has not tried to join closes it, too: see StartClosing.
+ShutdownCloses(x, v) == x.pc \in Returned /\ ~MayFinish(x, v.document) /\ ~IsLeftBehind(x, v)
+
 \* What the calls of node x return that are no steps. The result of next_rendezvous() is in x itself.
 ResultsOf(x) ==
     LET v == FullView(x)
@@ -592,7 +600,8 @@ ResultsOf(x) ==
         ELSE [num_nodes_waiting |-> IF hasRound THEN MembershipStatus(x, v) ELSE Spares(x, v.document),
               is_round_over |-> hasRound /\ IsRoundOver(x),
               should_abort_wait |-> hasRound /\ ShouldAbortWait(x, v),
-              is_closed |-> v.document.closed]
+              is_closed |-> v.document.closed,
+              shutdown_closes |-> ShutdownCloses(x, v)]
 
 \* This is no part of the state. Wherever TLC's graph is compared with the model's, so is this value in each state.
 PublicResults == [i \in Slots |-> ResultsOf(w[i])]
@@ -795,6 +804,7 @@ GiveUp(i) ==
     /\ \E x \in {Deadline(w[i])} \ {w[i]} : Move(i, IF x.pc \in Ended THEN Silenced(x.id) ELSE store, x)
 
 \* A timeout fires, whatever the node is doing.
+\* This is also the step of leave(), and of shutdown() in a node that waits: the node withdraws, and takes no rank.
 TimeOut(i) == Pay("deadlines") /\ GiveUp(i)
 
 \* The node's process dies, or the host exits after it has stopped. The store and its data go with their host.

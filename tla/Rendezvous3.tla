@@ -437,13 +437,22 @@ ShouldAbortWait(x) ==
 \* The run is closed.
 IsClosed == store.closed # None
 
+\* Does the job go on without this member? Its round is lost, and enough other nodes are alive for the next one.
+IsLeftBehind(x) ==
+    Cardinality(Elements(store.workers) \ {x.id}) >= MinOf(x.id) /\ IsRoundOver(x) /\ x.version # 0 /\ ShouldAbortWait(x)
+
+\* Does shutdown() close the run? It never does so for a node that waits, has given up, has left, or was left behind.
+\* A handler that has not tried to join closes it, too: see StartClosing.
+ShutdownCloses(x) == x.pc = "member" /\ ~MayFinish(x) /\ ~IsLeftBehind(x)
+
 \* What the calls of node x return that are no steps. The result of next_rendezvous() is in x itself.
 ResultsOf(x) ==
     LET hasRound == x.pc \in {"member", "closed"}
     IN  [num_nodes_waiting |-> IF hasRound THEN MembershipStatus(x) ELSE store.doc.waiting,
          is_round_over |-> hasRound /\ IsRoundOver(x),
          should_abort_wait |-> hasRound /\ x.version # 0 /\ ShouldAbortWait(x),
-         is_closed |-> IsClosed]
+         is_closed |-> IsClosed,
+         shutdown_closes |-> ShutdownCloses(x)]
 
 \* This is no part of the state. Wherever TLC's graph is compared with the model's, so is this value in each state.
 PublicResults == [i \in Slots |-> ResultsOf(w[i])]
@@ -610,6 +619,8 @@ Decision(i) == Succeed(i) \/ FailForGood(i)
 (* Faults, and what etcd does by itself *)
 
 \* The node's process dies. Its lease stays until it expires.
+\* This is also the step of leave(), and of shutdown() in a node that waits: the node stops where it is, and takes no
+\* rank. It then revokes its lease, which to the others is an expiry without delay.
 Crash(i) ==
     /\ w[i].pc \notin Ended \ {"member"}
     /\ Pay("crashes")

@@ -8,10 +8,12 @@ from __future__ import annotations
 import logging
 import math
 import os
+import threading
 import time
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
+from rallypoint.impl.core.errors import JoinInterruptedError
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
 from rallypoint.impl.core.outage import OutageMemory
 from rallypoint.impl.core.policy import JoinPolicy
@@ -81,6 +83,9 @@ class Machine(Protocol[_R_contra, W]):
 class Client(LeaseRenewer, Protocol):
     """Performs a protocol's requests on its store. See the protocol's ``client.py``."""
 
+    interruption: threading.Event
+    """Once it is set, a wait for other nodes ends without a reply, after a second or so."""
+
     def perform(self, request: Any, deadline: float, /) -> Any: ...
 
 
@@ -105,6 +110,7 @@ class ProtocolDriver(Generic[R, W]):
         self.client = client
         self.rules = rules
         self.machine = machine
+        self.interruption = threading.Event()
         self._tickets: dict[Any, int] = {}
         self._logged_reason = ""
         self.cut_off = ""
@@ -124,13 +130,16 @@ class ProtocolDriver(Generic[R, W]):
         """Run the machine until it has ended, at most WITHDRAWAL_GRACE_S after ``deadline``.
 
         ``deadline`` in monotonic seconds, ``last_call`` in seconds. ``on_step`` sees the worker after each change.
-        Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used.
+        Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used, and
+        JoinInterruptedError before the next request once ``interruption`` is set.
         """
         machine = self.machine
         self._entered_state_at = time.monotonic()
         self._last_call, self._last_call_s = None, last_call
         others: WaitForOthers | None = None
         while worker.pc not in machine.ENDED:
+            if self.interruption.is_set():
+                raise JoinInterruptedError
             self._log_wait(worker)
             now = time.monotonic()
             if now >= deadline:

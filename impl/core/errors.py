@@ -32,6 +32,10 @@ class SupersededError(Exception):
     """The round ended before its members had the address of rank 0."""
 
 
+class JoinInterruptedError(Exception):
+    """Another thread has ended this node's wait for a round."""
+
+
 class AbortCheck:
     """Tells a store that waits for a key whether nobody will write it any more. In doubt, the answer is no.
 
@@ -50,6 +54,11 @@ class AbortCheck:
 def outcome_proved_by(error: BaseException | None) -> str:
     """Return the outcome of the job that ``error`` proves, or "". The absence of an error proves no success."""
     return FAILED if isinstance(error, ChildFailedError) else ""
+
+
+def departure_error(run_id: str) -> RendezvousClosedError:
+    """Return the error for a node that waits for a round, or asks for one, after ``leave`` or ``shutdown``."""
+    return RendezvousClosedError(f"run {run_id!r}: this node has left. To join again, create a new handler")
 
 
 def closed_run_error(run_id: str, outcome: str) -> RendezvousClosedError:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Generic, TypeAlias, TypeVar
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from torch._C._distributed_c10d import Store
 from torch.distributed import DistError
@@ -21,12 +23,20 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
 )
 
-from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, outcome_proved_by
+from rallypoint.impl.core.errors import (
+    AbortCheck,
+    JoinInterruptedError,
+    NoPlaceError,
+    SupersededError,
+    departure_error,
+    outcome_proved_by,
+)
+from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import DEFAULTS, Options, list_agent_options
 from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
 from rallypoint.impl.core.policy import JoinPolicy
-from rallypoint.impl.core.rendezvous import AnyRendezvous
-from rallypoint.model.core.run import SUCCEEDED, MembershipStatus
+from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, REQUEST_TIMEOUT_S, AnyRendezvous
+from rallypoint.model.core.run import SUCCEEDED, MembershipStatus, is_left_behind, shutdown_closes
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +44,14 @@ EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 EXIT_COUNT_KEY = f"{EXIT_BARRIER_KEY}/num_members"  # PyTorch's barrier counts the nodes that have reached it here.
 
 _Rendezvous_co = TypeVar("_Rendezvous_co", bound=AnyRendezvous, covariant=True)
+
+
+class _Join(NamedTuple):
+    """A call of ``next_rendezvous`` that is in progress."""
+
+    pid: int
+    thread: threading.Thread
+    ended: threading.Event
 
 
 class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
@@ -67,6 +85,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self._outage = OutageTolerance(rdzv_impl.timeout, rdzv_impl.where)
         self._logged_reason = ""
         self._earlier_error = sys.exc_info()[1]
+        self._join_in_progress: _Join | None = None
+        self._has_left = self._is_shut_down = False
 
     @property
     def rendezvous(self) -> _Rendezvous_co:
@@ -84,7 +104,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return self.run_id
 
     def attach_agent(self, policy: JoinPolicy) -> None:
-        """Let an agent end the job and leave the run by itself. From now on, ``shutdown`` does nothing."""
+        """Let an agent end the job and leave the run. From now on, ``leave`` and ``shutdown`` do nothing."""
         self.rendezvous.policy = policy
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
@@ -98,7 +118,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         Raises:
             RendezvousTimeoutError: No round has admitted this node in time.
-            RendezvousClosedError: The run is closed. If its job has succeeded, this is a ``JobSucceededError``.
+            RendezvousClosedError: The run is closed, or ``leave`` or ``shutdown`` was called before or during this
+                call. If the job has succeeded, this is a ``JobSucceededError``.
         """
         if self.has_joined is None and not self._has_agent and (ignored := list_agent_options(self.options)):
             logger.warning(
@@ -158,14 +179,37 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self._logged_reason = status.reason
         return status
 
-    def shutdown(self) -> bool:
-        """Leave the run, and close it without an outcome unless it goes on without this node.
+    def leave(self) -> None:
+        """Take this node out of the run at once, and let the others go on without it.
 
-        While an exception is handled, only PyTorch's ChildFailedError closes the run, as failed. Returns False, and
-        logs why, if the run could not be closed.
+        The members are told to join again. Any thread may call this: a ``next_rendezvous`` that waits, or comes later,
+        raises ``RendezvousClosedError``. The host of a TCPStore goes on serving it until ``shutdown`` returns.
+        """
+        if not self._has_agent:
+            self._has_left = True
+            if self._end_join():
+                self._release()
+
+    def shutdown(self) -> bool:
+        """Leave the run, and release this handler's threads and connections. Any thread may call this.
+
+        As in PyTorch, a member also closes the run for all nodes, and so does a handler that has never tried to join.
+        To let the others go on, call ``leave`` first. The run also stays open in these cases:
+
+        * The node waits in ``next_rendezvous``, which then raises ``RendezvousClosedError``, or it has timed out there.
+        * At least MIN other nodes have already gone on without this member.
+        * An exception is being handled, as in a ``finally`` block. Only ``ChildFailedError`` closes the run, as failed.
+
+        The host of a TCPStore that has left, or was left behind, waits here for as long as the open run has nodes.
+
+        Returns:
+            False if the store has not answered in time. The log says why.
         """
         if self._has_agent:
             return True
+        self._is_shut_down = True
+        if not self._end_join():
+            return self._is_joining_here()
         error = None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
         try:
             if error is None or outcome_proved_by(error):
@@ -174,8 +218,34 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             logger.warning("shutdown: %s", problem)
             return False
         finally:
-            self.rendezvous.close()
+            self._release()
         return True
+
+    def _is_joining_here(self) -> bool:
+        """Return whether the caller is a signal handler that has interrupted ``next_rendezvous``."""
+        return (join := self._join_in_progress) is not None and join.thread is threading.current_thread()
+
+    def _end_join(self) -> bool:
+        """Interrupt a join in progress, and return whether it has ended. Otherwise it will clean up by itself."""
+        run, join = self.rendezvous, self._join_in_progress
+        if join is None or join.pid != os.getpid():
+            return True
+        run.interruption.set()
+        if self._is_joining_here():
+            return False
+        if not join.ended.wait(REQUEST_TIMEOUT_S + run.slack):
+            logger.warning("run %r: this node is still leaving, because %s does not answer", self.run_id, run.where)
+            return False
+        run.interruption.clear()
+        return True
+
+    def _release(self) -> None:
+        run = self.rendezvous
+        run.leave()
+        KEEPER.wait_for_end(LEAVE_TIMEOUT_S)
+        if self._is_shut_down:
+            run.close()
+        run.disconnect()
 
     @property
     def _has_agent(self) -> bool:
@@ -198,11 +268,16 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         retry_during_outage(mark, run.closing_timeout, run.where)
 
     def _close_without_agent(self, outcome: str) -> None:
-        if self.has_joined is None:
+        run = self.rendezvous
+        is_member, is_new = run.is_member, self.has_joined is None and not self._has_left
+        closes = shutdown_closes(
+            is_member=is_member, is_new=is_new, goes_on_without_it=lambda: not outcome and self._is_left_behind()
+        )
+        if closes and not is_member:
             self.set_closed()
-        elif self.rendezvous.is_member and ((not outcome and self._is_left_behind()) or not self.end_job(outcome)):
+        elif not (closes and self.end_job(outcome)) and (is_member or (self._has_left and run.hosts_store)):
             logger.warning("run %r: it goes on without this node, and stays open", self.run_id)
-            self.rendezvous.host_until_unused()
+            run.host_until_unused()
 
     def _is_left_behind(self) -> bool:
         """Return whether the job goes on without this node. If the store does not tell, this raises."""
@@ -210,18 +285,33 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         def ask() -> bool:
             others = run.living_nodes() - {run.node_id}
-            return len(others) >= run.bounds[0] and run.is_round_over() and run.should_abort_wait()
+            return is_left_behind(others, run.bounds[0], lambda: run.is_round_over() and run.should_abort_wait())
 
         return retry_during_outage(ask, run.closing_timeout, run.where)
 
     def _join(self, timeout: float | None) -> RendezvousInfo:
-        """Join a round. If the caller gets no rank, as after Ctrl-C, the others must not count on this node."""
+        """Join a round. If the caller gets no rank, as after Ctrl-C, the others must not count on this node.
+
+        The join is announced before it looks for a departure, and a departure before it looks for a join. So at least
+        one of them sees the other.
+        """
+        join = self._join_in_progress = _Join(os.getpid(), threading.current_thread(), threading.Event())
         try:
-            return self._become_member(timeout)
+            if self._has_left or self._is_shut_down:
+                raise departure_error(self.run_id)
+            info = self._become_member(timeout)
+            if self.rendezvous.interruption.is_set():
+                raise departure_error(self.run_id)
+            return info
         except BaseException:
-            if self.rendezvous.is_member:
+            if self.rendezvous.interruption.is_set():
+                self._release()
+            elif self.rendezvous.is_member and not self._is_shut_down:
                 self.rendezvous.leave()
             raise
+        finally:
+            self._join_in_progress = None
+            join.ended.set()
 
     def _become_member(self, timeout: float | None) -> RendezvousInfo:
         started, self.has_joined = time.monotonic(), False
@@ -264,6 +354,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             yield
         except NoPlaceError:
             raise
+        except JoinInterruptedError:
+            raise departure_error(self.run_id) from None
         except Exception as error:
             self._record_event(call, f"{type(error).__name__}: {error}", NodeState.FAILED)
             raise

@@ -82,6 +82,11 @@ class LeaseKeeper:
             self._held.pop(ticket, None)
             self._condition.notify()
 
+    def wait_for_end(self, timeout: float) -> None:
+        """If no lease is held any more, wait until the thread has ended, and with it the last renewal."""
+        if (thread := self._thread) is not None and not self._held:
+            thread.join(timeout)
+
     def lost(self, ticket: int) -> bool:
         """Return whether the store has said that this lease is gone."""
         held = self._held.get(ticket)

@@ -66,6 +66,7 @@ class StoreLocation(NamedTuple):
     stop_hosting: Callable[[], None] = lambda: None
     first_node_number: int = wire.FIRST_RALLYPOINT_ID
     slack: Callable[[], float] = lambda: 0.0
+    disconnect: Callable[[], None] = lambda: None
 
 
 class Heartbeat(NamedTuple):
@@ -123,6 +124,7 @@ class StateClient:
         self._expired: dict[str, datetime] = {}
         self.looked = self._read_at = self.in_contact_since = 0.0
         self.has_withdrawn = False
+        self.interruption = threading.Event()
         self.renewal_interval = ttl / 3
         self._shown = threading.local()
 
@@ -169,7 +171,7 @@ class StateClient:
                 awaited, told = address[1:], address
             else:
                 awaited = told = [f"{ours}/address"]
-            while time.monotonic() < deadline:
+            while time.monotonic() < deadline and not self.interruption.is_set():
                 there = not awaited or self._wait_for_keys(awaited, deadline)
                 if there:
                     values = [read_if_present(self._store, key) for key in told]
@@ -286,7 +288,7 @@ class StateClient:
     def _wait_for_change(self, seen: View | None, deadline: float) -> View | None:
         view, pauses = self._confirmed_view() if seen is None else self.recent_view(), 0
         while view == seen or (seen is None and self._may_name_dead_nodes()):
-            if time.monotonic() >= deadline:
+            if time.monotonic() >= deadline or self.interruption.is_set():
                 return None
             view = self._next_view(view.document, pauses := pauses + 1, deadline)
         return view

@@ -46,6 +46,10 @@ class TcpStoreBackend:
         """Stop hosting the store for good, so that the next job of this process finds an empty one."""
         self._is_host, self._server = False, None
 
+    def disconnect(self) -> None:
+        self.connection.disconnect()
+        self.rounds.disconnect()
+
     def get_state(self) -> tuple[bytes, bytes] | None:
         return self._swap(b"", NO_STATE)
 

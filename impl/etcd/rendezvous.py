@@ -30,7 +30,7 @@ from rallypoint.impl.core.outage import POLL_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, rendezvous_errors
 from rallypoint.impl.core.retry import sleep_within, wait_for_store
 from rallypoint.impl.etcd import extra_data
-from rallypoint.impl.etcd.client import EtcdUnavailable, EtcdV2
+from rallypoint.impl.etcd.client import PATIENCE, EtcdUnavailable, EtcdV2
 from rallypoint.impl.etcd.pytorch_methods import PyTorchMethods
 from rallypoint.impl.etcd.round_cache import RoundCache
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
@@ -190,6 +190,8 @@ class EtcdRendezvous(PyTorchMethods):
     def _attempt_join(self) -> Worker:
         self._warn_of_overridden_phases()
         self._round_cache.close()
+        if self.policy is None:  # Only a signal interrupts our agent.
+            self._driver.client.max_watch_s = PATIENCE
         ended = self._run_machine(new_identity(self.node_name))
         docs.parse.cache_clear()  # of a thousand workers each is large, and the next meeting has others
         return ended
@@ -265,8 +267,7 @@ class EtcdRendezvous(PyTorchMethods):
         keys += current_keys
         if document and document.version and document.status != docs.FINAL and document.version - 1 not in versions:
             keys += self._list_round(document.version - 1, deadline)  # This node has not seen the last round.
-        names = (key.rpartition("/")[2].partition("_") for key in keys)
-        return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))
+        return machine.living_nodes(keys)
 
     def expire(self, node_id: str) -> None:
         key = machine.keep_alive_key(self.rules, replace(self._worker, id=node_id))
@@ -428,7 +429,7 @@ class EtcdRendezvous(PyTorchMethods):
 
     def _await_address(self, version: str, rank: int, store: EtcdStore) -> RendezvousStoreInfo:
         with self._address_exchange_errors(version, store):
-            while True:
+            while not self.interruption.is_set():
                 left = max(0.0, self._deadline - time.monotonic())
                 store.set_timeout(timedelta(seconds=min(left, ADDRESS_POLL_INTERVAL_S)))
                 try:
@@ -437,6 +438,7 @@ class EtcdRendezvous(PyTorchMethods):
                     if time.monotonic() >= self._deadline:
                         raise
                     self._check_round_alive(version)
+        raise errors.JoinInterruptedError
 
     @contextmanager
     def _address_exchange_errors(self, version: str, store: EtcdStore) -> Iterator[None]:

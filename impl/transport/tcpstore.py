@@ -13,12 +13,14 @@ import socket
 import struct
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
 from typing import TypeAlias, TypeVar
 
+import torch.distributed as dist
 from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import Store
 
@@ -53,11 +55,17 @@ class Query(IntEnum):
     MULTI_GET = 10
     CANCEL_WAIT = 12
     PING = 13
+    QUEUE_PUSH = 14
+    QUEUE_POP = 15
+    QUEUE_LEN = 16
     LIST_KEYS = 17
 
 
 ECHO = 0x52414C4C
 PING = struct.pack("=BI", Query.PING, ECHO)  # follows the requests that have no answer
+
+
+QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", DistStoreError)
 
 
 class NotAStoreError(DistNetworkError):
@@ -207,7 +215,7 @@ class _Connection:
 
 
 class TcpStore(Store):
-    """torch's Store interface on the TCPStore at ``host``:``port``, but for queues.
+    """torch's Store interface on the TCPStore at ``host``:``port``.
 
     Connects when it is first asked. Safe for several threads, which ask one after the other: who waits for a key keeps
     the others waiting, so give each of them a store of its own.
@@ -227,6 +235,9 @@ class TcpStore(Store):
         self._pid = os.getpid()
         self.latency = Latency()
         self._last_reply_s = 0.0
+        self._clones: list[weakref.ref[TcpStore]] = []
+        self.idle_clones: list[TcpStore] = []
+        """The connections that the clones of a round's store take turns on."""
 
     def set(self, key: Text, value: Text) -> None:
         """Write a value, whatever the key held."""
@@ -387,9 +398,37 @@ class TcpStore(Store):
             with self._request(Query.SET, b"".join(requests)[1:] + PING) as line:
                 line.pong()
 
+    def queue_push(self, key: Text, value: Text) -> None:
+        """Add a value to the end of a queue. The store of a torch without queues ends the connection."""
+        with self._request(Query.QUEUE_PUSH, _encode_key(key) + _encode_value(value) + PING) as line:
+            line.pong()
+
+    def queue_pop(self, key: Text, block: bool = True) -> bytes:
+        """Remove and return the first value of a queue. Without ``block``, an empty one raises QueueEmptyError."""
+        return self.pop_waiting(key, (lambda left: self.wait([key], left)) if block else None)
+
+    def pop_waiting(self, key: Text, wait: Callable[[timedelta], None] | None) -> bytes:
+        """Do the same, and call ``wait`` with the time that is left whenever the queue is empty."""
+        deadline = time.monotonic() + self.timeout.total_seconds()
+        while True:
+            with self._request(Query.QUEUE_POP, _encode_key(key)) as line:
+                if line.receive("=q"):
+                    return line.text()
+            if wait is None:
+                raise QueueEmptyError(f"the queue {key!r} is empty")
+            if (left := deadline - time.monotonic()) <= 0:
+                raise DistStoreError(f"the queue {key!r} is still empty after {self.timeout.total_seconds():g} s")
+            wait(timedelta(seconds=left))
+
+    def queue_len(self, key: Text) -> int:
+        with self._request(Query.QUEUE_LEN, _encode_key(key)) as line:
+            return line.receive("=q")
+
     def clone(self) -> TcpStore:
         """Return a store on the same keys, with its own connection."""
-        return TcpStore(self.host, self.port, self.timeout)
+        clone = TcpStore(self.host, self.port, self.timeout)
+        self._clones.append(weakref.ref(clone))
+        return clone
 
     def has_extended_api(self) -> bool:
         return True
@@ -403,6 +442,13 @@ class TcpStore(Store):
         if self._line is not None:
             self._line.close()
         self._line = None
+
+    def disconnect(self) -> None:
+        """End its connection and those of its clones, except for any that a thread is using."""
+        for store in (self, *(clone() for clone in self._clones)):
+            if store is not None and store._lock.acquire(blocking=False):
+                store.close()
+                store._lock.release()
 
     def _for_each(
         self, query: Query, keys: Iterable[Text], rest: bytes, reply: Callable[[_Connection], _T]
@@ -470,6 +516,37 @@ class CheckedTcpStore(TcpStore):
     def _request(self, query: Query, body: bytes, proof: str = "") -> Iterator[_Connection]:
         with self._shared._request(query, body, self._proof) as line:
             yield line
+
+    def clone(self) -> TcpStore:
+        """Return a store on the same keys, whose waits hold up no other store."""
+        clone = _Clone(self._shared, self._proof)
+        clone.set_timeout(self.timeout)
+        return pin(clone)
+
+
+class _Clone(CheckedTcpStore):
+    """Borrows a connection for each request, because it is never freed."""
+
+    @contextmanager
+    def _request(self, query: Query, body: bytes, proof: str = "") -> Iterator[_Connection]:
+        try:
+            borrowed = self._shared.idle_clones.pop()
+        except IndexError:
+            borrowed = self._shared.clone()
+        try:
+            with borrowed._request(query, body, self._proof) as line:
+                yield line
+        finally:
+            self._shared.idle_clones.append(borrowed)
+
+
+_pinned: list[TcpStore] = []
+
+
+def pin(store: TcpStore) -> TcpStore:
+    """Keep a store until the process ends. A process group holds only its C++ half, for nobody knows how long."""
+    _pinned.append(store)
+    return store
 
 
 def serve(port: int) -> TCPStore | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Set
 from typing import NamedTuple
 
 SUCCEEDED = "succeeded"
@@ -36,3 +37,30 @@ def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:
     ``joined_in`` is the incarnation of the store in which the node has made its last step, or 0 if it has made none.
     """
     return hosts_store or joined_in in (0, found)
+
+
+def is_left_behind(others: Set[str], min_nodes: int, has_lost_round: Callable[[], bool]) -> bool:
+    """Return whether the job goes on without a member, beside which these ``others`` are alive.
+
+    A member has lost its round if that is over, and nobody will write the keys for which it waits there.
+    """
+    return len(others) >= min_nodes and has_lost_round()
+
+
+def shutdown_closes(*, is_member: bool, is_new: bool, goes_on_without_it: Callable[[], bool]) -> bool:
+    """Return whether a node's ``shutdown`` closes the run for all, as it always does in PyTorch.
+
+    A node that waits, has given up or has left must not end the job of the others. A handler ``is_new`` until it joins
+    or leaves, and programs create one just to close a run.
+    """
+    return not goes_on_without_it() if is_member else is_new
+
+
+def with_shutdown(
+    results: Mapping[str, int | bool], others: Set[str], min_nodes: int, *, is_member: bool
+) -> dict[str, int | bool]:
+    """Add what ``shutdown`` decides to the other results of a node that has tried to join, for a ``results_of``."""
+    has_lost_round = bool(results["is_round_over"] and results["should_abort_wait"])
+    is_behind = is_left_behind(others, min_nodes, lambda: has_lost_round)
+    closes = shutdown_closes(is_member=is_member, is_new=False, goes_on_without_it=lambda: is_behind)
+    return {**results, "shutdown_closes": closes}

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any, NamedTuple
 
+from rallypoint.model.core.run import with_shutdown
 from rallypoint.model.dynamic import agent, batch, pytorch
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import store as stores
@@ -269,12 +270,14 @@ def results_of(config: Config, store: Store, worker: Worker) -> dict[str, int | 
         return {"num_nodes_waiting": waiting}
     worker = machine.notice(rules, worker, view)
     status = machine.membership_status(rules, worker, view) if worker.pc in (MEMBER, "closed") else None
-    return {
+    results = {
         "num_nodes_waiting": status.waiting if status else rules.count_admissible(view.document),
         "is_round_over": status is not None and status.stale,
         "should_abort_wait": status is not None and machine.should_abort_wait(rules, worker, view),
         "is_closed": view.document.closed,
     }
+    others = set(view.document.beating) - {*view.lost, worker.id}
+    return with_shutdown(results, others, rules.min_workers, is_member=worker.pc == MEMBER)
 
 
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:

@@ -5,6 +5,7 @@ These functions only answer questions. The decisions that change a node's state 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from rallypoint.model.core.run import FAILED, NODE_FAILED, MembershipStatus
@@ -120,3 +121,9 @@ def count_waiting(rules: Rules, document: Document, keys: tuple[str, ...]) -> in
     directory = version_directory(rules, document.version)
     dead = [waiter for waiter in document.waiters or () if f"{directory}/waiter_{waiter}" not in keys]
     return max(0, (document.num_workers_waiting or 0) - len(dead))
+
+
+def living_nodes(keys: Iterable[str]) -> frozenset[str]:
+    """Return the ids of the nodes that have a keep-alive or a waiter's key among these."""
+    names = (key.rpartition("/")[2].partition("_") for key in keys)
+    return frozenset(node_id for kind, _, node_id in names if kind in ("alive", "waiter"))

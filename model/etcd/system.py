@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rallypoint.model.core.run import FAILED, SUCCEEDED
+from rallypoint.model.core.run import FAILED, SUCCEEDED, with_shutdown
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import pytorch
 from rallypoint.model.etcd import store as etcd
@@ -230,12 +230,14 @@ def results_of(config: Config, store: Store, worker: Worker) -> dict[str, int | 
     if machine.table(rules) is pytorch.TABLE:
         return {"num_nodes_waiting": status.waiting if status else 0}
     queued = machine.count_waiting(rules, found, keys) if found and found.status == docs.FINAL else 0
-    return {
+    results = {
         "num_nodes_waiting": status.waiting if status else queued,
         "is_round_over": status is not None and status.stale,
         "should_abort_wait": status is not None and machine.should_abort_wait(worker, text),
         "is_closed": found is not None and found.status == docs.CLOSED,
     }
+    others = machine.living_nodes(key for key, _ in store.nodes) - {worker.id}
+    return with_shutdown(results, others, rules.min_workers, is_member=worker.pc == machine.MEMBER)
 
 
 def told(config: Config, state: State, worker: Worker) -> bool:

@@ -50,7 +50,15 @@ from rallypoint.model.core.run import FAILED, SUCCEEDED, MembershipStatus
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import requests
 from rallypoint.model.etcd.document import CLOSED, FINAL, FROZEN, JOINABLE, SETUP, Document
-from rallypoint.model.etcd.membership import Lease, count_waiting, has_room, held_key, leases, membership_status
+from rallypoint.model.etcd.membership import (
+    Lease,
+    count_waiting,
+    has_room,
+    held_key,
+    leases,
+    living_nodes,
+    membership_status,
+)
 from rallypoint.model.etcd.participant import (
     ENDED,
     MEMBER,
@@ -98,7 +106,7 @@ __all__ = ["awaits_others", "deadline", "last_call_over", "others_stay", "reason
 __all__ += ["ENDED", "HARDENING", "MEMBER", "Lease", "MembershipStatus", "Rules", "Worker", "upstream"]
 __all__ += ["active_version_key", "address_key", "keep_alive_key", "version_counter_key", "version_directory"]
 __all__ += ["bounds", "owns_last_call", "start_address_exchange", "waiter_key"]
-__all__ += ["count_waiting", "has_room", "held_key", "leases", "membership_status"]
+__all__ += ["count_waiting", "has_room", "held_key", "leases", "living_nodes", "membership_status"]
 
 
 # --- decisions ----------------------------------------------------------------------------------------------------

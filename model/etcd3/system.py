@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rallypoint.model.core.run import FAILED, SUCCEEDED
+from rallypoint.model.core.run import FAILED, SUCCEEDED, with_shutdown
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3.store import Await, Compacted, Request, Revoke, Store, Txn
@@ -235,12 +235,15 @@ def results_of(config: Config, store: Etcd, worker: Worker) -> dict[str, int | b
     worker, found = machine.notice(rules, worker, view), machine.find_document(rules, view)
     status = machine.membership_status(rules, worker, view) if worker.is_at(machine.MEMBER, "closed") else None
     queued = found.document.waiting if found else 0
-    return {
+    results = {
         "num_nodes_waiting": status.waiting if status else queued,
         "is_round_over": status is not None and status.stale,
         "should_abort_wait": bool(status and worker.version and machine.should_abort_wait(rules, worker, view)),
         "is_closed": machine.is_closed(rules, view),
     }
+    prefix = machine.worker_key(rules, "")
+    others = {node.key.removeprefix(prefix) for node in store.keys.below(prefix)} - {worker.id}
+    return with_shutdown(results, others, rules.min_workers, is_member=worker.pc == machine.MEMBER)
 
 
 # TLA+: Held

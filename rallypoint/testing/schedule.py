@@ -131,11 +131,16 @@ class Ending(str, Enum):
     SHUTDOWN_ON_FAILURE = "shutdown on failed workers"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
+    LEAVE = "leave"
 
 
 @dataclass(frozen=True)
 class End:
-    """Let a bare handler in any role call ``set_closed``, ``shutdown``, or ``end_job`` with an outcome."""
+    """Let a bare handler in any role call ``set_closed``, ``shutdown``, ``leave``, or ``end_job`` with an outcome.
+
+    If the node waits in ``next_rendezvous``, its second thread calls ``leave`` and a plain ``shutdown``. Before the
+    other calls, it is interrupted. A node that joins after ``leave`` or ``shutdown`` creates a new handler.
+    """
 
     node: str
     how: Ending

@@ -328,14 +328,21 @@ class HandlerCluster(Cluster):
         self.monitor.join_times.append(self.now)
         node.begin_call(Method.JOIN, *arguments)
 
-    def begin_to_ask(self, node: HandlerNode, method: str, *arguments: Any) -> None:
+    def begin_to_ask(self, node: HandlerNode, method: str, *arguments: Any, head_start_s: float = 0) -> None:
         node.answer, node.asked = CallError("no answer", ""), method.value if isinstance(method, Method) else method
-        node.release_request()
+        if not head_start_s:
+            node.release_request()
         node.send(Invocation(method, arguments, in_other_thread=True))
+        if head_start_s:
+            self.advance(head_start_s)
+            node.release_request()
 
-    def ask(self, node: HandlerNode, method: str, *arguments: Any) -> Any:
-        """Call a method in the node's other thread, and return its result. Meanwhile, its gate holds nothing."""
-        self.begin_to_ask(node, method, *arguments)
+    def ask(self, node: HandlerNode, method: str, *arguments: Any, head_start_s: float = 0) -> Any:
+        """Call a method in the node's other thread, and return its result. Meanwhile, its gate holds nothing new.
+
+        A request that it already holds goes on after ``head_start_s``.
+        """
+        self.begin_to_ask(node, method, *arguments, head_start_s=head_start_s)
         has_answered = self.wait_until(lambda: not (node.is_asked and node.is_alive), CALL_TIMEOUT_S + self.slack_s)
         problem = f"expected {method} of node {node.name} to end within {CALL_TIMEOUT_S:g} s, but it has not"
         self.monitor.expect("BoundedCalls", has_answered, problem, node)

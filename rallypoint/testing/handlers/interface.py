@@ -13,7 +13,7 @@ from functools import partial
 
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.cluster import CALL_TIMEOUT_S, HandlerCluster
-from rallypoint.testing.handlers.monitor import CLOSED, FINAL, CallError, describe_answers, describe_outcome
+from rallypoint.testing.handlers.monitor import CLOSED, FINAL, CallError, Snapshot, describe_answers, describe_outcome
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.schedule import Ask, AwaitTimeout, End, Ending, Idle, Leave, Method
 
@@ -25,6 +25,8 @@ WITHDRAWAL_S = 4.0
 """A join ends within this time after its timeout."""
 QUICK_LEAVE_S = 0.5
 """A node that needs longer to leave may have given up on the store."""
+HEAD_START_S = 0.05
+"""A second thread has begun its call within this time, unless it is a real one."""
 OLD_STORE_LASTS_S = 400.0
 """A store expires ten minutes after its last renewal, which may be a third of that time before its round ends."""
 
@@ -197,8 +199,13 @@ class Interface:
     def _end(self, node: HandlerNode, how: Ending) -> None:
         cluster, monitor = self._cluster, self._monitor
         cluster.counts[f"{how.value} by {self._role_of(node)}"] += 1
-        if node.call:  # These methods are not for a second thread.
+        if how in (Ending.LEAVE, Ending.SHUTDOWN) and self._end_wait(node, how):
+            return
+        if node.call:  # The other methods are not for a second thread.
             self._leave(node)
+        if how is Ending.LEAVE:
+            self._leave_for_good(node)
+            return
         has_outcome = how in (Ending.SUCCEEDED, Ending.FAILED)
         if node.call or (has_outcome and not node.is_ours) or cluster.check_store().status == CLOSED:
             return
@@ -224,6 +231,49 @@ class Interface:
             has_failed = how is Ending.FAILED or (how is Ending.SHUTDOWN_ON_FAILURE and node in members)
             self._expect_members_to_learn(members, has_failed=has_failed)
 
+    def _end_wait(self, node: HandlerNode, how: Ending) -> bool:
+        """Let a second thread end the node's join, and return whether there was one.
+
+        The join must raise at once, and the run must stay open. A real node is asked only if it cannot get a rank
+        before its second thread acts.
+        """
+        cluster, monitor = self._cluster, self._monitor
+        if not (
+            node.is_ours and node.call == Method.JOIN and (cluster.is_simulated or cluster.members_of_whole_round())
+        ):
+            return False
+        before, began_at, node.has_left_for_good = cluster.check_store(), cluster.now, True
+        answer = cluster.ask(node, "end_wait", how, head_start_s=HEAD_START_S)
+        if answer is None:
+            node.has_left_for_good = False
+            return False
+        node.runs_freely = True
+        has_ended = cluster.wait_until(lambda: not node.call, POLL_S if answer is True else CALL_TIMEOUT_S)
+        problem = f"expected {how.value} to end the wait without a rank, but it {describe_outcome(answer)}, and {node}"
+        has_raised = has_ended and isinstance(node.outcome, CallError)
+        monitor.expect("LeavingLeaves", has_raised and not isinstance(answer, CallError), problem, node)
+        self._expect_no_lease(node, began_at)
+        self._expect_no_closing(node, how, before)
+        cluster.counts["waits ended by a second thread"] += 1
+        cluster.counts["departures"] += 1
+        return True
+
+    def _leave_for_good(self, node: HandlerNode) -> None:
+        cluster = self._cluster
+        if node.is_ready and node.is_ours:
+            before, began_at, was_member = cluster.check_store(), cluster.now, node.member is not None
+            cluster.call([node], Method.LEAVE, True)
+            node.has_left_for_good = True
+            if was_member:
+                self._expect_no_lease(node, began_at)
+            self._expect_no_closing(node, Ending.LEAVE, before)
+
+    def _expect_no_closing(self, node: HandlerNode, how: Ending, before: Snapshot) -> None:
+        is_open = self._cluster.check_store().status != CLOSED
+        problem = f"expected {how.value} of node {node.name} to leave the run open, but it is closed; it was {before}"
+        is_excused = before.status == CLOSED or self._monitor.closing_since is not None
+        self._monitor.expect("ClosingCloses", is_open or is_excused, problem, node)
+
     def _call_ending(self, node: HandlerNode, how: Ending) -> object:
         """Return the result of ``end_job``. The monitor checks those of the other methods."""
         if how in (Ending.SUCCEEDED, Ending.FAILED):
@@ -246,7 +296,8 @@ class Interface:
             return True
         if node.member is not None:  # The job may have gone on without it.
             return False if members else None
-        return None if how in (Ending.SUCCEEDED, Ending.FAILED) else node.join_began_at is None
+        is_new = node.join_began_at is None and not node.has_left_for_good
+        return None if how in (Ending.SUCCEEDED, Ending.FAILED) else is_new
 
     def _expect_members_to_learn(self, members: list[HandlerNode], *, has_failed: bool) -> None:
         """Check that our members learn that their run is closed.

@@ -285,7 +285,7 @@ class Monitor:
             expect("BoundedCalls", is_true, f"to name its timeout of {timeout_s:g} s")
         if error.name == "JobSucceededError":
             expect("ClosedIsFinal", "succeeded" in self.outcomes, "to report no success before a node has declared one")
-        if error.name == "RendezvousClosedError":
+        if error.name == "RendezvousClosedError" and not node.has_left_for_good:
             has_lost_success = node.is_ours and self.outcomes == {"succeeded"} and self.snapshot.status == CLOSED
             expect("ClosedIsTold", not has_lost_success, "to raise JobSucceededError after the job's success")
             expect("ClosedIsFinal", self.closing_since is not None, "to find the run open, as nobody has closed it")

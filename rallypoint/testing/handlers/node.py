@@ -250,6 +250,7 @@ class HandlerNode:
     lease: str = ""  # its latest keep-alive, or its place in the queue
     has_renewed: bool = False  # since it became a member
     abandoned_lease: str = ""  # from when it leaves until it joins again
+    has_left_for_good: bool = False  # by ``leave``, or by ``shutdown`` in a wait, until it joins with a new handler
     departures: list[TraceLengths] = field(default_factory=list)  # each time that it has left or died
     backend_calls: dict[int, BackendCall] = field(default_factory=dict)  # of PyTorch's handler to our backend
 
@@ -305,6 +306,7 @@ class HandlerNode:
         self.calls += 1
         self.result, self.gives_up_at, self.cuts_before_call = None, math.inf, self.cuts
         self.lost_replies = []
+        self.has_left_for_good &= method != Method.JOIN
         if method in (Method.JOIN, Method.LEAVE, Method.SHUTDOWN):
             self.member = None
             self.abandoned_lease = "" if method == Method.JOIN else self.lease

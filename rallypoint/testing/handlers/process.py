@@ -134,7 +134,7 @@ class HandlerProcess:
         self._info: Any = None
         self._round = 0
         self._last_store: tuple[int, Any] | None = None
-        self._is_joining = False
+        self._is_joining = self._is_used_up = False
         self._kill_countdowns: Counter[str] = Counter()
         self._backend_calls = itertools.count()
         self._next_call = Invocation("")
@@ -225,6 +225,8 @@ class HandlerProcess:
         return result
 
     def next_rendezvous(self, *timeout: float) -> tuple[int, int, int, str]:
+        if self._is_used_up:
+            self._created, self._is_used_up = None, False
         handler = self._handler
         try:
             self._is_joining = True
@@ -322,9 +324,22 @@ class HandlerProcess:
     def is_closed(self) -> bool:
         return bool(self._handler.is_closed())
 
-    def leave(self) -> None:
+    def end_wait(self, how: Ending) -> bool | None:
+        """Call ``leave`` or ``shutdown`` and return whether that has succeeded, or None if no join is under way."""
+        if not self._is_joining or self._handler.has_joined is not False:
+            return None
+        if how is Ending.SHUTDOWN:
+            return self.shutdown()
+        self.leave(for_good=True)
+        return True
+
+    def leave(self, for_good: bool = False) -> None:
+        """Unless it is ``for_good``, leave as our agent does, which may join again."""
         self._info = None
-        if self._config.kind is NodeKind.HANDLER:
+        if self._config.kind is NodeKind.HANDLER and for_good:
+            self._is_used_up = True
+            self._handler.leave()
+        elif self._config.kind is NodeKind.HANDLER:
             self._handler._rdzv_impl.leave()
         else:  # PyTorch's handlers have no such method. Their threads end when they are collected.
             self._created = self._last_store = None
@@ -334,7 +349,7 @@ class HandlerProcess:
         self._handler.set_closed()
 
     def shutdown(self, how: Ending = Ending.SHUTDOWN) -> bool:
-        handler = self._handler
+        handler, self._is_used_up = self._handler, self._config.kind is NodeKind.HANDLER
         if how is Ending.SHUTDOWN:
             return bool(handler.shutdown())
         try:

@@ -1,0 +1,213 @@
+"""On every backend, a handler can leave or be shut down at any time, and its round's store serves a process group."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import signal
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch.distributed as dist
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
+
+from rallypoint.defects.stage import wait_until
+from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
+from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
+from rallypoint.impl.etcd_server import EtcdServer, find_free_port
+
+pytestmark = pytest.mark.ci
+Node = Callable[..., Any]
+FACTORIES = {
+    "c10d": create_c10d_handler,
+    "etcd": create_rdzv_handler,
+    "etcd3": create_etcd3_handler,
+    "etcd-v2": create_etcd_v2_handler,
+}
+only_c10d = pytest.mark.parametrize("node", ["c10d"], indirect=True)
+
+
+@pytest.fixture
+def pool() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(4) as threads:
+        yield threads
+
+
+@pytest.fixture(params=FACTORIES)
+def node(request: pytest.FixtureRequest, etcd_server: EtcdServer, pool: ThreadPoolExecutor) -> Iterator[Node]:
+    """Creates the handlers of one run, in which no heartbeat times out. On c10d, the first one hosts the store."""
+    backend, run_id, created = request.param, uuid.uuid4().hex, []
+    with find_free_port() as free:
+        endpoint = f"127.0.0.1:{free.getsockname()[1]}" if backend == "c10d" else etcd_server.get_endpoint()
+
+    def create(lowest: int, highest: int, last_call: float = 0) -> Any:
+        options = {"keep_alive_ttl": 600} if backend in ("etcd", "etcd3") else {"keep_alive_interval": 200}
+        options |= {"join_timeout": 60, "last_call_timeout": last_call}
+        options |= {"is_host": not created} if backend == "c10d" else {}
+        created.append(
+            FACTORIES[backend](RendezvousParameters(backend, endpoint, run_id, lowest, highest, "127.0.0.1", **options))
+        )
+        return created[-1]
+
+    yield create
+    for handler in created:
+        handler.leave()
+    for handler in created:
+        handler.shutdown()
+
+
+def meet(pool: ThreadPoolExecutor, *handlers: Any) -> list[Any]:
+    return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
+
+
+def begin_to_wait(pool: ThreadPoolExecutor, handler: Any) -> Any:
+    call = pool.submit(handler.next_rendezvous)
+    assert wait_until(lambda: "1 of 2 nodes joined" in handler.rendezvous.waiting_for, 30)
+    return call
+
+
+def resources() -> set[object]:
+    """The threads and sockets of this process, but for the threads of the tests' pools."""
+    found: set[object] = {it for it in threading.enumerate() if not it.name.startswith("ThreadPoolExecutor")}
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            found |= {target for target in [os.readlink(link)] if target.startswith("socket:")}
+    return found
+
+
+@pytest.mark.parametrize("ending", ["shutdown", "leave"])
+def test_a_second_thread_ends_a_wait_and_the_run_goes_on(node: Node, pool: ThreadPoolExecutor, ending: str) -> None:
+    others, leaving = [node(2, 2), node(2, 2)], node(2, 2)
+    waiting = begin_to_wait(pool, leaving)
+    assert getattr(leaving, ending)() is not False
+    with pytest.raises(RendezvousClosedError, match="this node has left"):
+        waiting.result(1)
+    with pytest.raises(RendezvousClosedError, match="create a new handler"):
+        leaving.next_rendezvous()
+    assert sorted(info.rank for info in meet(pool, *others)) == [0, 1]
+
+
+def test_a_standby_that_is_shut_down_ends_no_round(node: Node, pool: ThreadPoolExecutor) -> None:
+    member, standby = node(1, 2), node(1, 2)
+    member.next_rendezvous()
+    waiting = pool.submit(standby.next_rendezvous)
+    assert wait_until(member.num_nodes_waiting, 30)
+    assert standby.shutdown()
+    assert isinstance(waiting.exception(1), RendezvousClosedError)
+    assert wait_until(lambda: not member.num_nodes_waiting(), 30)
+    assert not member.is_closed()
+
+
+def test_a_signal_handler_can_end_the_wait_of_its_own_thread(node: Node, pool: ThreadPoolExecutor) -> None:
+    handler, main = node(2, 2), threading.get_ident()
+    earlier = signal.signal(signal.SIGUSR1, lambda *_: handler.shutdown())
+
+    def send_signal() -> None:
+        assert wait_until(lambda: "1 of 2 nodes joined" in handler.rendezvous.waiting_for, 30)
+        signal.pthread_kill(main, signal.SIGUSR1)
+
+    sent = pool.submit(send_signal)
+    try:
+        with pytest.raises(RendezvousClosedError):
+            handler.next_rendezvous()
+    finally:
+        sent.result()
+        signal.signal(signal.SIGUSR1, earlier)
+    assert not handler.rendezvous.hosts_store
+
+
+@pytest.mark.parametrize("place", [0, 2], ids=["first", "last"])
+def test_the_others_go_on_when_a_member_leaves(node: Node, pool: ThreadPoolExecutor, place: int) -> None:
+    handlers = [node(2, 3, last_call=60) for _ in range(3)]
+    meet(pool, *handlers)
+    leaving = handlers.pop(place)
+    leaving.leave()
+    ended = pool.submit(leaving.shutdown)
+    assert wait_until(lambda: min(handler.num_nodes_waiting() for handler in handlers), 30)
+    for handler in handlers:
+        handler.rendezvous._last_call_timeout = 0
+    assert sorted((info.rank, info.world_size) for info in meet(pool, *handlers)) == [(0, 2), (1, 2)]
+    for handler in reversed(handlers):
+        handler.leave()
+    assert ended.result(30)
+
+
+@pytest.mark.parametrize("ending", ["shutdown", "leave"])
+@pytest.mark.parametrize("role", ["member", "waiting"])
+def test_a_handler_that_has_ended_holds_no_thread_socket_or_lease(
+    node: Node, pool: ThreadPoolExecutor, role: str, ending: str
+) -> None:
+    observer = node(2, 2)
+    assert not observer.rendezvous.living_nodes()
+    before, handler = resources(), node(1, 1) if role == "member" else node(2, 2)
+    if role == "member":
+        store = handler.next_rendezvous().store
+        dist.PrefixStore("group", store).clone().set("key", "value")
+        assert handler.num_nodes_waiting() == 0
+    else:
+        begin_to_wait(pool, handler)
+    getattr(handler, ending)()
+    # On c10d, the observer's server has the other end of each connection, and closes that a moment later.
+    assert wait_until(lambda: resources() <= before, 10 * observer.rendezvous.hosts_store), resources() - before
+    assert not observer.rendezvous.living_nodes()
+
+
+def test_a_process_group_can_clone_the_store_of_an_earlier_round(node: Node) -> None:
+    handler = node(1, 1)
+    store = dist.PrefixStore("group", handler.next_rendezvous().store)
+    for _ in range(2):
+        handler.next_rendezvous()
+    clone = store.clone()
+    gc.collect()
+    assert [clone.add("count", 1), store.add("count", 1), clone.clone().add("count", 1)] == [1, 2, 3]
+
+
+@only_c10d
+@pytest.mark.skipif(not hasattr(dist.ProcessGroup, "split_group"), reason="this torch cannot split a group")
+def test_a_group_on_the_store_can_be_split(node: Node) -> None:
+    dist.init_process_group("cpu:gloo", store=node(1, 1).next_rendezvous().store, rank=0, world_size=1)
+    try:
+        assert dist.group.WORLD.split_group([0]).size() == 1
+    finally:
+        dist.destroy_process_group()
+
+
+@only_c10d
+def test_a_clone_waits_beside_its_store_and_clones_use_up_no_sockets(node: Node, pool: ThreadPoolExecutor) -> None:
+    store = dist.PrefixStore("group", node(1, 1).next_rendezvous().store)
+    waiting = pool.submit(store.clone().get, "key")
+    assert not wait_until(waiting.done, 0.2)
+    store.clone().set("key", "value")
+    assert waiting.result(10) == b"value"
+    before = resources()
+    assert [store.clone().add("count", 1) for _ in range(50)][-1] == 50
+    assert resources() <= before
+
+
+@pytest.mark.skipif(not hasattr(dist, "QueueEmptyError"), reason="this torch has no queues")
+def test_the_members_share_the_queues_of_their_round(node: Node, pool: ThreadPoolExecutor) -> None:
+    handlers = [node(2, 2), node(2, 2)]
+    one, other = (info.store for info in meet(pool, *handlers))
+    first = pool.submit(other.queue_pop, "jobs")
+    for value in ("a", b"", "c", "d"):
+        one.queue_push("jobs", value)
+    assert [first.result(30), one.queue_len("jobs"), one.queue_pop("jobs"), other.queue_pop("jobs", False)] == [
+        b"a",
+        3,
+        b"",
+        b"c",
+    ]
+    later = meet(pool, *handlers)[0].store
+    assert later.queue_len("jobs") == 0
+    with pytest.raises(dist.QueueEmptyError):
+        later.queue_pop("jobs", block=False)
+    later.set_timeout(timedelta(seconds=0.2))
+    with pytest.raises(dist.DistStoreError):
+        later.queue_pop("jobs")
