@@ -73,6 +73,7 @@ nav:
           - guides/launchers.md
           - guides/checkpoints.md
           - guides/survivors.md
+          - guides/embedding.md
   - Reference:
       - reference/options.md
       - reference/versions.md

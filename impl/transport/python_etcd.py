@@ -3,7 +3,7 @@
 The client's addresses, certificates, user, ``version_prefix``, ``allow_reconnect`` and ``use_proxies`` are obeyed.
 With ``allow_reconnect``, python-etcd mixes the advertised addresses into the given ones. So unless ``use_proxies``
 keeps them out, each of them counts as one that the user has not named (see ``etcd_members.py``).
-``expected_cluster_id`` counts only if the client has made no call yet, because python-etcd overwrites it at each reply.
+python-etcd replaces ``expected_cluster_id`` with the id in each reply, so only an unused client has the user's own.
 If that cluster is replaced after it has served, one request fails.
 """
 

@@ -68,6 +68,7 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "simulate": SubCommand(".simulate", "Run thousands of random jobs on a simulated clock and network."),
     "compare": SubCommand(".compare", "Run the same real jobs on several backends, and compare their properties."),
     "replay": SubCommand(".replay", "Run a job again, from the schedule that a failure printed or saved."),
+    "npu": SubCommand(".npu", "Run a program of your own on emulated or real NPUs."),
     "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
 }
 

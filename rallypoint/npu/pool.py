@@ -94,11 +94,14 @@ def start_allowance(device: str) -> float:
 
 
 @contextmanager
-def lease_devices(environment: Mapping[str, str], count: int, wait_s: float = WAIT_S) -> Iterator[dict[str, str]]:
+def lease_devices(
+    environment: Mapping[str, str], count: int, wait_s: float = WAIT_S, *, survives_exec: bool = False
+) -> Iterator[dict[str, str]]:
     """Wait for ``count`` free devices, and yield the environment for all processes of one job.
 
     That environment shows only the leased devices, so the worker of rank r uses the device of index r
-    (``worker.select_device``). Do not lease from it again.
+    (``worker.select_device``). Do not lease from it again. A lease that ``survives_exec`` goes to the program that
+    replaces this process.
     Raises UnusableError if the pool is too small, or stays busy for ``wait_s`` seconds.
     """
     pool = visible_devices(environment) or []
@@ -110,7 +113,7 @@ def lease_devices(environment: Mapping[str, str], count: int, wait_s: float = WA
     while True:
         # A job takes all its devices or none, so two jobs never wait for each other.
         with ExitStack() as locks:
-            devices = _lock_free_devices(folder, pool, count, locks)
+            devices = _lock_free_devices(folder, pool, count, locks, survives_exec)
             if len(devices) == count:
                 yield _job_environment(environment, devices)
                 return
@@ -129,13 +132,16 @@ def lease_for(device: str, environment: Mapping[str, str], count: int) -> Abstra
     return lease_devices(environment, count) if device == "npu" else nullcontext(environment)
 
 
-def _lock_free_devices(folder: Path, pool: Sequence[int], count: int, locks: ExitStack) -> list[int]:
+def _lock_free_devices(
+    folder: Path, pool: Sequence[int], count: int, locks: ExitStack, survives_exec: bool
+) -> list[int]:
     devices: list[int] = []
     for device in pool:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             file = os.open(folder / f"device-{device}", os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644)
             locks.callback(os.close, file)
+            os.set_inheritable(file, survives_exec)
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             continue

@@ -153,7 +153,7 @@ PARSERS: dict[str, Callable[[Sequence[str]], None]] = {
     "pip": _pip,
     "crosshair": _crosshair,
     **dict.fromkeys(("cd", "do", "done", "export", "for", "kill", "source", "wait"), _foreign),
-    **dict.fromkeys(("echo", "mkdir", "sha256sum", "tar"), _foreign),
+    **dict.fromkeys(("echo", "mkdir", "sed", "sha256sum", "tar"), _foreign),
     **dict.fromkeys(
         ("accelerate", "sbatch", "torchx", "curl", "etcdctl", "etcdutl", "git", "java", "kubectl"), _foreign
     ),
