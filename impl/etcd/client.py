@@ -276,7 +276,7 @@ class EtcdV2:
                 return
             if isinstance(event, Refusal) or _event_affects(event.node, wanted):
                 return
-            if come is not None and request.crowd is not None and event.node.key.startswith(come):
+            if request.crowd is not None:  # One read overtakes the old keys' deletions, each a round trip of a watch.
                 _pause_watch(request.crowd.most * BATCH_WAIT_S, slice_end)
                 return
             index = event.node.modified + 1
