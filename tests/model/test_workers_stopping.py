@@ -189,7 +189,7 @@ def test_idle_forks_end_after_three_seconds_and_other_programs_after_them(are_fo
 
 
 @pytest.mark.parametrize("sequel", list(Sequel))
-def test_only_a_final_success_leaves_processes_alone(sequel):
+def test_only_a_final_success_needs_no_stop(sequel):
     assert stopping.plan_stop(StopOrder(sequel), (), 30, False, False, False) is not None
     after_success = stopping.plan_stop(StopOrder(sequel), (), 30, True, False, False)
     assert (after_success is not None) == (sequel is Sequel.NEXT_ROUND)
