@@ -214,6 +214,9 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         try:
             if error is None or outcome_proved_by(error):
                 self._close_without_agent(outcome_proved_by(error))
+            if self._has_left and self.rendezvous.hosts_store:
+                logger.warning("run %r: this node hosts the store, and stays until no other needs it", self.run_id)
+                self.rendezvous.host_until_unused()
         except RendezvousError as problem:
             logger.warning("shutdown: %s", problem)
             return False
@@ -275,7 +278,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         )
         if closes and not is_member:
             self.set_closed()
-        elif not (closes and self.end_job(outcome)) and (is_member or (self._has_left and run.hosts_store)):
+        elif is_member and not (closes and self.end_job(outcome)):
             logger.warning("run %r: it goes on without this node, and stays open", self.run_id)
             run.host_until_unused()
 
@@ -306,7 +309,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         except BaseException:
             if self.rendezvous.interruption.is_set():
                 self._release()
-            elif self.rendezvous.is_member and not self._is_shut_down:
+            elif self.rendezvous.is_member and not (self._has_left or self._is_shut_down):
                 self.rendezvous.leave()
             raise
         finally:

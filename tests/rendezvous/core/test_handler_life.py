@@ -129,7 +129,14 @@ def test_the_others_go_on_when_a_member_leaves(node: Node, pool: ThreadPoolExecu
     meet(pool, *handlers)
     leaving = handlers.pop(place)
     leaving.leave()
-    ended = pool.submit(leaving.shutdown)
+
+    def shut_down_after_an_error() -> bool:
+        try:
+            raise OSError
+        except OSError:
+            return leaving.shutdown()
+
+    ended = pool.submit(shut_down_after_an_error)
     assert wait_until(lambda: min(handler.num_nodes_waiting() for handler in handlers), 30)
     for handler in handlers:
         handler.rendezvous._last_call_timeout = 0
