@@ -339,3 +339,13 @@ def test_the_log_shows_why_a_function_could_not_return_its_value(tmp_path):
     with pytest.raises(ChildFailedError):
         elastic_launch(config, return_generator_or_wait)()
     assert "cannot pickle 'generator'" in (tmp_path / "log").read_text()
+
+
+@isolated(120)
+def test_the_functions_that_the_hook_wraps_can_still_be_pickled():
+    script = """
+        import pickle
+        assert pickle.loads(pickle.dumps([os.execv, os.execve])) == [os.execv, os.execve]
+        assert os.execve in os.supports_fd
+    """
+    ScriptJob(C10D, "1").runs(script, "A").ends(A=0)
