@@ -194,8 +194,9 @@ class EtcdStore(Store):
         """Return whether all keys exist, without waiting for them."""
         wanted = _as_key_list(keys)
         with self._translated_errors("check", *wanted):
-            deadline = self._deadline()
-            return all(slot.value is not None for slot in self._read_in_order(wanted, lambda: deadline))
+            deadline, size = self._deadline(), self._kv.keys_per_round_trip
+            batches = (wanted[start : start + size] for start in range(0, len(wanted), size))
+            return all(it.value is not None for batch in batches for it in self._read_in_order(batch, lambda: deadline))
 
     def read_many(self, keys: Iterable[Text]) -> list[bytes | None]:
         """Return the current values of the keys, with None for each absent one."""

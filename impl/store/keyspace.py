@@ -25,6 +25,9 @@ class KeySpace(ABC, Generic[_Http]):
     Raises ValueError if the prefix cannot be a directory of etcd.
     """
 
+    keys_per_round_trip: int
+    """How many keys ``read_many`` reads at the same time."""
+
     def __init__(self, http: _Http, prefix: str) -> None:
         self.http = http
         self.root = checked_key(joined_key(prefix))

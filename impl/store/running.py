@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import os
 import random
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from operator import length_hint
 from typing import NamedTuple, TypeAlias
 
+from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.store.retries import HistoryLostError, choose_pause
 from rallypoint.impl.transport.connections import MAX_IDLE_CONNECTIONS
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
+from rallypoint.model.errors import UnusableError
 from rallypoint.model.store import operation as store
 from rallypoint.model.store.calls import Call
 from rallypoint.model.store.operation import IDLE, IN_DOUBT, Answer, Entry, Rules
@@ -137,26 +141,30 @@ def run_calls(calls: Sequence[RunningCall]) -> None:
 def _send_wave(calls: Sequence[RunningCall]) -> None:
     """Send the next request of each call, as many at a time as connections are kept, until one gets no reply.
 
-    After an interrupt, each thread only finishes the request that it has sent.
+    An interrupt, which may be any error of a signal handler, is raised at once. Each thread then only finishes the
+    request that it has sent. If no thread can start, as at the interpreter's exit, the caller sends all requests.
     """
     waiting, is_over, errors = iter(calls), threading.Event(), list[Exception]()
 
-    def send() -> None:
+    def send(*failures: type[Exception]) -> None:
         try:
             for call in waiting:
                 if is_over.is_set() or not call.send_next_request():
                     is_over.set()
                     return
-        except Exception as error:
+        except failures as error:
             errors.append(error)
             is_over.set()
 
     threads: list[threading.Thread] = []
+    senders = 1 if sys.is_finalizing() else min(len(calls), MAX_IDLE_CONNECTIONS)
     try:
-        while len(threads) + 1 < min(len(calls), MAX_IDLE_CONNECTIONS) and length_hint(waiting) > 1:
-            threads.append(threading.Thread(target=send, name="rallypoint-store", daemon=True))
-            threads[-1].start()
-        send()
+        with suppress(RuntimeError):
+            while len(threads) + 1 < senders and length_hint(waiting) > 1:
+                thread = threading.Thread(target=send, args=(Exception,), name="rallypoint-store", daemon=True)
+                thread.start()
+                threads.append(thread)
+        send(OutOfTimeError, HistoryLostError, UnreadableError, UnusableError)
         for thread in threads:
             thread.join()
     finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -12,6 +13,7 @@ from rallypoint.impl.store.exactly_once import IF_ABSENT, replacing_event, retry
 from rallypoint.impl.store.keyspace import MAX_KEY_BYTES, KeySpace
 from rallypoint.impl.store.retries import HistoryLostError
 from rallypoint.impl.store.running import Deadline, Requests, RunningCall, Slot, run_calls
+from rallypoint.impl.transport.connections import MAX_IDLE_CONNECTIONS
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node, Refusal
 from rallypoint.impl.transport.watches import POLL_INTERVAL_S
@@ -29,6 +31,7 @@ TOO_LARGE = 210
 class KeyValue(KeySpace[EtcdHttp]):
     """A key space on etcd's v2 API."""
 
+    keys_per_round_trip = MAX_IDLE_CONNECTIONS
     _quiet_slot: Slot | None = None
     """The key of the last wait, if its watch has reported nothing."""
     _has_watch_failed = False
@@ -128,6 +131,8 @@ class KeyValue(KeySpace[EtcdHttp]):
 
 class AgentKeyValue(KeyValue):
     """A key space that holds only the small values of our agents, so that reading all of it is cheap."""
+
+    keys_per_round_trip = sys.maxsize
 
     def read_many(self, keys: Sequence[bytes], deadline: Deadline) -> list[Slot]:
         all_names = [self.names(key) for key in keys]

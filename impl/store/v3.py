@@ -20,7 +20,7 @@ from typing import Protocol, TypeAlias
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S, OutOfTimeError, sleep_within
 from rallypoint.impl.store.keyspace import MAX_KEY_BYTES, KeySpace
-from rallypoint.impl.store.retries import retry_with_backoff
+from rallypoint.impl.store.retries import choose_pause, retry_with_backoff
 from rallypoint.impl.store.running import Deadline, Requests, RunningCall, Slot, run_calls
 from rallypoint.impl.transport.etcd3_http import (
     NOT_FOUND,
@@ -40,6 +40,7 @@ from rallypoint.model.store.calls import Call
 
 MAX_BATCH_KEYS = 127  # By default etcd allows 128 operations in a transaction, and the fence is one of them.
 MAX_BATCH_BYTES = 1 << 20  # By default it allows 1.5 MiB in a request.
+MAX_FAILED_BATCHES = 2  # After so many, a call reads each of its remaining keys alone.
 MAX_VALUE_BYTES = 10 << 20  # It advises against a higher limit than this.
 
 _Write: TypeAlias = tuple[str, bytes | None]
@@ -58,6 +59,8 @@ class Lifetime(Protocol):
 
 class KeyValue3(KeySpace[Etcd3Http]):
     """A key space on etcd's v3 API. Without a ``lifetime``, its keys never expire."""
+
+    keys_per_round_trip = MAX_BATCH_KEYS
 
     def __init__(self, http: Etcd3Http, prefix: str, lifetime: Lifetime | None = None) -> None:
         super().__init__(http, prefix)
@@ -91,16 +94,26 @@ class KeyValue3(KeySpace[Etcd3Http]):
     def read_many(self, keys: Sequence[bytes], deadline: Deadline) -> list[Slot]:
         """Read exactly these keys, with one transaction for each batch.
 
-        A full etcd refuses even such a transaction, and its reply can be too large. Single reads still work then.
+        A full etcd refuses even such a transaction, and its reply can be too large. Single reads still work then, so
+        one of them waits for the end of an outage. A deletion leaves no token, so an absent key counts as just written.
         """
-        slots: list[Slot] = []
-        with suppress(EtcdUnavailable, TooLargeError):
-            while len(keys) - len(slots) > 1:
-                names = [self.names(key)[0] for key in keys[len(slots) : len(slots) + MAX_BATCH_KEYS]]
-                reads = [{"request_range": {"key": as_base64(name)}} for name in names]
-                answer = self.ask("/kv/txn", {"success": reads}, deadline())
-                slots += [_slot(name, part, answer.revision) for name, part in zip(names, answer.parts, strict=True)]
-        return slots + super().read_many(keys[len(slots) :], deadline)
+        slots, failures = list[Slot](), 0
+        with suppress(TooLargeError):
+            while len(keys) - len(slots) > 1 and failures < MAX_FAILED_BATCHES:
+                names, end = [self.names(key)[0] for key in keys[len(slots) : len(slots) + MAX_BATCH_KEYS]], deadline()
+                try:
+                    slots += self._read_batch(names, end)
+                except EtcdUnavailable as error:
+                    failures += 1
+                    time.sleep(choose_pause(failures, error, end, may_have_written=False))
+                    slots.append(self.read((names[0],), end))
+        slots += super().read_many(keys[len(slots) :], deadline)
+        return [it._replace(entry=it.entry._replace(token=it.entry.token or it.entry.read_at)) for it in slots]
+
+    def _read_batch(self, names: Sequence[str], deadline: float) -> list[Slot]:
+        reads = [{"request_range": {"key": as_base64(name)}} for name in names]
+        answer = self.ask("/kv/txn", {"success": reads}, deadline)
+        return [_slot(name, part, answer.revision) for name, part in zip(names, answer.parts, strict=True)]
 
     def write_many(self, calls: Sequence[tuple[bytes, Call]], deadline: Deadline) -> None:
         """Write the last value of each key, with one transaction for each batch."""

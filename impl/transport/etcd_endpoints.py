@@ -35,6 +35,8 @@ ATTEMPT_TIMEOUT = 5.0  # seconds for one request
 MIN_BYTES_PER_SECOND = 500_000  # bytes of a large request that etcd may take in a second
 MEMBER_LIST_TIMEOUT_S = 1.0  # It is short, because an advertised address may swallow every packet.
 HEALTH_CHECK_S = 0.25  # So long before a request times out, the member is asked whether it has a leader.
+MAX_FIRST_PATH_BYTES = 4000  # etcd resets a connection whose first line has over 4 KiB. Later ones may be longer.
+SHORT_GREETING = Greeting("GET", "/version", {}, b"", lambda _: None)
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
 QUORUM_ADVICE = "a majority of its members must run and reach each other"
 HTTP_PORT = "name the port of etcd's --listen-client-http-urls"
@@ -248,7 +250,10 @@ class Endpoints:
         alarm = None
         if not is_watch and deadline - time.monotonic() > 2 * HEALTH_CHECK_S:
             alarm = Alarm(deadline - HEALTH_CHECK_S, partial(self._check_leader, endpoint, deadline))
-        reply = endpoint.connections.ask(*request, deadline, on_head, self._greeting(endpoint, request.method), alarm)
+        greeting = self._greeting(endpoint, request.method)
+        if greeting is None and len(request.path) > MAX_FIRST_PATH_BYTES:
+            greeting = SHORT_GREETING
+        reply = endpoint.connections.ask(*request, deadline, on_head, greeting, alarm)
         if reply.status in REDIRECTS:
             raise _redirect_error(reply, endpoint.name)
         return reply

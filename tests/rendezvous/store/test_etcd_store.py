@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
+import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -20,6 +23,7 @@ import torch.distributed as dist
 from forks import in_fork
 from torch.distributed import DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore
+from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as UpstreamStore
 
 import rallypoint.impl.etcd_store
@@ -138,18 +142,19 @@ def test_a_call_for_many_keys_on_v3_reads_exactly_those_in_one_request(server, p
     assert b"range_end" not in request.body
 
 
-def test_an_interrupt_ends_the_threads_of_a_call_for_many_keys(http, prefix, monkeypatch):
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt(), SignalException("", signal.SIGTERM)], ids=["int", "term"])
+def test_an_interrupt_ends_the_threads_of_a_call_for_many_keys(http, prefix, interrupt, monkeypatch):
     call, sent, interrupted = http.call, [], threading.Event()
 
     def interrupt_the_caller(*request):
         sent.append(request)
         if threading.current_thread() is threading.main_thread():
-            raise KeyboardInterrupt
+            raise interrupt
         interrupted.wait(20)
         return call(*request)
 
     monkeypatch.setattr(http, "call", interrupt_the_caller)
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.raises(type(interrupt)):
         EtcdStore(http, prefix).wait(map(str, range(1000)))
     threads = [thread for thread in threading.enumerate() if thread.name == "rallypoint-store"]
     interrupted.set()
@@ -158,6 +163,51 @@ def test_an_interrupt_ends_the_threads_of_a_call_for_many_keys(http, prefix, mon
     assert threads
     assert not any(thread.is_alive() for thread in threads)
     assert len(sent) <= len(threads) + 1
+
+
+READ_AT_EXIT = """
+import sys, time
+from rallypoint.impl.store.v2 import KeyValue
+from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_http import EtcdHttp
+
+class Owner:
+    def __del__(self, deadline=time.monotonic() + 60):
+        print(len(self.keys.read_many([b"a", b"b", b"c"], lambda: deadline)), flush=True)
+
+owner = Owner()
+owner.keys = KeyValue(EtcdHttp(Access((("127.0.0.1", int(sys.argv[1])),))), sys.argv[2])
+owner.keys.keys(time.monotonic() + 60)
+"""
+
+
+def test_many_keys_can_be_read_while_the_interpreter_exits(server, prefix):
+    command = [sys.executable, "-c", READ_AT_EXIT, str(server.get_port()), prefix]
+    assert subprocess.check_output(command, text=True, timeout=60) == "3\n"
+
+
+def test_many_keys_can_be_read_if_no_thread_can_start(etcd_store, monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    etcd_store.multi_set(["a", "b", "c"], ["1", "2", "3"])
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        assert etcd_store.multi_get(["a", "b", "c"]) == [b"1", b"2", b"3"]
+
+
+def test_a_check_ends_with_the_round_trip_that_finds_an_absent_key(proxy, prefix):
+    assert not EtcdStore(etcd.Client(proxy.host, proxy.port), prefix).check(map(str, range(1000)))
+    assert len(proxy.seen()) <= 32
+
+
+def test_the_longest_key_works_on_a_new_connection(http, prefix):
+    store, key = EtcdStore(http, prefix, timedelta(seconds=10)), "k" * 65536
+    http.close()
+    store.set(key, "v")
+    http.close()
+    assert store.get(key) == b"v"
+    store.discard_many([key])
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["ascending", "descending"])

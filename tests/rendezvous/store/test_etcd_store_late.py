@@ -16,10 +16,10 @@ from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore as PyTorch
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import AgentKeyValue
-from rallypoint.impl.transport.etcd3_http import Etcd3Http
+from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import FORM, EtcdHttp
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
+from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 from rallypoint.model.store.operation import TOMBSTONE_TTL_S
 
 each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
@@ -283,3 +283,32 @@ def test_no_read_of_several_keys_is_older_than_the_one_before_it(read, http, pre
     monkeypatch.setattr(http, "call", lambda *it: outdated.pop() if outdated and "ZGF0YQ" in it[1] else call(*it))
     assert getattr(store, read)(["flag", "data"]) == [b"new", b"new"]
     assert not outdated
+
+
+@pytest.mark.v3
+def test_no_read_of_several_keys_is_older_than_a_deletion_before_it_on_v3(network, server, prefix, monkeypatch):
+    store, other = open_stores("v3", network, server, prefix)
+    other.multi_set(["data", "flag"], ["old", "old"])
+    call, data = store.client.call, {"key": as_base64(f"{prefix}/k/data")}
+    outdated = [call("/kv/range", data, time.monotonic() + 20)]
+    other.delete_many(["data", "flag"])
+    monkeypatch.setattr(store.client, "call", lambda *it: outdated.pop() if outdated and it[1] == data else call(*it))
+    network.fault, network.picks = Fault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
+    assert store.read_many(["flag", "data"]) == [None, None]
+    assert not outdated
+
+
+@pytest.mark.v3
+def test_one_lost_message_does_not_make_v3_read_each_key_alone(network, server, prefix):
+    store, _ = open_stores("v3", network, server, prefix)
+    network.fault, network.picks = Fault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
+    assert store.read_many(map(str, range(100))) == [None] * 100
+    assert len(network.seen()) <= 3
+
+
+@pytest.mark.v3
+def test_a_check_of_many_keys_on_v3_says_why_it_has_timed_out(proxy, prefix):
+    store = EtcdStore(Etcd3Http(Access(((proxy.host, proxy.port),))), prefix, timedelta(0))
+    proxy.order(Fault.DELAY_REQUEST, is_any)
+    with pytest.raises(DistStoreError, match="cannot be reached"):
+        store.check(["a", "b"])
