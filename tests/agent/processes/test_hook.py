@@ -68,6 +68,16 @@ def test_the_status_is_true_even_if_threads_are_patched(name, tmp_path):
         assert wait_until(is_as_expected, 30), hooks.read_status()
 
 
+def test_a_dump_of_all_stacks_finds_only_the_threads_of_the_script(tmp_path):
+    script = """
+import threading, time
+time.sleep(0.1)
+while set(sys._current_frames()) != {thread.ident for thread in threading.enumerate()}: time.sleep(0.01)
+print("!", flush=True); time.sleep(60)"""
+    with hooked_worker(f"import signal; signal.alarm(20){script}", tmp_path) as hooks:
+        assert wait_until(lambda: hooks.read_status()[0].position, 15)
+
+
 def test_a_script_can_import_the_sitecustomize_beside_it(tmp_path):
     """Debian's library has such a module, too, which would come first. So Python's start is repeated without it."""
     script = f"""if True:
