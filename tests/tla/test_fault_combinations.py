@@ -16,8 +16,8 @@ from rallypoint.tla.tools.manifest import changed, load_manifest, select
 from rallypoint.tla.tools.tlc import run
 
 MANIFEST = load_manifest()
-WITHOUT_EFFECT = {"etcd": {"outages"}}
-"""One of our nodes repeats its request in an outage, which changes no state."""
+WITHOUT_EFFECT = {"etcd": {"outages"}, "store-v3": {"expiries"}}
+"""One of our nodes repeats its request in an outage, which changes no state. The v3 API has no tombstones."""
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ TRIPLES = (
     "dynamic",
     "dynamic-host",
     "register",
-    "store Forgettings=0",
+    "store",
     "store-v3",
 )
 """Each protocol with the constants that limit its search to about a million states."""
