@@ -250,6 +250,8 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     "sys": {
         **_real("sys", "exc_info exit intern _getframe"),
         "argv": ["torchrun"],
+        "is_finalizing": lambda: False,
+        "maxsize": sys.maxsize,
         "modules": sys.modules,
         "excepthook": _do_nothing,
         "stderr": STANDARD_ERROR,
