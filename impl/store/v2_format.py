@@ -4,9 +4,9 @@ The wire is upstream's EtcdStore: ``PREFIX/base64(key)`` holds ``base64(value)``
 
 Names. Where base64(key) holds a slash, upstream's name is a path of several segments, without empty ones: the key
 ``ab?`` (``YWI/``) is at ``PREFIX/YWI``. That name is used unless it cannot be: because two keys would share it
-(``////`` would be the directory itself), or because there is a file where a directory is needed. The key is then at
-``PREFIX/~`` followed by its base64 with ``-_`` for ``+/`` (no base64 starts with ``~``). Queues, which upstream does
-not have, are at ``PREFIX/~q~...``.
+(``////`` would be the directory itself), because it is too deep, or because there is a file where a directory is
+needed. The key is then at ``PREFIX/~`` followed by its base64 with ``-_`` for ``+/`` (no base64 starts with ``~``).
+Queues, which upstream does not have, are at ``PREFIX/~q~...``.
 
 Texts. A write other than ``set`` appends its mark, as 16 characters outside the base64 alphabet, which readers of
 base64 skip, upstream's among them. A tombstone is the word ``deleted`` with a mark. That is no base64, so upstream's
@@ -24,6 +24,7 @@ from base64 import b64decode, b64encode, urlsafe_b64encode
 MARKS = ".,:;!~^*()[]{}<>"  # one for each hexadecimal digit; none is of the base64 alphabet
 MARK_LENGTH = 16
 TOMBSTONE = "deleted"
+MAX_DEPTH = 400  # Python cannot parse a listing with many more nested directories.
 _TO_MARKS = str.maketrans("0123456789abcdef", MARKS)
 _FROM_MARKS = str.maketrans(MARKS, "0123456789abcdef")
 
@@ -35,7 +36,7 @@ def key_names(key: bytes) -> tuple[str, ...]:
         return (text,)
     escaped = "~" + urlsafe_b64encode(key).decode()
     path = "/".join(segment for segment in text.split("/") if segment)
-    return (escaped, path) if path and _padded(path) == text else (escaped,)
+    return (escaped, path) if path and _padded(path) == text and path.count("/") <= MAX_DEPTH else (escaped,)
 
 
 def queue_name(key: bytes) -> str:

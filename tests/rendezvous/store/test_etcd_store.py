@@ -88,6 +88,11 @@ def test_keys_that_pytorchs_store_has_set_are_found(
     assert sorted(etcd_store.list_keys()) == ["ab?", "nab?", "nxy?z", "xy?z"]
 
 
+def test_a_key_with_many_slashes_in_its_base64_can_be_listed(etcd_store):
+    etcd_store.set("???" * 1000, "v")
+    assert etcd_store.list_keys() == ["???" * 1000]
+
+
 def test_a_foreign_key_is_ignored_and_a_foreign_value_is_an_error(
     etcd_server: EtcdServer, etcd_store: EtcdStore, prefix: str
 ) -> None:
