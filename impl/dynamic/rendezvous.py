@@ -201,7 +201,7 @@ class DynamicRendezvous(Rendezvous[Worker]):
         self._round_stores: list[RoundStore] = []
         self._last_status: tuple[Worker, View, MembershipStatus] | None = None
         self._standby_incarnation: int | None = None
-        weakref.finalize(self, place.disconnect)  # The stores of its rounds stay in memory.
+        weakref.finalize(self, place.disconnect)  # The clones of its stores stay in memory.
         self._create_identity()
 
     def _create_identity(self) -> None:
@@ -304,7 +304,6 @@ class DynamicRendezvous(Rendezvous[Worker]):
         proof = f"{self._driver.client.own_prefix(number)}/address" if has_own_address else ""
         store = RoundStore(round_key(self._run_id, number), self._place.agents, proof=proof)
         if self.policy is None:  # Without our agent, nothing may ever call ``forget_earlier_rounds``.
-            store.pin()
             del self._round_stores[:-1]
         self._round_stores.append(store)
         return store

@@ -521,7 +521,8 @@ class CheckedTcpStore(TcpStore):
         """Return a store on the same keys, whose waits hold up no other store."""
         clone = _Clone(self._shared, self._proof)
         clone.set_timeout(self.timeout)
-        return pin(clone)
+        _pinned.append(clone)
+        return clone
 
 
 class _Clone(CheckedTcpStore):
@@ -541,12 +542,7 @@ class _Clone(CheckedTcpStore):
 
 
 _pinned: list[TcpStore] = []
-
-
-def pin(store: TcpStore) -> TcpStore:
-    """Keep a store until the process ends. A process group holds only its C++ half, for nobody knows how long."""
-    _pinned.append(store)
-    return store
+"""All clones. A process group holds only the C++ half of one, for nobody knows how long."""
 
 
 def serve(port: int) -> TCPStore | None:

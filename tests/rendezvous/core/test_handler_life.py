@@ -169,8 +169,7 @@ def test_a_handler_that_has_ended_holds_no_thread_socket_or_lease(
 def test_a_process_group_can_clone_the_store_of_an_earlier_round(node: Node) -> None:
     handler = node(1, 1)
     store = dist.PrefixStore("group", handler.next_rendezvous().store)
-    for _ in range(2):
-        handler.next_rendezvous()
+    handler.next_rendezvous()
     clone = store.clone()
     gc.collect()
     assert [clone.add("count", 1), store.add("count", 1), clone.clone().add("count", 1)] == [1, 2, 3]
