@@ -116,10 +116,10 @@ def test_a_failed_write_to_the_trace_raises_no_error(tmp_path: Path) -> None:
 
 def test_a_fork_goes_on_in_a_file_of_its_own(tmp_path: Path) -> None:
     one = trace.Trace(str(tmp_path), Rules(1, 1), TRACE_FORMAT)
-    one.attempt(Worker("parent"))
+    one.record_attempt(Worker("parent"))
     pid = os.fork()
     if pid == 0:
-        one.attempt(Worker("child"))
+        one.record_attempt(Worker("child"))
         os._exit(0)
     os.waitpid(pid, 0)
     sources = [read(path) for path in tmp_path.iterdir()]
