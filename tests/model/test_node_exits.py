@@ -104,7 +104,20 @@ def test_healthy_workers_of_a_failed_job_may_finish_before_their_node_fails(caus
     assert (bool(play.all(do.DismissGuard)), bool(play.all(do.StopWorkers))) == (may_finish, not may_finish)
     play.script.news = News(SUCCEEDED)
     assert play.run().trouble is Trouble.CLOSED
-    assert play.one(do.StopWorkers).order.is_job_over
+    order = play.one(do.StopWorkers).order
+    assert (order.is_job_over, order.has_lost_store) == (True, cause == STORE_HOST_LEFT)
+
+
+def test_workers_of_a_failed_job_outlast_its_store_but_not_the_next_one():
+    record = RECORD._replace(phase=FAILED, cause=WORKER_FAILURE)
+    node = make_member(1, store_outlives_job=False)
+    play = Play(phases.Concluding(make_round(1, record)), node, record=record, news=News(RUNNING))
+    play.run(do.StopWorkers, until_s=LIMITS.lifetime_s).script.is_reachable = False
+    assert not play.run(do.StopWorkers, until_s=2 * LIMITS.lifetime_s).did(do.StopWorkers)
+    play.script.is_reachable, play.script.record = True, Record()
+    assert play.run(do.StopWorkers, until_s=play.elapsed_s + 2 * LIMITS.traceback_s).did(do.StopWorkers)
+    assert play.run().trouble is Trouble.CLOSED
+    assert len(play.all(do.CloseRun)) == 1
 
 
 @pytest.mark.parametrize("phase", [RUNNING, SUCCEEDED, FAILED])

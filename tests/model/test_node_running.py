@@ -247,7 +247,8 @@ def test_workers_outlast_an_outage_for_outage_timeout(outage_s, is_notified):
     play.run(do.RestartWorkers, until_s=outage_s).script.is_reachable = True
     if outage_s > LIMITS.outage_s:
         assert play.has_waited(LIMITS.outage_s)
-        assert play.one(do.RestartWorkers).order.has_lost_peer
+        order = play.one(do.RestartWorkers).order
+        assert (order.has_lost_peer, order.has_lost_store) == (True, True)
         assert play.run().script.reports == {"ticket-a": WITHDRAWN}
         assert play.count_lines("outage_timeout")
     else:

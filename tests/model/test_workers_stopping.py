@@ -267,12 +267,22 @@ def test_the_kernel_is_asked_for_handlers_only_without_a_hook(is_caught):
         (StopOrder(Sequel.NEXT_ROUND, peer_signal=SIGTERM), False, True),
         (StopOrder(Sequel.NEXT_ROUND, is_commanded=True), False, True),
         (StopOrder(Sequel.END_OF_WORK, root_cause=Failure(OWN)), False, True),
+        (StopOrder(Sequel.END_OF_WORK, peer_signal=SIGTERM, has_lost_store=True), False, False),
+        (StopOrder(Sequel.NEXT_ROUND, has_lost_peer=True, has_lost_store=True), False, False),
     ],
 )
 def test_forks_are_spared_exactly_where_torchrun_would_send_no_signal(order, has_failed_exit, spares):
     stop = stopping.plan_stop(order, {SIGTERM}, 30, False, has_failed_exit, has_failed_exit)
     actions = stopping.step_stop(StopState(stop, 0), Survey((LivingWorker(0),)), 0).actions
     assert actions == (stopping.SignalWorkers(frozenset({0}), SIGTERM, spares_forks=spares),)
+
+
+@pytest.mark.parametrize("has_lost_store", [False, True])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_the_forks_of_a_forewarned_worker_get_its_signal_if_it_outlasts_the_store(has_lost_store, is_running):
+    order = StopOrder(Sequel.END_OF_WORK, peer_signal=SIGTERM, has_lost_store=has_lost_store)
+    stop = stopping.plan_stop(order, {SIGTERM}, 30, False, False, False)
+    assert stop.signals_spared_forks(has_running_workers=is_running) == (has_lost_store and is_running)
 
 
 @pytest.mark.parametrize("is_spared", [False, True])

@@ -25,7 +25,7 @@ from rallypoint.model.job.machine.phases import Joining, Phase, Queuing, Reporti
 from rallypoint.model.job.machine.state import NodeState, Ready, enter
 from rallypoint.model.job.machine.values import Problem, Sequel, StopOrder, Trouble
 from rallypoint.model.job.node import Node
-from rallypoint.model.job.record import ENDED, Record
+from rallypoint.model.job.record import ENDED, STORE_HOST_LEFT, Record
 from rallypoint.model.job.state import NO_RECORD
 
 GUARD_UPDATE_INTERVAL_S = 1.0
@@ -122,12 +122,18 @@ def order_stop(round: Round | None, sequel: Sequel, *, is_cut_off: bool = False)
     record = round.record
     has_lost_peer = is_cut_off or round.later_record is not None or bool(record.missing)
     order = StopOrder(sequel, peer_signal=record.stop_signal, has_lost_peer=has_lost_peer, root_cause=record.root_cause)
-    return replace(order, is_commanded=bool(record.orders and record.signal_time), is_job_over=record.phase in ENDED)
+    return replace(
+        order,
+        is_commanded=bool(record.orders and record.signal_time),
+        is_job_over=record.phase in ENDED,
+        has_lost_store=record.cause == STORE_HOST_LEFT,
+    )
 
 
 def restart(returning: Returning, node: NodeState, now: float, reason: str) -> Ready:
     node = node._replace(joining_since=now, down_since=node.down_since or now)
     order = order_stop(returning.round, Sequel.NEXT_ROUND, is_cut_off=returning.withdraws)
+    order = replace(order, has_lost_store=returning.withdraws and returning.round is not None)
     return enter(Stopping(order, returning, returning.round), node, reason)
 
 

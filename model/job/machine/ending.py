@@ -51,6 +51,12 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
         case RoundRead(roster=roster, fates=fates):
             lost = node.read_time_lost(record, now)
             return _announce_end(phase, node, messages.describe_end(record, roster, fates, lost))
+        case RecordRead(found) if found.job_id != record.job_id:
+            line = "another launch has opened a store at this endpoint, so the workers of the failed job stop"
+            return _fail_with_job(phase, node, has_lost_store=True).after(Log(line, "WARNING"))
+        case RecordRead() | Failed(_, ReadRecord()):
+            phase = replace(phase, deadline=now + node.limits.traceback_s)
+            return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
         case Failed(Problem(Trouble.UNREACHABLE)):
             is_stopped = record.cause == STOPPED_BY_OPERATOR
             return _announce_end(phase, node, messages.JOB_IS_STOPPED if is_stopped else f"the job has {record.phase}")
@@ -68,14 +74,23 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
         case News(workers) if workers == RUNNING and now < phase.deadline:
             return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
         case News(workers) if workers == RUNNING and phase.may_finish and event.occupation is not Occupation.BLOCKED:
-            ready = perform(replace(phase, has_told=True), node, AwaitNews(poll_interval_s(round.size)))
+            # A closed run admits nobody. But a TCPStore ends with its host, which can then start the job again.
+            is_closure_safe = node.setup.store_outlives_job or node.link.hosts_store
+            action = AwaitNews(poll_interval_s(round.size)) if is_closure_safe else RetriedOnce(ReadRecord())
+            ready = perform(replace(phase, has_told=True), node, action)
             line = "no round follows, so the workers of this node may finish; send a signal to this agent to stop them"
             return ready if phase.has_told else ready.after(Log(line, "WARNING"))
         case Done() | News():
-            problem = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed: {phase.summary}")
-            reporting = Reporting(RaiseError(problem, has_failed_elsewhere=True))
-            return enter(Stopping(order_stop(round, Sequel.END_OF_WORK), reporting, round), node, "the job has failed")
+            return _fail_with_job(phase, node)
     return None
+
+
+def _fail_with_job(phase: Concluding, node: NodeState, *, has_lost_store: bool = False) -> Ready:
+    problem = Problem(Trouble.CLOSED, f"run {node.setup.run_id!r} is closed: {phase.summary}")
+    reporting = Reporting(RaiseError(problem, has_failed_elsewhere=True))
+    order = order_stop(phase.round, Sequel.END_OF_WORK)
+    order = replace(order, has_lost_store=has_lost_store or order.has_lost_store)
+    return enter(Stopping(order, reporting, phase.round), node, "the job has failed")
 
 
 def _may_workers_finish(record: Record, node: NodeState) -> bool:

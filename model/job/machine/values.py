@@ -98,6 +98,8 @@ class StopOrder:
     """Whether an operator has ended the round, so that there is no hurry."""
     is_job_over: bool = False
     """Whether it is certain that no round follows on any node."""
+    has_lost_store: bool = False
+    """Whether the store is gone or cannot be reached. PyTorch's agent then stops its workers, too."""
 
 
 class Topic(Enum):
