@@ -36,6 +36,7 @@ _NUMBERED = re.compile("(start|number)-([0-9]{6})")
 _ROLLBACK = re.compile(r"rollback-([0-9]+)-from-([0-9]+)(-inferred)?\.(proposed|decided|done)")
 _SET_ASIDE = re.compile("[0-9]{6,}(-.*start-.*)?")
 _LOOKALIKES = ("checkpoint-*", "*/checkpoint-*", "*/start-*/checkpoint-*", "_*/*/checkpoint-*")
+NOT_ALL_RANKS = "no save of its start is complete, as happens unless every rank enters new_checkpoint"
 _REASONS = {
     Status.UNKNOWN: "nothing says that it is complete",
     Status.DAMAGED: "the marks of some ranks are missing",
@@ -129,7 +130,8 @@ def require_fresh_start(folder: Path, checkpoints: Sequence[Checkpoint]) -> None
     """Raise RuntimeError if a training that starts at step 0 might throw away the progress in one of these."""
     for each in choice.list_doubtful(checkpoints):
         if files.list_data(path := folder / each.path):
-            raise RuntimeError(describe_refusal(path, _REASONS[each.status]))
+            reason = NOT_ALL_RANKS if each.status is Status.UNFINISHED else _REASONS[each.status]
+            raise RuntimeError(describe_refusal(path, reason))
 
 
 def describe_refusal(checkpoint: Path, reason: str) -> str:

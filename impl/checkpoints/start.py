@@ -29,7 +29,6 @@ from rallypoint.impl.checkpoints.owner import Owner
 from rallypoint.model.checkpoints import choice
 from rallypoint.model.checkpoints.choice import PUBLISHED, Checkpoint, Phase, Rollback, Status
 
-_SAVES_BEFORE_WARNING = 3
 _NEXT_MARK_TIMEOUT_S = 2.0
 
 
@@ -232,7 +231,7 @@ class Start:
         return any(each.status is Status.COMPLETE for each in own)
 
     def _warn_if_none_completes(self, checkpoints: Sequence[Checkpoint]) -> None:
-        if len(self.saves) >= _SAVES_BEFORE_WARNING and not self._has_completed(checkpoints):
+        if len(self.saves) >= choice.TOO_MANY_UNFINISHED and not self._has_completed(checkpoints):
             logger.warning(
                 "no checkpoint in %s is complete, so none can be resumed. Every rank must enter new_checkpoint",
                 self.folder / start_name(self.number),

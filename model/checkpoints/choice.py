@@ -12,12 +12,15 @@ one that is not whole remains complete. The training only prefers the newest who
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
 PUBLISHED = 0
 """This stands for the start of a checkpoint that lies directly in the folder, where Trainer expects it."""
+TOO_MANY_UNFINISHED = 3
+"""A fault does not cut short so many saves of one start. Some rank never enters them, so they may hold all data."""
 
 
 class Status(Enum):
@@ -127,7 +130,10 @@ def list_doubtful(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
 
     A save that is known to have been cut short is not among them, so a fault in the first save ends no job.
     """
-    doubtful = (each for each in checkpoints if each.status in (Status.UNKNOWN, Status.DAMAGED))
+    unfinished = [each for each in checkpoints if each.status is Status.UNFINISHED]
+    counts = Counter(each.start for each in unfinished)
+    doubtful = [each for each in checkpoints if each.status in (Status.UNKNOWN, Status.DAMAGED)]
+    doubtful += [each for each in unfinished if counts[each.start] >= TOO_MANY_UNFINISHED]
     return sorted(doubtful, key=lambda each: -each.step)
 
 

@@ -22,6 +22,7 @@ from hypothesis.stateful import (
 from small_trainer import SmallTrainer
 
 from rallypoint.impl.checkpoints import files
+from rallypoint.impl.checkpoints.folder import NOT_ALL_RANKS
 
 OPERATIONS = st.sampled_from(range(96))  # Most saves make fewer file operations.
 
@@ -91,7 +92,7 @@ class TrainingMachine(CheckpointOracle):
             return chosen
         except RuntimeError as error:
             broken = Path(re.match("cannot resume from (.*?), because", str(error))[1])
-            assert not self.is_intact, error  # noqa: PT017
+            assert not self.is_intact or NOT_ALL_RANKS in str(error), error  # noqa: PT017
             self.remove(broken)
             return self.choose_checkpoint(job)
 

@@ -78,6 +78,14 @@ def test_a_first_save_that_was_cut_short_is_only_a_warning(tmp_path, caplog):
     assert "its save was cut short" in caplog.text
 
 
+def test_saves_that_only_rank_0_has_entered_are_not_thrown_away(tmp_path):
+    save(start(tmp_path, "first")[:1], 10, 20, 30)
+    with pytest.raises(RuntimeError, match=r"checkpoint-30, because .* every rank") as refusal:
+        start(tmp_path, "second")
+    follow_advice(str(refusal.value))
+    assert latest_parts(tmp_path) == ["first 30"]
+
+
 @pytest.mark.parametrize("record", ["discarded", "begun"])
 def test_no_record_outranks_a_complete_checkpoint(record, tmp_path):
     save(start(tmp_path, "first"), 10)
