@@ -20,8 +20,8 @@ from rallypoint.impl.core.open_files import reserve_open_files
 from rallypoint.impl.core.options import (
     HEARTBEAT_INTERVAL_S,
     MAX_MISSED_HEARTBEATS,
-    NO_ID,
     Options,
+    is_drawn_id,
     parse_options,
 )
 from rallypoint.impl.core.outage import POLL_TIMEOUT_S
@@ -77,7 +77,7 @@ def create_c10d_handler(params: RendezvousParameters, *, agent_store: bool = Fal
             if params.max_nodes == 1 and not params.endpoint:
                 port = 0  # No other node can be meant, so the job needs no well-known port.
             store = TcpStoreBackend(host, port, params.run_id, timeout, is_host=options.is_host if port else True)
-            is_alone = params.max_nodes == 1 and params.run_id.startswith(f"{NO_ID}-")
+            is_alone = params.max_nodes == 1 and is_drawn_id(params.run_id)
             if is_alone and not store.serves() and store.may_host():
                 store = TcpStoreBackend(
                     "127.0.0.1", 0, params.run_id, timeout, is_host=True

@@ -16,7 +16,7 @@ from rallypoint.impl.core import outage
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.open_files import reserve_open_files
-from rallypoint.impl.core.options import MAX_DURATION_S, NO_ID
+from rallypoint.impl.core.options import MAX_DURATION_S, is_drawn_id
 from rallypoint.impl.core.policy import Watchdog
 from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.job.announcer import Announcer
@@ -296,8 +296,7 @@ class Driver:
 
     def _describe_setup(self, rules: Rules, spec: NodeSpec, *, is_notified: bool) -> Setup:
         handler, rendezvous, options = self._handler, self._rendezvous, self._handler.options
-        has_unique_id = rules.max_nodes == 1 and handler.run_id.startswith(f"{NO_ID}-")
-        is_alone = has_unique_id or options.has_private_store
+        is_alone = (rules.max_nodes == 1 and is_drawn_id(handler.run_id)) or options.has_private_store
         limits = compute_limits(
             join_s=rendezvous.timeout,
             last_call_s=options.last_call_timeout,

@@ -19,7 +19,7 @@ from functools import cache
 from typing import IO
 
 from rallypoint.impl.core.log import tell
-from rallypoint.impl.core.options import NO_ID
+from rallypoint.impl.core.options import NO_ID, is_drawn_id
 from rallypoint.impl.workers import guard
 from rallypoint.model.job.fencing import limit_orphaned_stop
 
@@ -154,7 +154,7 @@ class Guard:
 
 def _describe_owner(agent_pid: int | str, run_id: str) -> str:
     """A job without an id gets a new one at each start, so its command line tells it from other jobs."""
-    job = " ".join(sys.argv) if run_id.partition("-")[0] == NO_ID else run_id
+    job = " ".join(sys.argv) if run_id == NO_ID or is_drawn_id(run_id) else run_id
     return f"{agent_pid} {hashlib.sha256(job.encode(errors='replace')).hexdigest()}"
 
 

@@ -15,7 +15,7 @@ import pytest
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
-from rallypoint.impl.core.options import NO_ID, resolve_run_id
+from rallypoint.impl.core.options import NO_ID, is_drawn_id, resolve_run_id
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, options_table, settings_of
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, create_rdzv_handler, rendezvous_parameters
@@ -228,6 +228,12 @@ def test_a_job_of_several_nodes_needs_an_id() -> None:
         with_own_id(params("h", NO_ID, 1, 2))
     assert with_own_id(params("h", "job", 1, 2)).run_id == "job"
     assert resolve_run_id("job", 1) == "job"
+
+
+def test_only_a_drawn_id_says_that_no_other_node_can_come():
+    """A node with such an id opens a store of its own, and dismisses its guard."""
+    assert is_drawn_id(resolve_run_id(NO_ID, 1))
+    assert not is_drawn_id(resolve_run_id("none-seed1", 1))
 
 
 # --- the URL form -----------------------------------------------------------------------------------------------------
