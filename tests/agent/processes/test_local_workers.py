@@ -18,6 +18,7 @@ from torch.distributed.launcher import api as launcher
 
 from rallypoint.impl.agent import elastic_agent, patches
 from rallypoint.impl.agent.patches import replaced
+from rallypoint.impl.agent.selection import install_agent
 from rallypoint.impl.workers import hangs, workers
 from rallypoint.impl.workers.workers import LocalWorkers
 from rallypoint.model.job.evidence import HUNG, OWN, WAITED, Evidence, Failure
@@ -199,7 +200,7 @@ def test_the_launcher_gets_our_agent_unless_the_program_has_chosen_one(installed
     }.get(installed, LocalElasticAgent)
     vars(launcher)["LocalElasticAgent"] = before
     for _ in range(2 if installed == "ours" else 1):
-        elastic_agent.install_agent()
+        install_agent()
     after = vars(launcher)["LocalElasticAgent"]
     assert (after is before) == (installed in ("a subclass of ours", "another"))
     assert getattr(after, "keywords", None) == getattr(before, "keywords", None)
