@@ -162,10 +162,12 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return closed
 
     def num_nodes_waiting(self) -> int:
-        """Return how many nodes wait to join, and at least 1 if this member must join again.
+        """Return how many nodes wait to join, and at least 1 if this member must join again or has called ``leave``.
 
         During an outage of the store the answer is 0, so that healthy workers go on.
         """
+        if self._has_left:  # Another node may have its rank by now.
+            return 1
         with self._failures_recorded("num_nodes_waiting"):
             return self._outage.ask(self.membership_status, MembershipStatus(0, False, "")).waiting
 
@@ -272,7 +274,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
     def _close_without_agent(self, outcome: str) -> None:
         run = self.rendezvous
-        is_member, is_new = run.is_member, self.has_joined is None and not self._has_left
+        is_member, is_new = run.is_member and not self._has_left, self.has_joined is None and not self._has_left
         closes = shutdown_closes(
             is_member=is_member, is_new=is_new, goes_on_without_it=lambda: not outcome and self._is_left_behind()
         )

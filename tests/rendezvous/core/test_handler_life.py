@@ -146,6 +146,14 @@ def test_the_others_go_on_when_a_member_leaves(node: Node, pool: ThreadPoolExecu
     assert ended.result(30)
 
 
+def test_a_loop_learns_by_its_poll_that_a_second_thread_has_left(node: Node, pool: ThreadPoolExecutor) -> None:
+    newcomer, member = node(1, 1), node(1, 1)
+    member.next_rendezvous()
+    pool.submit(member.leave).result()
+    assert newcomer.next_rendezvous().rank == 0
+    assert member.num_nodes_waiting() > 0
+
+
 @pytest.mark.parametrize("ending", ["shutdown", "leave"])
 @pytest.mark.parametrize("role", ["member", "waiting"])
 def test_a_handler_that_has_ended_holds_no_thread_socket_or_lease(
