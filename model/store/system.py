@@ -202,7 +202,7 @@ def _wakes(etcd: Etcd, watch: store.Watch) -> bool:
 def moves(config: Config, etcd: Etcd, worker: Worker) -> Iterator[Move]:
     """Yield all steps that one client can take. The caller checks the budget."""
     slot, client = worker
-    for move in (_calls if client.pc == IDLE else _requests)(config, etcd, slot, client):
+    for move in _calls(config, etcd, slot, client) if client.pc == IDLE else _requests(config, etcd, slot, client):
         yield move._replace(worker=Worker(slot, move.worker))
 
 
@@ -224,7 +224,7 @@ def _requests(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator
         request = _as_theirs(etcd, client, request)
     after, answer = handle(rules, etcd, slot, client, request)
     if not isinstance(request, store.Watch) or _wakes(etcd, request):
-        stepped = (pytorch.step if is_theirs else store.step)(rules, client, answer)
+        stepped = pytorch.step(rules, client, answer) if is_theirs else store.step(rules, client, answer)
         yield Move(store.TABLE[client.pc].action, after, stepped, None, request, answer)
     if is_theirs:
         return
@@ -246,22 +246,22 @@ def _is_creating(client: Client) -> bool:
     return client.has_tried and client.token == 0 and (client.pc == "write" or client.is_unsure)
 
 
+# TLA+: OutlastsCreations
 def leased(config: Config, worker: Worker) -> tuple[str, ...]:
     """Return the key while this client's creation is unsettled, because a tombstone outlasts that."""
     return ("key",) * _is_creating(worker.client)
 
 
-# TLA+: OutlastsCreations
 def environment(rules: Rules, etcd: Etcd, held: frozenset[str]) -> Iterator[Event]:
-    """Yield all steps that no client takes: a delayed request arrives, etcd forgets, or a tombstone expires."""
+    """Yield all steps that no client takes: a tombstone expires, a delayed request arrives, or etcd forgets."""
+    is_needed = held or any(_is_creating(late.sender) for late in etcd.flying)
+    if etcd.key.token and etcd.key.value is None and not (is_needed and rules.tombstones_last):
+        yield Event("Expire", _changed(etcd, Entry(), Client()), "expiries")
     for late in sorted(etcd.flying, key=lambda late: late.number):
         request = store.want(rules, late.sender)
         after, answer = handle(rules, etcd, late.slot, late.sender, request)
         yield Event("Arrive", after._replace(flying=etcd.flying - {late}), None, None, request, answer)
     yield Event("Forget", etcd._replace(last=etcd.last + 1, forgotten=etcd.last + 1), "forgettings")
-    is_needed = held or any(_is_creating(late.sender) for late in etcd.flying)
-    if etcd.key.token and etcd.key.value is None and not (is_needed and rules.tombstones_last):
-        yield Event("Expire", _changed(etcd, Entry(), Client()), "expiries")
 
 
 def remember(rules: Rules, history: None, before: Etcd, after: Etcd) -> None:
