@@ -7,10 +7,10 @@
 (* (Write), or else starts over. On v3, set does not read first. On v2, it ends early if another  *)
 (* set has superseded it, and a deletion writes a tombstone, so that no token ever comes back.    *)
 (*                                                                                                *)
-(* A write without a reply is repeated. If it is refused then, an earlier attempt may have taken  *)
-(* effect, so the client searches for its mark (Find). On v2, the mark is in the value or in      *)
-(* etcd's history. If etcd has forgotten that, the call raises an error. On v3, each write depends*)
-(* on a key of its writer, the fence, and leaves its mark there. The search changes the fence.    *)
+(* After a write without a reply, the client searches for its mark (Find). On v2, it first        *)
+(* repeats the write until that is refused. The mark is then in the value or in etcd's history.   *)
+(* If etcd has forgotten that, the call raises an error. On v3, each write depends on a key of    *)
+(* its writer, the fence, and leaves its mark there. The search changes the fence.                *)
 (*                                                                                                *)
 (* The module implements AtomicStore, which says what callers can rely on. It assumes that a      *)
 (* tombstone outlasts the creations before it (OutlastsCreations), and abstracts from this:       *)
@@ -125,8 +125,9 @@ StartOver(x) ==
 \* A client begins a call, and keeps only its fence.
 Begun(x, call, mark) == StartOver([Fresh EXCEPT !.call = call, !.mark = mark, !.fence = x.fence])
 
-\* A request has got no reply, and is repeated.
-Lost(x) == IF x.pc = "write" THEN [x EXCEPT !.is_unsure = TRUE] ELSE x
+\* A request has got no reply. It is repeated, except that on v3 a search settles a write at once.
+Lost(x) ==
+    IF x.pc # "write" THEN x ELSE [x EXCEPT !.is_unsure = TRUE, !.pc = IF V3 /\ "find_lost_writes" \in Rules THEN "find" ELSE @]
 
 \* Has a set written this over an earlier value? The only other write without a mark is PyTorch's add, which leaves a
 \* number. The empty value is the only one here that is no number.
@@ -164,10 +165,9 @@ Conclude(x, index, fence) ==
     LET y == [x EXCEPT !.fence = fence]
     IN  IF index = Forgotten THEN Ended(y, "in doubt") ELSE IF index > 0 THEN Ended(y, "written") ELSE StartOver(y)
 
-\* A write has this index, or was refused. A search keeps the write's fence, so that it cannot replace its mark.
+\* A write has this index, or was refused. A refusal may answer the repetition of a write that has succeeded.
 OnWrite(x, index, fence) ==
-    IF index = 0 /\ x.is_unsure /\ "find_lost_writes" \in Rules THEN At(x, IF V3 THEN "find" ELSE "read")
-    ELSE Conclude(x, index, fence)
+    IF index = 0 /\ x.is_unsure /\ "find_lost_writes" \in Rules THEN At(x, "read") ELSE Conclude(x, index, fence)
 
 \* The index after which a client's watch reports events.
 WatchedFrom(x) == IF "watch_from_read" \in Rules THEN x.old.read_at ELSE x.old.read_at + 1

@@ -98,7 +98,7 @@ class RunningCall:
         try:
             self._perform(store.want(self.requests.rules, self.client))
         except EtcdUnavailable as error:
-            self.client = store.lost(self.client) if error.maybe_applied else self.client
+            self.client = store.lost(self.requests.rules, self.client) if error.maybe_applied else self.client
             self._failures += 1
             if self._longest_pause_s == MAX_CONTENTION_PAUSE_S:
                 error.reason = f"other clients keep changing the key; {error.reason}"

@@ -1,8 +1,8 @@
 """One call of ``EtcdStore`` on one key, as a state machine for etcd's v2 and v3 API.
 
 A call reads the key, computes its write, and sends that on the condition that the key is unchanged. If the write is
-refused, the call starts over. If it gets no reply, the call repeats it. A refusal may then mean that the first attempt
-has succeeded, so the call searches for its *mark*, which each write carries.
+refused, the call starts over. If it gets no reply, the call searches for the *mark* that each write carries. On v2, it
+first repeats the write until that has succeeded or is refused.
 
 A request without a reply can reach etcd at any later time, so a call must not return while one of its writes could
 still take effect. A write cannot, once its condition is false for good. But etcd does not tell one absence of a key
@@ -43,7 +43,7 @@ class Rules:
     tombstones_last: bool = True
     """A tombstone expires only after each creation that was decided before it has ended, and has arrived if ever."""
     find_lost_writes: bool = True
-    """If a repeated write is refused, the call finds out whether an earlier attempt has taken effect (S-B)."""
+    """The call finds out whether a write without a reply has taken effect, before it starts over (S-B)."""
     close_fence: bool = True
     """On v3, a search changes the fence, so that a late creation is refused."""
     watch_from_read: bool = True
@@ -160,9 +160,14 @@ def start(rules: Rules, call: Call, mark: int, fence: int) -> Client:
     return _start_over(rules, Client(call=call, mark=mark, fence=fence))
 
 
-def lost(client: Client) -> Client:
-    """Handle a request that got no reply, which the client repeats. A write may have taken effect, or may still."""
-    return client._replace(is_unsure=True) if client.pc == "write" else client
+def lost(rules: Rules, client: Client) -> Client:
+    """Handle a request that got no reply. A write may have taken effect, or may still do so.
+
+    The client repeats the request, except that on v3 a search settles a write at once.
+    """
+    if client.pc != "write":
+        return client
+    return client._replace(is_unsure=True, pc="find" if rules.v3 and rules.find_lost_writes else "write")
 
 
 def ended(client: Client, outcome: str) -> Client:
@@ -225,9 +230,9 @@ def _on_watch(rules: Rules, client: Client, answer: Answer) -> Client:
 
 
 def _on_write(rules: Rules, client: Client, answer: Answer) -> Client:
-    """A search keeps the fence of the write, so that it cannot replace the mark which that has left there."""
+    """A refusal may answer the repetition of a write that has succeeded."""
     if not answer.at and client.is_unsure and rules.find_lost_writes:
-        return client._replace(pc="find" if rules.v3 else "read")
+        return client._replace(pc="read")
     return _conclude(rules, client, answer)
 
 

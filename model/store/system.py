@@ -229,9 +229,9 @@ def _requests(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator
     if is_theirs:
         return
     if client.pc == "write" or (client.pc == "find" and rules.v3):
-        yield Move("LoseReply", after, store.lost(client), "lost_replies", request, answer)
+        yield Move("LoseReply", after, store.lost(rules, client), "lost_replies", request, answer)
         delayed = etcd._replace(flying=etcd.flying | {Late(etcd.delays, slot, client)}, delays=etcd.delays - 1)
-        yield Move("Delay", delayed, store.lost(client), "delays", request)
+        yield Move("Delay", delayed, store.lost(rules, client), "delays", request)
         if not effects_of(etcd, client.mark):
             etcd = etcd._replace(abandoned=etcd.abandoned | {(client.mark, client.call)})
     yield Move("GiveUp", etcd, store.ended(client, TIMED_OUT), "give_ups")
