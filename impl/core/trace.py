@@ -89,6 +89,7 @@ class Trace:
         self._lock = threading.Lock()
         self._meets = threading.local()
         self._heard: dict[Any, Any] = {}
+        self._last_poll_index = 0
         self._attempts: set[tuple[int, str]] = set()  # By process and id, because a fork has a file of its own.
         self._file: int | None = None
         self._open()
@@ -201,8 +202,11 @@ class Trace:
 
     def _perform(self, client: Any, perform: Callable[..., Any], request: Any, deadline: float) -> Any:
         if isinstance(request, self._form.questions) and self.kind() == ASK:
-            heard = perform(request, deadline)
-            self.record_poll(request, heard, client.last_index)
+            before, heard = self._last_poll_index, perform(request, deadline)
+            # A poll is recorded only with its reply, so one that another thread's has overtaken has no place any more.
+            if self._last_poll_index == before or self._last_poll_index <= client.last_index:
+                self._last_poll_index = client.last_index
+                self.record_poll(request, heard, client.last_index)
             return heard
         number = self.record_request(request)
         try:
