@@ -88,7 +88,7 @@ def test_each_rule_is_needed(rule: str) -> None:
 
 
 def test_each_rule_has_a_variant_and_the_manifest_has_each_expected_violation() -> None:
-    methods = {name for name, value in vars(Rules).items() if inspect.isfunction(value) and name[0] != "_"}
+    methods = {value.__name__ for name, value in vars(Rules).items() if inspect.isfunction(value) and name[0] != "_"}
     assert methods == {variants.METHODS.get(name, name) for name in VARIANTS}
     assert {*NEVER, *LIVENESS} <= {it.expected.property for it in MANIFEST}
 

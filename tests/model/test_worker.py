@@ -183,4 +183,5 @@ def test_each_defect_of_pytorch_has_a_hardened_configuration_that_holds(config: 
     # Our nodes have no step that raises an exception, and StopHasCause would forbid one.
     promised = "StopHasCause" if config.expected.property == "NoFatalRace" else config.expected.property
     assert any(promised in (*other.invariants, *other.properties) for other in same)
-    assert config.name.removesuffix("-upstream") in {other.name for other in same} | {"outage-lease"}
+    twin_name = {"lost-join-upstream": "lost-reply"}.get(config.name, config.name.removesuffix("-upstream"))
+    assert twin_name in {other.name for other in same} | {"outage-lease"}

@@ -71,7 +71,7 @@ def nobody_is_killed_early_unless_the_log_has_offered_it(stop: Stop, surveys: Se
 def a_worker_that_may_be_training_gets_its_signal_at_once(stop: Stop, has_errors: bool) -> None:
     worker = LivingWorker(0, WorkerStatus(("E",) if has_errors else (), collectives={"0": 9}), has_handler=True)
     [(_, _, step)] = play(stop, [(0, Survey((worker,)))])
-    assert SignalWorkers(frozenset({0}), stop.number) in step.actions
+    assert SignalWorkers(frozenset({0}), stop.number, spares_forks=stop.spares_forks) in step.actions
 
 
 @Contract.drawing(stop=STOPS, pauses=st.lists(st.integers(0, 8), min_size=1, max_size=5))

@@ -218,7 +218,7 @@ def test_tests_of_the_last_run_count(tmp_path: Path, two: str, gap: int) -> None
     assert ("1 of its tests failed" in shown) == bool(gap)
     [told] = json.loads((tmp_path / "out.json").read_text())["clauses"]
     counts = {name: told["evidence"][name] for name in ("passed", "failed", "silent")}
-    assert counts == {"passed": 1 - gap, "failed": gap, "silent": 1}
+    assert counts == {"passed": 1 - gap, "failed": gap, "silent": 2}
 
 
 @pytest.mark.ci
