@@ -27,10 +27,9 @@ FORGET_TOKEN_IN_TLA = ("tla/Register.tla", '"unknown", c[i].token)', '"unknown",
 
 @pytest.fixture
 def clone(tmp_path):
-    for folder in ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "docs"):
-        shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True)
-    for file in ("pyproject.toml", ".gitignore"):
-        shutil.copy(ROOT / file, tmp_path)
+    """The review may choose any quick test, so the copy has every file that one of them reads."""
+    others = shutil.ignore_patterns(".git", ".venv", ".matrix", ".hypothesis", ".*_cache", "build", "*.egg-info")
+    shutil.copytree(ROOT, tmp_path, symlinks=True, ignore=others, dirs_exist_ok=True)
     commit = "git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm before"
     subprocess.run(["sh", "-ec", commit], cwd=tmp_path, check=True, timeout=60)
     return tmp_path
