@@ -30,6 +30,10 @@ def clone(tmp_path):
     """The review may choose any quick test, so the copy has every file that one of them reads."""
     others = shutil.ignore_patterns(".git", ".venv", ".matrix", ".hypothesis", ".*_cache", "build", "*.egg-info")
     shutil.copytree(ROOT, tmp_path, symlinks=True, ignore=others, dirs_exist_ok=True)
+    record = json.loads((tmp_path / call_map.FILE).read_text())  # An old record would make a review run most tests.
+    for kind in ("tests", "sources"):
+        record[kind] = {file: call_map._checksum(tmp_path / file) for file in record[kind]}
+    (tmp_path / call_map.FILE).write_text(json.dumps(record))
     commit = "git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm before"
     subprocess.run(["sh", "-ec", commit], cwd=tmp_path, check=True, timeout=60)
     return tmp_path
