@@ -28,7 +28,7 @@ from rallypoint.tla.tools.tlc import Job, state_graphs
 
 COMPARISON = "TLC = model"
 MAX_TINY_STATES = 500  # Searches of this size together take about as long as a start of pytest.
-MAX_SMALL_STATES = 5_000
+MAX_SMALL_STATES = 6_000
 MAX_UNKNOWN_STATES = 100_000
 MAX_CUT_OFF_SEARCHES = 3
 MAX_FIRST_PER_REASON = 3
