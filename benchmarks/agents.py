@@ -11,7 +11,7 @@ from launchers import Launcher
 from machine import idle_traffic, process_tree
 from results import Values
 
-from rallypoint.live.jobs.cluster import Cluster
+from rallypoint.testing.jobs.cluster import Cluster
 
 START_TIMEOUT_S = 90
 RECOVERY_TIMEOUT_S = 60

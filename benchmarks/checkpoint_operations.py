@@ -23,9 +23,9 @@ from typing import Any
 from unittest import mock
 
 from rallypoint import checkpoints
-from rallypoint.impl.checkpoints import files
-from rallypoint.impl.checkpoints.group import Group
-from rallypoint.impl.checkpoints.start import Start
+from rallypoint.impl.training.checkpoints import files
+from rallypoint.impl.training.checkpoints.group import Group
+from rallypoint.impl.training.checkpoints.start import Start
 
 CALLS = {open, os.open, os.stat, os.lstat, os.mkdir, os.unlink, os.rmdir, os.rename, os.utime, os.scandir, os.fsync}
 

@@ -5,8 +5,8 @@ a mutant of a protocol survives without a reason or has a reason without survivi
 rejected. The survivors of the job's model are only listed, because no simulated jobs are run.
 
 ``model/etcd`` is only sampled, but its TLA+ text is mutated, too. The lambdas in the nodes' tables, ``variants.py`` and
-``etcd/forecast.py`` are not mutated. Neither are ``model/job/machine``, ``model/workers`` and the drivers, into which
-``tests/agent/simulation`` plants single bugs.
+``etcd/forecast.py`` are not mutated. Neither are ``model/agent/job/machine``, ``model/agent/workers`` and the drivers,
+into which ``tests/agent/simulation`` plants single bugs.
 """
 
 from __future__ import annotations

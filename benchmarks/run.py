@@ -28,7 +28,7 @@ from launchers import FT, Launcher
 from plan import FAULTS, HANG, IDLE, KILL, MINUTES, PLAN, RECIPES, RENDEZVOUS, SILENT, Run
 from results import RESULTS, NotReachedError, Record, Results, Values, current_origin, surroundings
 
-from rallypoint.live.processes.network import isolated, why_unavailable
+from rallypoint.testing.processes.network import isolated, why_unavailable
 
 PARTS: dict[str, Callable[[Launcher, int], Values | Iterator[Values]]] = {
     **{recipe: partial(training.kill_recipe_nodes, recipe) for recipe in RECIPES},

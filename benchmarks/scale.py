@@ -20,7 +20,7 @@ from launchers import Launcher
 from results import NotReachedError, Values
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.network import ENDPOINT
+from rallypoint.testing.processes.network import ENDPOINT
 
 POLL_INTERVAL_S = 1.0
 START_TIMEOUT_S = 90

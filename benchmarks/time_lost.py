@@ -42,7 +42,7 @@ from plan import (
 from results import TIME_LOST_RESULTS, Record, Results, Values, current_origin, surroundings
 from training import FRAMEWORKS, QUIET_CPU_SHARE, Note
 
-from rallypoint.live.processes.network import isolated, why_unavailable
+from rallypoint.testing.processes.network import isolated, why_unavailable
 
 SCRIPTS = {REAL_MODEL: "real_training.py", WITHOUT_DDP: "real_training.py", REAL_TRAINER: "real_trainer.py"}
 FORMS = {OUR_KEEP_WORKERS.name: "rounds", TORCHFT.name: "torchft"}

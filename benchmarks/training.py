@@ -25,7 +25,7 @@ from launchers import Launcher
 from machine import anonymous_mib, cpu_seconds, is_running, process_tree
 from results import NotReachedError, Values
 
-from rallypoint.impl.workers.spares import REFILL_DELAY_S
+from rallypoint.impl.agent.workers.spares import REFILL_DELAY_S
 
 OBSERVER = Path(__file__).with_name("timed_training.py")
 EXAMPLES = Path(__file__).resolve().parents[1] / "examples"

@@ -17,10 +17,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rallypoint.impl.checkpoints import files, rollback
-from rallypoint.impl.checkpoints.folder import find_newest, read_checkpoints
-from rallypoint.impl.checkpoints.start import Start
-from rallypoint.impl.trainer.saves import SafeTrainer
+from rallypoint.impl.training.checkpoints import files, rollback
+from rallypoint.impl.training.checkpoints.folder import find_newest, read_checkpoints
+from rallypoint.impl.training.checkpoints.start import Start
+from rallypoint.impl.training.trainer.saves import SafeTrainer
 
 __all__ = ["find_checkpoint", "new_checkpoint", "newest_checkpoint", "prepare_trainer", "roll_back", "step_of"]
 

@@ -10,8 +10,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, NoReturn
 
-    from rallypoint.impl.rounds.member import Member
-    from rallypoint.model.workers.handover import Version
+    from rallypoint.impl.training.rounds.member import Member
+    from rallypoint.model.training.handover.plan import Version
 
 __all__ = ["Round", "long_phase", "rounds", "saving", "trainer_state"]
 
@@ -46,8 +46,8 @@ def rounds(
         RuntimeError: The ranks' states differ after a hand-over, or the script has broken a rule of the loop.
     """
     _check_arguments(state, may_differ, options)
-    from rallypoint.impl.rounds.member import Member
-    from rallypoint.impl.rounds.state import State
+    from rallypoint.impl.training.rounds.member import Member
+    from rallypoint.impl.training.rounds.state import State
 
     _members.append(member := Member(State(state or {}, may_differ), options, sys._getframe(1), is_checked=bool(check)))
     try:
@@ -79,7 +79,7 @@ def trainer_state(model: Any) -> dict[str, Any]:
     """
     import torch
 
-    from rallypoint.impl.trainer.entries import KeptOptimizer, KeptProgress
+    from rallypoint.impl.training.trainer.entries import KeptOptimizer, KeptProgress
 
     if not isinstance(model, torch.nn.Module):
         raise TypeError(f"trainer_state takes the model, and not a {type(model).__name__}")
@@ -175,7 +175,7 @@ class Round:
             ValueError: The Trainer has another model than the state, or a setting that cannot be kept.
             RuntimeError: This round has trained before, or the ranks do not share ``output_dir``.
         """
-        from rallypoint.impl.trainer.training import Training
+        from rallypoint.impl.training.trainer.training import Training
 
         self._check_is_open()
         if self._has_trained:
@@ -206,7 +206,7 @@ class Round:
         Raises:
             RuntimeError: Always. Let it reach ``with round:``.
         """
-        from rallypoint.impl.rounds.tracker import StateDiscardedError
+        from rallypoint.impl.training.rounds.tracker import StateDiscardedError
 
         self._check_is_open()
         raise StateDiscardedError(reason)

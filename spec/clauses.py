@@ -38,7 +38,7 @@ class Clause:
     """The ids in ``rallypoint defects`` of PyTorch's violations of it."""
 
     def names_model(self, protocol: Protocol) -> bool:
-        return any(name.startswith(f"model/{protocol.name}/") for name in self.code)
+        return any(name.startswith(f"{protocol.model_folder}/") for name in self.code)
 
     @property
     def protocol(self) -> Protocol:

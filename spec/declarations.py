@@ -29,7 +29,7 @@ _OF_PYTORCH = {"pytorch", "reread"}
 
 def manifest_file(protocol: Protocol) -> str:
     """Return the manifest that has the defaults and the variants of a protocol. The register has none of its own."""
-    return "tla/manifest.toml" if protocol.name == "etcd" else f"tla/manifest_{protocol.name}.toml"
+    return "tla/manifest.toml" if protocol.name == "etcd" else protocol.path("tla", f"manifest_{protocol.name}.toml")
 
 
 def switches(protocol: Protocol) -> list[str]:
@@ -57,7 +57,7 @@ def find_obstacles(protocol: Protocol) -> dict[str, str]:
     given = _read_manifest(protocol).get("defaults", {}).get("constants")
     if given is None:
         return {}
-    needed = set(declared(uncommented(read_source(ROOT / f"tla/{protocol.module}.tla"))))
+    needed = set(declared(uncommented(read_source(ROOT / protocol.tla_file()))))
     if set(given.get("Rules", ())) == set(switches(protocol)) and needed <= given.keys():
         return {}
     file = manifest_file(protocol)
@@ -80,7 +80,7 @@ class _Sides:
 
     def __init__(self, protocol: Protocol) -> None:
         self._protocol = protocol
-        self._module, self._manifest = f"tla/{protocol.module}.tla", manifest_file(protocol)
+        self._module, self._manifest = protocol.tla_file(), manifest_file(protocol)
         self._configs = [config for config in load_manifest() if of_module(config.module) == protocol]
         files = [file for file in tla_modules(protocol) if not file.endswith(("Proof.tla", "Trace.tla"))]
         self._texts = {file: read_source(ROOT / file) for file in files}
@@ -109,7 +109,7 @@ class _Sides:
 
     def types(self) -> Iterator[tuple[str, str]]:
         """Check that the proof knows each constant. The prover would say so only when it gets to its first use."""
-        file = f"tla/{self._protocol.module}Proof.tla"
+        file = self._protocol.tla_file("Proof")
         given = parse_definitions(file, read_source(ROOT / file)).get("Given") if (ROOT / file).is_file() else None
         for name in declared(uncommented(self._texts[self._module])):
             if given and name not in given.uses:
@@ -117,7 +117,7 @@ class _Sides:
                 yield f"the type of {name}", f"The constant {name} has no type in the proof: {todo}."
 
     def rules(self) -> Iterator[tuple[str, str]]:
-        variants = f"model/{self._protocol.name}/variants.py"
+        variants = f"{self._protocol.model_folder}/variants.py"
         has_variants = (ROOT / variants).is_file() and (ROOT / self._manifest).is_file()
         places = self._places_with_variants(variants) if has_variants else self._places_without_variants()
         for name in sorted({name for names in places.values() for name in names}):
@@ -125,11 +125,11 @@ class _Sides:
                 yield name, f"The rule {name} is incomplete: add it to {', and to '.join(lacking)}."
 
     def _places_with_variants(self, variants: str) -> Mapping[str, Collection[str]]:
-        of_model = import_module(f"rallypoint.model.{self._protocol.name}.variants").VARIANTS
+        of_model = import_module(f"{self._protocol.model_package}.variants").VARIANTS
         of_tla = _read_manifest(self._protocol).get("variants", {}).keys() - _OF_PYTORCH
         places = {f"VARIANTS in {variants}": of_model, f"[variants] in {self._manifest}": of_tla}
         if fields_ := switches(self._protocol):
-            places = {f"Rules in model/{self._protocol.name}/rules.py, as a bool that is True": fields_, **places}
+            places = {f"Rules in {self._protocol.model_folder}/rules.py, as a bool that is True": fields_, **places}
         return places
 
     def _places_without_variants(self) -> Mapping[str, Collection[str]]:
@@ -148,15 +148,14 @@ class _Sides:
 
     def operators(self) -> Iterator[tuple[str, str]]:
         """Check the operators that the variants replace, and those that replace them."""
-        variants = f"{self._protocol.module}Variants"
         for rule, table in _read_manifest(self._protocol).get("variants", {}).items():
             for old, new in table.items():
-                for name, file in ((old, self._module), (new, f"tla/{variants}.tla")):
+                for name, file in ((old, self._module), (new, self._protocol.tla_file("Variants"))):
                     if name not in self._defined:
                         yield name, f"The variant {rule} in {self._manifest} needs {name}: define it in {file}."
 
     def properties(self) -> Iterator[tuple[str, str]]:
-        stated, file = self._protocol.properties, f"spec/{self._protocol.name}.py"
+        stated, file = self._protocol.properties, self._protocol.spec_file
         of_model = [*stated.INVARIANTS, *stated.NEVER, *stated.LIVENESS]
         for name in of_model:
             if name not in self._defined:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import combinations
 
+from rallypoint.model.core.run import FAILED
 from rallypoint.model.dynamic import agent, fair, system
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
@@ -20,7 +21,6 @@ from rallypoint.model.dynamic.participant import LEAVING, MEMBER, REJOIN, NodeSt
 from rallypoint.model.dynamic.store import GONE
 from rallypoint.model.dynamic.system import Config, State
 from rallypoint.model.explorer import Check
-from rallypoint.model.job import FAILED
 from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import have_different_bounds, stops_have_causes

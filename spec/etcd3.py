@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+from rallypoint.model.core.run import FAILED
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import system
@@ -19,7 +20,6 @@ from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
 from rallypoint.model.explorer import Check
-from rallypoint.model.job import FAILED
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
     have_address_of_rank0,

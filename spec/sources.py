@@ -10,7 +10,9 @@ from pathlib import Path
 
 import rallypoint.model
 from rallypoint.spec.protocols import Protocol, of_module
+from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config
+from rallypoint.tla.tools.modules import sources
 
 ROOT = Path(rallypoint.model.__path__[0]).resolve().parent
 """The folder that holds ``model/``, ``impl/`` and, in a clone, ``tests/``."""
@@ -22,15 +24,21 @@ _TESTED_SUFFIXES = {".py", ".tla", ".cfg", ".toml", ".c", ".h", ".yaml", ".sbatc
 
 def tla_modules(protocol: Protocol) -> list[str]:
     """Return the files of a protocol's specification, its main module first."""
-    modules = sorted(file.stem for file in ROOT.glob(f"tla/{protocol.module}*.tla"))
-    return [f"tla/{module}.tla" for module in modules if of_module(module) == protocol]
+    modules = sorted(file.stem for file in ROOT.glob(protocol.tla_file("*")))
+    return [protocol.path("tla", f"{module}.tla") for module in modules if of_module(module) == protocol]
+
+
+@cache
+def module_files(module: str) -> tuple[str, ...]:
+    """Return the files of a TLA+ module and of all that it needs, or none if the module is missing."""
+    return tuple(of_module(module).path("tla", f"{name}.tla") for name in sources(SPEC_DIR, module))
 
 
 @cache
 def protocol_files(protocol: Protocol) -> frozenset[str]:
     """Return the files of a protocol's model, properties and specification, with the shared ones that they import."""
-    files = [str(file.relative_to(ROOT)) for file in ROOT.glob(f"model/{protocol.name}/*.py")]
-    files += [f"spec/{protocol.name}.py", f"tla/tools/twin_{protocol.name}.py"]
+    files = [str(file.relative_to(ROOT)) for file in ROOT.glob(f"{protocol.model_folder}/*.py")]
+    files += [protocol.spec_file, protocol.path("tla/tools", f"twin_{protocol.name}.py")]
     for file in files:  # The list grows while it is read.
         files += sorted(set(_imported_files(file)) - set(files))
     return frozenset([*files, *tla_modules(protocol)])

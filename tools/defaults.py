@@ -16,9 +16,9 @@ from rallypoint.spec.protocols import MODELLED, Protocol
 from rallypoint.spec.sources import ROOT, tla_modules
 from rallypoint.tla.tools.modules import read_source, settable, uncommented
 
-INVARIANTS = "# tools.generate writes these from INVARIANTS in spec/{}.py.\n"
+INVARIANTS = "# tools.generate writes these from INVARIANTS in {}.\n"
 WITH_PYTORCH = "# tools.generate writes these: the defaults, and those that only PyTorch's nodes can violate.\n"
-CONSTANTS = "# tools.generate writes the others from the defaults of the fields in model/{}/.\n"
+CONSTANTS = "# tools.generate writes the others from the defaults of the fields in {}/.\n"
 WIDTH = 120
 
 
@@ -26,9 +26,9 @@ def renewed(protocol: Protocol, text: str) -> str:
     """Return the text of a protocol's manifest with today's defaults."""
     left_out = getattr(protocol.properties, "ONLY_OF_PYTORCH", ())
     invariants = _assignment("invariants", [name for name in protocol.properties.INVARIANTS if name not in left_out])
-    text = _with_block(text, INVARIANTS.format(protocol.name), invariants)
+    text = _with_block(text, INVARIANTS.format(protocol.spec_file), invariants)
     text = _with_block(text, WITH_PYTORCH, _assignment("invariants", list(protocol.properties.INVARIANTS)))
-    comment = CONSTANTS.format(protocol.name)
+    comment = CONSTANTS.format(protocol.model_folder)
     chosen = re.findall(r"(?m)^(\w+) = ", text.partition(comment)[0].partition("[defaults.constants]")[2])
     lines = (_assignment(name, value) for name, value in _constants(protocol).items() if name not in chosen)
     return _with_block(text, comment, "".join(lines))

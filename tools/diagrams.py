@@ -1,8 +1,8 @@
 """``python -m tools.diagrams`` updates what the manual shows of the models' tables.
 
 These are the diagram of the etcd v2 document in docs/verification/protocol.md, the tables of the nodes and of the
-time limits in model/README.md, a node's phases in model/job/README.md, and the options. A test fails when one of them
-is out of date.
+time limits in model/README.md, a node's phases in model/agent/job/README.md, and the options. A test fails when one of
+them is out of date.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def update(page: Path, block: str) -> None:
 def _blocks() -> list[tuple[Path, str]]:
     return [
         (ROOT / "docs/verification/protocol.md", mermaid()),
-        (ROOT / "model/job/README.md", phase_diagram()),
+        (ROOT / "model/agent/job/README.md", phase_diagram()),
         (ROOT / "docs/reference/options.md", options_table()),
         *((ROOT / "model/README.md", table) for table in (worker_table(), worker3_table(), limits_table())),
     ]

@@ -13,6 +13,7 @@ from pathlib import Path
 from xml.etree.ElementTree import Element
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.tla import find_file
 from rallypoint.tla.tools.modules import sources, uncommented
 from rallypoint.tla.tools.prover.syntax import parse
 
@@ -60,7 +61,7 @@ class Module:
     """A module and all that it extends. Raises UnusableError if SANY rejects it."""
 
     def __init__(self, folder: Path, name: str) -> None:
-        self._path = folder / f"{name}.tla"
+        self._path = find_file(f"{name}.tla", folder)
         tree = parse(self._path)
         texts = sources(folder, name)
         self.lines = {module: text.splitlines() for module, text in texts.items()}

@@ -25,7 +25,7 @@ def concerned(revision: str) -> dict[Path, list[str]]:
     from rallypoint.spec.sources import protocol_files
     from rallypoint.tla.tools.manifest import load_manifest
 
-    manifests = sorted(ROOT.glob("tla/manifest*.toml"))
+    manifests = sorted(ROOT.glob("tla/**/manifest*.toml"))
     try:
         changed = {ROOT / file for file in changed_files(find_base(revision))}
     except UnusableError:

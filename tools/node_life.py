@@ -7,9 +7,9 @@ import inspect
 from collections.abc import Iterator
 from itertools import pairwise
 
-from rallypoint.model.job.limits import DEFAULT_LIMITS, Limits
-from rallypoint.model.job.machine import life
-from rallypoint.model.job.machine.phases import Arriving, Errand, Phase, Queuing
+from rallypoint.model.agent.job.limits import DEFAULT_LIMITS, Limits
+from rallypoint.model.agent.job.machine import life
+from rallypoint.model.agent.job.machine.phases import Arriving, Errand, Phase, Queuing
 
 
 def phase_diagram() -> str:

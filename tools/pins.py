@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rallypoint.cli.shared import spaces
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import find_files
 from rallypoint.tla.tools.manifest import Config, Counts, load_manifest
 
 NUMBERS = re.compile(r"\b(states|edges|depth|steps) = \d+")
@@ -66,7 +66,7 @@ def renewed(path: Path, names: Sequence[str] = (), *, long: bool = True) -> tupl
             entries[number] = pinned(entry, config)
         except ValueError as error:
             wrong += 1
-            print(f"{config.name}: {error}; mend the protocol, or `expected` in tla/{path.name}", file=sys.stderr)
+            print(f"{config.name}: {error}; mend the protocol, or `expected` in {path.name}", file=sys.stderr)
         has_changed |= entries[number] != entry and not _lacks_numbers(config)
     if has_changed and left_out:
         todo = "`python -m tools.generate --long` renews them"
@@ -82,4 +82,4 @@ def main(names: Sequence[str], path: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(min(sum(main(sys.argv[1:], path) for path in SPEC_DIR.glob("manifest*.toml")), 1))
+    sys.exit(min(sum(main(sys.argv[1:], path) for path in find_files("manifest*.toml")), 1))

@@ -1,4 +1,4 @@
-"""``python -m tools.scenarios`` writes ``spec/scenarios``: a node's steps, one in a line.
+"""``python -m tools.scenarios`` writes ``spec/agent/scenarios``: a node's steps, one in a line.
 
 A test keeps these files current, so a change of the machine's behaviour shows as a diff in a review.
 """
@@ -8,13 +8,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from rallypoint.model.job.events import Stepped
+from rallypoint.model.agent.job.events import Stepped
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation.cluster import SimulatedCluster
-from rallypoint.tla.tools.trace_job import parse_trace
+from rallypoint.tla.tools.agent.trace_job import parse_trace
 
-FOLDER = ROOT / "spec/scenarios"
+FOLDER = ROOT / "spec/agent/scenarios"
 
 
 class Scenario(NamedTuple):

@@ -8,11 +8,12 @@ from __future__ import annotations
 import re
 
 from rallypoint.spec.protocols import MODELLED
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_files
 from rallypoint.tla.tools.editor import files
 from rallypoint.tla.tools.faults import FaultChoice
 from rallypoint.tla.tools.instances import SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, load_manifest, select
+from rallypoint.tla.tools.modules import read_source
 
 READY = (
     *("dynamic-crash", "dynamic-without-roster", "job-crash", "v3-lost-reply", "register-lost-reply"),
@@ -24,7 +25,7 @@ READY = (
 INTRODUCTION = """\
 # The configurations
 
-This page lists the files `tla/manifest*.toml`, as `rallypoint tlc --list` does. [README.md](README.md) explains the names, and says how to run a configuration.
+This page lists the files `tla/**/manifest*.toml`, as `rallypoint tlc --list` does. [README.md](README.md) explains the names, and says how to run a configuration.
 
 *States* counts the distinct states, and *edges* the steps between them. *Depth* is the number of states on the longest of the shortest paths from the
 initial state. "Violated in n steps" gives the length of the shortest counterexample. `--nnodes=MIN:MAX` stands for the constants `Min` and `Max`, and a
@@ -36,7 +37,7 @@ initial state. "Violated in n steps" gives the length of the shortest counterexa
 
 def _load() -> tuple[Config, ...]:
     """Read the manifests anew, because their numbers may just have been rewritten."""
-    return load_manifest(*sorted(SPEC_DIR.glob("manifest*.toml")))
+    return load_manifest(*find_files("manifest*.toml"))
 
 
 def configurations() -> str:
@@ -44,7 +45,7 @@ def configurations() -> str:
     configs = {config.name: config for config in _load()}
     lines = []
     titles = {f"manifest_{protocol.name}": f"{protocol.title}: " for protocol in MODELLED}
-    for file in sorted(SPEC_DIR.glob("manifest*.toml")):
+    for file in find_files("manifest*.toml"):
         text = file.read_text(encoding="utf-8")
         for heading, name in re.findall(r'^(?:# --- (.+?) -+|name = "(.+)")$', text, re.M):
             if heading:
@@ -71,10 +72,11 @@ def page() -> str:
 
 
 def generated() -> dict[str, str]:
-    """Return the text of each generated file, by its name."""
-    texts: dict[str, str] = {}
+    """Return the text of each generated file, by its path in ``tla/``."""
+    texts = {"agent/ProofTypes.tla": read_source(SPEC_DIR / "ProofTypes.tla")}  # An editor looks in one folder only.
     for config in select(_load(), READY):
-        texts.update(files(config))
+        folder = config.spec_dir.relative_to(SPEC_DIR)
+        texts |= {str(folder / name): text for name, text in files(config).items()}
     texts.update(FaultChoice(depth=SIMULATED_DEPTH).files(instance("etcd", _load(), is_simulated=True)))
     return texts
 

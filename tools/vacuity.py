@@ -18,6 +18,7 @@ from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.protocols import MODELLED, Protocol, of_module
+from rallypoint.tla import find_files
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import Config, load_manifest
 from rallypoint.tla.tools.tables import read
@@ -150,7 +151,7 @@ def _search(
     )
     with tempfile.TemporaryDirectory(prefix="rallypoint-vacuity-") as name:
         folder = Path(name)
-        for file in config.spec_dir.glob("*.tla"):
+        for file in find_files("*.tla", config.spec_dir):
             shutil.copy(file, folder)
         (folder / "Observer.tla").write_text(text, encoding="utf-8")
         observing = replace(

@@ -12,12 +12,12 @@ import torch
 from torch.distributed.elastic.utils.api import macros
 
 from rallypoint.impl.agent.patches import why_no_spares
+from rallypoint.impl.agent.workers.hooks import startup_path
+from rallypoint.impl.agent.workers.spares import Command
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import Options
-from rallypoint.impl.workers.hooks import startup_path
-from rallypoint.impl.workers.spares import Command
-from rallypoint.model.job.machine.values import WorkerStart
+from rallypoint.model.agent.job.machine.values import WorkerStart
 
 ROUND_VARIABLE = "RALLYPOINT_ROUND"
 FAILURES_VARIABLE = "RALLYPOINT_FAILURE_COUNT"

@@ -1,4 +1,4 @@
-"""How this node was launched, in the terms of ``model/job/identity.py``."""
+"""How this node was launched, in the terms of ``model/agent/job/identity.py``."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from datetime import datetime
 
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
+from rallypoint.impl.agent.job.record import JobStore
 from rallypoint.impl.agent.stable_repr import stable_repr
 from rallypoint.impl.core.handler import AnyHandler
-from rallypoint.impl.job.record import JobStore
-from rallypoint.model.job.identity import Launch, find_differing_words, is_later_slurm_launch
-from rallypoint.model.job.launch_time import remove_launch_time
+from rallypoint.model.agent.job.identity import Launch, find_differing_words, is_later_slurm_launch
+from rallypoint.model.agent.job.launch_time import remove_launch_time
 
 MAX_SHOWN_WORDS = 3
 MAX_SHOWN_LENGTH = 100

@@ -19,8 +19,8 @@ from typing import Any
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
-from rallypoint.impl.workers.keeper import Keeper
-from rallypoint.impl.workers.spares import Spares
+from rallypoint.impl.agent.workers.keeper import Keeper
+from rallypoint.impl.agent.workers.spares import Spares
 
 DECORATING_MODULES = ("contextlib", "functools", "typing_extensions", "warnings", "_py_warnings")
 """PyTorch may wrap its own methods with the decorators of these modules."""

@@ -16,12 +16,6 @@ from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, number_option
 from rallypoint.cli.shared.progress import activity
-from rallypoint.live.model_walks import walks
-from rallypoint.live.model_walks.coverage import Coverage, possible_kinds
-from rallypoint.live.model_walks.paths import UNPLAYABLE
-from rallypoint.live.mutants import kills
-from rallypoint.live.mutants.faults import FAULTS
-from rallypoint.live.processes import network
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
@@ -31,6 +25,12 @@ from rallypoint.testing.handlers import target as handlers
 from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
+from rallypoint.testing.model_walks import walks
+from rallypoint.testing.model_walks.coverage import Coverage, possible_kinds
+from rallypoint.testing.model_walks.paths import UNPLAYABLE
+from rallypoint.testing.mutants import kills
+from rallypoint.testing.mutants.faults import FAULTS
+from rallypoint.testing.processes import network
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.target import Target
 from rallypoint.testing.validation import model_coverage

@@ -14,10 +14,6 @@ from typing import Any
 import click
 
 from rallypoint.cli.shared.options import FILE, json_option, write_json
-from rallypoint.live.model_walks import paths, walks
-from rallypoint.live.model_walks.paths import ModelPath
-from rallypoint.live.model_walks.walks import Walk
-from rallypoint.live.mutants.faults import FAULTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
@@ -26,6 +22,10 @@ from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import replay_handlers
 from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
+from rallypoint.testing.model_walks import paths, walks
+from rallypoint.testing.model_walks.paths import ModelPath
+from rallypoint.testing.model_walks.walks import Walk
+from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.results import Result, Violation, describe_count
 from rallypoint.testing.run import replay

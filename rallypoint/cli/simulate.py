@@ -14,11 +14,11 @@ import click
 
 from rallypoint.cli.shared.options import json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity
-from rallypoint.live.processes.parallel import compute_in_forks
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.campaign import BACKEND_ORDER, Batch, plan_batches, play_batch, shrink_simulated
 from rallypoint.testing.invariants.definition import Kind
+from rallypoint.testing.processes.parallel import compute_in_forks
 from rallypoint.testing.results import Result, Violation, describe_count
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.simulation.cluster import installed_program

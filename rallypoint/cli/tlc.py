@@ -21,6 +21,7 @@ from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, json_option, numbe
 from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
+from rallypoint.tla import SPEC_DIR, find_file
 from rallypoint.tla.tools import lazy_functions
 from rallypoint.tla.tools.editor import select_in, specifications
 from rallypoint.tla.tools.faults import FaultChoice, Tally, is_weighted, with_budgets
@@ -175,7 +176,7 @@ def command(
             raise UnusableError("--set without a CONFIG", ", ".join(changes), "name the configurations to change")
         chosen = [replace(changed(config, changes), time="long", counts=Counts()) for config in chosen]
     if folder is not None:
-        return _write(chosen if names else [], folder, mode.choice)
+        return _write(chosen if names else [], spec_dir or SPEC_DIR, folder, mode.choice)
     _check_mode(mode, chosen)
     if distributed:
         chosen = [replace(config, refines="") for config in chosen]
@@ -256,7 +257,7 @@ def _check_mode(mode: Mode, configs: Sequence[Config]) -> None:
         raise UnusableError("TLC's distributed server checks invariants only", where, "run them without --distributed")
 
 
-def _write(configs: Sequence[Config], folder: Path, choice: FaultChoice) -> int:
+def _write(configs: Sequence[Config], source: Path, folder: Path, choice: FaultChoice) -> int:
     """Write the files for an editor. An existing module of the specification is kept, because it may be edited."""
     if not configs:
         raise UnusableError("--write without a CONFIG", str(folder), "name the configurations to write")
@@ -264,7 +265,7 @@ def _write(configs: Sequence[Config], folder: Path, choice: FaultChoice) -> int:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UnusableError("no folder", f"{folder}: {error.strerror}", "name another in --write") from error
-    for module in specifications(configs[0].spec_dir):
+    for module in specifications(source):
         if not (folder / module.name).exists():
             write_text(folder / module.name, module.read_text(encoding="utf-8"), "the specification")
     place = shlex.quote(str(folder))
@@ -329,7 +330,7 @@ def _find_warnings(outcomes: Sequence[Outcome]) -> list[str]:
     """Say where a user's modules may trigger the bug of lazy functions, if the TLC in use has it."""
     cfgs: dict[Path, str] = defaultdict(str)
     for config in (outcome.config for outcome in outcomes):
-        cfgs[config.spec_dir / f"{config.module}.tla"] += config.cfg()
+        cfgs[find_file(f"{config.module}.tla", config.spec_dir)] += config.cfg()
     try:
         hazards = sorted({one for module, cfg in cfgs.items() for one in lazy_functions.find_hazards(module, cfg)})
         if not hazards or not lazy_functions.has_bug():

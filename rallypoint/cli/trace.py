@@ -12,16 +12,16 @@ import click
 
 from rallypoint.cli.shared.diagrams import describe_items
 from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
-from rallypoint.live.traces import protocols
-from rallypoint.live.traces.files import Source, read_runs
-from rallypoint.live.traces.recorded import RecordedRun
-from rallypoint.live.traces.validation import Judged, Rejection, judge_runs
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.spec.clauses import load_clauses
 from rallypoint.spec.sequence import svg
-from rallypoint.tla.tools.trace_job import read_jobs, validate_jobs
+from rallypoint.testing.traces import protocols
+from rallypoint.testing.traces.files import Source, read_runs
+from rallypoint.testing.traces.recorded import RecordedRun
+from rallypoint.testing.traces.validation import Judged, Rejection, judge_runs
+from rallypoint.tla.tools.agent.trace_job import read_jobs, validate_jobs
 
 DRAWN = 60  # The diagram shows this many events before the rejected one.
 RULES = ("recorded", "hardened", "upstream")

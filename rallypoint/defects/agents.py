@@ -6,7 +6,7 @@ import time
 
 from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy
 from rallypoint.defects.stage import Stage, wait_until
-from rallypoint.live.jobs.idle import Agents
+from rallypoint.testing.jobs.idle import Agents
 
 
 def _start_job(stage: Stage, backend: str) -> Agents:

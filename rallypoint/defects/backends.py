@@ -11,7 +11,7 @@ from typing import Any
 from rallypoint.defects.record import Observation, of_etcd_v2
 from rallypoint.defects.stage import PACKAGES, Attempt, Stage, parameters, tried
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any
 
 STATE = "/torch/elastic/rendezvous"
 

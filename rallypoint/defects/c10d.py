@@ -15,9 +15,9 @@ from typing import Any
 
 from rallypoint.defects.record import Observation, of_c10d
 from rallypoint.defects.stage import PACKAGES, Attempt, Side, Stage, wait_until
-from rallypoint.live.jobs.idle import Agents
-from rallypoint.live.processes.network import ENDPOINT, PORT
 from rallypoint.model.dynamic.document import Document
+from rallypoint.testing.jobs.idle import Agents
+from rallypoint.testing.processes.network import ENDPOINT, PORT
 
 LOST = 5  # A node is lost after so many seconds without a heartbeat. PyTorch's default is 15.
 SHORT = {"keep_alive_interval": 1, "keep_alive_max_attempt": LOST, "read_timeout": 8, "last_call_timeout": 1}

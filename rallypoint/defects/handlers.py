@@ -12,7 +12,7 @@ from unittest import mock
 
 from rallypoint.defects.record import Observation, of_legacy
 from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, tried, wait_until, writes
-from rallypoint.live.proxies.proxy import Fault
+from rallypoint.testing.proxies.proxy import Fault
 
 
 @of_legacy("L-D", "closing a run before anybody has joined fails, and is forgotten", "a run can always be closed", 2)

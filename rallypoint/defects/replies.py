@@ -8,8 +8,8 @@ from rallypoint.defects.backends import backend_of
 from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy, of_store
 from rallypoint.defects.stage import ACTIVE, Attempt, Stage, wait_until, writes
 from rallypoint.defects.stores import store_of
-from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, Predicate
 from rallypoint.model.etcd.participant import READY
+from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, Predicate
 
 SETTLING = 2.0  # The seconds within which a request is repeated after its reply was lost.
 _confirms = writes("active_version", '"keep_alives": ["')

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, cast
 from rallypoint.defects.record import C10D, Observation
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import Side, Stage
-from rallypoint.live.processes.child import ChildError, ChildTimeoutError, fork, spawn
-from rallypoint.live.processes.fork_server import ENVIRONMENT, IMPORT_TIMEOUT_S
-from rallypoint.live.processes.network import NoNetworkError
 from rallypoint.model.errors import UnusableError
+from rallypoint.testing.processes.child import ChildError, ChildTimeoutError, fork, spawn
+from rallypoint.testing.processes.fork_server import ENVIRONMENT, IMPORT_TIMEOUT_S
+from rallypoint.testing.processes.network import NoNetworkError
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -22,10 +22,10 @@ from urllib.parse import quote
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
 from rallypoint.impl.transport.connections import ConnectionPool
 from rallypoint.impl.transport.etcd_http import FORM
-from rallypoint.live.processes.child import FORK
-from rallypoint.live.processes.child import wait_until as wait_until  # noqa: PLC0414
-from rallypoint.live.processes.tree import end_with_parent
-from rallypoint.live.proxies.proxy import Exchange, FaultProxy, Predicate
+from rallypoint.testing.processes.child import FORK
+from rallypoint.testing.processes.child import wait_until as wait_until  # noqa: PLC0414
+from rallypoint.testing.processes.tree import end_with_parent
+from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, Predicate
 
 UPSTREAM, OURS = "upstream", "ours"
 PACKAGES = {UPSTREAM: "torch.distributed.elastic.rendezvous", OURS: "rallypoint.impl"}

@@ -14,12 +14,12 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any, ClassVar, NamedTuple
 
-from rallypoint.live.processes.parallel import run_in_forks
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.generator import MOVES_PER_JOB, JobGenerator
+from rallypoint.testing.processes.parallel import run_in_forks
 from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.run import JobRun, replay, shrink
 from rallypoint.testing.schedule import Finish, Schedule, Settle
@@ -29,7 +29,7 @@ from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.sites import request_sites
 from rallypoint.testing.target import Target
 from rallypoint.testing.validation import count_kinds_of_steps, validate_requests
-from rallypoint.tla.tools.trace_job import parse_trace
+from rallypoint.tla.tools.agent.trace_job import parse_trace
 
 BATCH_JOBS = 150
 """A search learns only from its own batch, and a batch uses only one processor."""

@@ -14,8 +14,8 @@ from rallypoint.testing.invariants.definition import Kind, Tally
 from rallypoint.testing.schedule import Schedule
 
 if TYPE_CHECKING:
-    from rallypoint.live.traces.recorded import RecordedRun
-    from rallypoint.tla.tools.trace_job import AgentTrace
+    from rallypoint.testing.traces.recorded import RecordedRun
+    from rallypoint.tla.tools.agent.trace_job import AgentTrace
 
 SHOWN_LOG_LINES = 40
 

@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from typing import Any, get_args
 
 from rallypoint.impl.core.options import BACKENDS, parse_options
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.rules import Rules
 from rallypoint.testing.calls.wire import Symptom
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
 from rallypoint.testing.handlers.faults import AGAIN, FAULTS, split_faults

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rallypoint.live.model_walks.coverage import Coverage
-from rallypoint.live.traces.timeline import timeline
-from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.model.etcd.worker import Rules
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.testing.model_walks.coverage import Coverage
 from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.schedule_reader import load_schedule
+from rallypoint.testing.traces.timeline import timeline
+from rallypoint.testing.traces.validation import judge_by_tlc
 
 RUNS_PER_JVM = 250
 

@@ -1,9 +1,9 @@
-"""Bugs that show that the contracts of ``model/job`` can fail."""
+"""Bugs that show that the contracts of ``model/agent/job`` can fail."""
 
 from contract import Plant, after, instead
 
-from rallypoint.model.job import node, planning, ranks
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job import node, planning, ranks
+from rallypoint.model.agent.job.rules import Rules
 
 PLANTS = (
     Plant(

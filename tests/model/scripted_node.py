@@ -7,24 +7,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from rallypoint.model.job.assignments import Address, Assignment, Neighbour
-from rallypoint.model.job.evidence import Evidence
-from rallypoint.model.job.fates import Fates
-from rallypoint.model.job.fencing import GivenPort
-from rallypoint.model.job.limits import compute_limits
-from rallypoint.model.job.machine import actions as do
-from rallypoint.model.job.machine import events, life, phases
-from rallypoint.model.job.machine.actions import Action
-from rallypoint.model.job.machine.events import Event
-from rallypoint.model.job.machine.phases import Phase, Round, Running
-from rallypoint.model.job.machine.state import NodeState, Place, Ready, Setup
-from rallypoint.model.job.machine.values import Link, Meeting, Problem, SaveStatus, Trouble
-from rallypoint.model.job.node import Node
-from rallypoint.model.job.planning import START
-from rallypoint.model.job.ranks import Ranks
-from rallypoint.model.job.record import INTERRUPTED, RUNNING, Member, Record, roll_call
-from rallypoint.model.job.roster import Roster, RoundSummary
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.assignments import Address, Assignment, Neighbour
+from rallypoint.model.agent.job.evidence import Evidence
+from rallypoint.model.agent.job.fates import Fates
+from rallypoint.model.agent.job.fencing import GivenPort
+from rallypoint.model.agent.job.limits import compute_limits
+from rallypoint.model.agent.job.machine import actions as do
+from rallypoint.model.agent.job.machine import events, life, phases
+from rallypoint.model.agent.job.machine.actions import Action
+from rallypoint.model.agent.job.machine.events import Event
+from rallypoint.model.agent.job.machine.phases import Phase, Round, Running
+from rallypoint.model.agent.job.machine.state import NodeState, Place, Ready, Setup
+from rallypoint.model.agent.job.machine.values import Link, Meeting, Problem, SaveStatus, Trouble
+from rallypoint.model.agent.job.node import Node
+from rallypoint.model.agent.job.planning import START
+from rallypoint.model.agent.job.ranks import Ranks
+from rallypoint.model.agent.job.record import INTERRUPTED, RUNNING, Member, Record, roll_call
+from rallypoint.model.agent.job.roster import Roster, RoundSummary
+from rallypoint.model.agent.job.rules import Rules
 
 ActionT = TypeVar("ActionT", bound=Action)
 

@@ -21,7 +21,7 @@ from hypothesis import settings
 from running import run_contract
 from samples import sized
 
-from rallypoint.model.workers import hangs
+from rallypoint.model.agent.workers import hangs
 from rallypoint.testing.contracts import workers
 
 ROOT = Path(__file__).parents[2]
@@ -103,7 +103,7 @@ def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monke
 def test_the_manuals_crosshair_line_checks_each_contract_and_reports_only_a_planted_bug(tmp_path: Path) -> None:
     for folder in ("rallypoint", "tests/model"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__"))
-    with (tmp_path / "rallypoint/model/workers/hangs.py").open("a") as file:
+    with (tmp_path / "rallypoint/model/agent/workers/hangs.py").open("a") as file:
         file.write("_right = count_time\n")
         file.write("count_time = lambda seconds, timeout: timeout if seconds == 7351 else _right(seconds, timeout)\n")
     [line] = re.findall(r"^crosshair check .*", (ROOT / "tests/README.md").read_text(), re.M)

@@ -13,6 +13,7 @@ from samples import slow_except
 
 from rallypoint.cli.explore.walker import Walker
 from rallypoint.cli.shared import spaces
+from rallypoint.model.agent.job import MembershipStatus
 from rallypoint.model.dynamic import agent, membership, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
@@ -22,7 +23,6 @@ from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import VARIANTS
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.model.explorer import Code, Explorer
-from rallypoint.model.job import MembershipStatus
 from rallypoint.spec import liveness
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla import SPEC_DIR

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from message_facts import mentions
 
+from rallypoint.model.agent.job import NODE_FAILED
 from rallypoint.model.dynamic import batch, fair, heartbeats, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
@@ -15,7 +16,6 @@ from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
 from rallypoint.model.dynamic.store import GONE, HUNG, Round, Store, Swap, View
 from rallypoint.model.dynamic.system import Budget, Config, History
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
-from rallypoint.model.job import NODE_FAILED
 
 RULES = Rules(2, 6)
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from message_facts import mentions
 
+from rallypoint.model.agent.job import NODE_FAILED
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd3
@@ -16,7 +17,6 @@ from rallypoint.model.etcd3 import system
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Grant, Modified, Node, NoLease, Put, Revoke, Txn
 from rallypoint.model.etcd3.worker import Rules
-from rallypoint.model.job import NODE_FAILED
 
 # --- etcd ---------------------------------------------------------------------------------------------------------
 

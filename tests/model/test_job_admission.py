@@ -4,9 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rallypoint.model.core.waiting import LastCall, awaits_former_members
-from rallypoint.model.job import SUCCEEDED
-from rallypoint.model.job.admission import (
+from rallypoint.model.agent.job import SUCCEEDED
+from rallypoint.model.agent.job.admission import (
     Arrivals,
     Claims,
     Patience,
@@ -16,7 +15,8 @@ from rallypoint.model.job.admission import (
     judge_last_call,
     may_enter,
 )
-from rallypoint.model.job.record import INTERRUPTED, Member, Record
+from rallypoint.model.agent.job.record import INTERRUPTED, Member, Record
+from rallypoint.model.core.waiting import LastCall, awaits_former_members
 
 PATIENCE = Patience(
     living_member_s=40, silent_member_s=15, living_newcomer_s=9, silent_newcomer_s=2, can_tell_losses=True

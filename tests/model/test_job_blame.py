@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from scripted_node import MEMBER_IDS, MEMBERS, RECORD, ROSTER
 
-from rallypoint.model.job import FAILED, SUCCEEDED, messages
-from rallypoint.model.job import record as records
-from rallypoint.model.job.evidence import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED, messages
+from rallypoint.model.agent.job import record as records
+from rallypoint.model.agent.job.evidence import (
     BUSY,
     HUNG,
     IDLE,
@@ -25,10 +25,10 @@ from rallypoint.model.job.evidence import (
     Progress,
     find_root_cause,
 )
-from rallypoint.model.job.fates import Fates
-from rallypoint.model.job.node import Node, Observation, decide
-from rallypoint.model.job.record import INTERRUPTED, PRESENT, SUSPECTED, WORKER_FAILURE, roll_call
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.fates import Fates
+from rallypoint.model.agent.job.node import Node, Observation, decide
+from rallypoint.model.agent.job.record import INTERRUPTED, PRESENT, SUSPECTED, WORKER_FAILURE, roll_call
+from rallypoint.model.agent.job.rules import Rules
 
 NODES = range(3)
 KILLED, CRASHED, TERMINATED, ABORTED = -9, -11, -15, -6

@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from message_facts import mentions
 
+from rallypoint.model.agent.job import node, planning, system
+from rallypoint.model.agent.job.identity import Launch, merge_launches, why_another_job
+from rallypoint.model.agent.job.ranks import Offer, assign_ranks, order_nodes
+from rallypoint.model.agent.job.record import Member, Record, roll_call
+from rallypoint.model.agent.job.roster import Roster, RoundSummary
+from rallypoint.model.agent.job.rules import Rules
 from rallypoint.model.core.codec import decode, encode
-from rallypoint.model.job import node, planning, system
-from rallypoint.model.job.identity import Launch, merge_launches, why_another_job
-from rallypoint.model.job.ranks import Offer, assign_ranks, order_nodes
-from rallypoint.model.job.record import Member, Record, roll_call
-from rallypoint.model.job.roster import Roster, RoundSummary
-from rallypoint.model.job.rules import Rules
 
 LAST = Record("job", "last", 5, "interrupted", restarts=2)
 

@@ -6,8 +6,8 @@ The mutation tests call these examples, so they use no fixtures.
 import pytest
 from message_facts import mentions
 
-from rallypoint.model.job import fencing, losses, planning
-from rallypoint.model.job.evidence import (
+from rallypoint.model.agent.job import fencing, losses, planning
+from rallypoint.model.agent.job.evidence import (
     BUSY,
     HUNG,
     IDLE,
@@ -25,10 +25,10 @@ from rallypoint.model.job.evidence import (
     find_root_cause,
     needs_more_evidence,
 )
-from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import Member, Record
-from rallypoint.model.job.roster import Loss, Roster
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.ranks import Offer
+from rallypoint.model.agent.job.record import Member, Record
+from rallypoint.model.agent.job.roster import Loss, Roster
+from rallypoint.model.agent.job.rules import Rules
 
 RUNS = Evidence()
 LAST = Record("job", "last", 5, "interrupted", restarts=1)

@@ -10,16 +10,16 @@ import pytest
 from message_facts import mentions
 from scripted_node import LIMITS, MEMBER_IDS, OUTAGE, RECORD, ROSTER, make_node
 
+from rallypoint.model.agent.job import identity, limits
+from rallypoint.model.agent.job.events import Began
+from rallypoint.model.agent.job.identity import Launch
+from rallypoint.model.agent.job.launch_time import LAUNCH_TIME_MINUTES, remove_launch_time
+from rallypoint.model.agent.job.machine import events, life, recording
+from rallypoint.model.agent.job.machine.values import Link
+from rallypoint.model.agent.job.record import Label, Member
+from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.core import codec
 from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.job import identity, limits
-from rallypoint.model.job.events import Began
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.launch_time import LAUNCH_TIME_MINUTES, remove_launch_time
-from rallypoint.model.job.machine import events, life, recording
-from rallypoint.model.job.machine.values import Link
-from rallypoint.model.job.record import Label, Member
-from rallypoint.model.job.roster import Roster
 
 NOW = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))
 

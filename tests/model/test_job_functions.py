@@ -1,4 +1,4 @@
-"""Examples for the functions of ``model/job`` that its state spaces leave out: a second job, Slurm, mixed rounds."""
+"""Examples for what the state spaces of ``model/agent/job`` leave out: a second job, Slurm, mixed rounds."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from rallypoint.model.job import FAILED, SUCCEEDED, identity, node, ranks
-from rallypoint.model.job import record as records
-from rallypoint.model.job.evidence import Failure
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED, identity, node, ranks
+from rallypoint.model.agent.job import record as records
+from rallypoint.model.agent.job.evidence import Failure
+from rallypoint.model.agent.job.identity import Launch
+from rallypoint.model.agent.job.ranks import Offer
+from rallypoint.model.agent.job.record import (
     FINISHING,
     INTERRUPTED,
     REGROUPING,
@@ -21,7 +21,7 @@ from rallypoint.model.job.record import (
     Record,
     RollCall,
 )
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.rules import Rules
 
 NAMES = ("a", "b", "c", "d")
 

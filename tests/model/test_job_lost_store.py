@@ -9,20 +9,20 @@ from functools import cache, partial
 
 import pytest
 
+from rallypoint.model.agent.job import assignments, lost_store
+from rallypoint.model.agent.job.machine import ending, exchanging, life, starting
+from rallypoint.model.agent.job.machine.actions import CollectOffers
+from rallypoint.model.agent.job.machine.events import PortsRead
+from rallypoint.model.agent.job.machine.phases import ChoosingPort
+from rallypoint.model.agent.job.machine.state import perform
+from rallypoint.model.agent.job.record import RUNNING, Member
+from rallypoint.model.agent.job.roster import Roster
+from rallypoint.model.agent.job.rules import Rules
+from rallypoint.model.agent.job.state import Budget
+from rallypoint.model.agent.job.system import Config, initial
 from rallypoint.model.explorer import Explorer
-from rallypoint.model.job import assignments, lost_store
-from rallypoint.model.job.machine import ending, exchanging, life, starting
-from rallypoint.model.job.machine.actions import CollectOffers
-from rallypoint.model.job.machine.events import PortsRead
-from rallypoint.model.job.machine.phases import ChoosingPort
-from rallypoint.model.job.machine.state import perform
-from rallypoint.model.job.record import RUNNING, Member
-from rallypoint.model.job.roster import Roster
-from rallypoint.model.job.rules import Rules
-from rallypoint.model.job.state import Budget
-from rallypoint.model.job.system import Config, initial
 from rallypoint.model.relation import steps
-from rallypoint.spec.job import idle_exit_is_earned, known_ports_are_avoided
+from rallypoint.spec.agent.job import idle_exit_is_earned, known_ports_are_avoided
 
 pytestmark = pytest.mark.ci
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rallypoint.model.job.progress import (
+from rallypoint.model.agent.job.progress import (
     STANDSTILL,
     Advances,
     find_first_progress,

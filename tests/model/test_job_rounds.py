@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from scripted_node import LIMITS, MEMBER_IDS, MEMBERS, RECORD, ROSTER
 
-from rallypoint.model.job import FAILED, SUCCEEDED, fencing, losses, node, planning, ranks
-from rallypoint.model.job.assignments import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED, fencing, losses, node, planning, ranks
+from rallypoint.model.agent.job.assignments import (
     Application,
     Assignment,
     LastRound,
@@ -20,12 +20,12 @@ from rallypoint.model.job.assignments import (
     find_lost_ports,
     with_distinct_labels,
 )
-from rallypoint.model.job.fates import Fates
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.node import Node, Observation
-from rallypoint.model.job.planning import BENCH, EXIT, REFUSE, RESUME, RETRY, START
-from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job.fates import Fates
+from rallypoint.model.agent.job.identity import Launch
+from rallypoint.model.agent.job.node import Node, Observation
+from rallypoint.model.agent.job.planning import BENCH, EXIT, REFUSE, RESUME, RETRY, START
+from rallypoint.model.agent.job.ranks import Offer
+from rallypoint.model.agent.job.record import (
     FINISHED,
     FINISHING,
     INTERRUPTED,
@@ -42,8 +42,8 @@ from rallypoint.model.job.record import (
     Record,
     roll_call,
 )
-from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS, Loss, Roster, RoundSummary
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.roster import MAX_HISTORY_ROUNDS, Loss, Roster, RoundSummary
+from rallypoint.model.agent.job.rules import Rules
 
 NOW = 5000.0
 OVER = RECORD._replace(phase=INTERRUPTED, cause=MEMBERSHIP_CHANGE)

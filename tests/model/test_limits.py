@@ -5,8 +5,8 @@ from hypothesis import given
 
 from rallypoint.cli.check.contracts import check_contracts
 from rallypoint.impl.core.options import DEFAULTS
-from rallypoint.model.job.limits import DEFAULT_LIMITS
-from rallypoint.model.workers.hangs import SAMPLE_INTERVAL_S
+from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
+from rallypoint.model.agent.workers.hangs import SAMPLE_INTERVAL_S
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.contracts import limits
 from rallypoint.testing.contracts.contract import contracts_of
@@ -35,7 +35,7 @@ def test_the_manual_has_the_limits_and_phases_of_today():
         DEFAULTS.last_call_timeout,
     )
     assert limits_table() in (ROOT / "model/README.md").read_text()
-    assert phase_diagram() in (ROOT / "model/job/README.md").read_text()
+    assert phase_diagram() in (ROOT / "model/agent/job/README.md").read_text()
 
 
 def test_the_limits_of_workers_fit_what_they_wait_for():

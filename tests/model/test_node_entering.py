@@ -27,17 +27,17 @@ from scripted_node import (
     start_regrouping,
 )
 
-from rallypoint.model.job import FAILED, SUCCEEDED, planning
-from rallypoint.model.job.assignments import Address, Application, Assignment, LastRound
-from rallypoint.model.job.evidence import Evidence, Failure
-from rallypoint.model.job.fates import Fates
-from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN, GivenPort
-from rallypoint.model.job.machine import actions as do
-from rallypoint.model.job.machine import events, life, phases
-from rallypoint.model.job.machine.events import Assigned, Failed
-from rallypoint.model.job.machine.values import Problem, Trouble
-from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED, planning
+from rallypoint.model.agent.job.assignments import Address, Application, Assignment, LastRound
+from rallypoint.model.agent.job.evidence import Evidence, Failure
+from rallypoint.model.agent.job.fates import Fates
+from rallypoint.model.agent.job.fencing import CLOCK_RATE_MARGIN, GivenPort
+from rallypoint.model.agent.job.machine import actions as do
+from rallypoint.model.agent.job.machine import events, life, phases
+from rallypoint.model.agent.job.machine.events import Assigned, Failed
+from rallypoint.model.agent.job.machine.values import Problem, Trouble
+from rallypoint.model.agent.job.ranks import Offer
+from rallypoint.model.agent.job.record import (
     ADDRESS_UNREACHABLE,
     FINISHING,
     INTERRUPTED,
@@ -48,7 +48,7 @@ from rallypoint.model.job.record import (
     Record,
     roll_call,
 )
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.rules import Rules
 
 INTERRUPTION = Problem(Trouble.INTERRUPTED)
 

@@ -24,14 +24,14 @@ from scripted_node import (
     start,
 )
 
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import HUNG, OWN, Failure
-from rallypoint.model.job.fencing import Sign
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.machine import actions as do
-from rallypoint.model.job.machine import background, events, life, phases, updates
-from rallypoint.model.job.machine.events import News
-from rallypoint.model.job.machine.values import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.agent.job.evidence import HUNG, OWN, Failure
+from rallypoint.model.agent.job.fencing import Sign
+from rallypoint.model.agent.job.identity import Launch
+from rallypoint.model.agent.job.machine import actions as do
+from rallypoint.model.agent.job.machine import background, events, life, phases, updates
+from rallypoint.model.agent.job.machine.events import News
+from rallypoint.model.agent.job.machine.values import (
     Link,
     Occupation,
     Problem,
@@ -41,7 +41,7 @@ from rallypoint.model.job.machine.values import (
     Witness,
     WorkerStart,
 )
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job.record import (
     ACTIVE,
     ENDED,
     FINISHED,
@@ -54,8 +54,8 @@ from rallypoint.model.job.record import (
     WORKER_FAILURE,
     Record,
 )
-from rallypoint.model.job.roster import Roster
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.roster import Roster
+from rallypoint.model.agent.job.rules import Rules
 
 LAUNCH = Launch("r", ("train",))
 

@@ -18,15 +18,15 @@ from scripted_node import (
     play_member,
 )
 
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED, Evidence, Failure
-from rallypoint.model.job.fencing import Sign
-from rallypoint.model.job.limits import poll_interval_s, roll_call_delay_s, silence_s
-from rallypoint.model.job.machine import actions as do
-from rallypoint.model.job.machine import events, phases
-from rallypoint.model.job.machine.events import News, WorkersExamined
-from rallypoint.model.job.machine.values import Occupation, Problem, SaveStatus, Sequel, Trouble
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.agent.job.evidence import OWN, PEER, UNKNOWN, WAITED, Evidence, Failure
+from rallypoint.model.agent.job.fencing import Sign
+from rallypoint.model.agent.job.limits import poll_interval_s, roll_call_delay_s, silence_s
+from rallypoint.model.agent.job.machine import actions as do
+from rallypoint.model.agent.job.machine import events, phases
+from rallypoint.model.agent.job.machine.events import News, WorkersExamined
+from rallypoint.model.agent.job.machine.values import Occupation, Problem, SaveStatus, Sequel, Trouble
+from rallypoint.model.agent.job.record import (
     FINISHED,
     FINISHING,
     INTERRUPTED,
@@ -39,7 +39,7 @@ from rallypoint.model.job.record import (
     WITHDRAWN,
     WORKER_FAILURE,
 )
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.rules import Rules
 
 POLL_S = poll_interval_s(len(MEMBERS))
 CRASH = Failure(OWN, rank=0, exit_code=1)

@@ -18,16 +18,15 @@ from scripted_node import (
     with_limits,
 )
 
-from rallypoint.model.core.waiting import LastCall
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.fates import Fates
-from rallypoint.model.job.fencing import CLOCK_RATE_MARGIN
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.machine import actions as do
-from rallypoint.model.job.machine import events, phases
-from rallypoint.model.job.machine.events import Asked
-from rallypoint.model.job.machine.values import Problem, Topic, Trouble, Witness
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.agent.job.fates import Fates
+from rallypoint.model.agent.job.fencing import CLOCK_RATE_MARGIN
+from rallypoint.model.agent.job.identity import Launch
+from rallypoint.model.agent.job.machine import actions as do
+from rallypoint.model.agent.job.machine import events, phases
+from rallypoint.model.agent.job.machine.events import Asked
+from rallypoint.model.agent.job.machine.values import Problem, Topic, Trouble, Witness
+from rallypoint.model.agent.job.record import (
     ENDED,
     FINISHED,
     FINISHING,
@@ -37,8 +36,9 @@ from rallypoint.model.job.record import (
     RUNNING,
     Record,
 )
-from rallypoint.model.job.roster import Loss, Roster
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.roster import Loss, Roster
+from rallypoint.model.agent.job.rules import Rules
+from rallypoint.model.core.waiting import LastCall
 
 NOBODY: frozenset[str] = frozenset()
 TIMEOUT = Problem(Trouble.TIMED_OUT)

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rallypoint.model.job.evidence import HUNG, OWN, Failure
-from rallypoint.model.workers.failures import Symptom
-from rallypoint.model.workers.handover import number_vote
-from rallypoint.model.workers.parking import Candidate, Fate, Word, choose_fate, may_park
-from rallypoint.model.workers.stopping import CLEAN_UP_SHARE, SIGTERM, Stop
+from rallypoint.model.agent.job.evidence import HUNG, OWN, Failure
+from rallypoint.model.agent.workers.failures import Symptom
+from rallypoint.model.agent.workers.parking import Candidate, Fate, Word, choose_fate, may_park
+from rallypoint.model.agent.workers.stopping import CLEAN_UP_SHARE, SIGTERM, Stop
+from rallypoint.model.training.handover.plan import number_vote
 
 FLAGS = False, True
 TIMEOUT_S = 30

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.impl.workers.spares import plan_script
-from rallypoint.model.workers.imports import COMPILER, Source, plan_imports
+from rallypoint.impl.agent.workers.spares import plan_script
+from rallypoint.model.agent.workers.imports import COMPILER, Source, plan_imports
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 OWN = {

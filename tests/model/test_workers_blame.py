@@ -1,11 +1,11 @@
-"""The rules for naming the worker that has caused a failure, as model/workers/failures.py states them."""
+"""The rules for naming the worker that has caused a failure, as model/agent/workers/failures.py states them."""
 
 from __future__ import annotations
 
 import pytest
 from worker_samples import HANDLES_ERROR, POSTURES, TRAINING
 
-from rallypoint.model.job.evidence import (
+from rallypoint.model.agent.job.evidence import (
     BUSY,
     IDLE,
     LEFT,
@@ -18,11 +18,11 @@ from rallypoint.model.job.evidence import (
     WAITING,
     Failure,
 )
-from rallypoint.model.job.machine.values import Sequel, StopOrder
-from rallypoint.model.workers import failures, outcome, status
-from rallypoint.model.workers.failures import Symptom
-from rallypoint.model.workers.status import Sample, Track, WorkerStatus
-from rallypoint.model.workers.stopping import (
+from rallypoint.model.agent.job.machine.values import Sequel, StopOrder
+from rallypoint.model.agent.workers import failures, outcome, status
+from rallypoint.model.agent.workers.failures import Symptom
+from rallypoint.model.agent.workers.status import Sample, Track, WorkerStatus
+from rallypoint.model.agent.workers.stopping import (
     SIGTERM,
 )
 

@@ -1,4 +1,4 @@
-"""The rules for noticing a hang, as model/workers/hangs.py states them."""
+"""The rules for noticing a hang, as model/agent/workers/hangs.py states them."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 from message_facts import mentions
 from worker_samples import POSTURES, TRAINING
 
-from rallypoint.model.job.evidence import (
+from rallypoint.model.agent.job.evidence import (
     IDLE,
     UNCLEAR,
     WAITING,
 )
-from rallypoint.model.workers import hangs, status
-from rallypoint.model.workers.status import Sample, Track, Usage, WorkerStatus
+from rallypoint.model.agent.workers import hangs, status
+from rallypoint.model.agent.workers.status import Sample, Track, Usage, WorkerStatus
 
 
 @pytest.mark.parametrize("before", [None, ((5, 4),)])

@@ -1,15 +1,15 @@
-"""The rules for telling a save from other writing, as model/workers/saves.py states them."""
+"""The rules for telling a save from other writing, as model/agent/workers/saves.py states them."""
 
 from __future__ import annotations
 
 import pytest
 from worker_samples import POSTURES, TRAINING
 
-from rallypoint.model.job.evidence import (
+from rallypoint.model.agent.job.evidence import (
     WAITING,
 )
-from rallypoint.model.workers import saves
-from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.model.agent.workers import saves
+from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
 
 
 def watch_file(file, bytes_per_s, seconds, *, trains=True):

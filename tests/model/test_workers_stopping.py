@@ -1,16 +1,16 @@
-"""The rules for stopping workers and starting the next ones, as model/workers/stopping.py states them."""
+"""The rules for stopping workers and starting the next ones, as model/agent/workers/stopping.py states them."""
 
 from __future__ import annotations
 
 import pytest
 from worker_samples import HANDLES_ERROR
 
-from rallypoint.model.job.evidence import HUNG, OWN, Failure
-from rallypoint.model.job.machine.values import Occupation, Sequel, StopOrder
-from rallypoint.model.workers import descendants, devices, outcome, stopping
-from rallypoint.model.workers.descendants import Delivery, Process, SignalHistory
-from rallypoint.model.workers.status import Sample, Track, Usage, WorkerStatus
-from rallypoint.model.workers.stopping import (
+from rallypoint.model.agent.job.evidence import HUNG, OWN, Failure
+from rallypoint.model.agent.job.machine.values import Occupation, Sequel, StopOrder
+from rallypoint.model.agent.workers import descendants, devices, outcome, stopping
+from rallypoint.model.agent.workers.descendants import Delivery, Process, SignalHistory
+from rallypoint.model.agent.workers.status import Sample, Track, Usage, WorkerStatus
+from rallypoint.model.agent.workers.stopping import (
     SIGINT,
     SIGKILL,
     SIGTERM,

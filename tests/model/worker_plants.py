@@ -2,7 +2,7 @@
 
 from contract import Plant, after
 
-from rallypoint.model.workers import stopping
+from rallypoint.model.agent.workers import stopping
 
 PLANTS = (
     Plant(

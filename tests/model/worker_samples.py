@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from rallypoint.model.job.evidence import (
+from rallypoint.model.agent.job.evidence import (
     IDLE,
     UNCLEAR,
     WAITING,
 )
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.agent.workers.status import WorkerStatus
 
 TRAINING = WorkerStatus(collectives={"0": 50}, uses_torch=True)
 POSTURES = {

@@ -6,7 +6,7 @@ import os
 import signal
 from pathlib import Path
 
-from rallypoint.live.jobs import worker
+from rallypoint.testing.jobs import worker
 
 
 def main() -> None:

@@ -10,7 +10,6 @@ from real_settings import KILLED_NODE
 from rallypoint.cli.check.devices import describe_duration
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
-from rallypoint.live.jobs.idle import run_job
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu import worker
 from rallypoint.npu.pool import RELEASE, TIMEOUT, lease_devices
@@ -18,6 +17,7 @@ from rallypoint.npu.worker import DeviceError, Phase
 from rallypoint.testing import ClusterError, EtcdMachine, RealCluster, run_machine
 from rallypoint.testing.handlers.machine import MACHINES, ROUND
 from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.jobs.idle import run_job
 from rallypoint.testing.run import replay
 
 pytestmark = pytest.mark.ci

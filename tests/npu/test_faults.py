@@ -11,12 +11,12 @@ from typing import NamedTuple
 import pytest
 from scripts import ScriptJob
 
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
-from rallypoint.model.workers import devices
+from rallypoint.model.agent.workers import devices
 from rallypoint.npu.cann import WATCHDOG_VARIABLES
 from rallypoint.npu.pool import LOCKS, RELEASE, VISIBLE
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 PATIENCE_S = 300  # Each round imports torch_npu, and waits for its devices.
 HANG_TIMEOUT_S = 4

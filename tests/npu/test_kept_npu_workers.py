@@ -11,9 +11,9 @@ from samples import slow_except
 from surviving_jobs import SurvivingJob
 
 from rallypoint.cli.main import main
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
 from rallypoint.npu.pool import LOCKS, VISIBLE
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 SCRIPT = """

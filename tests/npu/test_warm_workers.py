@@ -7,13 +7,13 @@ from contextlib import closing
 import pytest
 from warm_and_hung import check_warm_workers_and_a_hang
 
+from rallypoint.impl.agent.workers.hooks import startup_path
+from rallypoint.impl.agent.workers.spares import Command, Spares
 from rallypoint.impl.core.options import SCRIPT_IMPORTS
-from rallypoint.impl.workers.hooks import startup_path
-from rallypoint.impl.workers.spares import Command, Spares
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
 from rallypoint.npu.cann import WATCHDOG_VARIABLES
 from rallypoint.npu.pool import lease_devices
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 LIBRARIES = {
     "warning": "import warnings\nwarnings.warn('an old name', FutureWarning)",

@@ -13,12 +13,12 @@ from real_settings import KILLED_NODE
 
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.jobs.idle import WORKER, run_job
 from rallypoint.npu.cann import Cann
 from rallypoint.npu.pool import lease_devices
 from rallypoint.testing.campaign import search
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.jobs.idle import WORKER, run_job
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import replay
 

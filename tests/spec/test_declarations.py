@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.traces import files
-from rallypoint.live.traces.protocols import of
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import declarations
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
+from rallypoint.testing.traces import files
+from rallypoint.testing.traces.protocols import of
 from rallypoint.tla.tools import trace
 from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.manifest import load_manifest, select
@@ -64,14 +64,14 @@ def test_the_defaults_of_the_manifests_are_those_of_the_models():
 
 @each_protocol
 def test_a_constant_and_an_invariant_that_only_tla_has_are_errors(protocol, edit):
-    edit(f"tla/{protocol.module}.tla", "\nVARIABLE", "\nCONSTANT BatchSize\nIsSmall == BatchSize < 3\nVARIABLE")
+    edit(protocol.tla_file(), "\nVARIABLE", "\nCONSTANT BatchSize\nIsSmall == BatchSize < 3\nVARIABLE")
     found = declarations.find_mismatches(protocol)
-    if (ROOT / (proof := f"tla/{protocol.module}Proof.tla")).is_file():
+    if (ROOT / (proof := protocol.tla_file("Proof"))).is_file():
         assert f"Given in {proof}" in found.pop("the type of BatchSize")
     assert list(found) == ["BatchSize", "IsSmall"]
     assert "`batch_size`" in found["BatchSize"]
-    assert f"in model/{protocol.name}/" in found["BatchSize"]
-    assert f"spec/{protocol.name}.py" in found["IsSmall"]
+    assert f"in {protocol.model_folder}/" in found["BatchSize"]
+    assert protocol.spec_file in found["IsSmall"]
 
 
 @each_etcd
@@ -80,7 +80,7 @@ def test_a_constant_and_an_invariant_that_only_python_has_are_errors(protocol, m
     monkeypatch.setitem(protocol.properties.INVARIANTS, "IsSmall", lambda config, state: True)
     found = declarations.find_mismatches(protocol)
     assert list(found) == ["BatchSize", "IsSmall"]
-    assert all(f"tla/{protocol.module}.tla" in sentence for sentence in found.values())
+    assert all(protocol.tla_file() in sentence for sentence in found.values())
     with pytest.raises(UnusableError, match="add BatchSize to the CONSTANTS"):
         declarations.require_agreement(protocol)
 
@@ -90,10 +90,10 @@ def test_a_rule_names_each_place_that_lacks_it(protocol, edit, monkeypatch):
     manifest = declarations.manifest_file(protocol)
     edit(manifest, "[variants]\n", '[variants]\nnew_rule = { IsNew = "IsOld" }\n')
     found = declarations.find_mismatches(protocol)
-    assert f"model/{protocol.name}/rules.py" in found["new_rule"]
-    assert f"model/{protocol.name}/variants.py" in found["new_rule"]
-    assert f"tla/{protocol.module}.tla" in found["IsNew"]
-    assert f"tla/{protocol.module}Variants.tla" in found["IsOld"]
+    assert f"{protocol.model_folder}/rules.py" in found["new_rule"]
+    assert f"{protocol.model_folder}/variants.py" in found["new_rule"]
+    assert protocol.tla_file() in found["IsNew"]
+    assert protocol.tla_file("Variants") in found["IsOld"]
     add_field(protocol, monkeypatch, "other_rule", True)
     assert f"[variants] in {manifest}" in declarations.find_mismatches(protocol)["other_rule"]
 
@@ -118,8 +118,8 @@ def test_a_rule_is_not_switched_off_silently_by_stale_defaults(edit):
 @each_etcd
 def test_a_new_field_reaches_the_model_the_manifest_and_the_traces(protocol, edit, monkeypatch, tmp_path):
     rules = add_field(protocol, monkeypatch, "batch_size", 1)
-    edit(f"tla/{protocol.module}.tla", "    Min, Max, ", "    BatchSize, Min, Max, ")
-    edit(f"tla/{protocol.module}Proof.tla", "Given ==\n", "Given ==\n    /\\ BatchSize \\in Nat\n")
+    edit(protocol.tla_file(), "    Min, Max, ", "    BatchSize, Min, Max, ")
+    edit(protocol.tla_file("Proof"), "Given ==\n", "Given ==\n    /\\ BatchSize \\in Nat\n")
     monkeypatch.setattr(trace, "SPEC_DIR", tmp_path / "tla")
     assert declarations.find_mismatches(protocol) == {}
     assert "\nBatchSize = 1\n" in defaults.files()[tmp_path / declarations.manifest_file(protocol)]

@@ -17,10 +17,6 @@ from hypothesis.statistics import collector, note_statistics
 from real_settings import real_settings
 from samples import sized
 
-from rallypoint.live.processes.fork_server import ForkServer
-from rallypoint.live.traces.record import LEASE, MEET, History, Met, Record
-from rallypoint.live.traces.recorded import RecordedRun
-from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing import JobMachine, Violation
@@ -28,7 +24,11 @@ from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
+from rallypoint.testing.processes.fork_server import ForkServer
 from rallypoint.testing.results import Result
+from rallypoint.testing.traces.record import LEASE, MEET, History, Met, Record
+from rallypoint.testing.traces.recorded import RecordedRun
+from rallypoint.testing.traces.replay import RejectedError, replay
 from rallypoint.testing.validation import validate_requests
 
 pytestmark = pytest.mark.ci

@@ -11,8 +11,6 @@ import pytest
 from handler_jobs import C10D, ETCD, schedule
 
 from rallypoint.defects.scenarios import DEFECTS
-from rallypoint.live.proxies.proxy import Exchange
-from rallypoint.live.traces.record import MEET, Met, Record
 from rallypoint.model.etcd import store as etcd
 from rallypoint.testing.campaign import search
 from rallypoint.testing.choices import RandomChoices
@@ -26,9 +24,11 @@ from rallypoint.testing.handlers.run import COUNTED
 from rallypoint.testing.handlers.servers import OwnEtcd, RunningEtcd
 from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget, Session
 from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
+from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.schedule import Method, Schedule
 from rallypoint.testing.schedule_reader import load_schedule
+from rallypoint.testing.traces.record import MEET, Met, Record
 
 OURS, PYTORCH = NodeKind.HANDLER, NodeKind.PYTORCH_HANDLER
 JOB = JobSpec(ETCD, 1, 3, kind=OURS)

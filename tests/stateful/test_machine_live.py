@@ -14,9 +14,6 @@ from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
-from rallypoint.live.traces.record import Record
-from rallypoint.live.traces.replay import RejectedError, replay
-from rallypoint.live.traces.timeline import timeline
 from rallypoint.testing import Fault, FaultKind, validation
 from rallypoint.testing.campaign import search
 from rallypoint.testing.handlers import agents, run
@@ -24,6 +21,9 @@ from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorc
 from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule_reader import load_schedule
+from rallypoint.testing.traces.record import Record
+from rallypoint.testing.traces.replay import RejectedError, replay
+from rallypoint.testing.traces.timeline import timeline
 
 pytestmark = pytest.mark.ci
 

@@ -19,7 +19,7 @@ from torch.optim.swa_utils import AveragedModel
 from training_devices import CPUS
 from unusual_parts import KEPT, NOT_KEPT
 
-from rallypoint.impl.rounds.chain import Chain
+from rallypoint.impl.training.rounds.chain import Chain
 from rallypoint.worker import rounds
 
 STEPS, EPOCH = 9, 3

@@ -15,10 +15,10 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds import link
-from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
-from rallypoint.model.workers.parking import Candidate, Fate, choose_fate
-from rallypoint.model.workers.stopping import Stop
+from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE, Channel
+from rallypoint.impl.training.rounds import link
+from rallypoint.model.agent.workers.parking import Candidate, Fate, choose_fate
+from rallypoint.model.agent.workers.stopping import Stop
 
 STARTS_ANEW = 75
 """A worker that starts anew becomes a program that exits with this code, and a new fork gets its round."""

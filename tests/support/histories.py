@@ -1,4 +1,4 @@
-"""Writes the history files of made-up jobs, in the format of spec/HISTORY_FORMAT.md."""
+"""Writes the history files of made-up jobs, in the format of spec/agent/HISTORY_FORMAT.md."""
 
 import json
 from datetime import datetime, timezone

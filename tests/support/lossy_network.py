@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from samples import sized
 
 from rallypoint.impl.store import exactly_once, retries
-from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy, is_write
+from rallypoint.testing.proxies.proxy import V3_WATCH, Fault, FaultProxy, is_write
 
 
 def is_watch(exchange):

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.server.process import fetch_page
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.processes.child import wait_until
 
 
 @contextmanager

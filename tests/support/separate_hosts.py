@@ -12,8 +12,8 @@ from pathlib import Path
 
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import is_healthy
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import NoNetworkError, isolated
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import NoNetworkError, isolated
 
 BRIDGE = "10.9.0.254"
 ETCD = f"{BRIDGE}:2379"

@@ -64,7 +64,7 @@ def obey(place):
     with open(taken) as file:
         exec(file.read(), globals())
 
-from rallypoint.impl.rounds.chain import Chain
+from rallypoint.impl.training.rounds.chain import Chain
 def pass_on(*arguments, original=Chain.pass_on):
     original(*arguments)
     obey("copy")

@@ -10,9 +10,9 @@ from typing import NamedTuple
 import pytest
 import torch
 
-from rallypoint.live.processes.network import isolated
 from rallypoint.npu.cann import DRIVER
 from rallypoint.npu.worker import select_device
+from rallypoint.testing.processes.network import isolated
 
 BACKENDS = {"cpu": "gloo", "cuda": "nccl", "npu": "hccl"}
 

@@ -4,8 +4,8 @@ import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
 from worker_events import find_violations
 
-from rallypoint.live.jobs.cluster import Cluster
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.jobs.cluster import Cluster
+from rallypoint.testing.processes.child import wait_until
 
 PATIENCE_S = 90
 ON_ETCD = (

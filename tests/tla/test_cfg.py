@@ -12,7 +12,7 @@ from toys import SPECS, job
 
 from rallypoint.cli.main import main
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_files
 from rallypoint.tla.tools.editor import select_in
 from rallypoint.tla.tools.faults import with_budgets
 
@@ -77,7 +77,7 @@ def test_the_report_names_only_what_was_checked_and_where_the_search_was_cut(che
 
 def test_tlc_gets_each_budget_that_the_report_claims(tmp_path: Path) -> None:
     """A cfg file may leave out a budget that has a default, and ``--faults`` must raise that one, too."""
-    for module in SPEC_DIR.glob("*.tla"):
+    for module in find_files("*.tla"):
         shutil.copy(module, tmp_path)
     cfg = (SPEC_DIR / "MCCrash.cfg").read_text()
     (tmp_path / "MCCrash.cfg").write_text(cfg.replace("CONSTANT LostRuns = 0", r"\* CONSTANT LostRuns = 0"))

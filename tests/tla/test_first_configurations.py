@@ -13,13 +13,13 @@ import pytest
 from samples import slow_except
 
 from rallypoint.cli.main import main
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_files
 from rallypoint.tla.tools.editor import files, module_name
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
 CONFIGS = {module_name(config): config for config in load_manifest()}
-FIRST = sorted(file.stem for file in SPEC_DIR.glob("MC*.cfg"))
+FIRST = sorted(file.stem for file in find_files("MC*.cfg"))
 
 
 def tlc(folder: Path, module: str, *options: str) -> str:
@@ -30,7 +30,7 @@ def tlc(folder: Path, module: str, *options: str) -> str:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    for file in [*SPEC_DIR.glob("*.tla"), *SPEC_DIR.glob("*.cfg")]:
+    for file in [*find_files("*.tla"), *find_files("*.cfg")]:
         shutil.copy(file, tmp_path)
     return tmp_path
 
@@ -131,7 +131,7 @@ def test_an_invariant_in_the_mc_files_of_a_copy_is_checked(tmp_path: Path) -> No
 
 def test_a_copy_has_the_proofs(tmp_path: Path) -> None:
     assert main(["tlc", "MCMeeting", "--write", str(tmp_path)]) == 0
-    needed = {file.name for file in SPEC_DIR.glob("*Proof*.tla")} | {"DynamicBatch.tla", "MCMeeting.cfg"}
+    needed = {file.name for file in find_files("*Proof*.tla")} | {"DynamicBatch.tla", "MCMeeting.cfg"}
     assert needed <= {file.name for file in tmp_path.iterdir()}
 
 

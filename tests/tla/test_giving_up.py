@@ -10,7 +10,7 @@ from samples import slow_except
 
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec.protocols import of_module
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import find_files
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import load_manifest, select
 
@@ -37,7 +37,7 @@ MISTAKES = {
 def test_tlc_objects_to_the_mistake(name, tmp_path):
     [config] = select(load_manifest(), [name])
     operator, definition, violated = MISTAKES[name]
-    for file in SPEC_DIR.glob("*.tla"):
+    for file in find_files("*.tla"):
         shutil.copy(file, tmp_path)
     text = f"---- MODULE Mistaken ----\nEXTENDS {config.module}\n{definition}\n====\n"
     (tmp_path / "Mistaken.tla").write_text(text, encoding="utf-8")

@@ -9,15 +9,15 @@ from samples import slow_except
 
 from rallypoint.cli.check.formal import check_tla
 from rallypoint.cli.shared import spaces
-from rallypoint.model.workers.handover import commit, plan_handover
-from rallypoint.model.workers.parking import may_park
-from rallypoint.model.workers.trust import prefer_furthest
-from rallypoint.tla import SPEC_DIR
+from rallypoint.model.agent.workers.parking import may_park
+from rallypoint.model.training.handover.plan import commit, plan_handover
+from rallypoint.model.training.handover.trust import prefer_furthest
+from rallypoint.tla import find_file
 from rallypoint.tla.tools.manifest import Expected, load_manifest
 from rallypoint.tla.tools.tlc import run
 
 pytestmark = pytest.mark.ci
-CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_handover.toml")}
+CONFIGS = {config.name: config for config in load_manifest(find_file("manifest_handover.toml"))}
 
 
 @pytest.mark.parametrize("name", slow_except(CONFIGS, "handover-most-steps"))

@@ -8,15 +8,15 @@ import pytest
 from samples import slow_except
 
 from rallypoint.cli.shared import spaces
-from rallypoint.model.job.variants import VARIANTS
-from rallypoint.spec.job import INVARIANTS, LIVENESS
-from rallypoint.tla import SPEC_DIR
+from rallypoint.model.agent.job.variants import VARIANTS
+from rallypoint.spec.agent.job import INVARIANTS, LIVENESS
+from rallypoint.tla import find_file
 from rallypoint.tla.tools import editor, tlc
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.tlc import state_graphs
 
-CONFIGS = [config for config in load_manifest(SPEC_DIR / "manifest_job.toml") if config.time != "long"]
+CONFIGS = [config for config in load_manifest(find_file("manifest_job.toml")) if config.time != "long"]
 BY_NAME = {config.name: config for config in CONFIGS}
 IN_CI = (
     *("job-next-job-other-command", "job-dead-guard", "job-slow-coordinator", "job-announced-signal", "job-lost-reply"),
@@ -61,7 +61,7 @@ def test_the_compared_graphs_have_every_action():
 @pytest.mark.ci
 def test_a_users_module_can_instantiate_job_with_only_its_first_constants(tmp_path):
     """The implicit substitution of ``PortCount`` shows that no default takes the place of the user's definition."""
-    shutil.copy(SPEC_DIR / "Job.tla", tmp_path)
+    shutil.copy(find_file("Job.tla"), tmp_path)
     zero = "MaxRestarts Finishes Failures Hangs Crashes Blocks Signals Expiries Outages Timeouts LostReplies Stalls"
     lines = [
         "---- MODULE Mine ----",

@@ -7,7 +7,7 @@ from samples import slow_except
 
 from rallypoint.cli.doctor import probes
 from rallypoint.cli.main import main
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_file, find_files
 from rallypoint.tla.tools import lazy_functions
 from rallypoint.tla.tools.lazy_functions import find_hazards
 from rallypoint.tla.tools.manifest import load_manifest
@@ -91,7 +91,7 @@ def test_a_function_on_an_interval_is_lazy_while_it_is_applied(tmp_path):
 
 def outermost_modules():
     """Return the modules that no other one uses, and so cover all but the proofs and the generated MC files."""
-    names = {file.stem for file in SPEC_DIR.glob("*.tla") if "Proof" not in file.stem}
+    names = {file.stem for file in find_files("*.tla") if "Proof" not in file.stem}
     names = {name for name in names if not name.startswith("MC")} | {"MCMeeting"}
     return sorted(names - {used for name in names for used in sources(SPEC_DIR, name) if used != name})
 
@@ -101,8 +101,8 @@ def outermost_modules():
 def test_our_modules_have_no_hazard(module):
     used = sources(SPEC_DIR, module)
     cfgs = [config.cfg() for config in load_manifest() if config.module in used]
-    cfgs += [file.read_text() for file in SPEC_DIR.glob(f"{module}.cfg")]
-    assert list(map(str, find_hazards(SPEC_DIR / f"{module}.tla", "".join(cfgs)))) == []
+    cfgs += [file.read_text() for file in find_files(f"{module}.cfg")]
+    assert list(map(str, find_hazards(find_file(f"{module}.tla"), "".join(cfgs)))) == []
 
 
 @pytest.mark.parametrize(

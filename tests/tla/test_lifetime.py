@@ -10,14 +10,14 @@ from samples import slow_except
 
 from rallypoint.cli.check.formal import check_tla
 from rallypoint.cli.shared import spaces
-from rallypoint.model.job import fencing, limits
-from rallypoint.model.job.machine import common, doubting, joining
-from rallypoint.model.job.machine.state import NodeState
-from rallypoint.tla import SPEC_DIR
+from rallypoint.model.agent.job import fencing, limits
+from rallypoint.model.agent.job.machine import common, doubting, joining
+from rallypoint.model.agent.job.machine.state import NodeState
+from rallypoint.tla import find_file
 from rallypoint.tla.tools.manifest import Expected, load_manifest
 from rallypoint.tla.tools.tlc import run
 
-CONFIGS = {config.name: config for config in load_manifest(SPEC_DIR / "manifest_lifetime.toml")}
+CONFIGS = {config.name: config for config in load_manifest(find_file("manifest_lifetime.toml"))}
 SAME_GRAPH = ["lifetime-takeover", "lifetime-two-doubts", "lifetime-dead-agent"]
 
 

@@ -14,7 +14,7 @@ from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import find_files
 from rallypoint.tla.tools import values
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
@@ -33,7 +33,7 @@ load = cache(proof.load)
 
 
 def edited(folder: Path, module: str, old: str, new: str) -> Path:
-    for path in SPEC_DIR.glob("*.tla"):
+    for path in find_files("*.tla"):
         shutil.copy(path, folder)
     text = (folder / f"{module}.tla").read_text()
     assert text.count(old) == 1
@@ -186,7 +186,7 @@ def steps_of_tlc(folder: Path, name: str, constants: dict, variables: list[str],
         *(f'  \\/ \\E i \\in Slots : {call} /\\ Say("{one}")' for one, call in calls.items()),
         "====",
     ]
-    for path in SPEC_DIR.glob("*.tla"):
+    for path in find_files("*.tla"):
         shutil.copy(path, folder)
     (folder / "Walks.tla").write_text("\n".join(lines))
     given = " ".join(f"{one} = {values.show(value)}" for one, value in constants.items())

@@ -142,7 +142,7 @@ def test_distributed_names_a_lone_invariant(manifest: Path, capsys: pytest.Captu
     [
         (["holds", "--distributed", "2", "--simulate", "9"], (), "--distributed with --simulate"),
         (["leaves-max", "--distributed", "2"], (), "temporal properties of leaves-max"),
-        (["nothing"], (), "no configuration 'nothing' (tla/manifest*.toml): see `rallypoint tlc --list`"),
+        (["nothing"], (), "no configuration 'nothing' (tla/**/manifest*.toml): see `rallypoint tlc --list`"),
         (["--workers", "0"], (), "--workers"),
         (["--json", "/nowhere/at/all"], (), "the folder '/nowhere/at' does not exist"),
         ([], ("TLA2TOOLS_JAR", __file__), "jar has sha256"),

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_file, find_files
 from rallypoint.tla.tools.cfg import Cfg
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, select
 from rallypoint.tla.tools.modules import read_source, settable
@@ -44,7 +44,7 @@ def module_name(config: Config) -> str:
 
 def specifications(folder: Path) -> list[Path]:
     """Return the modules of the folder that belong to no configuration."""
-    return sorted(module for module in folder.glob("*.tla") if not module.name.startswith("MC"))
+    return [module for module in find_files("*.tla", folder) if not module.name.startswith("MC")]
 
 
 def with_idle_steps(formula: str) -> str:
@@ -56,7 +56,7 @@ def files(config: Config) -> Mapping[str, str]:
     """Return the text of the configuration's module and of its cfg file, by file name."""
     name = module_name(config)
     if isinstance(config, FileConfig):
-        return {f"{name}.tla": read_source(config.spec_dir / f"{name}.tla"), f"{name}.cfg": config.cfg()}
+        return {f"{name}.tla": read_source(find_file(f"{name}.tla", config.spec_dir)), f"{name}.cfg": config.cfg()}
     source = config.source()
     formula = re.findall(rf"^{config.specification} == (.*)$", source, re.M)[-1]
     constants = {name: value for name, value in config.constants.items() if name in settable(source)}
@@ -89,7 +89,7 @@ def select_in(
     stems = (re.sub(r"\.(tla|cfg)$", "", name) for name in names)
     wanted = dict.fromkeys(by_module.get(stem, stem) for stem in stems)
     place = folder or SPEC_DIR
-    cfgs = [cfg.stem for cfg in sorted(place.glob("*.cfg"))]
+    cfgs = [cfg.stem for cfg in find_files("*.cfg", place)]
     unlisted, listed = [name for name in cfgs if name in wanted], [name for name in wanted if name not in cfgs]
     configs = select(manifest, listed, [*cfgs, *suggested]) if names else list(manifest)
     if folder is not None:
@@ -102,7 +102,7 @@ def select_in(
 
 def _in_folder(config: Config, folder: Path) -> Config:
     moved = replace(config, spec_dir=folder, counts=Counts(), expected=replace(config.expected, steps=None))
-    if (folder / f"{module_name(config)}.cfg").is_file():
+    if find_file(f"{module_name(config)}.cfg", folder).is_file():
         return _read(moved, module_name(config))
     missing = {name for name in _LATER_DEFINITIONS if name not in moved.source()}
     invariants = tuple(name for name in moved.invariants if name not in missing)
@@ -112,7 +112,7 @@ def _in_folder(config: Config, folder: Path) -> Config:
 
 def _read(entry: Config, module: str) -> FileConfig:
     """Return the configuration in this module's cfg file, under the name and with the expectation of ``entry``."""
-    path = entry.spec_dir / f"{module}.cfg"
+    path = find_file(f"{module}.cfg", entry.spec_dir)
     file = Cfg(read_source(path), str(path))
     invariants, properties = file.names("INVARIANT"), file.names("PROPERTY")
     if not invariants and not properties:

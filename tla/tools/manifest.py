@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import find_file, find_files
 from rallypoint.tla.tools.constants import field_name
 from rallypoint.tla.tools.modules import declared, settable, sources, uncommented
 from rallypoint.tla.tools.output import DEADLOCK, TEMPORAL, TlcResult
@@ -213,7 +213,7 @@ def load_manifest(*paths: Path) -> tuple[Config, ...]:
 
 @cache
 def _load_own() -> tuple[Config, ...]:
-    return load_manifest(*sorted(SPEC_DIR.glob("manifest*.toml")))
+    return load_manifest(*find_files("manifest*.toml"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +233,7 @@ def _load(path: Path) -> tuple[Config, ...]:
 @cache
 def replacements(file: str, *names: str) -> Mapping[str, str]:
     """Return the operators that these ``[variants]`` of one of our manifests replace. A later variant wins."""
-    variants = read(SPEC_DIR / file)["variants"]
+    variants = read(find_file(file))["variants"]
     return {old: new for name in names for old, new in variants[name].items()}
 
 
@@ -272,7 +272,7 @@ def select(configs: Sequence[Config], names: Sequence[str], suggested: Iterable[
     if unknown:
         near = difflib.get_close_matches(unknown[0], [*known, *suggested], n=1)
         todo = "see `rallypoint tlc --list`" + (f"; did you mean {near[0]!r}?" if near else "")
-        raise UnusableError(f"no configuration {', '.join(map(repr, unknown))}", "tla/manifest*.toml", todo)
+        raise UnusableError(f"no configuration {', '.join(map(repr, unknown))}", "tla/**/manifest*.toml", todo)
     return [config for config in configs if config.name in names]
 
 

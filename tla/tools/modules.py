@@ -9,7 +9,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_file
 
 
 @cache
@@ -48,7 +48,7 @@ def sources(folder: Path, module: str) -> dict[str, str]:
 
     The dependencies come first. They are the modules in the folder that it extends or instantiates.
     """
-    file = folder / f"{module}.tla"
+    file = find_file(f"{module}.tla", folder)
     if not file.is_file():
         return {}
     text = read_source(file)
@@ -60,7 +60,7 @@ def sources(folder: Path, module: str) -> dict[str, str]:
 
 def defines(folder: Path, module: str, name: str, generated: Mapping[str, str]) -> bool:
     """Does a module, or one that it extends, define this operator without parameters? ``generated`` has more texts."""
-    file = folder / f"{module}.tla"
+    file = find_file(f"{module}.tla", folder)
     text = uncommented(generated.get(module) or (read_source(file) if file.is_file() else ""))
     extended = re.findall(r"\w+", " ".join(re.findall(r"^EXTENDS (\w+(?:,\s*\w+)*)", text, re.M)))
     is_here = re.search(rf"^{name}\s*==", text, re.M) is not None

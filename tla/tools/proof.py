@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.tla import SPEC_DIR
+from rallypoint.tla import SPEC_DIR, find_file
 from rallypoint.tla.tools.prover.actions import Walk, assigned_variable
 from rallypoint.tla.tools.prover.examples import find_counterexample
 from rallypoint.tla.tools.prover.obligations import ATTEMPTS, GIVEN, INIT, PROMISES, Case, cases
@@ -77,7 +77,7 @@ class Finding:
 
 
 def load(name: str, folder: Path = SPEC_DIR) -> Module:
-    return Module(folder / f"{PROOFS[name]}Proof.tla")
+    return Module(find_file(f"{PROOFS[name]}Proof.tla", folder))
 
 
 def promises(module: Module) -> list[str]:

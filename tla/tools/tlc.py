@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.tla import find_files
 from rallypoint.tla.tools.graph import RESULTS, Graph, read_dot
 from rallypoint.tla.tools.modules import defines
 from rallypoint.tla.tools.output import Output, Progress, TlcResult, computed, read_version, with_transitions
@@ -363,7 +364,7 @@ def _reserve_port() -> socket.socket:
 
 def _working_copy(job: Job, place: Path) -> Path:
     """Copy the modules and the cfg to a new directory, because newer versions of TLC write beside the module."""
-    modules = sorted(job.spec_dir.glob("*.tla"))
+    modules = find_files("*.tla", job.spec_dir)
     if job.module not in (*job.generated, *(module.stem for module in modules)):
         raise UnusableError(f"no module {job.module}", str(job.spec_dir), "name a module that is there as a .tla file")
     work = place / "spec"

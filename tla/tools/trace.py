@@ -1,6 +1,6 @@
 """Generates a module from recorded runs, with which TLC checks that their protocol's specification allows them.
 
-``trace_PROTOCOL.py`` has each protocol's values. ``rallypoint.live`` validates the same traces with the Python model,
+``trace_PROTOCOL.py`` has each protocol's values. ``testing/traces`` validates the same traces with the Python model,
 and the two checks share no rules.
 """
 

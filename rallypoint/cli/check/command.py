@@ -23,10 +23,10 @@ from rallypoint.cli.check.summary import headline, summary_table, verdict_line
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity
-from rallypoint.live.processes.parallel import NoResultError, run_as_completed
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
 from rallypoint.testing.handlers.machine import MACHINES
+from rallypoint.testing.processes.parallel import NoResultError, run_as_completed
 
 BASE_TIMEOUT_S = 3600.0
 TASKS_AT_ONCE = (os.cpu_count() or 1) + 2
@@ -36,7 +36,7 @@ BOUNDARY = (
         "proved",
         "for any number of our nodes and of faults, the TLA+ specification of each protocol gives unique and dense "
         "ranks and one world size within the bounds; so do tla/Meeting.tla and, while the store is not lost, the "
-        "batches; tla/Job.tla gives the workers such ranks. This trusts SANY, z3 and our translator",
+        "batches; tla/agent/Job.tla gives the workers such ranks. This trusts SANY, z3 and our translator",
     ),
     (
         "exhaustive",

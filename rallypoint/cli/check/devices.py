@@ -11,12 +11,12 @@ from dataclasses import dataclass
 import click
 
 from rallypoint.cli.shared.progress import activity
-from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, lease_devices, start_timeout
 from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.generator import MAX_HANDLERS
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
+from rallypoint.testing.processes.fork_server import ForkServer
 
 # These are the averages of the default run on the emulation, with two cores.
 GROUPS_PER_RULE = 0.6

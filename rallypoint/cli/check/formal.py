@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from rallypoint.cli.check.rows import Checked, Row, checking
 from rallypoint.cli.check.summary import MEETING
 from rallypoint.cli.shared import spaces
-from rallypoint.live.processes.imports import lasting_objects
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import of_module
+from rallypoint.testing.processes.imports import lasting_objects
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.modules import sources
@@ -32,7 +32,7 @@ def is_refinement(config: Config) -> bool:
 
 def why_not_modelled(config: Config) -> str:
     """Say what the model lacks to search this configuration, and where to add it, or return "" if it lacks nothing."""
-    reason, file = spaces.left_to_tlc(config), f"spec/{of_module(config.module).name}.py"
+    reason, file = spaces.left_to_tlc(config), of_module(config.module).spec_file
     if reason.startswith("no predicate"):
         return f"the model has {reason}; add it to {file}"
     return reason and f"the model does not know the {reason}; use Spec, or a formula of tla/tools/twin.py"

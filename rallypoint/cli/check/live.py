@@ -10,12 +10,12 @@ from functools import partial
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.rows import Checked, Row, Seen, checking
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.jobs.idle import run_job
-from rallypoint.live.processes import network
 from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
 from rallypoint.testing.campaign import search
 from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.jobs.idle import run_job
+from rallypoint.testing.processes import network
 from rallypoint.testing.results import Result, describe_count
 from rallypoint.testing.target import Target
 from rallypoint.testing.validation import model_coverage

@@ -21,7 +21,7 @@ SOURCES = {
     "etcd": PLANTED_INTO,
     "etcd3": ("model/etcd3/*.py", "tla/Rendezvous3.tla"),
     "dynamic": ("model/dynamic/*.py", "tla/Dynamic.tla", "tla/DynamicBatch.tla", "tla/DynamicPyTorch.tla"),
-    "job": ("model/core/*.py", "model/job/*.py", "tla/Job.tla"),
+    "job": ("model/core/*.py", "model/agent/job/*.py", "tla/agent/Job.tla"),
 }
 """The model and the specification of each protocol. What the models share is mutated with etcd or with the job."""
 

@@ -23,11 +23,11 @@ from rallypoint.cli.check.simulation import check_simulation
 from rallypoint.cli.check.stateful import check_machine
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
-from rallypoint.live.processes import network
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.spec.protocols import JOB, MODELLED, of_module
 from rallypoint.testing.handlers.machine import MACHINES
 from rallypoint.testing.handlers.registry import PROTOCOLS
+from rallypoint.testing.processes import network
 from rallypoint.tla.tools.manifest import Config, load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 

@@ -39,7 +39,7 @@ def _checksum_of_inputs() -> str:
     from rallypoint.tla.tools.prover.solver import VERSION
 
     digest = sha256(f"{VERSION} {find_jar().sha256}".encode())
-    for file in sorted([*SPEC_DIR.glob("*.tla"), *SPEC_DIR.rglob("*.py"), Path(formal.__file__)]):
+    for file in sorted([*SPEC_DIR.rglob("*.tla"), *SPEC_DIR.rglob("*.py"), Path(formal.__file__)]):
         if file.is_file():  # An editor's lock file may be a link that leads nowhere.
             digest.update(f"\0{file.name}\0".encode() + file.read_bytes())
     return digest.hexdigest()

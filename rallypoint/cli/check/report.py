@@ -24,7 +24,6 @@ from rallypoint.cli.check.summary import COLUMNS, headline, summary_cells
 from rallypoint.cli.review.evidence import Reviewed, Space, review
 from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.cli.shared.facts import facts, impersonal
-from rallypoint.live.traces.recorded import RecordedRun
 from rallypoint.model.dynamic import worker as dynamic_worker
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as etcd_worker
@@ -33,6 +32,7 @@ from rallypoint.model.etcd3 import worker as etcd3_worker
 from rallypoint.spec.clauses import ROOT, Place, load_clauses, text_at
 from rallypoint.spec.sequence import STYLE, Event, figure
 from rallypoint.spec.statechart import statechart
+from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import load_manifest
 

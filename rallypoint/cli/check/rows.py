@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rallypoint.live.processes.etcd_runtime import economize_etcd
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.processes.etcd_runtime import economize_etcd
 
 if TYPE_CHECKING:
     from rallypoint.cli.shared.spaces import Found
-    from rallypoint.live.traces.recorded import RecordedRun
+    from rallypoint.testing.traces.recorded import RecordedRun
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from rallypoint.testing.results import Result
 from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.tla.tools.trace_job import validate_jobs
+from rallypoint.tla.tools.agent.trace_job import validate_jobs
 
 JOBS_PER_EXAMPLE = {"rallypoint-c10d": 5, "rallypoint-etcd3": 3, "rallypoint-etcd": 1, "rallypoint-etcd-v2": 1}
 """With the default of ``--examples``, these are 200 jobs. A few more are traced. ``rallypoint simulate`` runs 1,000."""

@@ -21,9 +21,9 @@ from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, Failure, Reason, TestFile, reason_of
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.impl.server.process import SupervisedProcess
-from rallypoint.live.processes.tree import name_signal
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.processes.tree import name_signal
 
 BOUND = 400.0  # The seconds for one file. PyTorch's store alone may wait for 300 s.
 OK, ERROR, SKIPPED, NOT_RUN = "ok", "error", "skipped", "not run"

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from rallypoint.live.processes.tree import name_signal
+from rallypoint.testing.processes.tree import name_signal
 
 
 class Verdict(str, Enum):

@@ -10,7 +10,6 @@ from typing import Any
 
 from rallypoint.cli.protocols.registry import client_text, model_text, run_text
 from rallypoint.cli.shared.spaces import CHOICES, Model
-from rallypoint.live.model_walks.paths import MAX_STEPS, ModelPath, dumps, why_unplayable
 from rallypoint.model import relation
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.participant import MEMBER
@@ -19,6 +18,7 @@ from rallypoint.model.walks import label
 from rallypoint.spec.etcd import find_second_place
 from rallypoint.spec.protocols import PROTOCOLS, REGISTER, STORE
 from rallypoint.spec.sequence import figure
+from rallypoint.testing.model_walks.paths import MAX_STEPS, ModelPath, dumps, why_unplayable
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools.faults import CALLS
 

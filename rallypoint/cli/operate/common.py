@@ -14,7 +14,7 @@ from rallypoint.cli.shared.options import number_option
 from rallypoint.cli.shared.progress import activity
 from rallypoint.cli.shared.sight import RunInspector, find_local_endpoint, inspector_options
 from rallypoint.cli.status.command import only_run_id, read_report
-from rallypoint.model.job.commands import Command, Verdict
+from rallypoint.model.agent.job.commands import Command, Verdict
 from rallypoint.model.text import printable
 
 EXIT_CODES = (

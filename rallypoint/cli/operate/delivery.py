@@ -1,4 +1,4 @@
-"""Performs the steps of a command, which ``model/job/commands.py`` decides, on the store of a job."""
+"""Performs the steps of a command, which ``model/agent/job/commands.py`` decides, on the store of a job."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.core.version import RELEASE
 from rallypoint.impl.store.retries import HistoryLostError
 from rallypoint.impl.store.running import UnreadableError
+from rallypoint.model.agent.job import commands, marks
+from rallypoint.model.agent.job.commands import Answer, Command, Observation, Progress, Step, Verdict
+from rallypoint.model.agent.job.record import STOPPED_BY_OPERATOR, Record, decode_record, encode_record
+from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import BrokenDocumentError, Unavailable, UnusableError
 from rallypoint.model.etcd.document import CLOSED
-from rallypoint.model.job import commands, marks
-from rallypoint.model.job.commands import Answer, Command, Observation, Progress, Step, Verdict
-from rallypoint.model.job.record import STOPPED_BY_OPERATOR, Record, decode_record, encode_record
-from rallypoint.model.job.roster import Roster
 
 POLL_INTERVAL_S = 0.25
 OUTAGES = (Unavailable, OutOfTimeError, HistoryLostError)

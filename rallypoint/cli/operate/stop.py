@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from rallypoint.cli.operate.common import EXIT_CODES, deliver, job_options
-from rallypoint.model.job.commands import Command
-from rallypoint.model.job.record import STOP
+from rallypoint.model.agent.job.commands import Command
+from rallypoint.model.agent.job.record import STOP
 
 
 @click.command("stop", epilog=EXIT_CODES)

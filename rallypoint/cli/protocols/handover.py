@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rallypoint.model.handover.system import CALL, HALF_DONE, Config, State, Worker
+from rallypoint.model.training.handover.system import CALL, HALF_DONE, Config, State, Worker
 
 HEADINGS = ("worker", "all workers", "state after it")
 

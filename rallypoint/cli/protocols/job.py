@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rallypoint.model.job.rules import Rules
-from rallypoint.model.job.state import State
-from rallypoint.model.job.system import Config
+from rallypoint.model.agent.job.rules import Rules
+from rallypoint.model.agent.job.state import State
+from rallypoint.model.agent.job.system import Config
 
 HEADINGS = ("node", "rendezvous", "record after it")
 

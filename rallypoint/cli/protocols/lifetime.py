@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rallypoint.model.lifetime.system import Config, State
+from rallypoint.model.agent.lifetime.system import Config, State
 
 HEADINGS = ("node", "clock", "state after it")
 

@@ -10,7 +10,7 @@ from rallypoint.spec.definitions import Definition
 
 MAX_VALUE_LENGTH = 60
 MAX_NAMES_SHOWN = 5
-CHECKERS = ("rallypoint/testing/", "rallypoint/cli/review/", "rallypoint/live/traces/", "tla/tools/", "tools/")
+CHECKERS = ("rallypoint/testing/", "rallypoint/cli/review/", "rallypoint/testing/traces/", "tla/tools/", "tools/")
 
 
 def list_some(names: Sequence[str]) -> str:

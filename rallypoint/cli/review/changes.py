@@ -107,7 +107,7 @@ def changed_files(commit: str) -> list[str]:
 
 
 def changed_scenarios(commit: str) -> str:
-    return _git("diff", "--no-color", "--no-ext-diff", commit, "--", "spec/scenarios").decode(errors="replace")
+    return _git("diff", "--no-color", "--no-ext-diff", commit, "--", "spec/agent/scenarios").decode(errors="replace")
 
 
 def changed_definitions(files: Sequence[str], old_root: Path, clauses: Sequence[Clause]) -> list[Change]:

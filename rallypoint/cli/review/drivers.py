@@ -20,15 +20,15 @@ _PROTOCOLS = {
     "impl/etcd_server.py": (),
     "impl/etcd_": _ON_ETCD,
     "impl/agent/": ("job",),
-    "impl/job/": ("job",),
-    "impl/workers/": ("job",),
+    "impl/agent/job/": ("job",),
+    "impl/agent/workers/": ("job",),
     "impl/server/": (),
-    "impl/rounds/": (),
-    "impl/trainer/": (),
-    "impl/checkpoints/": (),
+    "impl/training/rounds/": (),
+    "impl/training/trainer/": (),
+    "impl/training/checkpoints/": (),
     "impl/": (*_ON_ETCD, "job"),
-    "model/job/": ("job",),
-    "model/workers/": ("job",),
+    "model/agent/job/": ("job",),
+    "model/agent/workers/": ("job",),
 }
 """The first beginning that fits a file counts, so a new folder of ``impl/`` concerns all protocols."""
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
+from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools import editor
 from rallypoint.tla.tools.manifest import Config
@@ -16,12 +17,12 @@ from rallypoint.tla.tools.manifest import Config
 KIND, SUBJECT = "generated", "generated files"
 GENERATE = "python -m tools.generate"
 TIMEOUT_S = 600.0
-ALWAYS_GENERATED = ("spec/scenarios/", "tla/MCEtcdSimulation.")
+ALWAYS_GENERATED = ("spec/agent/scenarios/", "tla/MCEtcdSimulation.", "tla/agent/ProofTypes.tla")
 
 
 def generated_among(files: Iterable[str], manifest: Sequence[Config]) -> set[str]:
     """Return those of the files that are always generated, or MC files with the text that a manifest gives them."""
-    configs = {f"tla/{editor.module_name(config)}": config for config in manifest}
+    configs = {of_module(config.module).path("tla", editor.module_name(config)): config for config in manifest}
 
     def is_generated(file: str) -> bool:
         path, config = ROOT / file, configs.get(file.rpartition(".")[0])

@@ -15,11 +15,10 @@ from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.spec.protocols import MODELLED, STORE, Protocol, of_module
-from rallypoint.spec.sources import ROOT, protocol_files
+from rallypoint.spec.sources import ROOT, module_files, protocol_files
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import Config, Counts
-from rallypoint.tla.tools.modules import sources
 
 PROOF_ROOTS = (
     "Given",
@@ -82,7 +81,7 @@ def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Seq
     impacts = []
     for protocol in MODELLED:
         configs = [config for config in manifest if of_module(config.module) == protocol]
-        modules = {file for config in configs for file in _module_files(config.module)}
+        modules = {file for config in configs for file in module_files(config.module)}
         python = [change for change in changes if not change.is_tla and change.file in protocol_files(protocol)]
         tla = [change for change in changes if change.file in modules]
         new_configs = [config for config in configs if _entry(config) != old_entries.get(config.name)]
@@ -110,11 +109,6 @@ def has_same_size(config: Config, other: Config) -> bool:
 # --- which definition uses which --------------------------------------------------------------------------------------
 
 
-@cache
-def _module_files(module: str) -> tuple[str, ...]:
-    return tuple(f"tla/{name}.tla" for name in sources(SPEC_DIR, module))
-
-
 def _used_by(roots: Iterable[Definition], known: Sequence[Definition]) -> list[Definition]:
     """Return the roots and all known definitions that they use, directly or not. Names are matched without types."""
     found = list(roots)
@@ -129,7 +123,7 @@ def _short_name(name: str) -> str:
 
 @cache
 def _tla_uses(module: str, name: str) -> frozenset[str]:
-    known = [definition for file in _module_files(module) for definition in definitions_in(file).values()]
+    known = [definition for file in module_files(module) for definition in definitions_in(file).values()]
     return frozenset(used.name for used in _used_by((root for root in known if root.name == name), known))
 
 
@@ -164,7 +158,7 @@ def is_used_by_trace(module: str, change: Change) -> bool:
 
 
 def _is_used(change: Change, module: str, roots: Iterable[str]) -> bool:
-    if change.file not in _module_files(module):
+    if change.file not in module_files(module):
         return False
     return change.name == REST or any(change.name in _tla_uses(module, root) for root in roots)
 
@@ -223,7 +217,7 @@ def protocol_warnings(impact: Impact) -> Iterator[str]:
         )
         where = "in Python and in TLA+" if in_python and in_tla else f"only in {'TLA+' if in_tla else 'Python'}"
         yield f"{title}: the property `{name}` has changed, {where}. Make sure that it has not become weaker."
-    folders = (f"model/{impact.protocol.name}/", *(["model/register/"] if impact.protocol == STORE else []))
+    folders = (f"{impact.protocol.model_folder}/", *(["model/register/"] if impact.protocol == STORE else []))
     changes_model = any(change.file.startswith(folders) for change in impact.python)
     if changes_model and not impact.changes_tla_steps:
         yield f"{title}: the model has changed, but the steps of the TLA+ specification have not."

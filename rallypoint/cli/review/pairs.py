@@ -82,7 +82,7 @@ class Pairing:
     @cached_property
     def python(self) -> list[Definition]:
         """The definitions of the protocol's own model and predicates, without those that protocols share."""
-        own = (f"model/{self.protocol.name}/", f"spec/{self.protocol.name}.py")
+        own = (f"{self.protocol.model_folder}/", self.protocol.spec_file)
         files = [file for file in sorted(protocol_files(self.protocol)) if file.startswith(own)]
         return [found for file in files for found in definitions_in(file).values() if found.name != REST]
 
@@ -238,12 +238,12 @@ def _counterparts(known: Pairing, file: str) -> dict[str, Definition]:
     ``pytorch.py`` corresponds to ``RendezvousPyTorch.tla``, and so on. A file without such a module corresponds to the
     main one, and a file in ``spec/`` to the properties. The specification leaves a model's subfolders out.
     """
-    path, main = Path(file), known.protocol.module
+    path = Path(file)
     if path.parts[0] == "spec":
         operators = [known.operators[name] for name in sorted(known.used_by(known.properties))]
     elif path.parent.name == known.protocol.name:
         modules = {module.lower(): module for module in tla_modules(known.protocol)}
-        module = modules.get(f"tla/{main}{path.stem}.tla".lower(), f"tla/{main}.tla")
+        module = modules.get(known.protocol.tla_file(path.stem).lower(), known.protocol.tla_file())
         operators = [operator for operator in known.operators.values() if operator.file == module]
     else:
         operators = []

@@ -17,8 +17,10 @@ from rallypoint.cli.check.formal import is_refinement
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.impact import Impact, evaluates
 from rallypoint.spec.definitions import REST
+from rallypoint.spec.protocols import of_module
+from rallypoint.spec.sources import module_files
 from rallypoint.tla.tools.manifest import Config, Counts, changed
-from rallypoint.tla.tools.modules import settable, sources
+from rallypoint.tla.tools.modules import settable
 
 MAX_GRAPH_STATES = 50_000
 """An edited ``long`` configuration of up to this size runs unasked. Of larger graphs, only the sizes are compared."""
@@ -104,7 +106,7 @@ def _mentions(config: Config, change: Change) -> bool:
 
 
 def _is_touched(config: Config, impact: Impact) -> bool:
-    modules = {f"tla/{name}.tla" for name in (config.module, *sources(config.spec_dir, config.module))}
+    modules = {of_module(config.module).path("tla", f"{config.module}.tla"), *module_files(config.module)}
     if config in impact.new_configs or any(change.file in modules for change in impact.tla):
         return True
     return bool(impact.python) and not is_refinement(config)

@@ -14,13 +14,12 @@ from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.impact import Impact
 from rallypoint.cli.review.results import Results
-from rallypoint.live.processes.child import Child, ChildError, spawn
-from rallypoint.live.processes.tree import end_with_parent
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, NOT_CHECKED
-from rallypoint.spec.protocols import MODELLED
-from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.modules import sources
+from rallypoint.spec.protocols import MODELLED, of_module
+from rallypoint.spec.sources import module_files
+from rallypoint.testing.processes.child import Child, ChildError, spawn
+from rallypoint.testing.processes.tree import end_with_parent
 
 PROOF_TIMEOUT_S = 3600.0
 
@@ -31,8 +30,8 @@ def choose_proofs(changes: Sequence[Change], impacts: Sequence[Impact]) -> dict[
     protocols = {impact.protocol.name for impact in impacts if impact.python or impact.tla}
     chosen = {}
     for name, module in {"meeting": "Meeting", **{it.name: it.module for it in MODELLED}}.items():
-        files = {f"tla/{it}.tla" for it in sources(SPEC_DIR, f"{module}Proof")}
-        if changed & {f"tla/{module}Proof.tla", *files} or (files and name in protocols):
+        files = module_files(f"{module}Proof")
+        if changed & {of_module(module).path("tla", f"{module}Proof.tla"), *files} or (files and name in protocols):
             chosen[name] = f"{module}Proof"
     return chosen
 

@@ -68,7 +68,7 @@ def to_blocks(review: ChangeReview) -> Iterator[Block]:
         yield Bullets([describe_failure(row) for row in failures[:MAX_FAILURES_AT_THE_TOP]])
     yield from decision_blocks(review)
     if review.scenarios:
-        yield from (Heading("What a node does differently"), Listing("spec/scenarios", review.scenarios, "diff"))
+        yield from (Heading("What a node does differently"), Listing("spec/agent/scenarios", review.scenarios, "diff"))
     yield from _definition_blocks(review)
     yield from _clause_blocks(review)
     yield from _check_blocks(results, has_tla_changed=any(impact.changes_tla_steps for impact in review.impacts))

@@ -69,10 +69,11 @@ from rallypoint.spec.clauses import Clause, load_clauses
 from rallypoint.spec.declarations import find_obstacles
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import ROOT
+from rallypoint.tla import find_files
 from rallypoint.tla.tools.manifest import Config, load_manifest
 
 MAX_OUTDATED_SHARE = 0.2
-READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "tla/manifest*.toml", "spec/clauses.toml")
+READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "manifest*.toml", "spec/clauses.toml")
 COVERAGE = "coverage"
 """The kind of the rows that name changed code which no check has executed."""
 
@@ -119,7 +120,7 @@ def review_since(
     with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
         old_root = Path(folder)
         unpack(commit, old_root)
-        old_manifests, old_clause_file = sorted(old_root.glob("tla/manifest*.toml")), old_root / "spec/clauses.toml"
+        old_manifests, old_clause_file = find_files("manifest*.toml", old_root / "tla"), old_root / "spec/clauses.toml"
         if not old_manifests or not old_clause_file.is_file():
             raise UnusableError(f"{revision} has no manifest or no clauses", commit[:7], "name a later revision")
         old_manifest, old_clauses = load_manifest(*old_manifests), load_clauses(old_clause_file)

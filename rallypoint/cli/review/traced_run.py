@@ -15,16 +15,16 @@ from pathlib import Path
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.impl import torchrun
+from rallypoint.impl.agent import torchrun
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.traces.files import read_runs
-from rallypoint.live.traces.validation import judge_runs
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.spec.protocols import JOB
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.campaign import Batch, play_batch
-from rallypoint.tla.tools.trace_job import validate_jobs
+from rallypoint.testing.traces.files import read_runs
+from rallypoint.testing.traces.validation import judge_runs
+from rallypoint.tla.tools.agent.trace_job import validate_jobs
 
 BACKENDS = {
     "etcd": ("rallypoint-etcd", torchrun.rallypoint_etcd, "timeout"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Sequence
+from pathlib import Path
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review.changes import Change
@@ -16,9 +17,7 @@ from rallypoint.cli.review.impact import Impact
 from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 from rallypoint.spec.protocols import JOB, PROTOCOLS, Protocol
-from rallypoint.spec.sources import ROOT, tla_modules
-from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.modules import sources
+from rallypoint.spec.sources import ROOT, module_files, tla_modules
 
 TIMEOUT_S = 600.0
 
@@ -32,14 +31,15 @@ def choose_traces(changes: Sequence[Change], impacts: Sequence[Impact]) -> list[
 
 
 def _trace_modules(protocol: Protocol) -> list[str]:
-    return [file[len("tla/") : -len(".tla")] for file in tla_modules(protocol) if file.endswith("Trace.tla")]
+    return [Path(file).stem for file in tla_modules(protocol) if file.endswith("Trace.tla")]
 
 
 def _validating_files(protocol: Protocol) -> set[str]:
-    modules = {f"tla/{name}.tla" for module in _trace_modules(protocol) for name in sources(SPEC_DIR, module)}
-    shared = "tla/tools/trace_steps.py" if protocol == JOB else "tla/tools/trace.py"
-    own = f"tla/tools/trace_{protocol.name}.py", f"rallypoint/live/traces/protocol_{protocol.name}.py"
-    return {*modules, *own, shared, f"tla/{protocol.module}Trace.tla"}
+    modules = {file for module in _trace_modules(protocol) for file in module_files(module)}
+    shared = "tla/tools/agent/trace_steps.py" if protocol == JOB else "tla/tools/trace.py"
+    for_tlc = protocol.path("tla/tools", f"trace_{protocol.name}.py")
+    for_model = f"rallypoint/testing/traces/protocol_{protocol.name}.py"
+    return {*modules, for_tlc, for_model, shared, protocol.tla_file("Trace")}
 
 
 def validate_trace(protocol: Protocol, results: Results) -> None:

@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterable, Iterator
 
 from rallypoint.cli.protocols.registry import run_text
-from rallypoint.live.traces.protocols import of
-from rallypoint.live.traces.record import Attempt
-from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
-from rallypoint.live.traces.timeline import Timeline, timeline
 from rallypoint.spec.sequence import Event
+from rallypoint.testing.traces.protocols import of
+from rallypoint.testing.traces.record import Attempt
+from rallypoint.testing.traces.recorded import InjectedEvent, RecordedRun
+from rallypoint.testing.traces.timeline import Timeline, timeline
 
 WORDS = {"met": "returns", "attempt": "rejoins", "close": "closes the run", "time": "time passes", "told": "asks"}
 QUIET = {"key": "Lease", "extend": "Renew", "look": "Look"}

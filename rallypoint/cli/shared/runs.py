@@ -16,10 +16,10 @@ from rallypoint.impl.store.keyspace import KeySpace
 from rallypoint.impl.store.running import UnreadableError
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
+from rallypoint.model.agent.job.record import decode_record
+from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.core.codec import decode
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.job.record import decode_record
-from rallypoint.model.job.roster import Roster
 
 PATIENCE = 3.0  # The timeout of one request, in seconds.
 KEPT, CAN_GO, REMOVED = "kept", "can go", "removed"
@@ -87,7 +87,7 @@ class Runs(ABC):
 
     @abstractmethod
     def read_job_key(self, run_id: str, key: str) -> bytes | None:
-        """Read one of the keys that ``impl/job/record.py`` lists."""
+        """Read one of the keys that ``impl/agent/job/record.py`` lists."""
 
     @abstractmethod
     def replace_job_record(self, run_id: str, before: bytes, after: bytes) -> bool:

@@ -36,11 +36,11 @@ from rallypoint.cli.status import wording
 from rallypoint.cli.status.folders import show_folders
 from rallypoint.cli.status.report import MISSING, Member, Report, clock, span
 from rallypoint.impl.etcd_options import OPTIONS
+from rallypoint.model.agent.job.evidence import Failure
+from rallypoint.model.agent.job.history import STOPPED, UNKNOWN
+from rallypoint.model.agent.job.roster import RoundSummary
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.forecast import PossibleStep
-from rallypoint.model.job.evidence import Failure
-from rallypoint.model.job.history import STOPPED, UNKNOWN
-from rallypoint.model.job.roster import RoundSummary
 from rallypoint.model.text import printable
 
 PERIOD = 0.5  # The seconds between two reads of --watch.

@@ -17,8 +17,8 @@ from rallypoint.cli.shared.options import write_json, write_text
 from rallypoint.cli.status import wording
 from rallypoint.cli.status.page import draw_page
 from rallypoint.cli.status.report import clock
-from rallypoint.live.history.files import read_files
-from rallypoint.live.history.jobs import Job, Round, find_jobs
+from rallypoint.history.files import read_files
+from rallypoint.history.jobs import Job, Round, find_jobs
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import list_names, printable
 

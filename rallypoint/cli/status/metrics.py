@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
 from rallypoint.cli.status.report import Report
-from rallypoint.live.history.jobs import Job
+from rallypoint.history.jobs import Job
+from rallypoint.model.agent.job.history import ENDINGS
+from rallypoint.model.agent.job.record import ENDED
+from rallypoint.model.agent.job.roster import HostFailure
 from rallypoint.model.etcd import document as docs
-from rallypoint.model.job.history import ENDINGS
-from rallypoint.model.job.record import ENDED
-from rallypoint.model.job.roster import HostFailure
 from rallypoint.model.text import printable
 
 STATUSES = (*docs.STATUSES, "absent", "broken")

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from importlib.resources import files
 
 from rallypoint.cli.status import wording
-from rallypoint.live.history.jobs import Job, Period, Round
+from rallypoint.history.jobs import Job, Period, Round
+from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.agent.job.history import STOPPED, UNKNOWN
 from rallypoint.model.core.node_ids import natural_key
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.history import STOPPED, UNKNOWN
 from rallypoint.model.text import count_nodes, list_names, printable
 
 MAX_LANES = 48

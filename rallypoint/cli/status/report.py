@@ -14,14 +14,14 @@ from functools import cached_property
 from typing import NamedTuple
 
 from rallypoint.impl.core.identity import RoundMembers, host_of, join_time_of
+from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.agent.job.fates import NO_FATES, add_up_failures, find_final_failures
+from rallypoint.model.agent.job.history import STOPPED, UNKNOWN
+from rallypoint.model.agent.job.record import ENDED, RUNNING, STOPPED_BY_OPERATOR, Label, Record
+from rallypoint.model.agent.job.roster import HostFailure, Roster
 from rallypoint.model.core.node_ids import ID_FORM, process_of
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL, FROZEN, JOINABLE, SETUP
 from rallypoint.model.etcd.forecast import PossibleStep
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.fates import NO_FATES, add_up_failures, find_final_failures
-from rallypoint.model.job.history import STOPPED, UNKNOWN
-from rallypoint.model.job.record import ENDED, RUNNING, STOPPED_BY_OPERATOR, Label, Record
-from rallypoint.model.job.roster import HostFailure, Roster
 from rallypoint.model.text import count_nodes, describe_joined
 
 TIMEOUT = 900  # torchrun's default timeout of a rendezvous, in seconds.

@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from rallypoint.cli.status.report import clock, span
-from rallypoint.live.history.jobs import EXITED, RUNNING, SILENT, Job, Round
-from rallypoint.model.job.roster import HostFailure
-from rallypoint.model.job.time_lost import TimeLost
+from rallypoint.history.jobs import EXITED, RUNNING, SILENT, Job, Round
+from rallypoint.model.agent.job.roster import HostFailure
+from rallypoint.model.agent.job.time_lost import TimeLost
 from rallypoint.model.text import printable
 
 MAX_HOSTS = 10

@@ -21,7 +21,6 @@ from hypothesis import strategies as st
 from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.testing.calls.real import RealTestbed
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.story import read_story, replay, shorten, write_story
@@ -40,6 +39,7 @@ from rallypoint.testing.calls.wire import (
     Testbed,
 )
 from rallypoint.testing.linearizability import Operation, SearchTooLongError, find_unexplained
+from rallypoint.testing.mutants.faults import silence_logs
 
 CLIENTS = ("A", "B", "C")
 NEW_CLIENT = "new"

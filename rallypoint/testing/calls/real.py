@@ -18,8 +18,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 from rallypoint.impl.server.cluster import EtcdCluster
-from rallypoint.live.proxies import proxy
 from rallypoint.testing.calls.wire import Call, Fate, Request, Stall, Symptom, Testbed
+from rallypoint.testing.proxies import proxy
 
 POLL_S = 0.005
 PATIENCE_S = 60.0

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from rallypoint.live.proxies.proxy import MEMBER_LISTS
 from rallypoint.testing.calls.wire import Call, Fate, Request, Stall, Symptom, Testbed, Wire
+from rallypoint.testing.proxies.proxy import MEMBER_LISTS
 from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdMember, EtcdServer, OldKeys, is_local_read
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_task

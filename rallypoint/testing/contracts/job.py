@@ -1,4 +1,4 @@
-"""The contracts of ``model/job``.
+"""The contracts of ``model/agent/job``.
 
 The arguments include what the job's state spaces leave out: explicit node ranks, several roles, and a second job.
 """
@@ -9,13 +9,11 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from rallypoint.model.core import codec
-from rallypoint.model.core.node_ids import natural_key
-from rallypoint.model.job import FAILED, SUCCEEDED, identity, node, planning, ranks
-from rallypoint.model.job import record as records
-from rallypoint.model.job.identity import Launch
-from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import (
+from rallypoint.model.agent.job import FAILED, SUCCEEDED, identity, node, planning, ranks
+from rallypoint.model.agent.job import record as records
+from rallypoint.model.agent.job.identity import Launch
+from rallypoint.model.agent.job.ranks import Offer
+from rallypoint.model.agent.job.record import (
     ACTIVE,
     ENDED,
     FINISHED,
@@ -32,7 +30,9 @@ from rallypoint.model.job.record import (
     Record,
     RollCall,
 )
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.rules import Rules
+from rallypoint.model.core import codec
+from rallypoint.model.core.node_ids import natural_key
 from rallypoint.testing.contracts.contract import Contract
 
 PHASES = (RUNNING, FINISHING, SUSPECTED, REGROUPING, INTERRUPTED, NOT_STARTED, SUCCEEDED, FAILED)

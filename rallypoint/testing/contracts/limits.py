@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hypothesis import strategies as st
 
 from rallypoint.impl.core.options import MAX_DURATION_S
-from rallypoint.model.job.limits import (
+from rallypoint.model.agent.job.limits import (
     DEFAULT_LIMITS,
     MAX_SHARE_OF_JOIN_TIMEOUT,
     Limits,
@@ -15,9 +15,9 @@ from rallypoint.model.job.limits import (
     roll_call_delay_s,
     silence_s,
 )
-from rallypoint.model.job.machine.common import GUARD_UPDATE_INTERVAL_S
-from rallypoint.model.job.machine.joining import COUNT_AHEAD_S
-from rallypoint.model.job.record import Member
+from rallypoint.model.agent.job.machine.common import GUARD_UPDATE_INTERVAL_S
+from rallypoint.model.agent.job.machine.joining import COUNT_AHEAD_S
+from rallypoint.model.agent.job.record import Member
 from rallypoint.testing.contracts.contract import Contract
 
 SECONDS = st.floats(0.001, MAX_DURATION_S)

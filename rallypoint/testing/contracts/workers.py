@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 
 from hypothesis import strategies as st
 
-from rallypoint.model.job.evidence import IDLE
-from rallypoint.model.workers import devices, failures, hangs, status, stopping
-from rallypoint.model.workers.status import WorkerStatus
-from rallypoint.model.workers.stopping import (
+from rallypoint.model.agent.job.evidence import IDLE
+from rallypoint.model.agent.workers import devices, failures, hangs, status, stopping
+from rallypoint.model.agent.workers.status import WorkerStatus
+from rallypoint.model.agent.workers.stopping import (
     KillAll,
     Leftover,
     LivingWorker,

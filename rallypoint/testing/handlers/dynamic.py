@@ -18,9 +18,6 @@ from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, RUN_KEYS, heartbeat_key
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
-from rallypoint.live.proxies.proxy import Exchange, is_write
-from rallypoint.live.proxies.tcpstore import StoreProxy
-from rallypoint.live.traces.record import Met
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
 from rallypoint.testing.cluster import FaultKind, HostKind, JobSpec, NodeKind
@@ -28,7 +25,10 @@ from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumsta
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
+from rallypoint.testing.proxies.proxy import Exchange, is_write
+from rallypoint.testing.proxies.tcpstore import StoreProxy
 from rallypoint.testing.schedule import Method
+from rallypoint.testing.traces.record import Met
 
 ROUNDS_PER_STATE = 1000  # Rounds count from 0 again when the state is lost, so each loss adds this offset.
 STATE_TTL_S = 7200  # the manual's default of the option ``ttl``

@@ -13,10 +13,6 @@ from typing import Any
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from rallypoint.live.proxies.gate import is_renewal
-from rallypoint.live.proxies.proxy import Exchange
-from rallypoint.live.traces.files import Source
-from rallypoint.live.traces.record import History, Record
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import WRITES
@@ -25,6 +21,10 @@ from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumsta
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd
+from rallypoint.testing.proxies.gate import is_renewal
+from rallypoint.testing.proxies.proxy import Exchange
+from rallypoint.testing.traces.files import Source
+from rallypoint.testing.traces.record import History, Record
 
 TTLS_S = {"setup_ttl": 5, "joinable_ttl": 5, "frozen_ttl": 5, "keep_alive_ttl": 1, "closed_ttl": 3}
 LEASE_PREFIXES = ("rank_", "alive_", "waiter_")

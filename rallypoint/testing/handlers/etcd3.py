@@ -8,7 +8,6 @@ from typing import Any
 
 from rallypoint.impl.etcd3.client import view_of
 from rallypoint.impl.transport.etcd3_http import prefix_range
-from rallypoint.live.proxies.proxy import Exchange, is_write
 from rallypoint.model.etcd3 import worker as model
 from rallypoint.model.etcd3.store import Await, View
 from rallypoint.testing.cluster import FaultKind, JobSpec
@@ -16,6 +15,7 @@ from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, Monitor, Snapsho
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
 from rallypoint.testing.handlers.protocol import Clock, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
+from rallypoint.testing.proxies.proxy import Exchange, is_write
 from rallypoint.testing.schedule import Method
 
 TTLS_S = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 s.

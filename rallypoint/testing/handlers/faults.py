@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Iterable
 from random import Random
 
-from rallypoint.live.proxies.gate import is_renewal, is_watch
-from rallypoint.live.proxies.proxy import V3_WATCH, Exchange, is_write
 from rallypoint.testing.calls.wire import Fate, Fault, Symptom
+from rallypoint.testing.proxies.gate import is_renewal, is_watch
+from rallypoint.testing.proxies.proxy import V3_WATCH, Exchange, is_write
 
 LOSSES = (Fate.LOST, Fate.REPLY_LOST, Fate.LATE)
 STALLS = (Fate.MEMBER_HANGS, Fate.MEMBER_LAGS)

@@ -14,10 +14,10 @@ from tempfile import TemporaryDirectory
 
 from torch._C._distributed_c10d import FileStore
 
-from rallypoint.live.processes.fork_server import ForkServer
 from rallypoint.npu.pool import start_timeout
 from rallypoint.npu.worker import DeviceError, Given, prove
 from rallypoint.testing.handlers.process import gather_timeout
+from rallypoint.testing.processes.fork_server import ForkServer
 
 FAILURE = "the NPUs cannot form a plain hccl group, so no rendezvous has been tested"
 

@@ -14,11 +14,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.live.processes.fork_server import ForkServer
-from rallypoint.live.processes.tree import send_signal
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
 from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.processes.fork_server import ForkServer
+from rallypoint.testing.processes.tree import send_signal
 
 EXITED = "exited"
 """The last report of a node."""

@@ -17,7 +17,6 @@ from hypothesis.errors import FlakyStrategyDefinition
 from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
-from rallypoint.live.mutants.faults import silence_logs
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.first_group import form_first_group
@@ -25,6 +24,7 @@ from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
 from rallypoint.testing.handlers.machine_base import EFFECT
 from rallypoint.testing.handlers.machine_steps import LimitedRules, count_steps, find_added_rules
 from rallypoint.testing.handlers.target import HandlerTarget, Session, SimulatedSession
+from rallypoint.testing.mutants.faults import silence_logs
 from rallypoint.testing.results import Result
 
 SHRINKING_S = {"simulated": 45, "real": 300}

@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import quote, urlencode
 
-from rallypoint.live.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
-from rallypoint.live.proxies.proxy import MEMBER_LISTS, Exchange, Fault, Predicate, is_write
-from rallypoint.live.traces.record import Met
 from rallypoint.testing.calls.wire import Fate, Symptom
 from rallypoint.testing.calls.wire import Fault as RequestFault
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.faults import LOSSES, Plan
+from rallypoint.testing.proxies.gate import Gate, HeldRequest, is_renewal, is_watch
+from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Exchange, Fault, Predicate, is_write
 from rallypoint.testing.schedule import Method
+from rallypoint.testing.traces.record import Met
 
 TraceLengths: TypeAlias = dict[Path, int]
 """The number of lines of each trace file. It places an event among the requests of a node."""

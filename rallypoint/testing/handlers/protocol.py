@@ -10,12 +10,12 @@ from typing import Any, ClassVar, TypeAlias
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from rallypoint.live.proxies.proxy import Exchange
-from rallypoint.live.traces.files import Source
-from rallypoint.live.traces.record import History
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.monitor import Monitor, Snapshot
 from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
+from rallypoint.testing.proxies.proxy import Exchange
+from rallypoint.testing.traces.files import Source
+from rallypoint.testing.traces.record import History
 
 Clock: TypeAlias = Callable[[], float]
 Importer: TypeAlias = Callable[[str], Any]
@@ -99,7 +99,7 @@ class Protocol(ABC):
 
     @classmethod
     def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:
-        return getattr(module("rallypoint.impl.torchrun"), parameters.backend.replace("-", "_"))()(parameters)
+        return getattr(module("rallypoint.impl.agent.torchrun"), parameters.backend.replace("-", "_"))()(parameters)
 
     @classmethod
     def create_pytorch_handler(

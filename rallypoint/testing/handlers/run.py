@@ -7,9 +7,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from random import Random
 
-from rallypoint.live.proxies.proxy import is_write
-from rallypoint.live.traces.recorded import RecordedRun
-from rallypoint.live.traces.replay import RejectedError, replay, replay_each_worker
 from rallypoint.testing.calls.wire import Fate
 from rallypoint.testing.calls.wire import Fault as RequestFault
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
@@ -26,6 +23,7 @@ from rallypoint.testing.handlers.traces import describe_rejection
 from rallypoint.testing.invariants.history import History, Incident, Node
 from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
+from rallypoint.testing.proxies.proxy import is_write
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import (
@@ -57,6 +55,8 @@ from rallypoint.testing.schedule import (
     describe_step,
 )
 from rallypoint.testing.schedule_reader import MAX_NODES
+from rallypoint.testing.traces.recorded import RecordedRun
+from rallypoint.testing.traces.replay import RejectedError, replay, replay_each_worker
 
 SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.
 MAX_REQUESTS_PER_STEP = 40

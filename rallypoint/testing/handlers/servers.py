@@ -15,10 +15,10 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node
 from rallypoint.impl.transport.tcpstore import TcpStore, serve
-from rallypoint.live.processes.fork_server import ForkServer
-from rallypoint.live.processes.shared_etcd import SharedEtcd
 from rallypoint.model.etcd3.store import Put
 from rallypoint.testing.cluster import ClusterError, FaultKind
+from rallypoint.testing.processes.fork_server import ForkServer
+from rallypoint.testing.processes.shared_etcd import SharedEtcd
 
 ANSWER_TIMEOUT_S = 20.0  # That includes the election of a new leader.
 V2_HISTORY_EVENTS = 1000

@@ -12,13 +12,13 @@ from typing import Any
 
 from rallypoint.impl.transport.etcd3_http import Answer, read_answer
 from rallypoint.impl.transport.etcd_http import Node
-from rallypoint.live.proxies.gate import HeldRequest, is_renewal
-from rallypoint.live.proxies.proxy import MEMBER_LISTS, Fault, Order, Predicate, is_write, parse_exchange
 from rallypoint.testing.calls.wire import HISTORY_EVENTS, Fate, Request, Symptom
 from rallypoint.testing.calls.wire import Fault as RequestFault
 from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.faults import STALLS, kind_of
 from rallypoint.testing.handlers.node import GateEvent, HandlerNode, Keeper, Strike
+from rallypoint.testing.proxies.gate import HeldRequest, is_renewal
+from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Fault, Order, Predicate, is_write, parse_exchange
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdServer, OldKeys, is_local_read
 from rallypoint.testing.simulation.etcd_process import EtcdProcess

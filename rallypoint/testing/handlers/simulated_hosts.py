@@ -79,7 +79,7 @@ def _load_program(bug: str, subclass: Subclass | None) -> HandlerProgram:
     program = HandlerProgram(subclass.modules if subclass else ())
     program.module("rallypoint.impl.core.trace").open_trace = ObservedTrace
     observe_handlers(ObservedTrace, program.module, lambda: _current_node().handler)
-    for patch in program.module("rallypoint.live.mutants.faults").FAULTS[bug] if bug else ():
+    for patch in program.module("rallypoint.testing.mutants.faults").FAULTS[bug] if bug else ():
         setattr(*patch)
     if subclass:
         subclass.install(program.module)

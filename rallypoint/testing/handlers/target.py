@@ -15,8 +15,6 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
-from rallypoint.live.processes.fork_server import ForkServer
-from rallypoint.live.processes.network import isolated
 from rallypoint.npu.pool import lease_for
 from rallypoint.testing.cluster import FaultKind, JobSpec, NodeKind
 from rallypoint.testing.generator import JobGenerator
@@ -27,6 +25,8 @@ from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.servers import RunningEtcd
 from rallypoint.testing.handlers.simulated_hosts import SimulatedHosts
 from rallypoint.testing.handlers.subclasses import Subclass
+from rallypoint.testing.processes.fork_server import ForkServer
+from rallypoint.testing.processes.network import isolated
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.target import Target

@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from rallypoint.live.traces.files import Source, parse
-from rallypoint.live.traces.protocol import RejectedError
-from rallypoint.live.traces.record import History, Killed, Record
-from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.testing.cluster import ClusterError
 from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
 from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.traces.files import Source, parse
+from rallypoint.testing.traces.protocol import RejectedError
+from rallypoint.testing.traces.record import History, Killed, Record
+from rallypoint.testing.traces.recorded import InjectedEvent, RecordedRun
 
 _T = TypeVar("_T")
 MAX_READS = 10_000

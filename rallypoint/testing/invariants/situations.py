@@ -159,7 +159,7 @@ def store_was_lost(history: History, situation: Any) -> bool:
     return bool(history.store_losses())
 
 
-@excuse("model/job/fencing.py")
+@excuse("model/agent/job/fencing.py")
 def job_has_one_port(history: History, situation: Any) -> bool:
     """A restart may take longer, or a further round, if the job has a single port, because no round gets a port that an
     older worker may still use.

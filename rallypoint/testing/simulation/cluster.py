@@ -15,7 +15,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousError
 
-from rallypoint.model.job.events import Event
+from rallypoint.model.agent.job.events import Event
 from rallypoint.testing.cluster import (
     HANDLER_ONLY_FAULTS,
     Cluster,

@@ -15,7 +15,7 @@ from enum import Enum
 from random import Random
 from typing import Protocol
 
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.agent.workers.status import WorkerStatus
 from rallypoint.testing.cluster import Outcome
 
 TICK_S = 0.1

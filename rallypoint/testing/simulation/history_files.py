@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from rallypoint.live.history.files import AgentFile, Line
-from rallypoint.model.job.history import find_alive_interval_s
+from rallypoint.history.files import AgentFile, Line
+from rallypoint.model.agent.job.history import find_alive_interval_s
 from rallypoint.testing.simulation.kernel import EPOCH
 from rallypoint.testing.simulation.training import Agent, current_agent
 
 
 class HistoryFile:
-    """The class of this name in ``impl/job/history_file.py``. It adds the lines ``alive`` without a thread."""
+    """The class of this name in ``impl/agent/job/history_file.py``. It adds the lines ``alive`` without a thread."""
 
     def __init__(self, log_dir: str, run_id: str, host: str, name: str) -> None:
         self._agent = agent = current_agent()
@@ -58,5 +58,5 @@ def read_history_files(agents: Iterable[Agent]) -> dict[str, AgentFile]:
 
 
 STAND_INS: Mapping[str, Mapping[str, object]] = {
-    "rallypoint.impl.job.history_file": {"HistoryFile": HistoryFile, "is_users_log_dir": lambda log_dir: True}
+    "rallypoint.impl.agent.job.history_file": {"HistoryFile": HistoryFile, "is_users_log_dir": lambda log_dir: True}
 }

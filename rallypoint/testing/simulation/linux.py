@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from rallypoint.impl.workers.guard import RLIMIT_LOCKS
+from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
 from rallypoint.testing.simulation.kernel import PROCESSOR, Process, WaitQueue, current_process, current_task
 from rallypoint.testing.simulation.network import NetworkProcess, os_error
 from rallypoint.testing.simulation.polling import Descriptor, Readable, wait_for_input

@@ -32,10 +32,13 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
     **survivors.STAND_INS,
     **history_files.STAND_INS,
     "rallypoint.impl.core.trace": {"open_trace": requests.open_trace},
-    "rallypoint.impl.job.trace": {"open_trace_file": workers.open_trace_file, "is_tracing_on": workers.is_tracing_on},
+    "rallypoint.impl.agent.job.trace": {
+        "open_trace_file": workers.open_trace_file,
+        "is_tracing_on": workers.is_tracing_on,
+    },
 }
 """What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""
-GUARD_MODULE = "rallypoint.impl.workers.guard"
+GUARD_MODULE = "rallypoint.impl.agent.workers.guard"
 GUARD_INTERVAL_FACTOR = 4
 """A guard and its keeper poll so many times less often, which saves work. No deadline and no death waits for a poll."""
 
@@ -58,7 +61,7 @@ def _compile_last_statement(source: str, file: str) -> CodeType:
 class Program:
     """The ``impl/`` and ``model/`` in ``folder``, ready to run in simulated processes.
 
-    ``sources`` replaces the text of single files, such as "impl/job/driver.py", to plant a bug.
+    ``sources`` replaces the text of single files, such as "impl/agent/job/driver.py", to plant a bug.
     """
 
     copied_modules: Sequence[str] = pytorch.COPIED_MODULES

@@ -18,14 +18,14 @@ from rallypoint.testing.simulation.training import Agent
 
 PAIRS, MACHINES, DRIVERS = "pairs of phase and event", "branches of the machines", "branches of the drivers"
 FOLDERS = {
-    "model/job/machine": MACHINES,
-    "model/workers": MACHINES,
+    "model/agent/job/machine": MACHINES,
+    "model/agent/workers": MACHINES,
     "impl/agent": DRIVERS,
-    "impl/job": DRIVERS,
-    "impl/workers": DRIVERS,
+    "impl/agent/job": DRIVERS,
+    "impl/agent/workers": DRIVERS,
 }
 UNPROBED_MODULES = frozenset({"guard", "hooks", "orphans", "procfs", "spares"})
-"""These modules of impl/workers have stand-ins, or run in another process than the agent's."""
+"""These modules of impl/agent/workers have stand-ins, or run in another process than the agent's."""
 INTERRUPTIONS = ("Failed", "Aborted")
 """The machine takes an error and a signal in every phase."""
 
@@ -63,7 +63,7 @@ class Probes:
             folder, _, name = file.removesuffix(".py").rpartition("/")
             if folder in FOLDERS and name not in UNPROBED_MODULES:
                 self._probe_branches(FOLDERS[folder], file, module, ast.parse(source))
-        self._probe_steps(program.module("rallypoint.model.job.machine.life"))
+        self._probe_steps(program.module("rallypoint.model.agent.job.machine.life"))
         self._definitions.clear()
 
     def take_visits(self) -> dict[Target, Visit]:

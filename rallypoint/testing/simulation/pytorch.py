@@ -118,5 +118,5 @@ class TorchModule:
         return value
 
     def _create_handler(self, parameters: Any) -> Any:
-        entry_points = self._import_module("rallypoint.impl.torchrun")
+        entry_points = self._import_module("rallypoint.impl.agent.torchrun")
         return getattr(entry_points, parameters.backend.replace("-", "_"))()(parameters)

@@ -1,7 +1,7 @@
 """Simulated workers that run ``rallypoint.worker.rounds``, and their channels. A job with ``keep_workers`` has them.
 
-They decide with the functions of ``model/workers``, as real ones do. Their state is the list of its commits. A kept
-process becomes a new ``KeptWorker`` in each round, with a new process id, because all records are about one round.
+They decide with the functions of ``model/agent/workers``, as real ones do. Their state is the list of its commits. A
+kept process becomes a new ``KeptWorker`` in each round, with a new process id, because all records are about one round.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from rallypoint.impl.workers.channels import CHANNEL_VARIABLE
-from rallypoint.model.workers.handover import FRESH, Claim, HandoverPlan, Version, commit, plan_handover
-from rallypoint.model.workers.parking import Fate, Word, must_leave_at_once
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE
+from rallypoint.model.agent.workers.parking import Fate, Word, must_leave_at_once
+from rallypoint.model.agent.workers.status import WorkerStatus
+from rallypoint.model.training.handover.plan import FRESH, Claim, HandoverPlan, Version, commit, plan_handover
 from rallypoint.testing.cluster import Outcome
 from rallypoint.testing.simulation.kernel import WaitQueue
 from rallypoint.testing.simulation.polling import Descriptor
@@ -34,7 +34,7 @@ class Commit(NamedTuple):
 
 
 class Channel:
-    """The class of this name in ``impl/workers/channels.py``."""
+    """The class of this name in ``impl/agent/workers/channels.py``."""
 
     def __init__(self) -> None:
         self.word = Word()
@@ -222,5 +222,5 @@ def take_process(context: Any, local_rank: int) -> WorkerProcess:
 
 STAND_INS: Mapping[str, Mapping[str, object]] = {
     "rallypoint.impl.agent.patches": {"starting_from": starting_from, "take_process": take_process},
-    "rallypoint.impl.workers.channels": {"Channel": Channel},
+    "rallypoint.impl.agent.workers.channels": {"Channel": Channel},
 }

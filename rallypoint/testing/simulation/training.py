@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from rallypoint.model.job.events import Event
-from rallypoint.model.workers.failures import SHELL_SIGNAL_BASE
-from rallypoint.model.workers.saves import WrittenFile
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.model.agent.job.events import Event
+from rallypoint.model.agent.workers.failures import SHELL_SIGNAL_BASE
+from rallypoint.model.agent.workers.saves import WrittenFile
+from rallypoint.model.agent.workers.status import WorkerStatus
 from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation import devices
 from rallypoint.testing.simulation.kernel import current_process

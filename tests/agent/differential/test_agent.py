@@ -12,8 +12,8 @@ import torch
 from scripts import ScriptJob
 from torch.distributed.elastic import events, metrics
 
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from isolated_tests import in_own_process
 from samples import sized
 
+from rallypoint.impl.agent.workers.hooks import WorkerHooks, startup_path
+from rallypoint.impl.agent.workers.spares import Command, Spares
 from rallypoint.impl.core.options import parse_options
-from rallypoint.impl.workers.hooks import WorkerHooks, startup_path
-from rallypoint.impl.workers.spares import Command, Spares
 from rallypoint.testing.contracts.drivers.isolation import await_that, read_file, write_file
 from rallypoint.testing.contracts.drivers.preload import keep_spare, run_worker, wait_for_imports
 

@@ -22,7 +22,7 @@ import pytest
 import yaml
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 MANIFESTS = sorted((Path(__file__).parents[3] / "examples/kubernetes").glob("*.yaml"))

@@ -15,7 +15,7 @@ from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.server.process import is_healthy
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.processes.child import wait_until
 
 pytestmark = pytest.mark.ci
 SECOND_ADDRESS = "10.9.0.253"

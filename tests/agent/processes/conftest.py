@@ -2,7 +2,7 @@
 
 import pytest
 
-from rallypoint.live.jobs.cluster import BACKENDS
+from rallypoint.testing.jobs.cluster import BACKENDS
 
 
 @pytest.fixture(params=BACKENDS)

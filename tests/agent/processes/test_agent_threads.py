@@ -19,18 +19,18 @@ import pytest
 from isolated_tests import in_own_process
 from torch.distributed import DistError, DistStoreError, HashStore
 
+from rallypoint.impl.agent.job import progress
+from rallypoint.impl.agent.job.announcer import Announcer
+from rallypoint.impl.agent.job.exchange import RankExchange
+from rallypoint.impl.agent.job.liveness import LivenessWatcher
+from rallypoint.impl.agent.job.trace import JobTrace, encode_event
 from rallypoint.impl.agent.patches import replaced
 from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.impl.job import progress
-from rallypoint.impl.job.announcer import Announcer
-from rallypoint.impl.job.exchange import RankExchange
-from rallypoint.impl.job.liveness import LivenessWatcher
-from rallypoint.impl.job.trace import JobTrace, encode_event
-from rallypoint.model.job.assignments import Address
-from rallypoint.model.job.events import Sent, Written
-from rallypoint.model.job.fencing import Sign
-from rallypoint.model.job.machine import recording
-from rallypoint.model.job.record import Record
+from rallypoint.model.agent.job.assignments import Address
+from rallypoint.model.agent.job.events import Sent, Written
+from rallypoint.model.agent.job.fencing import Sign
+from rallypoint.model.agent.job.machine import recording
+from rallypoint.model.agent.job.record import Record
 from rallypoint.testing.contracts.drivers.isolation import await_that, read_log, write_file
 
 

@@ -17,14 +17,14 @@ import pytest
 from scripts import ScriptJob
 from test_processes import is_alive
 
-from rallypoint.impl.workers import guard
-from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.guard import RLIMIT_LOCKS
-from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.agent.workers import guard
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.testing.contracts.drivers.scripts import WRAPPER
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 
@@ -219,8 +219,8 @@ def test_the_guard_finds_an_orphan_although_its_input_ends_before_its_agent_does
 
 AGENT = """if True:
     import os, signal, subprocess, sys, time
-    from rallypoint.impl.workers.fencing import Guard
-    from rallypoint.impl.workers.processes import WorkerProcesses
+    from rallypoint.impl.agent.workers.fencing import Guard
+    from rallypoint.impl.agent.workers.processes import WorkerProcesses
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
     processes = WorkerProcesses(guard := Guard())
     worker = subprocess.Popen(sys.argv[1:], env=os.environ | processes.environment(0), start_new_session=True)

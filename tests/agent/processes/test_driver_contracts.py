@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from hypothesis import strategies as st
 
-from rallypoint.impl.workers.processes import WorkerProcesses
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.testing.contracts import drivers
 from rallypoint.testing.contracts.drivers import guard
 from rallypoint.testing.contracts.drivers.isolation import (

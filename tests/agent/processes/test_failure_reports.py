@@ -13,10 +13,10 @@ from isolated_tests import in_own_process
 from torch.distributed import DistError  # type: ignore[attr-defined]
 
 from rallypoint.impl.agent import patches
-from rallypoint.impl.workers import failures
-from rallypoint.impl.workers.log_folders import LogFolders
-from rallypoint.model.workers.failures import Symptom
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.impl.agent.workers import failures
+from rallypoint.impl.agent.workers.log_folders import LogFolders
+from rallypoint.model.agent.workers.failures import Symptom
+from rallypoint.model.agent.workers.status import WorkerStatus
 from rallypoint.testing.contracts.drivers.isolation import read_file, write_file
 
 MESSAGES = {

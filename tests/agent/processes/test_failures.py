@@ -3,10 +3,10 @@
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
-from rallypoint.impl.workers.failures import read_symptom, with_root_cause
-from rallypoint.model.job.evidence import OWN, PEER, UNKNOWN, WAITED
-from rallypoint.model.workers.failures import classify_failure
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.impl.agent.workers.failures import read_symptom, with_root_cause
+from rallypoint.model.agent.job.evidence import OWN, PEER, UNKNOWN, WAITED
+from rallypoint.model.agent.workers.failures import classify_failure
+from rallypoint.model.agent.workers.status import WorkerStatus
 
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"
 

@@ -10,11 +10,11 @@ import pytest
 from scripts import ScriptJob, needs_option
 from warm_and_hung import check_warm_workers_and_a_hang
 
-from rallypoint.impl.workers.procfs import read_sample
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
-from rallypoint.model.workers import hangs
-from rallypoint.model.workers.status import Sample, WorkerStatus, follow
+from rallypoint.impl.agent.workers.procfs import read_sample
+from rallypoint.model.agent.workers import hangs
+from rallypoint.model.agent.workers.status import Sample, WorkerStatus, follow
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 WAITS = WorkerStatus(collectives={"0": 50}, is_in_collective=True)
 

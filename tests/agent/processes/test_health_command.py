@@ -7,8 +7,8 @@ import os
 import pytest
 from isolated_tests import in_own_process
 
+from rallypoint.impl.agent.workers import health
 from rallypoint.impl.core.errors import UnhealthyNodeError
-from rallypoint.impl.workers import health
 from rallypoint.testing.contracts.drivers.isolation import (
     await_that,
     is_alive,

@@ -13,11 +13,11 @@ from click.testing import CliRunner
 from scripts import ScriptJob
 
 from rallypoint.cli.status.command import command
-from rallypoint.impl.job import history_file
-from rallypoint.impl.job.history_file import HistoryFile, is_users_log_dir
-from rallypoint.live.history.files import read_files
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.history.files import read_files
+from rallypoint.impl.agent.job import history_file
+from rallypoint.impl.agent.job.history_file import HistoryFile, is_users_log_dir
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 TRAINS = """
 import torch, torch.distributed as dist

@@ -10,10 +10,10 @@ from importlib.metadata import version
 import pytest
 from scripts import ScriptJob
 
-from rallypoint.impl.workers.hooks import WorkerHooks, startup_path
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.agent.workers.hooks import WorkerHooks, startup_path
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 READY = "os.write(1, b'!'); ctypes.CDLL(None).sleep(60)"

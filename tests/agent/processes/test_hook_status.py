@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from isolated_tests import in_own_process
 
 import rallypoint
-from rallypoint.impl.workers.hooks import HookedFunction, WorkerHooks
-from rallypoint.impl.workers.startup.rallypoint_hook import HOOK_VARIABLE
-from rallypoint.model.workers.status import WorkerStatus
+from rallypoint.impl.agent.workers.hooks import HookedFunction, WorkerHooks
+from rallypoint.impl.agent.workers.startup.rallypoint_hook import HOOK_VARIABLE
+from rallypoint.model.agent.workers.status import WorkerStatus
 from rallypoint.testing.contracts.drivers.isolation import (
     await_that,
     read_file,

@@ -15,9 +15,9 @@ from whole_jobs import Job
 from rallypoint.impl.agent import elastic_agent, selection
 from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.impl.agent.selection import install_agent
-from rallypoint.live.jobs.cluster import BACKENDS, C10D
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import BACKENDS, C10D
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 
@@ -212,7 +212,7 @@ def test_a_derived_agent_runs_if_it_calls_super_and_is_told_if_it_does_not():
 
 @isolated(60)
 def test_other_backends_keep_pytorchs_agent():
-    install_agent()
+    install_agent(elastic_agent.RallypointAgent)
     spec = api.WorkerSpec("default", 1, rdzv_handler=object(), entrypoint="true")
     agent = launcher.LocalElasticAgent(spec=spec, logs_specs=DefaultLogsSpecs())
     assert [
@@ -225,7 +225,7 @@ def test_other_backends_keep_pytorchs_agent():
 @pytest.mark.parametrize("backend", ["c10d", C10D])
 @isolated(60)
 def test_a_patch_on_the_launchers_agent_class_is_used(backend):
-    install_agent()
+    install_agent(elastic_agent.RallypointAgent)
     config = launcher.LaunchConfig(1, 1, 1, run_id="job", rdzv_backend=backend, rdzv_endpoint="127.0.0.1:0")
     with mock.patch.object(launcher.LocalElasticAgent, "run", side_effect=KeyError), pytest.raises(KeyError):
         launcher.elastic_launch(config, "true")()

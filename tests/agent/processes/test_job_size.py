@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters, RendezvousStateError
 
+from rallypoint.impl.agent.job.record import JobStore
+from rallypoint.impl.agent.job.size import check_job_size
 from rallypoint.impl.dynamic import wire
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.job.record import JobStore
-from rallypoint.impl.job.size import check_job_size
+from rallypoint.model.agent.job.record import Member
+from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.core.size import ROSTER_ON_ETCD2, ROSTER_ON_ETCD3, SHARED_STATE
 from rallypoint.model.dynamic.document import Document
-from rallypoint.model.job.record import Member
-from rallypoint.model.job.roster import Roster
 from rallypoint.testing import JobSpec
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from torch.distributed import HashStore
 
-from rallypoint.impl.job.problems import Problems
-from rallypoint.impl.job.record import JobStore
-from rallypoint.model.job.evidence import OWN, Evidence, Failure
-from rallypoint.model.job.fates import Fates
-from rallypoint.model.job.machine.values import Problem, SaveStatus, Trouble
-from rallypoint.model.job.record import FINISHED, LEFT, Member, Record
-from rallypoint.model.job.roster import Roster
+from rallypoint.impl.agent.job.problems import Problems
+from rallypoint.impl.agent.job.record import JobStore
+from rallypoint.model.agent.job.evidence import OWN, Evidence, Failure
+from rallypoint.model.agent.job.fates import Fates
+from rallypoint.model.agent.job.machine.values import Problem, SaveStatus, Trouble
+from rallypoint.model.agent.job.record import FINISHED, LEFT, Member, Record
+from rallypoint.model.agent.job.roster import Roster
 
 
 @pytest.mark.parametrize("report", ["", FINISHED, LEFT])

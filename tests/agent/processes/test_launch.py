@@ -11,7 +11,7 @@ import pytest
 
 from rallypoint.impl.agent import launch
 from rallypoint.impl.agent.launch import describe_launch
-from rallypoint.model.job.identity import Launch, merge_launches, runs_other_command, why_another_job
+from rallypoint.model.agent.job.identity import Launch, merge_launches, runs_other_command, why_another_job
 
 FIRST = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))
 LATER = FIRST + timedelta(days=2, minutes=37, seconds=5)

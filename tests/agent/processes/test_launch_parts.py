@@ -23,8 +23,8 @@ from isolated_tests import in_own_process
 from rallypoint.impl.agent import environment, launch, launch_line, output, patches, private_names, stable_repr
 from rallypoint.impl.agent.private_names import PrivateName
 from rallypoint.impl.core.log import logger
+from rallypoint.model.agent.job.identity import Launch, runs_other_command
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.job.identity import Launch, runs_other_command
 
 _T = TypeVar("_T")
 

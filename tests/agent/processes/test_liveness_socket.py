@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from rallypoint.impl.job.liveness import LivenessSocket, is_port_free
+from rallypoint.impl.agent.job.liveness import LivenessSocket, is_port_free
 
 
 def test_a_node_without_a_free_port_announces_none():

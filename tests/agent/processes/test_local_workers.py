@@ -19,11 +19,11 @@ from torch.distributed.launcher import api as launcher
 from rallypoint.impl.agent import elastic_agent, patches
 from rallypoint.impl.agent.patches import replaced
 from rallypoint.impl.agent.selection import install_agent
-from rallypoint.impl.workers import hangs, workers
-from rallypoint.impl.workers.workers import LocalWorkers
-from rallypoint.model.job.evidence import HUNG, OWN, WAITED, Evidence, Failure
-from rallypoint.model.workers.status import Sample, Usage, WorkerStatus
-from rallypoint.model.workers.stopping import SIGINT, SIGTERM, Stop
+from rallypoint.impl.agent.workers import hangs, workers
+from rallypoint.impl.agent.workers.workers import LocalWorkers
+from rallypoint.model.agent.job.evidence import HUNG, OWN, WAITED, Evidence, Failure
+from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
+from rallypoint.model.agent.workers.stopping import SIGINT, SIGTERM, Stop
 from rallypoint.testing.contracts.drivers.isolation import read_log
 
 FIRST_RANK = 8
@@ -200,7 +200,7 @@ def test_the_launcher_gets_our_agent_unless_the_program_has_chosen_one(installed
     }.get(installed, LocalElasticAgent)
     vars(launcher)["LocalElasticAgent"] = before
     for _ in range(2 if installed == "ours" else 1):
-        install_agent()
+        install_agent(elastic_agent.RallypointAgent)
     after = vars(launcher)["LocalElasticAgent"]
     assert (after is before) == (installed in ("a subclass of ours", "another"))
     assert getattr(after, "keywords", None) == getattr(before, "keywords", None)

@@ -10,9 +10,9 @@ import pytest
 from whole_jobs import Job
 
 from rallypoint.impl.agent.elastic_agent import RallypointAgent
-from rallypoint.live.processes.network import isolated
+from rallypoint.model.agent.job.roster import MAX_HISTORY_ROUNDS
 from rallypoint.model.core import codec
-from rallypoint.model.job.roster import MAX_HISTORY_ROUNDS
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 # A request that another thread has in flight adds about 20 blocks to a count. One block per round must exceed that.

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from torch.distributed import run
 from torch.distributed.elastic.rendezvous.utils import _parse_rendezvous_config
 
-from rallypoint.impl import torchrun
+from rallypoint.impl.agent import torchrun
 from rallypoint.impl.agent.mistakes import _find_invalid_values, find_mistakes
 from rallypoint.impl.core.options import read_options
 

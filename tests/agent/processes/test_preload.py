@@ -10,8 +10,8 @@ import pytest
 from scripts import ScriptJob
 from test_processes import is_alive
 
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from scripts import ScriptJob
 
-from rallypoint.impl.workers.startup.rallypoint_environment import LIGHTNING_STATEMENT
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.agent.workers.startup.rallypoint_environment import LIGHTNING_STATEMENT
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 IS_SPARE = "(b'RANK' not in os.environ._data)"
 LIBRARIES = {

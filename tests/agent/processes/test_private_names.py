@@ -11,8 +11,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
-from rallypoint.impl import torchrun
-from rallypoint.impl.agent import elastic_agent
+from rallypoint.impl.agent import elastic_agent, torchrun
 from rallypoint.impl.agent.patches import find_foreign_methods
 from rallypoint.impl.agent.private_names import AGENT, PRIVATE_NAMES
 from rallypoint.model.errors import UnusableError

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.impl.workers import guard as guard_program
-from rallypoint.impl.workers.fencing import Guard, await_orphaned_guards
-from rallypoint.impl.workers.hooks import startup_path
-from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.live.processes.child import wait_until
+from rallypoint.impl.agent.workers import guard as guard_program
+from rallypoint.impl.agent.workers.fencing import Guard, await_orphaned_guards
+from rallypoint.impl.agent.workers.hooks import startup_path
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
+from rallypoint.testing.processes.child import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.ci
 WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
 AGENT = f"""
 import os, signal, subprocess, sys, time
-from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.processes import WorkerProcesses
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 guard = Guard()
 processes = WorkerProcesses(guard)
 worker = subprocess.Popen(["sh", "-c", {WORKER!r}], stdin=subprocess.PIPE, start_new_session=True)
@@ -102,8 +102,8 @@ def test_the_kernel_kills_a_worker_whose_agent_and_guard_are_both_dead(before):
 
 DYING_AGENT = """
 import os, signal, socket, subprocess, sys
-from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.processes import WorkerProcesses
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 listener = socket.socket(fileno=int(sys.argv[1]))
 processes = WorkerProcesses(Guard(listener, "node", sys.argv[2]))
 script = "trap 'echo saving; read done; exit' TERM; kill -STOP $$; while :; do sleep 0.05; done"
@@ -230,6 +230,6 @@ def test_a_child_that_is_too_new_to_be_listed_gets_the_signal_of_its_worker(guar
         processes.watch({0: worker.pid}, {})
         child = int(worker.stdout.readline())
         with monkeypatch.context() as patch:
-            patch.setattr("rallypoint.impl.workers.guard.list_processes", list)
+            patch.setattr("rallypoint.impl.agent.workers.guard.list_processes", list)
             processes.send_signal(0, signal.SIGTERM)
         assert wait_until(lambda: not is_alive(child), 30)

@@ -7,9 +7,9 @@ import pytest
 from whole_jobs import Job
 
 from rallypoint.impl.etcd3 import bell
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.proxies.proxy import V3_WATCH, Fault, FaultProxy
-from rallypoint.model.job import limits
+from rallypoint.model.agent.job import limits
+from rallypoint.testing.processes.network import isolated
+from rallypoint.testing.proxies.proxy import V3_WATCH, Fault, FaultProxy
 
 pytestmark = pytest.mark.ci
 NEVER_S = 600

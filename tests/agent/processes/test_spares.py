@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from isolated_tests import in_own_process
 
+from rallypoint.impl.agent.workers.spares import Command, Spares
 from rallypoint.impl.core.options import SCRIPT_IMPORTS
-from rallypoint.impl.workers.spares import Command, Spares
 from rallypoint.testing.contracts.drivers.isolation import (
     await_that,
     list_children,

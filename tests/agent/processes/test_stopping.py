@@ -14,9 +14,9 @@ from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 WAITS = (

@@ -7,8 +7,8 @@ from samples import slow_except
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
-from rallypoint.live.jobs.cluster import BACKENDS
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import BACKENDS
+from rallypoint.testing.processes.network import isolated
 
 
 @pytest.mark.ci

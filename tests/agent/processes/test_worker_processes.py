@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from isolated_tests import in_own_process
 
-from rallypoint.impl.workers import gpus, procfs
+from rallypoint.impl.agent.workers import gpus, procfs
 from rallypoint.testing.contracts.drivers.isolation import (
     SLEEP,
     await_that,

@@ -24,7 +24,7 @@ class Call:
         self.cluster, self.step, module = cluster, None, cluster.program.module
         protocol, index = READERS[cluster.job.backend]
         reader, delivery = module(f"rallypoint.cli.protocols.{protocol}"), module("rallypoint.cli.operate.delivery")
-        command = module("rallypoint.model.job.commands").Command(
+        command = module("rallypoint.model.agent.job.commands").Command(
             kind, timeout_s, host or (node and cluster.host_name(node)), force
         )
 

@@ -42,7 +42,7 @@ def test_a_campaign_of_the_default_size_holds(tmp_path):
 
 @pytest.mark.ci
 def test_the_jobs_of_check_find_two_groups_if_a_refused_connection_counts_as_proof():
-    file, rule, backend = "model/job/rules.py", "return sign is not Sign.REFUSED", "rallypoint-etcd3"
+    file, rule, backend = "model/agent/job/rules.py", "return sign is not Sign.REFUSED", "rallypoint-etcd3"
     source = (PACKAGE / file).read_text()
     assert source.count(rule) == 1
     program = Program(sources={file: source.replace(rule, "return True")})

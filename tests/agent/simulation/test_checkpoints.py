@@ -13,9 +13,9 @@ from scripted_jobs import (
     start,
 )
 
-from rallypoint.model.job.limits import DEFAULT_LIMITS
+from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, Outcome
-from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
+from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
 
 every_backend = pytest.mark.parametrize("backend", EVERY_BACKEND)
 

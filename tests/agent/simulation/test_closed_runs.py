@@ -20,7 +20,7 @@ EXIT_BARRIER_S, LIFETIME_S = 300, 155
 
 def close_the_run_before(action_name, monkeypatch, afterwards=lambda: None):
     """The first node that comes to this action closes the run, as a program with the handler can."""
-    driver_class = installed_program().module("rallypoint.impl.job.driver").Driver
+    driver_class = installed_program().module("rallypoint.impl.agent.job.driver").Driver
     perform, is_closed = driver_class._perform_action, False
 
     def close_and_perform(driver, phase, action):
@@ -39,7 +39,7 @@ def start_with_a_coordinator_that_closes_the_run(cluster, monkeypatch, fault_kin
 
     def inject():
         cluster.world.call_later(0, cluster.inject, Fault(fault_kind, current_process().name, seconds))
-        installed_program().module("rallypoint.impl.job.driver").time.sleep(0.1)
+        installed_program().module("rallypoint.impl.agent.job.driver").time.sleep(0.1)
 
     close_the_run_before("PublishAssignments", monkeypatch, inject)
     for name in "AB":

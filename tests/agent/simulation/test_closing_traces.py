@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 from scripted_jobs import C10D, ETCD, ETCD3, log_of, punctual_cluster, start
 
-from rallypoint.live.traces.files import Run, parse
-from rallypoint.live.traces.record import Attempt
-from rallypoint.live.traces.replay import RejectedError, replay
-from rallypoint.live.traces.timeline import timeline
-from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation.cluster import installed_program
+from rallypoint.testing.traces.files import Run, parse
+from rallypoint.testing.traces.record import Attempt
+from rallypoint.testing.traces.replay import RejectedError, replay
+from rallypoint.testing.traces.timeline import timeline
+from rallypoint.testing.traces.validation import judge_by_tlc
 
 PROTOCOLS = [C10D, ETCD3, ETCD]
 

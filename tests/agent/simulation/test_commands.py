@@ -18,7 +18,7 @@ from scripted_jobs import (
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
-from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
+from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
 
 every_backend = pytest.mark.parametrize("backend", EVERY_BACKEND)
 
@@ -277,7 +277,7 @@ def test_a_command_never_reaches_the_next_job(backend, kind, wait_s):
 @pytest.fixture(scope="module")
 def deaf_on_host3():
     """Like a node of PyTorch, the one on host3 answers no inquiry."""
-    file, line = "impl/job/requests.py", "case WriteAnswer(answer):"
+    file, line = "impl/agent/job/requests.py", "case WriteAnswer(answer):"
     source = (PACKAGE / file).read_text()
     assert line in source
     return program_with_commands((file, source.replace(line, f'{line[:-1]} if answer.label.hostname != "host3":')))

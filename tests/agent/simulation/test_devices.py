@@ -112,8 +112,8 @@ def test_a_plain_hang_is_noticed_within_its_timeout_and_one_second():
 @pytest.mark.parametrize(
     ("file", "right", "wrong"),
     [
-        ("model/workers/failures.py", " and not status.has_runtime_error", ""),
-        ("model/workers/status.py", "status.has_graphs or ", ""),
+        ("model/agent/workers/failures.py", " and not status.has_runtime_error", ""),
+        ("model/agent/workers/status.py", "status.has_graphs or ", ""),
     ],
     ids=["a text accuses", "graphs are ignored"],
 )

@@ -32,15 +32,17 @@ class Bug(NamedTuple):
 
 
 BUGS = {
-    "the guard kills late": Bug("workers/guard.py", "float(values[0])", "float(values[0]) + 30", (*TRAINING, PAUSE)),
+    "the guard kills late": Bug(
+        "agent/workers/guard.py", "float(values[0])", "float(values[0]) + 30", (*TRAINING, PAUSE)
+    ),
     "the guard spares the children of a dead agent": Bug(
-        "workers/guard.py",
+        "agent/workers/guard.py",
         "ProcessFamily(token, agent_pid).doom(workers)",
         "pass",
         (*TRAINING, Fault(FaultKind.KILL_AGENT, "B")),
     ),
     "a new guard gets no orders": Bug(
-        "workers/fencing.py",
+        "agent/workers/fencing.py",
         'b"".join(self._orders.values())',
         'b""',
         (*TRAINING, Fault(FaultKind.KILL_GUARD, "B"), Fault(FaultKind.KILL_AGENT, "B")),
@@ -49,7 +51,7 @@ BUGS = {
         "agent/signals.py", "if skips_first else 0", "if False else 0", (*TRAINING, Fault(FaultKind.TERMINATE, "B"))
     ),
     "a lost race for the record counts as won": Bug(
-        "job/record.py",
+        "agent/job/record.py",
         "self._record_text, text) == text",
         "self._record_text, text)",
         (*map(Start, "ABC"), Settle(), *RACE),

@@ -8,7 +8,7 @@ import re
 import pytest
 from scripted_jobs import C10D, EVERY_BACKEND, log_of, punctual_cluster, start
 
-from rallypoint.model.job.messages import CHECK_STORE, NO_NEW_ROUND, REPLACE_NODES, STORE_IS_LOST
+from rallypoint.model.agent.job.messages import CHECK_STORE, NO_NEW_ROUND, REPLACE_NODES, STORE_IS_LOST
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 
 

@@ -10,8 +10,8 @@ from planted_bugs import BUGS
 from scripted_jobs import C10D, ETCD3
 
 from rallypoint.cli.main import main
-from rallypoint.model.job.events import Written
-from rallypoint.model.job.record import RUNNING
+from rallypoint.model.agent.job.events import Written
+from rallypoint.model.agent.job.record import RUNNING
 from rallypoint.testing import JobMachine
 from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome

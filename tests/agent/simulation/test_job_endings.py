@@ -38,7 +38,7 @@ def job_whose_host_has_left(monkeypatch):
     """H has failed its health command, and hosts the store for A and B."""
 
     def fail(*_):
-        raise installed_program().module("rallypoint.impl.workers.health").UnhealthyNodeError("it has failed")
+        raise installed_program().module("rallypoint.impl.agent.workers.health").UnhealthyNodeError("it has failed")
 
     monkeypatch.setattr(installed_program().module("rallypoint.impl.agent.elastic_agent"), "check_health", fail)
     with punctual_cluster(JobSpec(C10D, 2, 3, 3, {"last_call_timeout": "3", "join_timeout": "60"})) as cluster:

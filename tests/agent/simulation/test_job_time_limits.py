@@ -13,7 +13,7 @@ from scripted_jobs import (
     start,
 )
 
-from rallypoint.model.job.limits import Limits
+from rallypoint.model.agent.job.limits import Limits
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation.cluster import installed_program
 
@@ -60,7 +60,7 @@ def seconds_to_replace_a_silent_member(backend, seed):
 @every_backend
 @pytest.mark.parametrize("seed", range(3))
 def test_a_silent_member_is_replaced_within_a_second_of_its_ttl_but_for_its_guard(backend, seed, monkeypatch):
-    exchanging = installed_program().module("rallypoint.model.job.machine.exchanging")
+    exchanging = installed_program().module("rallypoint.model.agent.job.machine.exchanging")
     monkeypatch.setattr(exchanging, "find_unaccounted", lambda last, offers: ())  # So no guard is asked.
     seconds = seconds_to_replace_a_silent_member(backend, seed)
     assert TTL_S * 2 / 3 <= seconds <= TTL_S + 1  # The TTL runs from the last of three heartbeats.

@@ -8,26 +8,30 @@ from scripted_jobs import ETCD3, punctual_cluster, start
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
-from rallypoint.live.processes.network import isolated
+from rallypoint.model.agent.job.events import Planned, Sent, Written
+from rallypoint.model.agent.job.machine.recording import VERSION
+from rallypoint.model.agent.job.record import Record
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.job.events import Planned, Sent, Written
-from rallypoint.model.job.machine.recording import VERSION
-from rallypoint.model.job.record import Record
 from rallypoint.testing.campaign import Batch, play_batch
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.processes.network import isolated
 from rallypoint.testing.simulation import BACKENDS, Program
 from rallypoint.testing.simulation.loader import PACKAGE
-from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
+from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
 
 BUGS = {
     "makes another step": (
-        "model/job/machine/common.py",
+        "model/agent/job/machine/common.py",
         "LimitLifetime(node.kill_time)",
         "LimitLifetime(node.kill_time + 1)",
     ),
-    "decides otherwise": ("model/job/node.py", "restarts=record.restarts + 1", "restarts=record.restarts"),
-    "makes another plan": ("model/job/planning.py", "restarts=last.restarts,", "restarts=0,"),
-    "gave this node these ranks": ("model/job/assignments.py", "ranks=ranks,", "ranks=ranks._replace(first_rank=0),"),
+    "decides otherwise": ("model/agent/job/node.py", "restarts=record.restarts + 1", "restarts=record.restarts"),
+    "makes another plan": ("model/agent/job/planning.py", "restarts=last.restarts,", "restarts=0,"),
+    "gave this node these ranks": (
+        "model/agent/job/assignments.py",
+        "ranks=ranks,",
+        "ranks=ranks._replace(first_rank=0),",
+    ),
 }
 
 
@@ -59,7 +63,7 @@ def test_a_planted_bug_is_rejected(problem):
 
 @pytest.mark.ci
 def test_the_steps_of_an_earlier_machine_count_until_it_decides_otherwise():
-    edits = BUGS["makes another step"], ("model/job/machine/recording.py", f"VERSION = {VERSION}", "VERSION = 1")
+    edits = BUGS["makes another step"], ("model/agent/job/machine/recording.py", f"VERSION = {VERSION}", "VERSION = 1")
     sources = {file: (PACKAGE / file).read_text().replace(old, new) for file, old, new in edits}
     earlier, today = (validate_random_jobs(BACKENDS[:1], 2, program) for program in (Program(sources=sources), None))
     assert (earlier.verdict, earlier.problems) == ("holds", ())

@@ -115,7 +115,7 @@ def test_parked_workers_wait_for_a_node_beyond_their_lifetime():
 
 
 def test_the_checks_find_an_agent_that_keeps_workers_that_have_not_parked():
-    file = "model/workers/parking.py"
+    file = "model/agent/workers/parking.py"
     source, condition = (PACKAGE / file).read_text(), "if worker.word.is_parked:"
     assert condition in source
     run = train("ABC", Program(sources={file: source.replace(condition, "if worker.word.is_listening:")}))

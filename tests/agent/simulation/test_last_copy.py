@@ -159,12 +159,12 @@ def test_all_nodes_are_drained_in_turn_without_the_loss_of_a_step(job, has_handl
 
 MISTAKES = {
     "no wait for the hand-over": (
-        "model/job/holders.py",
+        "model/agent/job/holders.py",
         "return any(node.has_any",
         "return False and any(node.has_any",
     ),
-    "no wait for the step": ("model/job/machine/obeying.py", "waited_s < order.patience_s", "False"),
-    "a signal to all": ("model/job/drain.py", "stop_signal=NO_SIGNAL", "stop_signal=15"),
+    "no wait for the step": ("model/agent/job/machine/obeying.py", "waited_s < order.patience_s", "False"),
+    "a signal to all": ("model/agent/job/drain.py", "stop_signal=NO_SIGNAL", "stop_signal=15"),
 }
 
 

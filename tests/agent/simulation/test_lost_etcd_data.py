@@ -4,7 +4,7 @@ import pytest
 from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
 from test_closed_runs import lose_the_data, run_another_command_from_now_on
 
-from rallypoint.model.job.messages import MISSED_ROSTER
+from rallypoint.model.agent.job.messages import MISSED_ROSTER
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation.cluster import installed_program
 
@@ -30,7 +30,7 @@ def start_a_stranger(cluster, monkeypatch, pause_s):
 
 def keep_standbys_from_reading_the_record(monkeypatch):
     """Slow down the standbys' polling, which would otherwise miss only a job shorter than a second."""
-    monkeypatch.setattr(installed_program().module("rallypoint.impl.job.standby"), "WATCH_INTERVAL_S", 3600)
+    monkeypatch.setattr(installed_program().module("rallypoint.impl.agent.job.standby"), "WATCH_INTERVAL_S", 3600)
 
 
 def let_members_close_an_empty_store(monkeypatch):
@@ -85,7 +85,7 @@ def test_a_stranger_arrives_between_the_loss_and_the_close(backend, monkeypatch)
 
 def start_a_mixed_job(cluster, monkeypatch):
     """The members miss each other's offers, as they would miss that of a node of PyTorch."""
-    exchange = installed_program().module("rallypoint.impl.job.exchange").RankExchange
+    exchange = installed_program().module("rallypoint.impl.agent.job.exchange").RankExchange
     monkeypatch.setattr(exchange, "has_offers", lambda *_: False)
     start(cluster, "AB", standbys="S")
     assert "PyTorch's rules apply" in log_of(cluster, "A")

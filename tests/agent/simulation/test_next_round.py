@@ -16,10 +16,10 @@ from scripted_jobs import (
     start,
 )
 
-from rallypoint.model.job.fates import Fates, group_by_fate
-from rallypoint.model.job.messages import describe_changes
-from rallypoint.model.job.record import Member, Record
-from rallypoint.model.job.roster import Roster
+from rallypoint.model.agent.job.fates import Fates, group_by_fate
+from rallypoint.model.agent.job.messages import describe_changes
+from rallypoint.model.agent.job.record import Member, Record
+from rallypoint.model.agent.job.roster import Roster
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 

@@ -8,8 +8,8 @@ import sys
 import pytest
 from scripted_jobs import ETCD3
 
-from rallypoint.model.job.machine import life
-from rallypoint.model.job.machine.phases import Errand
+from rallypoint.model.agent.job.machine import life
+from rallypoint.model.agent.job.machine.phases import Errand
 from rallypoint.testing import Fault, FaultKind, JobSpec, Settle, Start, Wait
 from rallypoint.testing.campaign import simulate
 from rallypoint.testing.schedule import Schedule
@@ -29,7 +29,7 @@ print(bool(compare(graph, spaces.graph(config))))
 VALIDATE_STEPS = """
 from rallypoint.testing import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.tla.tools.trace_job import parse_trace, validate_jobs
+from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
 with SimulatedCluster(JobSpec("rallypoint-etcd3", 1, 1, conf={"outage_timeout": "20"})) as cluster:
     traces = cluster.record_traces()
     for name in "AS":
@@ -42,7 +42,7 @@ print(validate_jobs([[parse_trace(name, bytes(text)) for name, text in traces.it
 
 
 def plant(package, file, right, wrong):
-    path = package / "model/job/machine" / file
+    path = package / "model/agent/job/machine" / file
     assert path.read_text().count(right) == 1
     path.write_text(path.read_text().replace(right, wrong))
 
@@ -83,6 +83,6 @@ def test_tlc_rejects_the_steps_of_a_wrong_machine_although_their_replay_agrees(t
 
 
 def test_the_specification_names_the_phases_of_the_machine():
-    definition = (PACKAGE / "tla/Job.tla").read_text().partition("StatesOf(phase) ==")[2].partition("OTHER")[0]
+    definition = (PACKAGE / "tla/agent/Job.tla").read_text().partition("StatesOf(phase) ==")[2].partition("OTHER")[0]
     phases = {phase.__name__ for phase in life.TABLE if not issubclass(phase, Errand)}
     assert set(re.findall(r'"([A-Z]\w+)"', definition)) == phases - {"Stopping", "ShutOut", "Mixed"} | {"Queuing"}

@@ -6,10 +6,10 @@ import pytest
 from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
 
 from rallypoint.impl.core.version import RELEASE
+from rallypoint.model.agent.job.record import INTERRUPTED, RUNNING, Record, decode_record, encode_record
 from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.core.release import Release
 from rallypoint.model.errors import BrokenDocumentError
-from rallypoint.model.job.record import INTERRUPTED, RUNNING, Record, decode_record, encode_record
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
@@ -22,7 +22,7 @@ def job(backend, min_nodes, max_nodes):
 
 
 def start_with(release, cluster, names):
-    with patch.object(installed_program().module("rallypoint.impl.job.driver"), "RELEASE", release):
+    with patch.object(installed_program().module("rallypoint.impl.agent.job.driver"), "RELEASE", release):
         for name in names:
             cluster.start_node(name)
         cluster.advance(0.3)
@@ -58,7 +58,7 @@ def test_before_the_first_round_the_older_node_is_refused(backend):
 
 
 def test_a_node_refuses_the_ranks_from_a_coordinator_that_compares_no_protocols():
-    planning = installed_program().module("rallypoint.model.job.planning")
+    planning = installed_program().module("rallypoint.model.agent.job.planning")
     with job(ETCD3, 2, 2) as cluster, patch.object(planning, "find_release_conflict", lambda offers: None):
         start_with(OLDER, cluster, "A")
         cluster.start_node("X")
@@ -70,7 +70,7 @@ def test_a_standby_that_has_come_before_the_first_record_is_refused():
     with job(ETCD3, 1, 1) as cluster:
         start_with(OLDER, cluster, "A")
         seconds_until_training(cluster, "A")
-        arriving = installed_program().module("rallypoint.model.job.machine.arriving")
+        arriving = installed_program().module("rallypoint.model.agent.job.machine.arriving")
         with patch.object(arriving, "describe_other_options", lambda setup, found: ""):
             cluster.start_node("X")
             cluster.advance(5)

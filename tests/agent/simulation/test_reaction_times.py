@@ -6,7 +6,7 @@ from traceback import walk_stack
 import pytest
 from scripted_jobs import C10D, ETCD3, log_of, punctual_cluster, seconds_until_training, start
 
-from rallypoint.model.job import limits
+from rallypoint.model.agent.job import limits
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 
 pytestmark = pytest.mark.ci

@@ -12,8 +12,8 @@ from test_commands import Call, job
 
 from rallypoint.cli.status.metrics import history_exposition
 from rallypoint.cli.status.page import draw_page
-from rallypoint.live.history.jobs import WRITE_DELAY_S
-from rallypoint.model.job.history import find_alive_interval_s
+from rallypoint.history.jobs import WRITE_DELAY_S
+from rallypoint.model.agent.job.history import find_alive_interval_s
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
 from rallypoint.testing.invariants.promises.reports import read_accounts
 from rallypoint.testing.simulation.kernel import EPOCH

@@ -13,10 +13,10 @@ import pytest
 
 from rallypoint.impl.etcd_server import find_free_port
 from rallypoint.impl.server.cluster import EtcdCluster
-from rallypoint.live.proxies.proxy import FaultProxy
 from rallypoint.testing.calls import real
 from rallypoint.testing.calls.simulated import SimulatedTestbed
 from rallypoint.testing.calls.wire import Call, Request, Stall, Symptom
+from rallypoint.testing.proxies.proxy import FaultProxy
 
 pytestmark = pytest.mark.ci
 FOLLOWER, PATIENCE_S = 1, 30

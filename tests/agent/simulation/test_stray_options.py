@@ -5,10 +5,10 @@ import re
 import pytest
 from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
 
-from rallypoint.model.job.planning import REFUSE, plan_round
-from rallypoint.model.job.ranks import Offer
-from rallypoint.model.job.record import INTERRUPTED, Member, Record
-from rallypoint.model.job.rules import Rules
+from rallypoint.model.agent.job.planning import REFUSE, plan_round
+from rallypoint.model.agent.job.ranks import Offer
+from rallypoint.model.agent.job.record import INTERRUPTED, Member, Record
+from rallypoint.model.agent.job.rules import Rules
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
 

@@ -60,7 +60,7 @@ class Script:
         backend = self.cluster.job.backend
         options = {"timeout": NEVER_S, "last_call_timeout": NEVER_S, **heartbeat_timeout(backend, ttl_s), **options}
         parameters = RendezvousParameters(backend, self.cluster.endpoint, "job", min_nodes, max_nodes, **options)
-        return getattr(self.impl("torchrun"), backend.replace("-", "_"))()(parameters)
+        return getattr(self.impl("agent.torchrun"), backend.replace("-", "_"))()(parameters)
 
     def meet(self, *handlers):
         ranks = []

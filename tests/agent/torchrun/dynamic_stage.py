@@ -23,7 +23,7 @@ from rallypoint.impl.dynamic_rendezvous import DynamicRendezvousHandler
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.live.processes.network import PORT
+from rallypoint.testing.processes.network import PORT
 
 BACKENDS = ("rallypoint-c10d", "rallypoint-etcd-v2")
 PLAIN = {"rallypoint-c10d": "c10d", "rallypoint-etcd-v2": "etcd-v2"}

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.jobs.idle import Agents
-from rallypoint.live.processes import namespaces
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import PORT, NoNetworkError, isolated
+from rallypoint.testing.jobs.idle import Agents
+from rallypoint.testing.processes import namespaces
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import PORT, NoNetworkError, isolated
 
 
 def test_a_network_of_its_own_has_loopback_and_free_ports() -> None:

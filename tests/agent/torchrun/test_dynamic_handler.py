@@ -41,9 +41,9 @@ from rallypoint.impl.core.errors import JobSucceededError
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.dynamic.kv import ABORT_CHECK_INTERVAL_S
 from rallypoint.impl.dynamic.wire import unpickle_state
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
-from rallypoint.model.job import NODE_FAILED
+from rallypoint.model.agent.job import NODE_FAILED
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 SOON = 30  # seconds for what must happen; a STEADY node is lost only after twice as long
 both = pytest.mark.parametrize("backend", [BACKENDS[0], pytest.param(BACKENDS[1], marks=pytest.mark.ci)])

@@ -22,13 +22,13 @@ from rallypoint.impl.dynamic.host import TcpStoreBackend
 from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, LeaderClient, heartbeat_key
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import PORT, isolated
 from rallypoint.model.core.codec import encode
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import LeaderLease
 from rallypoint.model.dynamic.store import Swap
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import PORT, isolated
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"

@@ -17,11 +17,11 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.dynamic import client as dynamic_client
 from rallypoint.impl.transport.tcpstore import serve
-from rallypoint.live.jobs.idle import Agents
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import PORT, isolated
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
+from rallypoint.testing.jobs.idle import Agents
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import PORT, isolated
 
 pytestmark = pytest.mark.ci
 C10D = "rallypoint-c10d"

@@ -15,7 +15,7 @@ from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.processes.child import wait_until
 
 
 def names_of(pid: int, server: EtcdServer, api: str, run: str) -> list[str]:

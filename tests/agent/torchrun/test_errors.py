@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from rallypoint.impl.agent.output import without_traceback
-from rallypoint.live.processes.network import ENDPOINT, isolated
+from rallypoint.testing.processes.network import ENDPOINT, isolated
 
 TYPO = "--rdzv-conf=join_timout=1", "ValueError: unknown rendezvous option join_timout (did you mean join_timeout?)"
 ALONE = "--rdzv-conf=join_timeout=1", "RendezvousTimeoutError: run 'none': rendezvous timed out"

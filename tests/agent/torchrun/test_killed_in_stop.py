@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from samples import slow_except
 
-from rallypoint.impl.workers.fencing import await_orphaned_guards
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import ENDPOINT, isolated
+from rallypoint.impl.agent.workers.fencing import await_orphaned_guards
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import ENDPOINT, isolated
 
 pytestmark = pytest.mark.ci
 
@@ -47,8 +47,8 @@ for round in rounds({"loss": 0}, backend="gloo"):
 }
 SLEEPING_AGENT = """
 import time
-from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.guard import create_token
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.guard import create_token
 guard, token = Guard(run_id="shared"), create_token()
 guard.tell("round", token)
 guard.set_deadline(0)

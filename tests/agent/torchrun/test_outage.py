@@ -11,7 +11,7 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from whole_jobs import ON_ETCD
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.processes.child import wait_until
 
 
 def member(backend: str, endpoint: str, run_id: str, **options: Any) -> RendezvousHandler:

@@ -24,7 +24,7 @@ from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 
 @pytest.fixture

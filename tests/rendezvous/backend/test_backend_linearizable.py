@@ -19,10 +19,10 @@ from torch.distributed.elastic.rendezvous.api import RendezvousConnectionError
 from rallypoint.impl import etcd_rendezvous_backend
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.mutants.faults import _written_without_token
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 from rallypoint.model.register import operation
 from rallypoint.testing.linearizability import Call, Result, is_linearizable
+from rallypoint.testing.mutants.faults import _written_without_token
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 CALLS = 8  # per client
 TIMEOUT = 1  # seconds for one call of the backend

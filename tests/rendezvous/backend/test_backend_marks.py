@@ -17,8 +17,8 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.live.proxies.proxy import Fault, is_write
 from rallypoint.testing.calls.wire import MAX_REQUESTS_PER_S
+from rallypoint.testing.proxies.proxy import Fault, is_write
 
 TIMEOUT_S = 4
 

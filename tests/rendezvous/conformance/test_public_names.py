@@ -14,7 +14,7 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError, Rendezvou
 from rallypoint.impl import etcd_rendezvous
 from rallypoint.impl.etcd.pytorch_methods import PHASES
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.processes.child import wait_until
 
 # PyTorch's constructor starts a thread that fails at once on etcd 3.5 (defect L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

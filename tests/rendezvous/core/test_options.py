@@ -15,12 +15,12 @@ import pytest
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
+from rallypoint.impl.agent.torchrun import with_own_id
 from rallypoint.impl.core.options import NO_ID, is_drawn_id, resolve_run_id
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 from rallypoint.impl.etcd_options import OPTIONS, TTLS, options_table, settings_of
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous, create_rdzv_handler, rendezvous_parameters
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.torchrun import with_own_id
 from rallypoint.impl.transport.etcd_access import access_of
 from rallypoint.model.etcd.worker import Rules
 

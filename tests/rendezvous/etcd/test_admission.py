@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from rallypoint.live.traces.replay import RejectedError, replay
-from rallypoint.live.traces.timeline import timeline
 from rallypoint.testing import EtcdMachine, Fault, FaultKind, Wait
 from rallypoint.testing.schedule import Advance, Call, Method, Until
+from rallypoint.testing.traces.replay import RejectedError, replay
+from rallypoint.testing.traces.timeline import timeline
 from rallypoint.tla.tools.trace import validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 

@@ -16,7 +16,6 @@ from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
-from rallypoint.live.proxies.proxy import Fault, FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (
     NOT_A_FILE,
@@ -37,6 +36,7 @@ from rallypoint.model.etcd.store import (
     Snapshot,
     Store,
 )
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy
 
 
 def soon(seconds: float = 60.0) -> float:

@@ -17,12 +17,12 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import EtcdHttp, Refusal
 from rallypoint.impl.transport.etcd_keys import joined_key
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.worker import Worker
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any
 
 Make = Callable[..., EtcdRendezvousHandler]
 

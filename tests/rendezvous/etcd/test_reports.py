@@ -30,7 +30,7 @@ from rallypoint.impl.etcd_options import TTLS
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxies.proxy import Fault, FaultProxy
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy
 
 Make = Callable[..., EtcdRendezvousHandler]
 

@@ -31,9 +31,9 @@ from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, Refusal, parse_reply
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3 import store as model
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any
 
 Make = Callable[..., Etcd3RendezvousHandler]
 pytestmark = pytest.mark.v3

@@ -36,7 +36,7 @@ from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, is_write
+from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, is_write
 
 # The wire
 

@@ -19,8 +19,8 @@ from rallypoint.impl.store.v2 import AgentKeyValue
 from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import FORM, EtcdHttp
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_any, is_write
 from rallypoint.model.store.operation import TOMBSTONE_TTL_S
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any, is_write
 
 each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
 

@@ -15,7 +15,7 @@ from rallypoint.impl.store import exactly_once
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxies.proxy import Fault, FaultProxy, is_write
+from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_write
 
 
 @pytest.mark.covers("S-B")

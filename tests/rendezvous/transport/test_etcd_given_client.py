@@ -19,8 +19,8 @@ from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.proxies.proxy import FaultProxy, is_write
 from rallypoint.model.errors import UnusableError
+from rallypoint.testing.proxies.proxy import FaultProxy, is_write
 
 Use = Callable[[etcd.Client, str], object]
 

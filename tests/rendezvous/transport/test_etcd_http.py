@@ -21,7 +21,6 @@ from rallypoint.impl.transport.etcd_access import access_to
 from rallypoint.impl.transport.etcd_address import Access, parse_endpoints
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
-from rallypoint.live.proxies.proxy import FaultProxy
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.store import (
     Cas,
@@ -30,6 +29,7 @@ from rallypoint.model.etcd.store import (
     Get,
     Put,
 )
+from rallypoint.testing.proxies.proxy import FaultProxy
 
 
 def soon(seconds: float = 10.0) -> float:

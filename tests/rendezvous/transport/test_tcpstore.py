@@ -19,7 +19,7 @@ from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
-from rallypoint.live.processes.network import PORT, isolated
+from rallypoint.testing.processes.network import PORT, isolated
 
 SHORT = timedelta(seconds=0.3)
 HOST = """

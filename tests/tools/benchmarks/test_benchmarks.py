@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 from stored_data import stored
 
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 
 BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))

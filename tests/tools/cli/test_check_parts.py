@@ -13,8 +13,8 @@ from rallypoint.cli.check import parts as check_parts
 from rallypoint.cli.check.parts import Part, Task
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.main import main
-from rallypoint.live.processes.child import wait_until
 from rallypoint.spec.protocols import MODELLED
+from rallypoint.testing.processes.child import wait_until
 from rallypoint.tla.tools.manifest import load_manifest, select
 
 

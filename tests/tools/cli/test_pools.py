@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.processes.child import ChildError, wait_until
-from rallypoint.live.processes.parallel import NoResultError, compute_in_forks, run_in_forks
+from rallypoint.testing.processes.child import ChildError, wait_until
+from rallypoint.testing.processes.parallel import NoResultError, compute_in_forks, run_in_forks
 
 pytestmark = pytest.mark.ci
 
@@ -21,7 +21,7 @@ import mmap, os, select, signal, sys, time
 from collections import Counter
 import click
 from rallypoint.cli.main import main
-from rallypoint.live.processes import child, parallel
+from rallypoint.testing.processes import child, parallel
 
 is_signalled = mmap.mmap(-1, 1)
 

@@ -18,7 +18,7 @@ from rallypoint.cli.doctor import probes, servers
 from rallypoint.cli.doctor.command import absent_features
 from rallypoint.cli.doctor.conditions import Condition, Finding, Probe, Verdict, examine, run
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
-from rallypoint.live.processes.child import wait_until
+from rallypoint.testing.processes.child import wait_until
 
 
 def healthy() -> Finding:

@@ -103,7 +103,7 @@ def test_a_function_runs_in_a_step_or_an_invariant_that_uses_its_twin(name):
     for function, operator, state in of_our_node:
         if state or not function.file.startswith("model/"):
             continue
-        assert operator.file == f"tla/{known.protocol.module}.tla" or operator.name in known.actions, (
+        assert operator.file == known.protocol.tla_file() or operator.name in known.actions, (
             f"{function.file}:{function.name} belongs to our node, so its twin must be in {known.protocol.module}.tla."
         )
         if ran_for[function] and operator.name in known.used_by(ran_for[function]):
@@ -217,9 +217,9 @@ def test_twins_find_each_other(function, operator):
         "model/dynamic/batch.py:_place_of",
         "model/dynamic/variants.py:without",
         "model/dynamic/worker.py:_rejoin",
-        "model/job/inquiries.py:fail",
-        "model/job/machine/state.py:perform",
-        "model/job/planning.py:_refused",
+        "model/agent/job/inquiries.py:fail",
+        "model/agent/job/machine/state.py:perform",
+        "model/agent/job/planning.py:_refused",
     ],
 )
 def test_a_definition_is_not_paired_with_an_operator_that_is_only_spelled_alike(reference):

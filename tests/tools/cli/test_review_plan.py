@@ -44,8 +44,8 @@ def unchecked(results):
 @pytest.mark.parametrize("side", ["model", "specification"])
 @pytest.mark.parametrize("protocol", [*PROTOCOLS, JOB, REGISTER], ids=lambda protocol: protocol.name)
 def test_a_change_of_either_side_is_compared_with_a_crowd_and_is_proved_and_traced(protocol, side):
-    place = (f"tla/{protocol.module}.tla", "Next")
-    change = change_of(*((f"model/{protocol.name}/system.py", "initial") if side == "model" else place))
+    place = (protocol.tla_file(), "Next")
+    change = change_of(*((f"{protocol.model_folder}/system.py", "initial") if side == "model" else place))
     plan = plan_for(change)
     compared = [config for config in plan.for_tlc if config in plan.for_model]
     assert plan.crowded
@@ -79,13 +79,13 @@ def test_each_edited_entry_goes_to_tlc_however_many_there_are():
 def test_a_variant_goes_to_tlc_when_an_operator_that_it_needs_is_gone():
     config = next(it for it in reversed(MANIFEST) if it.module == "JobVariants" and it.time != "long")
     name = next(iter(config.replaced))
-    assert config in plan_for(replace(change_of("tla/Job.tla", name), after=None)).for_tlc
+    assert config in plan_for(replace(change_of("tla/agent/Job.tla", name), after=None)).for_tlc
 
 
 def test_a_branch_that_only_a_violation_takes_goes_to_tlc():
-    reading = (name for name, found in definitions_in("tla/Job.tla").items() if "UnguardedBlocks" in found.uses)
+    reading = (name for name, found in definitions_in("tla/agent/Job.tla").items() if "UnguardedBlocks" in found.uses)
     name = next(name for name in reading if name.isidentifier() and name != "UnguardedBlocks")
-    assert "job-unguarded-block" in names(plan_for(change_of("tla/Job.tla", name)).for_tlc)
+    assert "job-unguarded-block" in names(plan_for(change_of("tla/agent/Job.tla", name)).for_tlc)
 
 
 def test_an_edited_entry_that_is_too_long_does_not_pass():

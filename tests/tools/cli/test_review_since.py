@@ -153,7 +153,9 @@ def test_a_new_clause_is_on_the_first_screen_with_its_verdict(clone):
 
 @pytest.mark.slow
 def test_the_searches_alone_check_a_model_and_its_constants(clone):
-    code, report, _ = review(clone, ("model/handover/system.py", "import annotations\n", "import annotations\nX = 1\n"))
+    code, report, _ = review(
+        clone, ("model/training/handover/system.py", "import annotations\n", "import annotations\nX = 1\n")
+    )
     assert (code, report["unexecuted_lines"]) == (0, {})
 
 
@@ -396,7 +398,7 @@ def test_each_rule_of_the_dynamic_protocol_has_a_twin_and_a_clause():
 
 
 def test_checking_less_gets_a_warning():
-    config = load_manifest(ROOT / "tla/manifest_job.toml")[0]
+    config = load_manifest(ROOT / "tla/agent/manifest_job.toml")[0]
     assert list(impact.manifest_warnings([config], [replace(config, about="Other words.")])) == []
     for weaker in (
         [],

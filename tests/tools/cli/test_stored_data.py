@@ -9,11 +9,11 @@ from stored_data import stored
 
 from rallypoint.cli import replay
 from rallypoint.cli.main import main
-from rallypoint.live.model_walks.paths import ModelPath
-from rallypoint.live.model_walks.walks import Walk
+from rallypoint.model.agent.job.record import SUCCEEDED, decode_record
+from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.core.codec import decode, encode
-from rallypoint.model.job.record import SUCCEEDED, decode_record
-from rallypoint.model.job.roster import Roster
+from rallypoint.testing.model_walks.paths import ModelPath
+from rallypoint.testing.model_walks.walks import Walk
 from rallypoint.testing.schedule import Start
 
 SCHEDULES = {

@@ -18,7 +18,7 @@ from rallypoint.defects.record import AREAS, Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
-from rallypoint.live.processes import namespaces
+from rallypoint.testing.processes import namespaces
 
 
 @pytest.fixture(scope="module")

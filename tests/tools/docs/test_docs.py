@@ -30,15 +30,15 @@ from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.impl.etcd_options import settings_of
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd, find_free_port
-from rallypoint.live.processes.network import isolated
-from rallypoint.model.job.limits import DEFAULT_LIMITS
+from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
+from rallypoint.testing.processes.network import isolated
 from rallypoint.tla.tools.instances import INSTANCES
 from rallypoint.tla.tools.manifest import load_manifest
 from tools.diagrams import mermaid
 
 ROOT = Path(__file__).resolve().parents[3]
 BIN = Path(sys.executable).parent
-FOLDERS = (".", "docs/**", "spec", "model/**", "tla", "rallypoint/[nt]*/**", "tests", "benchmarks", "examples/*")
+FOLDERS = (".", "docs/**", "spec/**", "model/**", "tla", "rallypoint/[nt]*/**", "tests", "benchmarks", "examples/*")
 PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
 MANIFESTS = sorted((ROOT / "examples/kubernetes").glob("*.yaml"))
 HERE = "localhost:2379"  # where the pages have their etcd
@@ -306,7 +306,7 @@ def test_every_language_has_a_test() -> None:
 
 @pytest.mark.parametrize("block", in_language("tla"))
 def test_quoted_tla_is_in_the_specification(block: Block) -> None:
-    assert any(block.text in module.read_text() for module in (ROOT / "tla").glob("*.tla"))
+    assert any(block.text in module.read_text() for module in (ROOT / "tla").rglob("*.tla"))
 
 
 def containers(value: object) -> Iterator[dict[str, Any]]:

@@ -14,7 +14,16 @@ from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.defects.scenarios import DEFECTS
 
 ROOT = Path(__file__).resolve().parents[3]
-FOLDERS = ("docs/**", "spec", "model/**", "tla", "rallypoint/testing/invariants", "tests", "benchmarks", "examples/*")
+FOLDERS = (
+    "docs/**",
+    "spec/**",
+    "model/**",
+    "tla",
+    "rallypoint/testing/invariants",
+    "tests",
+    "benchmarks",
+    "examples/*",
+)
 PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
 CODE = re.compile(r"```.*?```|`[^`\n]*`|^    .*?$", re.S | re.M)
 UNWANTED = re.compile(r"\b(?:play(?:s|ed)?|judge[sd]?|drawn|spare|meets?|met|for ever)\b", re.I)
@@ -49,16 +58,16 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 
 
 SOURCES = (
-    *("model/*.py", "model/*/*.py", "model/job/machine/*.py", "impl/agent/*.py", "impl/job/*.py", "impl/workers/*.py"),
+    *("model/**/*.py", "impl/agent/*.py", "impl/agent/*/*.py"),
     "rallypoint/cli/check/*.py",
     "rallypoint/npu/*.py",
-    *("tla/tools/*.py", "tla/tools/prover/*.py"),
+    *("tla/tools/**/*.py",),
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),
     *(
         f"rallypoint/{folder}/*.py"
-        for folder in ("cli", "cli/conform", "cli/[!c]*", "defects", "live/traces", "live/proxies")
+        for folder in ("cli", "cli/conform", "cli/[!c]*", "defects", "testing/traces", "testing/proxies")
     ),
-    *(f"rallypoint/{folder}/*.py" for folder in ("live/model_walks", "live/mutants")),
+    *(f"rallypoint/{folder}/*.py" for folder in ("testing/model_walks", "testing/mutants")),
     "tests/*.py",
     *sorted({f"{file.parent.relative_to(ROOT)}/*.py" for file in ROOT.glob("tests/*/**/*.py")}),
 )

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from rallypoint.live.processes.child import ChildError, ChildTimeoutError, fork, wait_until
-from rallypoint.live.processes.parallel import run_in_forks
-from rallypoint.live.processes.remote import Remote
+from rallypoint.testing.processes.child import ChildError, ChildTimeoutError, fork, wait_until
+from rallypoint.testing.processes.parallel import run_in_forks
+from rallypoint.testing.processes.remote import Remote
 
 PATIENCE_S = 60
 

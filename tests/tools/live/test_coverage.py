@@ -7,11 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.model_walks import walks
-from rallypoint.live.model_walks.coverage import Coverage, Row, possible_kinds
-from rallypoint.live.model_walks.paths import UNPLAYABLE
-from rallypoint.live.model_walks.walks import PROFILES, WalksResult, judged
-from rallypoint.live.traces.record import MEET, Attempt, History, Record
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as machine
@@ -19,6 +14,11 @@ from rallypoint.model.etcd.store import Store
 from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.model.walks import Graph
+from rallypoint.testing.model_walks import walks
+from rallypoint.testing.model_walks.coverage import Coverage, Row, possible_kinds
+from rallypoint.testing.model_walks.paths import UNPLAYABLE
+from rallypoint.testing.model_walks.walks import PROFILES, WalksResult, judged
+from rallypoint.testing.traces.record import MEET, Attempt, History, Record
 
 
 def recorded(rules: Rules) -> History:

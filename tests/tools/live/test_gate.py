@@ -18,10 +18,10 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
-from rallypoint.live.proxies.gate import Gate, HeldRequest, is_watch
-from rallypoint.live.proxies.proxy import Exchange, FaultProxy
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing.handlers.etcd import purpose_of
+from rallypoint.testing.proxies.gate import Gate, HeldRequest, is_watch
+from rallypoint.testing.proxies.proxy import Exchange, FaultProxy
 
 # PyTorch's renewal of the run's directory dies in a thread of its own: etcd 3.5 refuses it (L-A).
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -7,7 +7,7 @@ import threading
 import time
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.proxies.proxy import FaultProxy
+from rallypoint.testing.proxies.proxy import FaultProxy
 
 
 class Slow(FaultProxy):

@@ -38,7 +38,7 @@ REASONS: dict[str, str] = {
     "dynamic.worker._want_confirm constant 2": "It stands in for rank 0, which confirms nothing.",
     "dynamic.system._batch_moves constant 2": "It asks for combinations of more nodes than there are, and gets none.",
     "core.codec.decode constant 1": _QUOTE,
-    "job.identity._merge constant 1": "Both callers pass tuples of equal length, so zip's strict never matters.",
+    "agent.job.identity._merge constant 1": "Both callers pass tuples of equal length, so zip's strict never matters.",
     "core.node_ids.natural_key constant 2": "Text and numbers alternate in a key, so this number only meets itself.",
-    "job.system.role_of branches 1": "It swaps the names of the two roles, and ranks depend only on who shares a role.",
+    "agent.job.system.role_of branches 1": "It swaps two roles, and ranks depend only on who shares a role.",
 }

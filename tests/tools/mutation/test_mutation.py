@@ -46,8 +46,8 @@ SAMPLES = {
         "tests": "dynamic.worker.is_leaving comparison 1",
     },
     "job": {
-        "graph": "job.rules.Rules.is_worker_failure not 1",
-        "contracts": "job.ranks.find_rank_conflict guard 1",
+        "graph": "agent.job.rules.Rules.is_worker_failure not 1",
+        "contracts": "agent.job.ranks.find_rank_conflict guard 1",
         "tests": "core.run.check_bounds guard 1",
     },
 }
@@ -96,7 +96,7 @@ def test_tlc_passes_the_correct_specification_and_kills_a_mutant(tmp_path: Path)
 
 
 def test_a_protocol_replaces_only_its_own_part_of_the_matrix(tmp_path: Path) -> None:
-    file, mutant = tmp_path / "mutation.json", Mutant("job.node", "decide", "guard", 1)
+    file, mutant = tmp_path / "mutation.json", Mutant("agent.job.node", "decide", "guard", 1)
     other = record("etcd3", Mutant("etcd3.worker", "step", "guard", 1), {"graph": "a space"})
     store(file, "job", [record("job", mutant, {})], possible=1, head={})
     store(file, "etcd3", [other], possible=1, head={})

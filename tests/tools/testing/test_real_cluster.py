@@ -11,10 +11,10 @@ import pytest
 from rallypoint.impl.etcd3.client import EtcdV3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
-from rallypoint.live.processes import tree
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import ClusterError, Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.cluster import Outcome
+from rallypoint.testing.processes import tree
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.real_host import _is_guard
 

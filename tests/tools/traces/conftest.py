@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.mutants.kills import record
-from rallypoint.live.traces.files import Run
+from rallypoint.testing.mutants.kills import record
+from rallypoint.testing.traces.files import Run
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -34,7 +34,7 @@ def folder(etcd_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory) ->
 @pytest.fixture(scope="session")
 def job(folder: Path) -> Run:
     """The recorded run, which has three nodes and a fourth that closes it."""
-    from rallypoint.live.traces.files import read_runs
+    from rallypoint.testing.traces.files import read_runs
 
     [run] = [run for run in read_runs([folder]) if run.rules.root.endswith("-job/rdzv")]
     return run

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 from rallypoint.impl.core.trace import ASK, MEET
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Poll, Told
-from rallypoint.live.traces.record import Attempt, Killed, MachinePosition, Met, Moved, Record
 from rallypoint.model import relation
 from rallypoint.model.dynamic import agent, system
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.store import Swap
 from rallypoint.model.dynamic.system import Budget, Config
 from rallypoint.model.dynamic.worker import MEMBER, Rules
+from rallypoint.testing.traces.record import Attempt, Killed, MachinePosition, Met, Moved, Record
 
 BUDGET = Budget(
     crashes=1, restarts=1, pauses=2, rejoins=6, finishes=3, failures=1, lost_replies=4, deadlines=1, lost_runs=2

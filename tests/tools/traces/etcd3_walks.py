@@ -2,11 +2,11 @@
 
 import random
 
-from rallypoint.live.traces.record import ASK, MEET, Attempt, MachinePosition, Met, Moved, Record
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await, Grant, NoLease, Revoke
 from rallypoint.model.etcd3.worker import ENDED, MEMBER, Rules, Worker
+from rallypoint.testing.traces.record import ASK, MEET, Attempt, MachinePosition, Met, Moved, Record
 
 
 class Simulation:

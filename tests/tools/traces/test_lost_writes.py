@@ -2,8 +2,6 @@
 
 import pytest
 
-from rallypoint.live.traces.record import ASK, Record
-from rallypoint.live.traces.replay import RejectedError, replay
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.store import (
     ALREADY_EXISTS,
@@ -19,6 +17,8 @@ from rallypoint.model.etcd.store import (
 )
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.model.etcd3 import worker as machine3
+from rallypoint.testing.traces.record import ASK, Record
+from rallypoint.testing.traces.replay import RejectedError, replay
 
 
 def history(*exchanges):

@@ -23,14 +23,14 @@ from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
-from rallypoint.live.traces.files import Run, read, read_runs
-from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
-from rallypoint.live.traces.replay import RejectedError, Replayed, replay
-from rallypoint.live.traces.timeline import timeline
-from rallypoint.live.traces.validation import Judgement, judge_by_tlc
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3.store import Await, Grant
 from rallypoint.model.verdicts import HOLDS
+from rallypoint.testing.traces.files import Run, read, read_runs
+from rallypoint.testing.traces.recorded import InjectedEvent, RecordedRun
+from rallypoint.testing.traces.replay import RejectedError, Replayed, replay
+from rallypoint.testing.traces.timeline import timeline
+from rallypoint.testing.traces.validation import Judgement, judge_by_tlc
 
 pytestmark = pytest.mark.v3
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from etcd3_walks import Simulation, walk
 
-from rallypoint.live.traces.record import ASK, Attempt, Record
-from rallypoint.live.traces.timeline import timeline
-from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
+from rallypoint.testing.traces.record import ASK, Attempt, Record
+from rallypoint.testing.traces.timeline import timeline
+from rallypoint.testing.traces.validation import judge_by_tlc
 
 pytestmark = pytest.mark.ci
 

@@ -17,15 +17,15 @@ from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Told
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.impl.transport.tcpstore import serve
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.traces.files import read_runs
-from rallypoint.live.traces.record import Attempt, Met, Record
-from rallypoint.live.traces.replay import RejectedError, replay
-from rallypoint.live.traces.timeline import timeline
-from rallypoint.live.traces.validation import judge_by_tlc
 from rallypoint.model.dynamic import batch, variants
 from rallypoint.model.dynamic.document import NOTHING
 from rallypoint.model.dynamic.store import Find, Swap, View
+from rallypoint.testing.processes.network import isolated
+from rallypoint.testing.traces.files import read_runs
+from rallypoint.testing.traces.record import Attempt, Met, Record
+from rallypoint.testing.traces.replay import RejectedError, replay
+from rallypoint.testing.traces.timeline import timeline
+from rallypoint.testing.traces.validation import judge_by_tlc
 
 PORT = 29400
 C10D = "rallypoint-c10d", f"127.0.0.1:{PORT}"

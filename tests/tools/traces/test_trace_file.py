@@ -19,13 +19,13 @@ from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd.rendezvous import Driver, EtcdRendezvous
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.traces.files import FIELDS, HEAD, Run, read, read_runs
-from rallypoint.live.traces.record import ASK, Met, Record
-from rallypoint.live.traces.replay import RejectedError, replay, replay_worker
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import Rules, active_version_key
 from rallypoint.model.etcd.worker import Worker
+from rallypoint.testing.traces.files import FIELDS, HEAD, Run, read, read_runs
+from rallypoint.testing.traces.record import ASK, Met, Record
+from rallypoint.testing.traces.replay import RejectedError, replay, replay_worker
 
 pytestmark = pytest.mark.ci
 

@@ -19,17 +19,17 @@ from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.connections import ConnectionPool, Reply
-from rallypoint.live.mutants import kills
-from rallypoint.live.mutants.faults import FAULTS
-from rallypoint.live.mutants.kills import MutantResult
-from rallypoint.live.mutants.trace_mutants import TRACE_MUTANTS
-from rallypoint.live.traces.files import Run, read_runs
-from rallypoint.live.traces.generated import traces
-from rallypoint.live.traces.record import Attempt, Met
-from rallypoint.live.traces.validation import judge_runs
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import active_version_key
 from rallypoint.model.verdicts import HOLDS
+from rallypoint.testing.mutants import kills
+from rallypoint.testing.mutants.faults import FAULTS
+from rallypoint.testing.mutants.kills import MutantResult
+from rallypoint.testing.mutants.trace_mutants import TRACE_MUTANTS
+from rallypoint.testing.traces.files import Run, read_runs
+from rallypoint.testing.traces.generated import traces
+from rallypoint.testing.traces.record import Attempt, Met
+from rallypoint.testing.traces.validation import judge_runs
 from rallypoint.tla.tools import trace as tlc_trace
 from rallypoint.tla.tools.toolchain import Java
 from rallypoint.tla.tools.trace import Item, validate

@@ -12,10 +12,10 @@ from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
 
 from rallypoint.defects.stage import CONSTANTS
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.traces.record import MEET, History, Met, Record
-from rallypoint.live.traces.replay import RejectedError, replay
-from rallypoint.live.traces.timeline import timeline
 from rallypoint.model.etcd.rules import HARDENING, Rules
+from rallypoint.testing.traces.record import MEET, History, Met, Record
+from rallypoint.testing.traces.replay import RejectedError, replay
+from rallypoint.testing.traces.timeline import timeline
 from rallypoint.tla.tools.trace import Validated, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 

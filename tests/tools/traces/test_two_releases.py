@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.live.traces.files import read_runs
-from rallypoint.live.traces.validation import judge_runs
 from rallypoint.model.verdicts import HOLDS, VIOLATED
+from rallypoint.testing.traces.files import read_runs
+from rallypoint.testing.traces.validation import judge_runs
 
 pytestmark = pytest.mark.ci
 

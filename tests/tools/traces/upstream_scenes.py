@@ -13,9 +13,9 @@ from wiretap import Called, Tap, history
 
 from rallypoint.defects.stage import UPSTREAM, Attempt, Side, wait_until, writes
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.proxies.proxy import Fault
-from rallypoint.live.traces.record import History, Met
 from rallypoint.model.etcd.rules import Rules, upstream
+from rallypoint.testing.proxies.proxy import Fault
+from rallypoint.testing.traces.record import History, Met
 
 PATIENCE = 40.0  # seconds; PyTorch's class sleeps for a second after most failures
 TTLS: dict[str, Any] = {"setup_ttl": 6, "joinable_ttl": 6, "frozen_ttl": 6, "keep_alive_ttl": 6}  # seconds

@@ -18,15 +18,15 @@ from http.client import HTTPResponse
 from types import SimpleNamespace
 from typing import TypeAlias
 
-from rallypoint.live.proxies.gate import is_renewal, is_watch
-from rallypoint.live.proxies.proxy import Exchange, Fault, FaultProxy, _Reader
-from rallypoint.live.traces.record import ASK, LEASE, MEET, Attempt, History, Met, Record
-from rallypoint.live.traces.replay import asking, ways
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import Rules, active_version_key, version_counter_key
 from rallypoint.model.etcd.store import Reply, Request
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
+from rallypoint.testing.proxies.gate import is_renewal, is_watch
+from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, _Reader
+from rallypoint.testing.traces.record import ASK, LEASE, MEET, Attempt, History, Met, Record
+from rallypoint.testing.traces.replay import asking, ways
 
 _OURS = re.compile(r"/(active_version|version_counter|v_\d+(/(alive|waiter|rank)_[^/]+)?)")
 

@@ -21,8 +21,8 @@ from hypothesis.stateful import (
 )
 from small_trainer import SmallTrainer
 
-from rallypoint.impl.checkpoints import files
-from rallypoint.impl.checkpoints.folder import NOT_ALL_RANKS
+from rallypoint.impl.training.checkpoints import files
+from rallypoint.impl.training.checkpoints.folder import NOT_ALL_RANKS
 
 OPERATIONS = st.sampled_from(range(96))  # Most saves make fewer file operations.
 

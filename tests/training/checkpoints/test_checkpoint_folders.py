@@ -16,8 +16,8 @@ from test_complete_checkpoints import latest_parts, parts, save, start, stored
 
 from benchmarks.checkpoint_operations import count_operations
 from rallypoint.checkpoints import find_checkpoint, new_checkpoint, newest_checkpoint, roll_back, step_of
-from rallypoint.impl.checkpoints import files, publishing
-from rallypoint.impl.checkpoints.owner import Owner
+from rallypoint.impl.training.checkpoints import files, publishing
+from rallypoint.impl.training.checkpoints.owner import Owner
 
 NOBODY = 65534
 

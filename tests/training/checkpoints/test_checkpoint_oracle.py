@@ -8,8 +8,8 @@ from checkpoint_machine import CheckpointMachine
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from rallypoint.impl.checkpoints import files, marks, owner
-from rallypoint.model.checkpoints.choice import Status
+from rallypoint.impl.training.checkpoints import files, marks, owner
+from rallypoint.model.training.checkpoints.choice import Status
 
 pytestmark = pytest.mark.ci
 

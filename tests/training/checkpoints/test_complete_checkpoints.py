@@ -24,8 +24,8 @@ from rallypoint.checkpoints import (
     roll_back,
     step_of,
 )
-from rallypoint.impl.workers.startup.rallypoint_hook import SAVING_FUNCTIONS
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.agent.workers.startup.rallypoint_hook import SAVING_FUNCTIONS
+from rallypoint.testing.processes.network import isolated
 
 
 class Worker:

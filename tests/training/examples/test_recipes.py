@@ -16,8 +16,8 @@ from samples import slow_except
 from scripts import ScriptJob
 
 from rallypoint.checkpoints import newest_checkpoint
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = [pytest.mark.ci, needs_frameworks]
 

@@ -16,8 +16,8 @@ from separate_hosts import BRIDGE, ETCD, create_hosts, require, shell, start_etc
 
 from rallypoint.checkpoints import newest_checkpoint
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[3] / "examples"

@@ -9,8 +9,8 @@ import pytest
 from samples import slow_except
 from surviving_jobs import SurvivingJob
 
-from rallypoint.impl.workers.first_round import FirstRound
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.agent.workers.first_round import FirstRound
+from rallypoint.testing.processes.network import isolated
 
 SCRIPT = """
 import json, multiprocessing, os, socket, subprocess, time

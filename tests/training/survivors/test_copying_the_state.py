@@ -14,9 +14,9 @@ import torch._dynamo  # Each fork would import it for its optimizer.
 from composed_training import Values, note
 from forked_workers import ForkedJob
 
-from rallypoint.impl.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
-from rallypoint.live.processes.network import isolated
-from rallypoint.model.workers.parking import Fate
+from rallypoint.impl.training.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
+from rallypoint.model.agent.workers.parking import Fate
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci

@@ -5,7 +5,7 @@ import os
 import pytest
 from surviving_jobs import KILL_NODE, KILL_WORKER, SurvivingJob
 
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 
 CREATE = "dist.init_process_group('gloo')"
 NOT_KEPT = "the workers are not kept"

@@ -11,7 +11,7 @@ from scripts import ScriptJob
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from rallypoint.checkpoints import newest_checkpoint, step_of
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[3] / "examples"

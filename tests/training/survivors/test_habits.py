@@ -8,9 +8,9 @@ import pytest
 from samples import slow_except
 from surviving_jobs import SurvivingJob
 
-from rallypoint.impl.rounds.member import UNFINISHED
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.training.rounds.member import UNFINISHED
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 TWO_WORKERS = "--nproc-per-node=2"

@@ -16,9 +16,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rallypoint.impl.rounds.groups import Groups
-from rallypoint.impl.rounds.mistakes import NO_SCHEDULER
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.training.rounds.groups import Groups
+from rallypoint.impl.training.rounds.mistakes import NO_SCHEDULER
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci

@@ -19,8 +19,8 @@ from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from rallypoint.live.processes.child import wait_until
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.child import wait_until
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from forked_workers import ForkedJob
 
+from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE, Channel
 from rallypoint.impl.core.version import RELEASE
-from rallypoint.impl.rounds import link, meeting
-from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.training.rounds import link, meeting
 from rallypoint.model.core.release import Release
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci

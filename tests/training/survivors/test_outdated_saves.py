@@ -8,8 +8,8 @@ import pytest
 from samples import slow_except
 from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive, undisturbed_weights
 
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 ETCD = "rallypoint-etcd3"
 SAVES_ON_SIGNAL = "signal.signal(signal.SIGTERM, lambda *_: (say('saved'), os._exit(1)))"

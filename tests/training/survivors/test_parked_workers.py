@@ -12,9 +12,9 @@ from samples import sized, slow_except
 from surviving_jobs import RAISE, SurvivingJob, is_alive
 
 from rallypoint.cli.main import main
-from rallypoint.impl.rounds.member import UNFINISHED
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.training.rounds.member import UNFINISHED
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 BOTH_IN_FIRST_ROUND = "last_call_timeout=60"

@@ -8,7 +8,7 @@ import pytest
 from surviving_jobs import SurvivingJob
 
 from rallypoint.cli.main import main
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 BUILDS_SLOWLY_AND_SAVES = """

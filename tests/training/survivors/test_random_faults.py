@@ -9,7 +9,7 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from surviving_jobs import KILL_NODE, KILL_WORKER, RAISE, SILENCE_NODE, SurvivingJob
 
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.slow
 FAULTS = st.tuples(

@@ -12,7 +12,7 @@ import torch._dynamo  # Each fork would import it for its optimizer.
 import torch.distributed as dist
 from forked_workers import ForkedJob
 
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci

@@ -10,10 +10,10 @@ from contextlib import closing
 import pytest
 from surviving_jobs import SurvivingJob
 
-from rallypoint.impl.rounds import link
-from rallypoint.impl.workers.channels import CHANNEL_VARIABLE, Channel
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE, Channel
+from rallypoint.impl.training.rounds import link
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 SCRIPT = """
 import json, os, time
@@ -140,7 +140,7 @@ def test_a_standbys_worker_that_asks_to_die_with_its_parent_gets_its_round():
 
 LEAVES_ITS_FOLDER = """
 import os
-from rallypoint.impl.rounds import link
+from rallypoint.impl.training.rounds import link
 
 print(os.getcwd(), flush=True)
 os.chdir("data")

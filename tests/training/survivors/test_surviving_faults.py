@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 from surviving_jobs import HANG, KILL_NODE, KILL_WORKER, RAISE, SILENCE_NODE, SurvivingJob, is_alive
 
-from rallypoint.live.jobs.cluster import C10D
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 ETCD = "rallypoint-etcd3"

@@ -13,8 +13,8 @@ from frameworks import needs_frameworks
 from resized_job import ResizedJob
 from trainer_faults import import_trainer, inject
 
-from rallypoint.impl.rounds.mistakes import NO_SCHEDULER
-from rallypoint.live.processes.network import isolated
+from rallypoint.impl.training.rounds.mistakes import NO_SCHEDULER
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds, trainer_state
 
 pytestmark = [pytest.mark.ci, needs_frameworks]

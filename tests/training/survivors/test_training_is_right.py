@@ -22,8 +22,8 @@ from samples import sized, slow_except
 from training_devices import CPUS, find_devices
 from unusual_parts import DIFFERING, KEPT, NOT_KEPT
 
-import rallypoint.impl.rounds.member  # noqa: F401  Each fork would import it, too.
-from rallypoint.live.processes.network import isolated
+import rallypoint.impl.training.rounds.member  # noqa: F401  Each fork would import it, too.
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 BODY = "in the loop's body"

@@ -13,7 +13,7 @@ from forked_workers import ForkedJob
 from frameworks import needs_frameworks
 from trainer_faults import import_trainer, inject
 
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds, trainer_state
 
 pytestmark = [pytest.mark.ci, needs_frameworks]

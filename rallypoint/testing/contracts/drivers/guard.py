@@ -19,10 +19,9 @@ from multiprocessing.connection import Connection
 
 from hypothesis import strategies as st
 
-from rallypoint.impl.workers import guard, orphans
-from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.live.processes import tree
+from rallypoint.impl.agent.workers import guard, orphans
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.testing.contracts.drivers.isolation import (
     SLEEP,
     ProcessContract,
@@ -35,6 +34,7 @@ from rallypoint.testing.contracts.drivers.isolation import (
     start_fork,
 )
 from rallypoint.testing.contracts.drivers.scripts import Script
+from rallypoint.testing.processes import tree
 
 FAMILY = """
 def start(leaves_session, leaves_parent, environment):

@@ -7,7 +7,7 @@ import os
 
 from hypothesis import strategies as st
 
-from rallypoint.impl.workers.hooks import WorkerHooks
+from rallypoint.impl.agent.workers.hooks import WorkerHooks
 from rallypoint.testing.contracts.drivers.isolation import (
     ProcessContract,
     read_log,

@@ -23,8 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from rallypoint.live.processes import tree
 from rallypoint.testing.contracts.contract import Contract
+from rallypoint.testing.processes import tree
 
 CASE_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.005

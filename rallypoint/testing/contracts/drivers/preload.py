@@ -13,9 +13,8 @@ from typing import Any, NamedTuple
 
 from hypothesis import strategies as st
 
-from rallypoint.impl.workers.hooks import startup_path
-from rallypoint.impl.workers.spares import Command, Spares
-from rallypoint.live.processes import tree
+from rallypoint.impl.agent.workers.hooks import startup_path
+from rallypoint.impl.agent.workers.spares import Command, Spares
 from rallypoint.testing.contracts.drivers.isolation import (
     POLL_INTERVAL_S,
     ProcessContract,
@@ -26,6 +25,7 @@ from rallypoint.testing.contracts.drivers.isolation import (
     start_fork,
     write_file,
 )
+from rallypoint.testing.processes import tree
 
 TORCH = "class cuda:\n    is_used = False\n    is_initialized = classmethod(lambda cls: cls.is_used)\n"
 LIGHTNING = """\

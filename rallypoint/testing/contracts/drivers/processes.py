@@ -11,10 +11,10 @@ from contextlib import closing, contextmanager
 
 from hypothesis import strategies as st
 
-from rallypoint.impl.workers import guard, procfs
-from rallypoint.impl.workers.fencing import Guard
-from rallypoint.impl.workers.processes import WorkerProcesses
-from rallypoint.model.workers.stopping import Reach
+from rallypoint.impl.agent.workers import guard, procfs
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
+from rallypoint.model.agent.workers.stopping import Reach
 from rallypoint.testing.contracts.drivers.isolation import (
     ProcessContract,
     await_that,

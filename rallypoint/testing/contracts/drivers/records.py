@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from rallypoint.impl.agent import stable_repr
-from rallypoint.impl.job.record import JobStore
-from rallypoint.impl.workers.log_folders import LogFolders
+from rallypoint.impl.agent.job.record import JobStore
+from rallypoint.impl.agent.workers.log_folders import LogFolders
 from rallypoint.testing.contracts.contract import Contract
 from rallypoint.testing.contracts.drivers.isolation import ProcessContract, write_file
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
-from rallypoint.impl.workers.hooks import startup_path
+from rallypoint.impl.agent.workers.hooks import startup_path
 from rallypoint.testing.contracts.drivers.isolation import write_file
 
 PRELUDE = """\

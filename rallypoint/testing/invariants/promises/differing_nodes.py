@@ -61,7 +61,7 @@ def saves(history: History) -> list[Activity]:
     return _activities(history, None)
 
 
-@excuse("model/job/machine/saving.py")
+@excuse("model/agent/job/machine/saving.py")
 def fault_cut_the_save(history: History, save: Activity) -> bool:
     """A save may be cut short if a fault strikes around that time, because it then gets only the time of a stop."""
     return any(fault.kind is not FaultKind.SAVE for _, fault in history.faults_affecting(save.began_at, save.ends_at))

@@ -48,7 +48,7 @@ def silent_members(history: History) -> Iterator[Reaction]:
             yield silence
 
 
-@excuse("model/job/machine/regrouping.py")
+@excuse("model/agent/job/machine/regrouping.py")
 def node_was_left_over(history: History, reaction: Reaction) -> bool:
     """The reaction may come at another time if ``node_unit`` leaves a node over, because the members may be joining
     again for that node when the fault strikes.

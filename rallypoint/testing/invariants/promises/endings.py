@@ -61,13 +61,13 @@ def exit_code_was_fatal(history: History, name: str) -> bool:
     return any(history.is_fatal_exit(incident.fault) for incident in history.incidents)
 
 
-@excuse("model/job/machine/leaving.py")
+@excuse("model/agent/job/machine/leaving.py")
 def store_host_was_terminated(history: History, name: str) -> bool:
     """A healthy node may fail after the store's host got SIGTERM, because the job's state ends with that agent."""
     return any(incident.fault.kind is FaultKind.TERMINATE for incident in history.store_losses())
 
 
-@excuse("model/job/machine/starting.py")
+@excuse("model/agent/job/machine/starting.py")
 def rank_0_was_never_reached(history: History, name: str) -> bool:
     """A node that has never trained may give up after partitions of 20 s, because it takes ``MASTER_ADDR`` for
     unreachable.
@@ -124,7 +124,7 @@ def too_few_nodes_and_no_restart(history: History, name: str) -> bool:
     return False
 
 
-@excuse("model/job/machine/running.py")
+@excuse("model/agent/job/machine/running.py")
 def outage_and_no_restart(history: History, name: str) -> bool:
     """With no restart left, a node may fail if the store is lost or its workers fail during an outage. Without a roll
     call, it cannot tell a lost peer from a failure.
@@ -243,7 +243,7 @@ def only_cut_off_nodes_exited(history: History, name: str) -> bool:
     return name not in own_exits(history) and not _can_finish(history) and _only_cut_off_nodes_exited(history)
 
 
-@excuse("model/job/machine/starting.py")
+@excuse("model/agent/job/machine/starting.py")
 def newcomer_gave_up_alone(history: History, name: str) -> bool:
     """The other nodes may go on if a node has exited because it never reached ``MASTER_ADDR``, which does not end the
     job. If MIN of them remain, they must still exit once their training is over.

@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from rallypoint.live.traces.files import Run, Source, parse
-from rallypoint.live.traces.record import MEET, Record
-from rallypoint.live.traces.replay import RejectedError, replay, replay_each_worker
 from rallypoint.model.etcd3.store import Txn
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.invariants.definition import Promises, excuse
@@ -15,6 +12,9 @@ from rallypoint.testing.invariants.history import History
 from rallypoint.testing.invariants.promises.endings import nodes_that_must_exit
 from rallypoint.testing.invariants.situations import shared, whole_job
 from rallypoint.testing.simulation import SimulatedCluster
+from rallypoint.testing.traces.files import Run, Source, parse
+from rallypoint.testing.traces.record import MEET, Record
+from rallypoint.testing.traces.replay import RejectedError, replay, replay_each_worker
 
 REQUESTS = Promises()
 

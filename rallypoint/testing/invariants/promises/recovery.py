@@ -113,7 +113,7 @@ def worker_failed(history: History, training: Training) -> bool:
     return _has_kind((incident for incident in training.incidents if incident.end >= started_at), *WORKER_FAULTS)
 
 
-@excuse("model/job/machine/running.py")
+@excuse("model/agent/job/machine/running.py")
 def outages_added_up(history: History, training: Training) -> bool:
     """Workers may be stopped after several lasting faults in close succession, because the agent counts them as one
     longer outage.
@@ -122,7 +122,7 @@ def outages_added_up(history: History, training: Training) -> bool:
     return len(outages) > 1 and not _is_one_hang_of_host(history, training.lasting)
 
 
-@excuse("model/job/machine/regrouping.py")
+@excuse("model/agent/job/machine/regrouping.py")
 def members_joined_again_on_a_slow_store(history: History, training: Training) -> bool:
     """Workers may be stopped if the store is slow while ``node_unit`` leaves a node over. The members join again for
     that node, and one of them may be too late.
@@ -130,7 +130,7 @@ def members_joined_again_on_a_slow_store(history: History, training: Training) -
     return _has_kind(training.lasting, FaultKind.STORE_SLOW) and history.has_bench(training.group)
 
 
-@excuse("model/job/machine/probing.py")
+@excuse("model/agent/job/machine/probing.py")
 def member_was_refused_and_silent(history: History, training: Training) -> bool:
     """A member may count as lost if a firewall refuses all its connections, or its liveness connection while it cannot
     answer through the store. It then looks like a killed agent.
@@ -210,7 +210,7 @@ def trainings_without_a_loss(history: History) -> list[Training]:
     return [training for training in found if not _has_kind(training.incidents, *FATAL_FAULTS, *WORKER_FAULTS)]
 
 
-@excuse("model/job/machine/regrouping.py")
+@excuse("model/agent/job/machine/regrouping.py")
 def members_joined_again(history: History, training: Training) -> bool:
     """Members may lose sight of each other, and send more requests, if ``node_unit`` leaves a node over. They join
     again for that node while their workers go on.
@@ -311,7 +311,7 @@ def unit_was_incomplete(history: History, member: Survivor) -> bool:
     return has_no_room and not staying <= after.nodes.keys()
 
 
-@excuse("model/job/admission.py")
+@excuse("model/agent/job/admission.py")
 def several_nodes_came_for_one_place(history: History, member: Survivor) -> bool:
     """A member may be displaced if a place is vacant and new nodes arrive during the restart, because the rendezvous
     admits whoever comes first. Standbys register anew for each round, so they also count as new if a round breaks while

@@ -6,10 +6,10 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rallypoint.live.history.jobs import Job, find_jobs
-from rallypoint.model.job import FAILED, SUCCEEDED
-from rallypoint.model.job.history import STOPPED, UNKNOWN
-from rallypoint.model.job.messages import JOB_IS_STOPPED
+from rallypoint.history.jobs import Job, find_jobs
+from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.agent.job.history import STOPPED, UNKNOWN
+from rallypoint.model.agent.job.messages import JOB_IS_STOPPED
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.invariants.definition import Promises
 from rallypoint.testing.invariants.history import ROUND, Group, History, simulated_to_its_end

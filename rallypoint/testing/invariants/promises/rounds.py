@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import combinations, combinations_with_replacement
 
-from rallypoint.model.job.record import Record
+from rallypoint.model.agent.job.record import Record
 from rallypoint.testing.invariants.definition import Promises, excuse
 from rallypoint.testing.invariants.history import (
     FAILURES,
@@ -24,7 +24,7 @@ from rallypoint.testing.invariants.promises.any_rendezvous import (
 )
 from rallypoint.testing.invariants.situations import Change, changes, complete_rounds, rounds, whole_job
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.tla.tools.trace_job import count_versions
+from rallypoint.tla.tools.agent.trace_job import count_versions
 
 ROUNDS = Promises()
 
@@ -43,7 +43,7 @@ def chances_to_grow(history: History) -> Iterator[float]:
                 yield quiet_s
 
 
-@excuse("model/job/machine/leaving.py")
+@excuse("model/agent/job/machine/leaving.py")
 def host_gave_up_and_only_hosts(history: History, quiet_s: float) -> bool:
     """A job need not admit the store's host once that node has given up, with no restart left or after a fatal exit
     code. Its agent still runs only to serve the store.
@@ -143,7 +143,7 @@ def counted_changes(history: History) -> list[Change]:
     return firsts + [change for change in changes(history) if change.after.counts_failures]
 
 
-@excuse("model/job/node.py")
+@excuse("model/agent/job/node.py")
 def all_nodes_were_replaced(history: History, change: Change) -> bool:
     """The count may begin anew if no node of the last round remains and a node has started since the first fault. The
     new nodes cannot be told from a new job.
@@ -204,7 +204,7 @@ def pairs_of_rounds(history: History) -> list[Change]:
     return [Change(*pair) for pair in combinations_with_replacement(history.rounds, 2)]
 
 
-@excuse("model/job/fencing.py")
+@excuse("model/agent/job/fencing.py")
 def round_was_lost_with_the_store(history: History, change: Change) -> bool:
     """A port may be used again if the store has lost its data and no member knew of the earlier round. Such members
     cannot tell their later rounds of that port, either.

@@ -121,7 +121,7 @@ def witnessed_restarts(history: History) -> Iterator[Restart]:
             yield restart
 
 
-@excuse("model/job/machine/regrouping.py")
+@excuse("model/agent/job/machine/regrouping.py")
 def node_left_while_it_joined_again(history: History, restart: Restart) -> bool:
     """The log may name another cause if a node gets a signal while ``node_unit`` leaves a node over. A member that is
     joining again cannot announce that it leaves.

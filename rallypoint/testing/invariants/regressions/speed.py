@@ -72,7 +72,7 @@ def no_member_remained(history: History, recovery: Recovery) -> bool:
     return members.keys().isdisjoint(history.healthy_nodes(recovery.deadline))
 
 
-@excuse("model/job/fencing.py")
+@excuse("model/agent/job/fencing.py")
 def lost_worker_may_have_the_port(history: History, recovery: Recovery) -> bool:
     """Recovery may be slow if the job has a single port and a node has died. One of its workers may still use that
     port, so the job waits for the workers' lifetime.

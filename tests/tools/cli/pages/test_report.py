@@ -28,8 +28,8 @@ from rallypoint.cli.shared import spaces
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.traces.files import read_runs
-from rallypoint.live.traces.recorded import InjectedEvent, RecordedRun
+from rallypoint.testing.traces.files import read_runs
+from rallypoint.testing.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.tla.tools.manifest import load_manifest, select
 
 sys.path.extend(

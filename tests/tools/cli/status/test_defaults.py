@@ -10,8 +10,8 @@ import pytest
 from rallypoint.cli.main import main
 from rallypoint.defects.stage import OURS, Side
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.live.processes.network import isolated
-from rallypoint.live.proxies.proxy import FaultProxy
+from rallypoint.testing.processes.network import isolated
+from rallypoint.testing.proxies.proxy import FaultProxy
 
 
 def status(*arguments):

@@ -12,8 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from rallypoint.cli.main import main
 from rallypoint.cli.status.page import draw_page
-from rallypoint.live.history.files import read_files
-from rallypoint.live.history.jobs import find_jobs
+from rallypoint.history.files import read_files
+from rallypoint.history.jobs import find_jobs
 
 
 @pytest.fixture

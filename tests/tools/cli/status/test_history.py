@@ -9,8 +9,8 @@ from click.testing import CliRunner
 from whole_jobs import Job
 
 from rallypoint.cli.status.command import command
-from rallypoint.live.jobs.cluster import BACKENDS
-from rallypoint.live.processes.network import isolated
+from rallypoint.testing.jobs.cluster import BACKENDS
+from rallypoint.testing.processes.network import isolated
 
 
 @pytest.mark.ci

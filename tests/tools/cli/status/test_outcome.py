@@ -12,8 +12,8 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.cli.status.report import Member, Report
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
+from rallypoint.model.agent.job.record import STOPPED_BY_OPERATOR, Record
 from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL
-from rallypoint.model.job.record import STOPPED_BY_OPERATOR, Record
 
 
 @pytest.mark.parametrize("make", [create_rdzv_handler, create_etcd3_handler])

@@ -26,7 +26,7 @@ from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.live.processes.network import ENDPOINT, PORT, isolated
+from rallypoint.testing.processes.network import ENDPOINT, PORT, isolated
 
 
 def said(command, endpoint, *arguments):

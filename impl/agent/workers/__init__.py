@@ -1,0 +1,1 @@
+"""The side of an agent that faces its own processes. It performs what ``model/agent/workers`` decides."""

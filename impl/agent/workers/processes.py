@@ -1,0 +1,283 @@
+"""The processes of one round's workers, as the operating system shows them."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import select
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from rallypoint.impl.agent.workers import guard, orphans, procfs
+from rallypoint.impl.agent.workers.fencing import Guard, KillOnAgentDeath
+from rallypoint.impl.agent.workers.gpus import GpuQuery
+from rallypoint.impl.agent.workers.guard import GUARD_VARIABLE, ProcessFamily
+from rallypoint.impl.agent.workers.hooks import WorkerHooks
+from rallypoint.model.agent.workers import descendants
+from rallypoint.model.agent.workers.descendants import Delivery, SignalHistory
+from rallypoint.model.agent.workers.saves import WrittenFile
+from rallypoint.model.agent.workers.status import Sample, WorkerStatus
+from rallypoint.model.agent.workers.stopping import SIGTERM, Leftover, Reach
+
+logger = logging.getLogger(__name__)
+
+DATA_LOADER_NAME = b"pt_data_worker"  # PyTorch names them so, after it has replaced their handler for SIGTERM.
+LISTING_INTERVAL_S = 1.0  # A list of all processes takes milliseconds.
+
+
+def _describe(process: guard.Process) -> descendants.Process:
+    only_loads_data = process.name == DATA_LOADER_NAME
+    return descendants.Process(process.pid, process.parent, process.group, process.is_fork, only_loads_data)
+
+
+def _describe_member(process: guard.Process) -> descendants.Process:
+    """Add what only a process's command tells. That of a worker is not read, because a hung one may never give it."""
+    member = _describe(process)
+    return member._replace(
+        is_cleaner=guard.is_cleaner(member.pid),
+        descends_from_fork_server=member.only_loads_data and procfs.runs_fork_server(member.pid),
+    )
+
+
+def _deliver(delivery: Delivery) -> None:
+    send = guard.send_signal if delivery.includes_group else os.kill
+    with suppress(OSError):
+        send(delivery.pid, delivery.number)
+
+
+class WorkerProcesses:
+    """See ``Processes``. No worker is reaped here, because PyTorch does that."""
+
+    def __init__(self, round_guard: Guard) -> None:
+        self.exit_codes: dict[int, int | None] = {}
+        self._token = guard.create_token()
+        self._pids: dict[int, int] = {}
+        self._descriptors: dict[int, int] = {}
+        self._error_files: Mapping[int, str] = {}
+        self._all_pids: Mapping[int, int] = {}
+        self._history = SignalHistory()
+        self._groups: set[int] = set()
+        """The workers' process groups. Functions share that of the agent."""
+        self._reaped_at = -math.inf
+        self._survivors: set[int] = set()
+        self._kept_pids: set[int] = set()
+        self._gpus = GpuQuery()
+        self._counts: list[Mapping[str, int]] = []
+        self._families: dict[int, list[int]] = {}
+        self._listed_at = -math.inf
+        self._hooks = WorkerHooks()
+        self._kernel_kills: list[KillOnAgentDeath] = []
+        self._owed_signal = 0
+        self._signalled: set[int] = set()
+        self._is_released = False
+        self._family = ProcessFamily(self._token, os.getpid())
+        self._guard = round_guard
+        self._guard.tell("round", self._token)
+        orphans.adopt_orphans(self._token)
+
+    @property
+    def running(self) -> set[int]:
+        return set(self._pids)
+
+    @property
+    def has_expired(self) -> bool:
+        return self._guard.has_expired(self._token)
+
+    def environment(self, local_rank: int) -> dict[str, str]:
+        return {GUARD_VARIABLE: str(self._token), **self._hooks.environment(local_rank)}
+
+    def kill_at(self, kill_time: float | None) -> None:
+        self._guard.set_deadline(math.inf if kill_time is None else kill_time)
+
+    def dismiss_guard(self) -> None:
+        self._guard.tell("round", 0)
+        while self._kernel_kills:
+            self._kernel_kills.pop().cancel()
+
+    def begin_stop(self, timeout_s: float, number: int = 0) -> None:
+        self._owed_signal = number
+        self._guard.begin_stop(timeout_s)
+        self._tell_of_owed_signal()
+        for kernel_kill in self._kernel_kills:
+            kernel_kill.leave_to_guard()
+
+    def _tell_of_owed_signal(self, *signalled: int) -> None:
+        self._signalled.update(signalled)
+        if self._owed_signal:
+            lacking = (pid for rank, pid in self._pids.items() if rank not in self._signalled)
+            self._guard.tell("signal", self._owed_signal, *lacking)
+
+    def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
+        self._pids, self._error_files = dict(pids), error_files
+        self._all_pids = dict(pids)
+        self._guard.tell("workers", *pids.values())
+        for local_rank, pid in pids.items():
+            self._family.mark(pid)
+            self._groups.add(process.group if (process := guard.read_process(pid)) else pid)
+            with suppress(ProcessLookupError):
+                self._kernel_kills.append(KillOnAgentDeath(pid))
+            with suppress(AttributeError, OSError):  # Before Linux 5.3, an exit is seen at the end of a wait.
+                self._descriptors[local_rank] = os.pidfd_open(pid)
+        for pid in self._family.find(set(pids.values())):
+            self._family.mark(pid)
+
+    def wait(self, seconds: float, alarms: Collection[int] = ()) -> None:
+        poller = select.poll()
+        for descriptor in (*self._descriptors.values(), *alarms):
+            poller.register(descriptor, select.POLLIN)
+        ready = {descriptor for descriptor, _ in poller.poll(1000 * seconds)}
+        self._hooks.receive()
+        for local_rank, pid in list(self._pids.items()):
+            try:
+                if (status := os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
+                    sign = 1 if status.si_code == os.CLD_EXITED else -1
+                    self._note_exit(local_rank, sign * status.si_status)
+            except ChildProcessError:  # It was reaped already, or it is the child of a fork server.
+                if self._descriptors.get(local_rank) in ready or not os.path.exists(f"/proc/{pid}"):
+                    self._note_exit(local_rank, None)
+        if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
+            self._reaped_at = time.monotonic()
+            self._reap_orphans()
+
+    def keep(self, local_rank: int) -> None:
+        pid = self._pids[local_rank]
+        self._family.kept.add(pid)
+        self._kept_pids |= {pid, self._hooks.pid_of(local_rank) or pid}
+        self._stop_watching(local_rank)
+
+    def exit_alarms(self) -> list[int]:
+        return self._hooks.descriptors()
+
+    def catches(self, local_rank: int, number: int) -> bool:
+        return procfs.catches(self._hooks.pid_of(local_rank) or self._pids[local_rank], number)
+
+    def send_signal(
+        self, local_rank: int, number: int, *, spares_children: bool = False, spares_forks: bool = False
+    ) -> None:
+        worker, script = self._pids[local_rank], self._hooks.pid_of(local_rank)
+        if spares_children:
+            for pid in {worker, script or worker}:
+                _deliver(Delivery(pid, number))
+            return
+        everyone = [_describe_member(it) if it.group == worker else _describe(it) for it in guard.list_processes()]
+
+        def is_spared(fork: descendants.Process) -> bool:
+            return spares_forks and fork.pid != script and procfs.catches(fork.pid, number)
+
+        self._history, deliveries = descendants.signal_group(self._history, worker, number, everyone, is_spared)
+        for delivery in deliveries:
+            _deliver(delivery)
+        self._tell_of_owed_signal(local_rank)
+
+    def signal_spared_forks(self, number: int) -> None:
+        if spared := self._history.spared - self._history.signalled:
+            for pid in spared & self._family.find(set(self._pids.values())):
+                self.signal_leftover(pid, number)
+
+    def list_leftovers(self) -> tuple[Leftover, ...]:
+        scripts = set(map(self._hooks.pid_of, self.exit_codes))
+        living = [_describe(process) for process in self._reap_orphans()]
+        self._history = descendants.note_leftovers(self._history, living)
+        unsent = procfs.read_unsent_bytes([process.pid for process in living if not process.only_loads_data])
+        return tuple(
+            descendants.describe_leftover(
+                self._history, it, procfs.read_usage([it.pid]), catches_sigterm=procfs.catches(it.pid, SIGTERM)
+            )._replace(is_script=it.pid in scripts, may_train=self._may_train(it), unsent_bytes=unsent.get(it.pid, 0))
+            for it in living
+        )
+
+    def _may_train(self, process: guard.Process | descendants.Process) -> bool:
+        return process.group in self._groups or process.pid in self._hooks.pids()
+
+    def signal_leftover(self, pid: int, number: int) -> None:
+        self._history = self._history._replace(signalled=self._history.signalled | {pid})
+        _deliver(Delivery(pid, number))
+
+    def kill(self, reach: Reach = Reach.EVERYTHING) -> None:
+        workers = set(self._pids.values())
+
+        def is_meant(process: guard.Process) -> bool:
+            is_of_worker = process.pid in workers or process.group in workers
+            return is_of_worker or reach.covers(may_train=self._may_train(process))
+
+        if survivors := self._family.kill(workers, is_meant):
+            self._survivors = survivors
+            logger.error("the processes %s do not end on SIGKILL, and may still hold their devices", sorted(survivors))
+
+    def read_status(self) -> dict[int, WorkerStatus]:
+        return self._hooks.read_status()
+
+    def read_samples(self) -> dict[int, Sample]:
+        statuses = self.read_status()
+        counts = [status.collectives for status in statuses.values()]
+        if any(counts) and counts == self._counts and time.monotonic() > self._listed_at + LISTING_INTERVAL_S:
+            self._families, self._listed_at = procfs.find_descendants(self._hooks.pids()), time.monotonic()
+        self._counts = counts
+        return {
+            local_rank: procfs.read_sample(status, pid, self._families.get(pid, [pid]))
+            for local_rank, status in statuses.items()
+            if (pid := self._hooks.pid_of(local_rank)) is not None
+        }
+
+    def list_written_files(self) -> Iterator[WrittenFile]:
+        families = procfs.find_descendants(self._pids.values())
+        local_ranks = {pid: local_rank for local_rank, worker in self._pids.items() for pid in families[worker]}
+        for pid in self._family.find(set(self._pids.values())):
+            for file in procfs.list_written_files(pid):
+                yield file._replace(local_rank=local_ranks.get(pid))
+
+    def find_device_holders(self, devices: Collection[str]) -> set[int]:
+        holders = {process.pid for process in map(guard.read_process, self._survivors) if process and process.is_alive}
+        if "cuda" in devices:
+            holders |= self._gpus.find_holders({*self._all_pids.values(), *self._hooks.pids()} - self._kept_pids)
+        return holders
+
+    def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
+        return self._hooks.read_stacks(local_ranks)
+
+    def read_traceback(self, local_rank: int) -> str:
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            recorded = json.loads(Path(self._error_files[local_rank]).read_bytes())
+            return str(recorded["message"]["extraInfo"]["py_callstack"])
+        return ""
+
+    def release(self) -> None:
+        self._is_released = True
+        self.dismiss_guard()
+
+    def close(self) -> None:
+        self.wait(0)
+        if not self._is_released:
+            self.kill()
+            self.release()
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
+        self._pids.clear()
+        self._hooks.close()
+        orphans.stop_adopting(self._token)
+        if orphans.has_ended_child():
+            self._reap_orphans()
+
+    def _reap_orphans(self) -> list[guard.Process]:
+        """Reap the adopted processes of this round that have ended, and return the living members."""
+        members = self._family.list_members(set(self._pids.values()))
+        for process in members:
+            if not process.is_alive and process.pid not in self._all_pids.values():
+                with suppress(ChildProcessError):
+                    os.waitpid(process.pid, os.WNOHANG)
+        return [process for process in members if process.is_alive]
+
+    def _note_exit(self, local_rank: int, exit_code: int | None) -> None:
+        self.exit_codes[local_rank] = exit_code
+        self._stop_watching(local_rank)
+
+    def _stop_watching(self, local_rank: int) -> None:
+        del self._pids[local_rank]
+        if local_rank in self._descriptors:
+            os.close(self._descriptors.pop(local_rank))
+        self._guard.tell("workers", *self._pids.values())
+        self._tell_of_owed_signal()

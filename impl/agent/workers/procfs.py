@@ -1,0 +1,102 @@
+"""What ``/proc`` tells about a process. A process that has gone, or that hides, gives the empty answer."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from rallypoint.impl.agent.workers.guard import list_processes, read_process
+from rallypoint.model.agent.workers.saves import WrittenFile
+from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
+
+STANDARD_OUTPUTS = ("1", "2")
+KERNEL_FOLDERS = ("/dev/", "/proc/", "/sys/")
+FORK_SERVER_COMMAND = b".forkserver import main;"
+
+
+def catches(pid: int, number: int) -> bool:
+    """Has the process installed a handler for this signal?"""
+    return bool(int(_read_fields(pid, "status").get(b"SigCgt", b"0"), 16) >> (number - 1) & 1)
+
+
+def runs_fork_server(pid: int) -> bool:
+    """Return whether the process is a fork server of ``multiprocessing``, or a fork of one."""
+    return FORK_SERVER_COMMAND in _read_file(pid, "cmdline")
+
+
+def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
+    fields = _read_fields(pid, "status")
+    awaits_disk = b"disk sleep" in fields.get(b"State", b"")
+    is_asleep = b"nanosleep" in _read_file(pid, "wchan") or awaits_disk
+    main = _read_usage_of(pid, f"task/{pid}/")
+    wakeups = int(fields.get(b"voluntary_ctxt_switches", 0))
+    return Sample(status, main, read_usage([pid]), read_usage(family), wakeups, is_asleep, awaits_disk)
+
+
+def read_usage(pids: Iterable[int]) -> Usage:
+    return Usage(*map(sum, zip(Usage(), *map(_read_usage_of, pids), strict=True)))
+
+
+def _read_usage_of(pid: int, folder: str = "") -> Usage:
+    counters, process = _read_fields(pid, f"{folder}io"), read_process(pid, f"{folder}stat")
+    cpu_s = process.cpu_ticks / os.sysconf("SC_CLK_TCK") if process else 0.0
+    return Usage(cpu_s, int(counters.get(b"rchar", 0)), int(counters.get(b"wchar", 0)))
+
+
+def find_descendants(pids: Iterable[int]) -> dict[int, list[int]]:
+    """Return each of these processes with its descendants."""
+    children: dict[int, list[int]] = {}
+    for process in list_processes():
+        children.setdefault(process.parent, []).append(process.pid)
+    families = {pid: [pid] for pid in pids}
+    for family in families.values():
+        for parent in family:
+            family.extend(children.pop(parent, ()))
+    return families
+
+
+def list_written_files(pid: int) -> Iterator[WrittenFile]:
+    """This reads only the kernel's table of descriptors, and so asks no file system anything."""
+    paths = _read_descriptors(pid)
+    outputs = {paths.get(name) for name in STANDARD_OUTPUTS}
+    stored_bytes = int(_read_fields(pid, "io").get(b"write_bytes", 0))
+    for name, path in paths.items():
+        is_in_memory = path.startswith("/dev/shm/")
+        is_file = path.startswith("/") and (is_in_memory or not path.startswith(KERNEL_FOLDERS))
+        if is_file and not path.endswith(" (deleted)") and path not in outputs:
+            fields = _read_fields(pid, f"fdinfo/{name}")
+            flags, position = int(fields.get(b"flags", b"0"), 8), int(fields.get(b"pos", 0))
+            if flags & (os.O_WRONLY | os.O_RDWR) and (position or not is_in_memory):  # Shared memory is only mapped.
+                yield WrittenFile(path, position, bool(flags & os.O_APPEND), stored_bytes)
+
+
+def read_unsent_bytes(pids: Collection[int]) -> dict[int, int]:
+    """Return what each process has queued on its TCP connections. No counter of a process includes what it sends."""
+    queues = {}
+    for table in ("tcp", "tcp6") if pids else ():
+        with suppress(OSError):
+            for row in map(str.split, Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]):
+                queues[f"socket:[{row[9]}]"] = int(row[4].partition(":")[0], 16)
+    return {pid: sum(queues.get(each, 0) for each in _read_descriptors(pid).values()) for pid in pids}
+
+
+def _read_descriptors(pid: int) -> dict[str, str]:
+    paths = {}
+    with suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            with suppress(OSError):
+                paths[name] = os.readlink(f"/proc/{pid}/fd/{name}")
+    return paths
+
+
+def _read_file(pid: int, name: str) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/{name}").read_bytes()
+    return b""
+
+
+def _read_fields(pid: int, name: str) -> dict[bytes, bytes]:
+    lines = _read_file(pid, name).splitlines()
+    return {key: value for key, _, value in (line.partition(b":") for line in lines)}

@@ -1,1 +1,0 @@
-"""The side of an agent that faces the store and the other nodes. It performs what ``model/job`` decides."""

@@ -1,1 +1,0 @@
-"""What runs inside a worker behind ``rallypoint.worker.rounds``. It performs what ``model/workers`` decides."""

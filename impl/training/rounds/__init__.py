@@ -1,0 +1,1 @@
+"""What runs inside a worker behind ``rallypoint.worker.rounds``. It performs what ``model/agent/workers`` decides."""

@@ -1,1 +1,0 @@
-"""The side of an agent that faces its own processes. It performs what ``model/workers`` decides."""

@@ -1,1 +1,0 @@
-"""The hand-over of the training's state between workers that keep their process. Its twin is ``tla/Handover.tla``."""

@@ -1,1 +1,0 @@
-"""The workers' lifetime with clocks and delays, which the job's model leaves out. Its twin is ``tla/Lifetime.tla``."""

@@ -1,0 +1,1 @@
+"""Compares the agent's specifications with its models and its recorded runs."""

@@ -1,0 +1,1 @@
+"""Compares the specification of the hand-over with its model."""
