@@ -39,6 +39,14 @@ def key_names(key: bytes) -> tuple[str, ...]:
     return (escaped, path) if path and _padded(path) == text and path.count("/") <= MAX_DEPTH else (escaped,)
 
 
+def can_be_in_the_way(name: str) -> bool:
+    """Could a longer key of UTF-8 text need a directory of this name?
+
+    The tombstone of such a name must not expire, or two calls could create the longer key under its two names.
+    """
+    return not name.startswith("~") and _padded(name) != name
+
+
 def queue_name(key: bytes) -> str:
     return f"~q~{urlsafe_b64encode(key).decode()}"
 

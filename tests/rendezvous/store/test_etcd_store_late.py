@@ -274,6 +274,24 @@ def test_a_late_creation_under_one_name_of_a_key_does_not_hide_the_other(network
     assert other.read_many(["ab?xyz"]) == [b"1"]
 
 
+@pytest.mark.parametrize(("short", "long"), [("ab?", "ab?c"), ("ab?cd?", "ab?cd?e"), ("a¿", "a¿b")])
+def test_two_creations_of_a_key_count_both_if_tombstones_expire_between_them(short, long, network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    other.set(short, "in the way")
+    other.delete_key(short)
+
+    def expire_tombstones_and_add():
+        client = etcd.Client("127.0.0.1", server.get_port())
+        for node in client.read(prefix, recursive=True).leaves:
+            if node.ttl and not node.dir:
+                client.delete(node.key)
+        other.add(long, 1)
+
+    network.fault, network.meanwhile = Fault.DROP_REQUEST, expire_tombstones_and_add
+    assert store.add(long, 1) == 2
+    assert other.get(long) == b"2"
+
+
 @pytest.mark.parametrize("read", ["multi_get", "read_many"])
 def test_no_read_of_several_keys_is_older_than_the_one_before_it(read, http, prefix, monkeypatch):
     store, call = EtcdStore(http, prefix), http.call
