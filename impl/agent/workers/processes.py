@@ -8,7 +8,7 @@ import math
 import os
 import select
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -183,15 +183,21 @@ class WorkerProcesses:
         living = [_describe(process) for process in self._reap_orphans()]
         self._history = descendants.note_leftovers(self._history, living)
         unsent = procfs.read_unsent_bytes([process.pid for process in living if not process.only_loads_data])
+        may_train = self._recognize_training(living)
         return tuple(
             descendants.describe_leftover(
                 self._history, it, procfs.read_usage([it.pid]), catches_sigterm=procfs.catches(it.pid, SIGTERM)
-            )._replace(is_script=it.pid in scripts, may_train=self._may_train(it), unsent_bytes=unsent.get(it.pid, 0))
+            )._replace(
+                is_script=it.pid in scripts, may_train=may_train(it.pid, it.group), unsent_bytes=unsent.get(it.pid, 0)
+            )
             for it in living
         )
 
-    def _may_train(self, process: guard.Process | descendants.Process) -> bool:
-        return process.group in self._groups or process.pid in self._hooks.pids()
+    def _recognize_training(self, living: Sequence[descendants.Process]) -> Callable[[int, int], bool]:
+        """Return a test of a pid and its process group: may that process be training?"""
+        scripts = self._hooks.pids()
+        left = descendants.find_left_by_handlers(self._history, living, scripts)
+        return lambda pid, group: pid in scripts or (group in self._groups and pid not in left)
 
     def signal_leftover(self, pid: int, number: int) -> None:
         self._history = self._history._replace(signalled=self._history.signalled | {pid})
@@ -199,10 +205,11 @@ class WorkerProcesses:
 
     def kill(self, reach: Reach = Reach.EVERYTHING) -> None:
         workers = set(self._pids.values())
+        may_train = self._recognize_training([_describe(it) for it in self._family.list_members(workers)])
 
         def is_meant(process: guard.Process) -> bool:
             is_of_worker = process.pid in workers or process.group in workers
-            return is_of_worker or reach.covers(may_train=self._may_train(process))
+            return is_of_worker or reach.covers(may_train=may_train(process.pid, process.group))
 
         if survivors := self._family.kill(workers, is_meant):
             self._survivors = survivors

@@ -9,7 +9,7 @@ The ``/proc`` of gVisor does not tell a fork from another program, so no fork is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.agent.workers.status import Usage
@@ -46,6 +46,10 @@ class SignalHistory(NamedTuple):
     """These forks were left out when their worker got its signal."""
     known: frozenset[int] = frozenset()
     """They were seen before, so no handler of a later signal has started them."""
+    groups: frozenset[int] = frozenset()
+    """The process groups whose worker has had a signal."""
+    earlier: frozenset[int] = frozenset()
+    """The members of these groups at their first signal."""
 
 
 def signal_group(
@@ -65,7 +69,14 @@ def signal_group(
     plain = {process.pid for process in others} - spared
     newly_signalled = plain - history.signalled
     known = {process.pid for process in everyone if process.parent in newly_signalled} | spared
-    history = SignalHistory(history.signalled | plain, history.spared | spared, history.known | known)
+    groups = {process.group for process in everyone if process.pid == worker} - history.groups
+    history = SignalHistory(
+        history.signalled | plain,
+        history.spared | spared,
+        history.known | known,
+        history.groups | groups,
+        history.earlier | {process.pid for process in everyone if process.group in groups},
+    )
     if len(plain) == len(group):
         return history, (Delivery(worker, number, includes_group=True),)
     return history, tuple(Delivery(pid, number) for pid in (worker, *sorted(plain)))
@@ -81,6 +92,20 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
         if process.parent in signalled and process.pid not in history.known:
             signalled.add(process.pid)
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
+
+
+def find_left_by_handlers(history: SignalHistory, living: Sequence[Process], scripts: Collection[int]) -> set[int]:
+    """Return the processes that were started after their group's signal, and are neither scripts nor below a trainer.
+
+    A handler has started them, for example to upload the last checkpoint.
+    """
+    members = {process.pid: process for process in living if process.group in history.groups}
+
+    def is_left(pid: int) -> bool:
+        is_new = pid not in history.earlier and pid not in scripts
+        return pid not in members or (is_new and is_left(members[pid].parent))
+
+    return set(filter(is_left, members))
 
 
 def describe_leftover(history: SignalHistory, process: Process, usage: Usage, *, catches_sigterm: bool) -> Leftover:

@@ -50,7 +50,8 @@ class Reach(Enum):
     WORKERS = "the job is over"
     """Only the workers end, and the process group of one that has to be killed."""
     TRAINING = "this node exits on a command, or a round may follow elsewhere"
-    """The scripts and all processes in the workers' groups end, because they may be training."""
+    """The scripts and the processes in the workers' groups end, because they may be training, but not what a signal
+    handler has left behind."""
     EVERYTHING = "a round follows on this node"
 
     def covers(self, *, may_train: bool) -> bool:
@@ -137,7 +138,7 @@ class Leftover(NamedTuple):
     unsent_bytes: int = 0
     """What waits on its connections. This keeps changing during an upload, but not once the peer is lost."""
     may_train: bool = False
-    """Whether it is a script, or is in a worker's process group."""
+    """Whether it is a script, or is in a worker's process group and was not left there by a signal handler."""
 
     def has_worked_since(self, earlier: Leftover | None) -> bool:
         work, unsent_bytes = (earlier.work, earlier.unsent_bytes) if earlier else (0.0, 0)

@@ -71,6 +71,33 @@ def test_a_restart_waits_for_an_upload_that_awaits_the_end_of_its_worker_but_not
 
 
 @isolated(120)
+def test_a_node_that_leaves_ends_what_may_train_but_not_an_upload_that_its_handler_has_started():
+    script = """
+        import subprocess
+        if RANK == 0:
+            say("hosting"), time.sleep(100)
+        def upload(*_):
+            say("uploading", pid=subprocess.Popen(["/bin/sleep", "100"]).pid), os._exit(1)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        trainer = subprocess.Popen(["/bin/sleep", "100"])
+        signal.signal(signal.SIGTERM, upload)
+        say("started", trainer=trainer.pid), time.sleep(100)
+    """
+    os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "5"
+    job = ScriptJob(C10D, "1:2").runs(script, "A")
+    job.hears("hosting")
+    job.start("B")
+    (worker,) = job.hears("started")
+    job.send_signal("B", signal.SIGTERM)
+    job.until(lambda: "B" in job.exit_codes())
+    (upload,) = job.said("uploading")
+    survivors = [pid for pid in (worker["trainer"], upload["pid"]) if is_alive(pid)]
+    for pid in survivors:
+        os.kill(pid, signal.SIGKILL)
+    assert survivors == [upload["pid"]]
+
+
+@isolated(120)
 def test_a_stop_waits_for_an_upload_from_memory_through_a_slow_connection():
     script = """
         import socket
