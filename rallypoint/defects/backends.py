@@ -11,7 +11,7 @@ from typing import Any
 from rallypoint.defects.record import Observation, of_etcd_v2
 from rallypoint.defects.stage import PACKAGES, Attempt, Stage, parameters, tried
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any
 
 STATE = "/torch/elastic/rendezvous"
 
@@ -201,7 +201,7 @@ def changed_advertisement(stage: Stage) -> Observation:
         stage.server._extra_args = ["--advertise-client-urls", f"http://localhost:{stage.server.get_port()}"]
         stage.server.start()
         front.cut()
-        front.order(Fault.DROP_REQUEST, is_any, times=4)  # The HTTP client tries a request this often.
+        front.order(ProxyFault.DROP_REQUEST, is_any, times=4)  # The HTTP client tries a request this often.
         attempt = Attempt(backend.get_state)
         assert attempt.ended(15)
         from torch.distributed.elastic.rendezvous import RendezvousError

@@ -12,7 +12,7 @@ from unittest import mock
 
 from rallypoint.defects.record import Observation, of_legacy
 from rallypoint.defects.stage import ACTIVE, RUN, Attempt, Stage, tried, wait_until, writes
-from rallypoint.testing.proxies.proxy import Fault
+from rallypoint.testing.proxies.proxy import ProxyFault
 
 
 @of_legacy("L-D", "closing a run before anybody has joined fails, and is forgotten", "a run can always be closed", 2)
@@ -167,7 +167,7 @@ def contended(stage: Stage) -> Observation:
     busy = Attempt(change)
     try:
         assert wait_until(lambda: bool(stage.document()), 5)
-        stage.proxy.order(Fault.DELAY_REQUEST, writes("active_version"), times=1000, seconds=0.15)
+        stage.proxy.order(ProxyFault.DELAY_REQUEST, writes("active_version"), times=1000, seconds=0.15)
         attempt = Attempt(handler._rdzv_impl.rendezvous_barrier)
         ended = attempt.ended(10)
     finally:

@@ -9,7 +9,7 @@ from rallypoint.defects.record import Observation, of_etcd_v2, of_legacy, of_sto
 from rallypoint.defects.stage import ACTIVE, Attempt, Stage, wait_until, writes
 from rallypoint.defects.stores import store_of
 from rallypoint.model.etcd.participant import READY
-from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, Predicate
+from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, Predicate, ProxyFault
 
 SETTLING = 2.0  # The seconds within which a request is repeated after its reply was lost.
 _confirms = writes("active_version", '"keep_alives": ["')
@@ -23,7 +23,7 @@ def _was_reply_dropped(stage: Stage) -> bool:
 def lost_join(stage: Stage) -> Observation:
     """The first node of a run for two joins, and does not get the reply."""
     handler = stage.handler(2, 2, endpoint=stage.proxy.endpoint)
-    stage.proxy.order(Fault.DROP_REPLY, writes("active_version", '"participants": [0]'))
+    stage.proxy.order(ProxyFault.DROP_REPLY, writes("active_version", '"participants": [0]'))
     Attempt(handler._rdzv_impl.rendezvous_barrier)
     assert wait_until(lambda: _was_reply_dropped(stage), 10)
     wait_until(lambda: len(stage.document().get("participants", ())) > 1, SETTLING)
@@ -45,9 +45,9 @@ def _is_ready(exchange: Exchange) -> bool:
 )
 def lost_confirmation(stage: Stage) -> Observation:
     """One node's confirmation takes effect but gets no reply. The other's is delayed by 1.5 s."""
-    stage.proxy.order(Fault.DROP_REPLY, _confirms)
+    stage.proxy.order(ProxyFault.DROP_REPLY, _confirms)
     with FaultProxy(("127.0.0.1", stage.server.get_port())) as slow:
-        slow.order(Fault.DELAY_REQUEST, lambda one: _confirms(one) or _is_ready(one), seconds=1.5)
+        slow.order(ProxyFault.DELAY_REQUEST, lambda one: _confirms(one) or _is_ready(one), seconds=1.5)
         handlers = [stage.handler(2, 2, endpoint=one) for one in (stage.proxy.endpoint, slow.endpoint)]
         attempts = [Attempt(handlers[0]._rdzv_impl.rendezvous_barrier)]
         assert wait_until(lambda: stage.document().get("participants") == [0], 10)
@@ -72,12 +72,12 @@ def lost_confirmation(stage: Stage) -> Observation:
 def lost_counter(stage: Stage) -> Observation:
     """The reply to the write that increments the round counter is lost."""
     handler = stage.handler(1, 1, endpoint=stage.proxy.endpoint)
-    stage.proxy.order(Fault.DROP_REPLY, writes("version_counter"))
+    stage.proxy.order(ProxyFault.DROP_REPLY, writes("version_counter"))
     attempt = Attempt(handler._rdzv_impl.rendezvous_barrier)
     return Observation(attempt.returned(10) and _was_reply_dropped(stage), attempt.told())
 
 
-def _waiters_after(stage: Stage, fault: Fault, matches: Predicate, times: int) -> int:
+def _waiters_after(stage: Stage, fault: ProxyFault, matches: Predicate, times: int) -> int:
     """Inject faults into a waiting node's requests, and return how many waiting nodes a member then counts."""
     member, waiter = stage.member(1, 2), stage.handler(1, 2, endpoint=stage.proxy.endpoint)
     stage.proxy.order(fault, matches, times=times)
@@ -90,7 +90,7 @@ def _waiters_after(stage: Stage, fault: Fault, matches: Predicate, times: int) -
 @of_legacy("L-M", "after a lost reply, a waiting node is counted twice", "a waiting node is counted once", 4)
 def lost_announcement(stage: Stage) -> Observation:
     """A waiting node announces itself, and does not get the reply."""
-    count = _waiters_after(stage, Fault.DROP_REPLY, writes("active_version", '"num_workers_waiting": 1'), 1)
+    count = _waiters_after(stage, ProxyFault.DROP_REPLY, writes("active_version", '"num_workers_waiting": 1'), 1)
     assert _was_reply_dropped(stage)
     return Observation(count == 1, f"one waiter, num_nodes_waiting = {count}")
 
@@ -98,7 +98,7 @@ def lost_announcement(stage: Stage) -> Observation:
 @of_legacy("L-C", "a waiting node whose connection is cut is counted again", "a waiting node is counted once", 5)
 def cut_waiter(stage: Stage) -> Observation:
     """The watch of a waiting node is cut more often than its HTTP client retries by itself."""
-    count = _waiters_after(stage, Fault.DROP_REQUEST, lambda one: one.form.get("wait") == "true", 8)
+    count = _waiters_after(stage, ProxyFault.DROP_REQUEST, lambda one: one.form.get("wait") == "true", 8)
     return Observation(count == 1, f"one waiter, 8 cut connections, num_nodes_waiting = {count}")
 
 
@@ -112,7 +112,7 @@ def late_counter(stage: Stage) -> Observation:
     """The write that increments the round counter is delayed, and another node opens the round meanwhile."""
     slow = stage.handler(2, 2, endpoint=stage.proxy.endpoint, setup_ttl=1)
     quick = stage.handler(2, 2, setup_ttl=1)
-    stage.proxy.order(Fault.DELAY_REQUEST, writes("version_counter"), seconds=3.5)
+    stage.proxy.order(ProxyFault.DELAY_REQUEST, writes("version_counter"), seconds=3.5)
     attempt = Attempt(slow._rdzv_impl.rendezvous_barrier)
     stage.proxy.await_seen(lambda one: one.fault is not None)
     other = Attempt(quick._rdzv_impl.rendezvous_barrier)
@@ -133,12 +133,12 @@ def _opens_round(exchange: Exchange) -> bool:
 def late_opening(stage: Stage) -> Observation:
     """The write that opens a round hangs, and is repeated. It arrives just before the node opens its next round."""
     rendezvous = stage.handler(1, 1, endpoint=stage.proxy.endpoint, setup_ttl=3, keep_alive_ttl=2)._rdzv_impl
-    stage.proxy.order(Fault.DROP_REQUEST, _opens_round)
+    stage.proxy.order(ProxyFault.DROP_REQUEST, _opens_round)
     first = rendezvous.rendezvous_barrier()
-    late = stage.proxy.await_seen(lambda one: one.fault is Fault.DROP_REQUEST)
-    gate = stage.proxy.order(Fault.DELAY_REQUEST, _opens_round)
+    late = stage.proxy.await_seen(lambda one: one.fault is ProxyFault.DROP_REQUEST)
+    gate = stage.proxy.order(ProxyFault.DELAY_REQUEST, _opens_round)
     again = Attempt(rendezvous.rendezvous_barrier)
-    stage.proxy.await_seen(lambda one: one.fault is Fault.DELAY_REQUEST, timeout=20)
+    stage.proxy.await_seen(lambda one: one.fault is ProxyFault.DELAY_REQUEST, timeout=20)
     stage.raw("PUT", ACTIVE, urlencode(late.form))
     gate.set()
     is_new = again.returned(10) and int(again.value[0]) > int(first[0])
@@ -149,9 +149,9 @@ def late_opening(stage: Stage) -> Observation:
 def lost_addition(stage: Stage) -> Observation:
     """The replies to two additions are lost, the first of which creates the key."""
     store = store_of(stage, seconds=300, endpoint=stage.proxy.endpoint)
-    stage.proxy.order(Fault.DROP_REPLY, times=1)
+    stage.proxy.order(ProxyFault.DROP_REPLY, times=1)
     first = store.add("n", 1)
-    stage.proxy.order(Fault.DROP_REPLY, times=1)
+    stage.proxy.order(ProxyFault.DROP_REPLY, times=1)
     second = store.add("n", 1)
     return Observation((first, second) == (1, 2), f"add(1) twice from nothing: {first}, {second}")
 
@@ -166,7 +166,7 @@ def lost_state(stage: Stage) -> Observation:
     """The reply to a write of the state is lost."""
     backend = backend_of(stage, endpoint=stage.proxy.endpoint)
     _, token, _ = backend.set_state(b"one")
-    stage.proxy.order(Fault.DROP_REPLY)
+    stage.proxy.order(ProxyFault.DROP_REPLY)
     state, _, was_set = backend.set_state(b"two", token)
     return Observation((state, was_set) == (b"two", True), f"etcd holds {state!r}, set_state says set = {was_set}")
 
@@ -182,7 +182,7 @@ def late_key(stage: Stage) -> Observation:
     """The first key of a store is set between a reader's read and its watch."""
     reader, writer = store_of(stage, seconds=6, endpoint=stage.proxy.endpoint), store_of(stage)
     seen = len(stage.proxy.seen())
-    stage.proxy.order(Fault.DELAY_REPLY, lambda one: one.method == "GET" and bool(one.key), seconds=0.7)
+    stage.proxy.order(ProxyFault.DELAY_REPLY, lambda one: one.method == "GET" and bool(one.key), seconds=0.7)
     attempt = Attempt(lambda: reader.get("k"))
     stage.proxy.await_seen(lambda one: one.number >= seen and one.fault is not None and one.status is not None)
     writer.set("k", "v")

@@ -8,9 +8,8 @@ from typing import Any, get_args
 
 from rallypoint.impl.core.options import BACKENDS, parse_options
 from rallypoint.model.agent.job.rules import Rules
-from rallypoint.testing.calls.wire import Symptom
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
-from rallypoint.testing.handlers.faults import AGAIN, FAULTS, split_faults
+from rallypoint.testing.gates.faults import AGAIN, FAULTS, Symptom, split_faults
 from rallypoint.testing.old_schedules import convert_old_schedule
 from rallypoint.testing.schedule import (
     FORMAT_VERSION,

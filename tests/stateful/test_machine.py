@@ -16,8 +16,9 @@ from rallypoint.testing.campaign import search
 from rallypoint.testing.choices import RandomChoices
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.etcd import Etcd, EtcdMonitor, ends_long_poll
+from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.monitor import CallError
-from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import COUNTED

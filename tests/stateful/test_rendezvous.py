@@ -13,9 +13,15 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from call_machines import BackendMachine, V2StoreMachine, V3StoreMachine
+from call_machines import (
+    BackendMachine,
+    DynamicStoreMachine,
+    Etcd2StoreMachine,
+    Etcd3StoreMachine,
+    V2StoreMachine,
+    V3StoreMachine,
+)
 from samples import sized, slow_except
-from store_machine import DynamicStoreMachine, Etcd2StoreMachine, Etcd3StoreMachine
 
 from rallypoint.cli.check.devices import describe_duration, find_devices
 from rallypoint.model.errors import UnusableError
@@ -95,8 +101,8 @@ def test_rendezvous(run, request, record_property, tell):
 
 
 @pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine])
-def test_stores_of_handlers(kind, own_etcd):
-    kind.run(own_etcd)
+def test_stores_of_handlers(kind, pytestconfig):
+    kind.run(sized(ci=4, slow=60), pytestconfig.option.hypothesis_seed or 0)
 
 
 @pytest.mark.covers("S-B")

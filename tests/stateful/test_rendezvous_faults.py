@@ -13,8 +13,8 @@ from samples import slow_except
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.testing import CreateBackendMachine, Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
-from rallypoint.testing.calls.wire import Request
 from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.gates.simulated import HttpRequest
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.simulated_hosts import _load_program
 from rallypoint.testing.schedule import Absence, Act, Begin, Conclude, Leave, Recover, Wait
@@ -302,7 +302,7 @@ def test_a_standby_does_not_flood_etcd_if_a_lost_state_has_left_the_bell_of_its_
     def example(state):
         name = b64encode(b"torch.rendezvous.machine.0/rallypoint/over").decode()
         etcd_server = state.cluster.protocol.server
-        etcd_server.perform_now(etcd_server.nobody, Request("PUT", f"/v2/keys/torch/elastic/store/{name}", "value="))
+        etcd_server.perform_now(HttpRequest("PUT", f"/v2/keys/torch/elastic/store/{name}", "value="))
         state.node_joins(ROUND)
         state.run.perform(Wait(5))
 

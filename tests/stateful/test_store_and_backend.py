@@ -1,27 +1,24 @@
 """The state machines of the store and the backend can fail. To repeat a failure, paste its story into a test here."""
 
-from contextlib import closing
-
 import pytest
 from call_machines import BackendMachine, V2StoreMachine
-
-from rallypoint.testing.calls.machine import NotLinearizableError
-from rallypoint.testing.calls.simulated import SimulatedTestbed
-from rallypoint.testing.calls.wire import Symptom
+from call_promises import calls_are_linearizable
+from call_stories import BrokenPromiseError
+from call_testbeds import SimulatedTestbed
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
+module = SimulatedTestbed.module
 
 
 def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
     """A deletion leaves no tombstone, so a late creation succeeds."""
-    with closing(SimulatedTestbed(1, Symptom.RESET)) as testbed:
-        rules = testbed.module("rallypoint.model.store.operation").Rules(tombstones=False)
-        monkeypatch.setattr(testbed.module("rallypoint.impl.store.v2")._Requests, "rules", rules)
-    with pytest.raises(NotLinearizableError) as failure:
+    rules = module("rallypoint.model.store.operation").Rules(tombstones=False)
+    monkeypatch.setattr(module("rallypoint.impl.store.v2")._Requests, "rules", rules)
+    with pytest.raises(BrokenPromiseError, match=calls_are_linearizable.__name__) as failure:
         V2StoreMachine.run(200, max_failures=1)
     story = str(failure.value).partition("\n\n")[2]
     assert len(story.splitlines()) < 10
-    with pytest.raises(NotLinearizableError):
+    with pytest.raises(BrokenPromiseError, match=calls_are_linearizable.__name__):
         exec(story)
 
 
@@ -34,10 +31,9 @@ def test_a_backend_without_marks_is_found(monkeypatch):
         state.teardown()
 
     create_equal_states()
-    with closing(SimulatedTestbed(1, Symptom.RESET)) as testbed:
-        register = testbed.module("rallypoint.model.register.operation")
-        monkeypatch.setattr(register, "HARDENED", register.Rules(marks=False))
-    with pytest.raises(NotLinearizableError):
+    register = module("rallypoint.model.register.operation")
+    monkeypatch.setattr(register, "HARDENED", register.Rules(marks=False))
+    with pytest.raises(BrokenPromiseError, match=calls_are_linearizable.__name__):
         create_equal_states()
 
 

@@ -1,9 +1,9 @@
 """The state machines of ``EtcdStore`` and ``EtcdRendezvousBackend``, which tests/stateful/test_rendezvous.py runs.
 
-Each rule here starts one public call, with any faults at any of its requests. While a request is held, the next rules
-run. rallypoint/testing/calls/machine.py has the rules for etcd and the checks, and store_specification.py says what the
-calls mean. A call for several keys counts as one call for each key, and a history with too many of them at once is
-checked only key by key. store_oracles.py has the few exceptions that the manual names.
+Each rule here starts one public call, with any faults at any of its requests. While a request is held or a call waits,
+the next rules run. call_machine_base.py has the rules for etcd, and call_promises.py lists what is checked.
+store_specification.py says what the calls mean, and store_oracles.py has the few exceptions that the manual names. A
+call for several keys counts as one call for each key. A history with too many of them at once is checked key by key.
 
 The caller is one of three clients, a second thread of one, a new process, or PyTorch's own class on the v2 API. A
 request can be lost, lose its reply, be held, or arrive even after the call has ended. etcd has one member or three, of
@@ -22,30 +22,39 @@ Paste them into a test in tests/stateful/test_store_and_backend.py. Add ``real=T
 on a real etcd, where every stall of a member is a pause.
 """
 
-from hypothesis import strategies as st
-from hypothesis.stateful import rule
-from store_oracles import PYTORCH, BackendOracle, StoreOracle
+from types import SimpleNamespace
 
-from rallypoint.testing.calls.machine import ANY_CLIENT, ANY_FAULTS, NEW_CLIENT, READ_FAULTS
+from call_clients import BackendClients, RoundClients, StoreClients
+from call_machine_base import ANY_CLIENT, ANY_FAULTS, FAULTS, NEW_CLIENT, READ_FAULTS
+from hypothesis import strategies as st
+from hypothesis.stateful import initialize, precondition, rule
+from store_oracles import PYTORCH
+
+from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
+from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
+from rallypoint.testing.gates.faults import STALLS, Fate
 
 # On the v2 API, a key's name is its base64, whose slashes make directories: "ab?" is YWI/, and "ab?c" is YWI/Yw==.
 PLAIN_KEYS = ["a", "b", "c"]
-ALL_KEYS = [*PLAIN_KEYS, "ab?", "ab?c", "", "é %2F\n"]
-BUSY_KEY = st.shared(st.sampled_from(["a"] * 8 + ALL_KEYS[3:]), key="the key that most calls of an example use")
+ALL_KEYS = [*PLAIN_KEYS, "ab?", "ab?c", "", "é %2F\n", "../a"]
+BUSY_KEY = st.shared(st.sampled_from(["a"] * 10 + ALL_KEYS[3:]), key="the key that most calls of an example use")
 KEYS = st.builds(
     lambda busy, other: busy if other is None else other, BUSY_KEY, st.sampled_from([None] * 40 + ALL_KEYS)
 )
 KEY_LISTS = st.lists(KEYS, max_size=3, unique=True) | st.permutations(ALL_KEYS)  # Many keys can share one request.
-VALUES = st.sampled_from([b"1", b"2", b"1", b"2", b"", b"\x00\xfb,\n"])
+VALUES = st.sampled_from([b"1", b"2", b"1", b"2", b"-7", b"", b"\x00\xfb,\n"])
+WAIT_SECONDS = st.sampled_from([None, 0.1, 10, 1000] * 3 + [8000])
+SKIPPED_HOURS = 2.1
+"""Then each tombstone has expired."""
 STATES = st.sampled_from([b"x", b"y", b"z", b"", b"\x00\xfb\xff\n"])
 
 
-class StoreMachine(StoreOracle):
+class StoreMachine(StoreClients):
     @rule(client=ANY_CLIENT, key=KEYS, value=VALUES, faults=ANY_FAULTS)
     def set(self, client, key, value, faults):
         self.call(client, "set", key, value, faults=faults)
 
-    @rule(client=ANY_CLIENT, key=KEYS, amount=st.sampled_from([1, 1, 1, 0, -1]), faults=ANY_FAULTS)
+    @rule(client=ANY_CLIENT, key=KEYS, amount=st.sampled_from([1, 1, 1, 1, 0, -1, 2**63 - 1]), faults=ANY_FAULTS)
     def add(self, client, key, amount, faults):
         self.call(client, "add", key, amount, faults=faults)
 
@@ -81,7 +90,7 @@ class StoreMachine(StoreOracle):
     def get(self, client, key, faults):
         self.call(client, "get", key, faults=faults)
 
-    @rule(client=ANY_CLIENT, keys=KEY_LISTS, seconds=st.sampled_from([None, 0.1, 10, 1000]), faults=READ_FAULTS)
+    @rule(client=ANY_CLIENT, keys=KEY_LISTS, seconds=WAIT_SECONDS, faults=READ_FAULTS)
     def wait(self, client, keys, seconds, faults):
         self.call(client, "wait", keys, seconds, faults=faults)
 
@@ -101,6 +110,14 @@ class StoreMachine(StoreOracle):
         method, *arguments = calls.get(action, ("queue_push", action))
         self.call(client, method, "a", *arguments, faults=faults)
 
+    @precondition(lambda self: self.testbed.now < 3600)
+    @rule()
+    def hours_pass(self):
+        with self.step("hours pass"):
+            self.skip_hours(SKIPPED_HOURS)
+            self.observed_at = 0  # No key may have expired.
+            self.observe()
+
 
 class V2StoreMachine(StoreMachine):
     api = "v2"
@@ -115,7 +132,45 @@ class V3StoreMachine(StoreMachine):
     api = "v3"
 
 
-class BackendMachine(BackendOracle):
+class RoundStoreMachine(StoreMachine, RoundClients):
+    """The same calls on a real etcd, and on the store that a handler returns. It leaves out what takes seconds."""
+
+    others_use_etcd = member_stalls = time_passes = hours_pass = None
+    shortens_stories = False
+    options = {"keep_alive_ttl": 600}  # noqa: RUF012
+
+    def __init__(self):
+        super().__init__()
+        # Hypothesis would switch off many rules in each example, and a run of a few examples would never call some.
+        self._rules_strategy.enabled_rules_strategy = st.just(SimpleNamespace(is_enabled=lambda _: True))
+
+    @initialize(losses=st.sampled_from(["reset", "error"]))
+    def etcd_starts(self, losses):
+        super().etcd_starts(members=1, is_old=False, has_leftovers=True, losses=losses, timeout=60, seed=0, real=True)
+
+    def call(self, client, method, *arguments, faults=()):
+        """On a busy machine, a short wait can time out although its keys are there."""
+        if method == "wait" and all(self.seen.get(key) is not None for key in arguments[0]):
+            arguments = arguments[0], None
+        quick_faults = [text for text in faults if FAULTS[text].fate not in (*STALLS, Fate.HISTORY_FORGOTTEN)]
+        super().call(client, method, *arguments, faults=quick_faults)
+
+
+class Etcd2StoreMachine(RoundStoreMachine):
+    api, create_handler = "v2", create_rdzv_handler
+
+
+class Etcd3StoreMachine(RoundStoreMachine):
+    api, create_handler = "v3", create_etcd3_handler
+
+
+class DynamicStoreMachine(RoundStoreMachine):
+    api, create_handler = "v2", create_etcd_v2_handler
+    own_keys = ("MASTER_", "rallypoint/")
+    options = {"keep_alive_interval": 600}  # noqa: RUF012
+
+
+class BackendMachine(BackendClients):
     @rule(client=ANY_CLIENT, faults=READ_FAULTS)
     def get_state(self, client, faults):
         self.call(client, "get_state", faults=faults)
@@ -140,5 +195,12 @@ class BackendMachine(BackendOracle):
 
     @rule()
     def state_vanishes(self):
-        """Its TTL has run out, or an operator has deleted it."""
         self.call("operator", "delete_state")
+
+    @rule(beyond_ttl=st.booleans())
+    def hours_pass(self, beyond_ttl):
+        with self.step("hours pass"):
+            if beyond_ttl:
+                self.let_state_expire()
+            else:
+                self.skip_hours(SKIPPED_HOURS)

@@ -1,17 +1,12 @@
-"""A network that loses a chosen message of a call to etcd, and the base of the state machines that use it."""
+"""A network that loses a chosen message of a call to etcd."""
 
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
-from types import SimpleNamespace
+from contextlib import contextmanager
 
 import pytest
-from hypothesis import currently_in_test_context, event, settings
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
-from samples import sized
 
 from rallypoint.impl.store import exactly_once, retries
-from rallypoint.testing.proxies.proxy import V3_WATCH, Fault, FaultProxy, is_write
+from rallypoint.testing.proxies.proxy import V3_WATCH, FaultProxy, ProxyFault, is_write
 
 
 def is_watch(exchange):
@@ -24,13 +19,11 @@ def is_read(exchange):
 
 MESSAGES = {
     "nothing": (is_write, None),
-    "reply to write": (is_write, Fault.DROP_REPLY),
-    "write": (is_write, Fault.DROP_REQUEST),
-    "reply to read": (is_read, Fault.DROP_REPLY),
-    "watch": (is_watch, Fault.DROP_REQUEST),
+    "reply to write": (is_write, ProxyFault.DROP_REPLY),
+    "write": (is_write, ProxyFault.DROP_REQUEST),
+    "reply to read": (is_read, ProxyFault.DROP_REPLY),
+    "watch": (is_watch, ProxyFault.DROP_REQUEST),
 }
-WRITE_LOSSES = st.sampled_from(["nothing", "reply to write", "write"])
-READ_LOSSES = st.sampled_from(["nothing", "reply to read"])
 
 
 class LossyNetwork(FaultProxy):
@@ -52,8 +45,6 @@ class LossyNetwork(FaultProxy):
                 yield
         finally:
             self._loss = None
-        if self.has_lost and currently_in_test_context():
-            event(f"lost: {message}")
 
     @contextmanager
     def interrupting(self, when, action):
@@ -93,26 +84,3 @@ class LossyNetwork(FaultProxy):
             return None
         self.has_lost = True
         return fault
-
-
-class LossyMachine(RuleBasedStateMachine):
-    """Each example has a ``network`` of its own in front of the etcd ``server``."""
-
-    examples = 7
-    """The size of the default run."""
-
-    def __init__(self, server):
-        super().__init__()
-        # Hypothesis would switch off many rules in each example, and a run of a few examples would never call some.
-        self._rules_strategy.enabled_rules_strategy = st.just(SimpleNamespace(is_enabled=lambda _: True))
-        self.server, self.cleanup = server, ExitStack()
-        self.network = self.cleanup.enter_context(LossyNetwork(("127.0.0.1", server.get_port())))
-
-    def teardown(self):
-        self.cleanup.close()
-
-    @classmethod
-    def run(cls, server):
-        """Run the machine on an etcd that has both APIs, and that no other test uses."""
-        size = settings(max_examples=sized(ci=cls.examples, slow=100), stateful_step_count=30)
-        run_state_machine_as_test(lambda: cls(server), settings=size)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rallypoint.testing.cluster import FaultKind, NodeKind
+from rallypoint.testing.gates.faults import Plan
 from rallypoint.testing.handlers.cluster import HANG_LAG_S, HandlerCluster
-from rallypoint.testing.handlers.faults import Plan
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.schedule import Method

@@ -21,8 +21,9 @@ from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
 from rallypoint.testing.cluster import FaultKind, HostKind, JobSpec, NodeKind
+from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
-from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
 from rallypoint.testing.proxies.proxy import Exchange, is_write

@@ -17,8 +17,9 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import WRITES
 from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
-from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd
 from rallypoint.testing.proxies.gate import is_renewal

@@ -11,8 +11,9 @@ from rallypoint.impl.transport.etcd3_http import prefix_range
 from rallypoint.model.etcd3 import worker as model
 from rallypoint.model.etcd3.store import Await, View
 from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, Monitor, Snapshot
-from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import Clock, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
 from rallypoint.testing.proxies.proxy import Exchange, is_write

@@ -14,7 +14,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.testing.handlers.node import GateEvent, HandlerNode
+from rallypoint.testing.handlers.gate import GateEvent
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
 from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.processes.fork_server import ForkServer

@@ -11,8 +11,9 @@ from typing import Any, ClassVar, TypeAlias
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
 from rallypoint.testing.handlers.monitor import Monitor, Snapshot
-from rallypoint.testing.handlers.node import AppliedWrite, HandlerNode, NodeGate
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.traces.files import Source
 from rallypoint.testing.traces.record import History

@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from rallypoint.testing.calls.wire import ATTEMPT_S, Fate, Symptom
 from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.gates.faults import ATTEMPT_S, LOSSES, Fate, Plan, Symptom, parse_faults
 from rallypoint.testing.handlers.cluster import CALL_TIMEOUT_S, HANG_LAG_S, HandlerCluster
-from rallypoint.testing.handlers.faults import LOSSES, Plan, parse_faults
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S, RETRY_S, outage_that_members_survive_s
 from rallypoint.testing.handlers.monitor import CLOSED, CallError, Snapshot, describe_outcome
 from rallypoint.testing.handlers.node import HandlerNode
@@ -143,7 +142,7 @@ class Races:
             cluster.counts["races"] += 1
             for node in cluster.living:
                 if node.gate.plan.call != Method.JOIN:
-                    node.gate.plan = Plan()
+                    node.gate.end_faults()
             self._calls, self._members = [], []
         self._check_extra_data()
 

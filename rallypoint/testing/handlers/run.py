@@ -7,13 +7,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from random import Random
 
-from rallypoint.testing.calls.wire import Fate
-from rallypoint.testing.calls.wire import Fault as RequestFault
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
+from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Target
 from rallypoint.testing.handlers.agents import Agents
 from rallypoint.testing.handlers.backend_calls import find_deviation
 from rallypoint.testing.handlers.cluster import HandlerCluster
-from rallypoint.testing.handlers.faults import Plan
 from rallypoint.testing.handlers.interface import Interface
 from rallypoint.testing.handlers.limits import LATE_EXPIRY_S, Limits
 from rallypoint.testing.handlers.monitor import CLOSED, FINAL
@@ -267,8 +265,8 @@ class HandlerRun(JobRun):
             case Reuse():
                 self._reuse_run_id()
             case Delay(name, writes, lag, attempts) if name in nodes and "etcd" in self.cluster.job.backend:
-                late = [RequestFault("write", Fate.LATE, lag + attempt) for attempt in range(attempts)]
-                nodes[name].gate.plan = Plan(Method.JOIN, [*late, RequestFault("write", Fate.PASSES)] * writes)
+                late = [RequestFault(Target.WRITE, Fate.LATE, lag + attempt) for attempt in range(attempts)]
+                nodes[name].gate.plan = Plan(Method.JOIN, [*late, RequestFault(Target.WRITE, Fate.PASSES)] * writes)
                 self.cluster.counts["delays"] += 1
             case Deliver():
                 self._deliver(only_due=False)

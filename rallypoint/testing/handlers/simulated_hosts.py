@@ -13,11 +13,12 @@ from typing import Any
 
 from rallypoint.impl.core.trace import TraceFormat
 from rallypoint.testing.cluster import HostKind, JobSpec, NodeKind
+from rallypoint.testing.gates.simulated import PORTS, GatedEtcd
+from rallypoint.testing.handlers.gate import GateEvent, SimulatedNodeGate
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
-from rallypoint.testing.handlers.node import GateEvent, HandlerNode
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, gather_timeout, observe_handlers
 from rallypoint.testing.handlers.protocol import Protocol
-from rallypoint.testing.handlers.simulated_gate import PORTS, GatedEtcd, SimulatedGate
 from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.handler_program import HandlerProgram
@@ -111,7 +112,9 @@ class SimulatedHosts(Hosts):
         address = self._network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
         process = self._processes[node] = _NodeProcess(self._network, node.name, address)
         self._set_up_host(process, node)
-        gate = SimulatedGate(self.server, self._job, process, node, self._notify, partial(protocol.is_ordered, node))
+        gate = SimulatedNodeGate(
+            self.server, self._job, process, node, self._notify, partial(protocol.is_ordered, node)
+        )
         ports = PORTS[: 1 if node.kind is NodeKind.PYTORCH_HANDLER else self._job.endpoints]
         config = configure(",".join(f"{STORE_ADDRESS}:{port}" for port in ports))
         process.environment, process.traces = dict(config.environment), {}

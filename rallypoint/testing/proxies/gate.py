@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 
-from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, is_gone
+from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, ProxyFault, is_gone
 
 
 def is_renewal(exchange: Exchange) -> bool:
@@ -31,15 +31,15 @@ class HeldRequest:
 
     def __init__(self, exchange: Exchange) -> None:
         self.exchange = exchange
-        self.decision: Future[Fault | bytes | None] = Future()
+        self.decision: Future[ProxyFault | bytes | None] = Future()
 
     def release(self, *, drop_reply: bool = False) -> None:
         """Let the request through. With ``drop_reply``, etcd carries it out, but the connection closes unanswered."""
-        self._decide(Fault.DROP_REPLY if drop_reply else None)
+        self._decide(ProxyFault.DROP_REPLY if drop_reply else None)
 
     def refuse(self) -> None:
         """Drop the request: the connection closes, and etcd never sees it."""
-        self._decide(Fault.DROP_REQUEST)
+        self._decide(ProxyFault.DROP_REQUEST)
 
     def answer(self, status: str, body: str) -> None:
         """Reply in place of etcd."""
@@ -49,7 +49,7 @@ class HeldRequest:
         """Reply that access is denied. No client repeats such a request, so the node ends at once."""
         self.answer("401 Unauthorized", json.dumps({"errorCode": 110, "message": "denied at the gate", "index": 0}))
 
-    def _decide(self, decision: Fault | bytes | None) -> None:
+    def _decide(self, decision: ProxyFault | bytes | None) -> None:
         with contextlib.suppress(InvalidStateError):
             self.decision.set_result(decision)
 
@@ -85,15 +85,18 @@ class Gate(FaultProxy):
     def _undecided(self) -> list[HeldRequest]:
         return [held for held in self._held if not held.decision.done()]
 
-    def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
+    def _intercept(self, exchange: Exchange, client: socket.socket) -> HeldRequest:
+        return HeldRequest(exchange)
+
+    def _decide(self, exchange: Exchange, client: socket.socket) -> ProxyFault | bytes | None:
         """Wait for the keeper's decision. A request that its client has given up on must not reach etcd later."""
-        held = HeldRequest(exchange)
+        held = self._intercept(exchange, client)
         with self._changed:
             if is_gone(client):
-                return Fault.DROP_REQUEST
+                return ProxyFault.DROP_REQUEST
             if is_renewal(exchange):
                 return None
             self._held = [*self._undecided(), held]
             self._keeper(held)
         decision = held.decision.result()  # Closing the gate ends this wait.
-        return Fault.DROP_REQUEST if is_gone(client) else decision
+        return ProxyFault.DROP_REQUEST if is_gone(client) else decision

@@ -31,7 +31,7 @@ MEMBER_LISTS = {"/v2/members", "/v3/cluster/member/list"}  # Their true answers 
 CLOSE_TIMEOUT_S = 10.0
 
 
-class Fault(Enum):
+class ProxyFault(Enum):
     """What happens to a request that a rule picks."""
 
     DROP_REPLY = "carried out by etcd, then the connection is closed without the reply"
@@ -54,7 +54,7 @@ class Exchange:
     """The fields of the query and of the body."""
     status: int | None = None
     """The HTTP status of etcd's reply, or None if there has been none."""
-    fault: Fault | None = None
+    fault: ProxyFault | None = None
     """The fault that an order has injected."""
     body: bytes = b""
 
@@ -85,7 +85,7 @@ def is_any(exchange: Exchange) -> bool:
 class Order:
     """An order to inject a fault into some of the requests that match ``when``."""
 
-    fault: Fault
+    fault: ProxyFault
     when: Predicate
     turns: range
     """Which of the matching requests get the fault, counted from 1."""
@@ -131,7 +131,7 @@ class FaultProxy:
         return f"{self.host}:{self.port}"
 
     def order(
-        self, fault: Fault, when: Predicate = is_write, *, nth: int = 1, times: int = 1, seconds: float = 60.0
+        self, fault: ProxyFault, when: Predicate = is_write, *, nth: int = 1, times: int = 1, seconds: float = 60.0
     ) -> threading.Event:
         """Inject a fault into ``times`` requests that match ``when``, starting with the ``nth`` from now.
 
@@ -249,10 +249,10 @@ class FaultProxy:
                 if isinstance(decided, bytes):
                     client.sendall(decided)
                     continue
-                if Fault.DROP_REQUEST in (decided, exchange.fault):
+                if ProxyFault.DROP_REQUEST in (decided, exchange.fault):
                     return
                 exchange = replace(exchange, fault=decided or exchange.fault)
-                if rule is not None and rule.fault is Fault.DELAY_REQUEST:
+                if rule is not None and rule.fault is ProxyFault.DELAY_REQUEST:
                     rule.gate.wait(rule.seconds)
                 if server is None:
                     server = socket.create_connection(self._upstream, timeout=5)
@@ -262,12 +262,12 @@ class FaultProxy:
                 if exchange.path == V3_WATCH:
                     self._pass_on(exchange, server, client)
                     return
-                outlives_client = rule is not None and rule.fault is not Fault.DELAY_REPLY
+                outlives_client = rule is not None and rule.fault is not ProxyFault.DELAY_REPLY
                 status, reply = self._reply(exchange, _Reader(server, None if outlives_client else client))
                 self._update(exchange, status, reply)
-                if exchange.fault is Fault.DROP_REPLY:
+                if exchange.fault is ProxyFault.DROP_REPLY:
                     return
-                if rule is not None and rule.fault is Fault.DELAY_REPLY:
+                if rule is not None and rule.fault is ProxyFault.DELAY_REPLY:
                     rule.gate.wait(rule.seconds)
                 client.sendall(reply)
         except (OSError, HttpParserError):
@@ -302,7 +302,7 @@ class FaultProxy:
             if client not in self._silent:
                 client.sendall(data)
 
-    def _decide(self, exchange: Exchange, client: socket.socket) -> Fault | bytes | None:
+    def _decide(self, exchange: Exchange, client: socket.socket) -> ProxyFault | bytes | None:
         """Let a subclass decide about a request. It may block.
 
         The result is a fault that drops the request or its reply, or the bytes of a reply to send in place of etcd, or

@@ -1,11 +1,11 @@
-"""etcd behind HTTP, with both of its APIs: one server, and further members that can hang or lag behind it."""
+"""etcd behind HTTP, with both of its APIs: one server, and the old keys of a member that lags behind it."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable
-from functools import lru_cache, partial
+from collections.abc import Iterable
+from functools import lru_cache
 
 from rallypoint.testing.cluster import EtcdRoute
 from rallypoint.testing.simulation.etcd2 import V2Api
@@ -47,13 +47,6 @@ class EtcdServer(EtcdProcess):
         super().__init__(process, port)
         self.v2 = V2Api(self)
         self.v3 = V3Api(self)
-        self.members: dict[NetworkProcess, EtcdMember] = {}
-
-    def reply(self, connection: Socket, data: bytes) -> None:
-        if (member := self.members.get(connection.process)) is None:
-            super().reply(connection, data)
-        else:
-            member.reply_when_current(connection, data)
 
     def list_members(self, target: str, endpoints: Iterable[str]) -> bytes:
         """Return the reply to a request for the members, of either API or of python-etcd."""
@@ -105,67 +98,18 @@ def is_local_read(method: str, target: str, body: str) -> bool:
     return method == "GET" and target.startswith("/v2/keys") and not re.search("(quorum|wait)=true", target)
 
 
-class OldKeys:
-    """The keys of ``etcd`` at the moment at which a ``member`` has begun to lag."""
+class OldKeys(EtcdProcess):
+    """A member that lags. It answers local reads from the keys that ``etcd`` has now."""
 
-    def __init__(self, etcd: EtcdServer, member: EtcdProcess) -> None:
-        self._v2, self._v3 = etcd.v2.snapshot(member), etcd.v3.snapshot(member)
+    def __init__(self, etcd: EtcdServer) -> None:
+        self.world, self.cluster_id, self.reply_delay = etcd.world, etcd.cluster_id, 0.0
+        self._v2, self._v3 = etcd.v2.snapshot(self), etcd.v3.snapshot(self)
 
     def serve(self, connection: Socket, method: str, target: str, body: str) -> None:
         if method == "GET":
             self._v2.serve(connection, method, target.removeprefix("/v2/keys"), body)
         else:
             self._v3.serve(connection, "kv/range", body)
-
-
-class EtcdMember(EtcdServer):
-    """A member of a cluster, whose ``majority`` has the keys and never fails.
-
-    A member that lags passes requests on, but applies the log only when it recovers. Until then it answers nothing
-    that goes through the log, tells of no event, and answers the reads that need no quorum from its old keys.
-
-    A member that hangs accepts connections and does nothing. When it recovers, it carries out all requests, also those
-    whose clients have gone.
-    """
-
-    def __init__(self, process: NetworkProcess, port: int, majority: EtcdServer) -> None:
-        super().__init__(process, port)
-        self.v2, self.v3 = majority.v2, majority.v3
-        majority.members[process] = self
-        self._hangs = False
-        self._old_keys: OldKeys | None = None
-        self._backlog: list[Callable[[], None]] = []
-
-    @property
-    def is_current(self) -> bool:
-        return not self._hangs and self._old_keys is None
-
-    def hang(self) -> None:
-        self._hangs = True
-
-    def lag(self) -> None:
-        self._old_keys = OldKeys(self, self)
-
-    def recover(self) -> None:
-        if self._stops:
-            self.start()
-        backlog, self._backlog, self._hangs, self._old_keys = self._backlog, [], False, None
-        for work in backlog:
-            work()
-
-    def reply_when_current(self, connection: Socket, data: bytes) -> None:
-        if self.is_current:
-            self.reply(connection, data)
-        else:
-            self._backlog.append(partial(self.reply, connection, data))
-
-    def perform(self, connection: Socket, method: str, target: str, body: str) -> None:
-        if self._hangs:
-            self._backlog.append(partial(EtcdMember.perform, self, connection, method, target, body))
-        elif self._old_keys and is_local_read(method, target, body):
-            self._old_keys.serve(connection, method, target, body)
-        else:
-            super().perform(connection, method, target, body)
 
 
 class UnfitServer(EtcdServer):

@@ -9,7 +9,7 @@ from whole_jobs import Job
 from rallypoint.impl.etcd3 import bell
 from rallypoint.model.agent.job import limits
 from rallypoint.testing.processes.network import isolated
-from rallypoint.testing.proxies.proxy import V3_WATCH, Fault, FaultProxy
+from rallypoint.testing.proxies.proxy import V3_WATCH, FaultProxy, ProxyFault
 
 pytestmark = pytest.mark.ci
 NEVER_S = 600
@@ -60,7 +60,7 @@ def test_a_member_whose_watch_is_cut_does_not_wait_for_a_timer(is_lost_for_good)
     limits.IDLE_POLL_INTERVAL_S = bell.MAX_WATCH_AGE_S = NEVER_S
     job, proxy = job_behind_proxy()
     if is_lost_for_good:
-        proxy.order(Fault.DROP_REQUEST, lambda one: one.path == V3_WATCH and is_about_record(one), times=10**6)
+        proxy.order(ProxyFault.DROP_REQUEST, lambda one: one.path == V3_WATCH and is_about_record(one), times=10**6)
     proxy.cut()
     restart(job)
 

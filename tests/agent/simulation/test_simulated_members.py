@@ -9,36 +9,38 @@ import socket
 import threading
 from contextlib import ExitStack, closing, suppress
 
+import call_testbeds
 import pytest
+from call_history import RecordedCall
+from call_testbeds import RealTestbed, SimulatedTestbed
 
 from rallypoint.impl.etcd_server import find_free_port
 from rallypoint.impl.server.cluster import EtcdCluster
-from rallypoint.testing.calls import real
-from rallypoint.testing.calls.simulated import SimulatedTestbed
-from rallypoint.testing.calls.wire import Call, Request, Stall, Symptom
+from rallypoint.testing.gates.faults import Stall
+from rallypoint.testing.gates.simulated import HttpRequest
 from rallypoint.testing.proxies.proxy import FaultProxy
 
 pytestmark = pytest.mark.ci
 FOLLOWER, PATIENCE_S = 1, 30
 KEY, LATE_KEY, OLD, NEW = "a2V5", "bGF0ZQ==", "b2xk", "bmV3"
 READS = {
-    "v2 read": Request("GET", "/v2/keys/key?quorum=true"),
-    "v2 watch": Request("GET", "/v2/keys/key?wait=true&waitIndex=NEXT"),
-    "v3 read": Request("POST", "/v3/kv/range", json.dumps({"key": KEY})),
-    "v3 watch": Request("POST", "/v3/watch", json.dumps({"create_request": {"key": KEY, "start_revision": 3}})),
+    "v2 read": HttpRequest("GET", "/v2/keys/key?quorum=true"),
+    "v2 watch": HttpRequest("GET", "/v2/keys/key?wait=true&waitIndex=NEXT"),
+    "v3 read": HttpRequest("POST", "/v3/kv/range", json.dumps({"key": KEY})),
+    "v3 watch": HttpRequest("POST", "/v3/watch", json.dumps({"create_request": {"key": KEY, "start_revision": 3}})),
 }
 LOCAL_READS = {
-    "v2 local read": Request("GET", "/v2/keys/key"),
-    "v3 local read": Request("POST", "/v3/kv/range", json.dumps({"key": KEY, "serializable": True})),
+    "v2 local read": HttpRequest("GET", "/v2/keys/key"),
+    "v3 local read": HttpRequest("POST", "/v3/kv/range", json.dumps({"key": KEY, "serializable": True})),
 }
 WRITES = {
     "v2 write": (
-        Request("PUT", "/v2/keys/late", f"value={NEW}"),
-        Request("GET", "/v2/keys/late?wait=true&waitIndex=NEXT"),
+        HttpRequest("PUT", "/v2/keys/late", f"value={NEW}"),
+        HttpRequest("GET", "/v2/keys/late?wait=true&waitIndex=NEXT"),
     ),
     "v3 write": (
-        Request("POST", "/v3/kv/put", json.dumps({"key": LATE_KEY, "value": NEW})),
-        Request("POST", "/v3/watch", json.dumps({"create_request": {"key": LATE_KEY, "start_revision": 3}})),
+        HttpRequest("POST", "/v3/kv/put", json.dumps({"key": LATE_KEY, "value": NEW})),
+        HttpRequest("POST", "/v3/watch", json.dumps({"create_request": {"key": LATE_KEY, "start_revision": 3}})),
     ),
 }
 """A write whose client closes the connection, and a watch that shows whether etcd has carried it out."""
@@ -94,7 +96,7 @@ class RelayedCluster(EtcdCluster):
             super().stop()
 
 
-class LaggingTestbed(real.RealTestbed):
+class LaggingTestbed(RealTestbed):
     def stall_member(self, member, how, seconds):
         if how is Stall.LAGS:
             self.etcd.hears_peers.clear()
@@ -108,7 +110,7 @@ class LaggingTestbed(real.RealTestbed):
 
 def start_request(testbed, name, request, member, seconds=PATIENCE_S):
     """Send a request straight to a member. The call's result is the first of the two values that comes in time."""
-    call = Call(name, "request", ())
+    call = RecordedCall(name, "request")
     if testbed.is_simulated:
         host, port = testbed.endpoints(name, member)[0].split(":")
     else:
@@ -130,8 +132,8 @@ def start_request(testbed, name, request, member, seconds=PATIENCE_S):
 
 
 def write(testbed, value):
-    testbed.send(Request("PUT", "/v2/keys/key", f"value={value}"))
-    testbed.send(Request("POST", "/v3/kv/put", json.dumps({"key": KEY, "value": value})))
+    testbed.send(HttpRequest("PUT", "/v2/keys/key", f"value={value}"))
+    testbed.send(HttpRequest("POST", "/v3/kv/put", json.dumps({"key": KEY, "value": value})))
 
 
 def ask_stalled_member(testbed, how, awaited):
@@ -181,6 +183,6 @@ def uncertain(how):
 )
 @pytest.mark.parametrize("testbed_type", [SimulatedTestbed, LaggingTestbed], ids=["simulated", "real"])
 def test_a_stalled_member(testbed_type, how, during, after, monkeypatch):
-    monkeypatch.setattr(real, "EtcdCluster", RelayedCluster)
-    with closing(testbed_type(3, Symptom.RESET)) as testbed:
+    monkeypatch.setattr(call_testbeds, "EtcdCluster", RelayedCluster)
+    with closing(testbed_type(3)) as testbed:
         assert ask_stalled_member(testbed, how, during) == (during, after)

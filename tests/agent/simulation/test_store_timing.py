@@ -4,38 +4,39 @@ import itertools
 from contextlib import closing
 
 import pytest
-from store_oracles import PYTORCH, StoreOracle
+from call_clients import StoreClients
+from call_history import RecordedCall
+from call_promises import MAX_SLACK_S
+from store_oracles import PYTORCH
 
 from rallypoint.model.store.operation import MAX_DELAY_S, TOMBSTONE_TTL_S
-from rallypoint.testing.calls.machine import MAX_SLACK_S
-from rallypoint.testing.calls.wire import Call
 
 pytestmark = pytest.mark.ci
 ROUND_TRIP_S, WRITE_INTERVAL_S = 0.02, 0.035
 
 
-class Clients(StoreOracle):
+class Clients(StoreClients):
     api = "v2"
 
     def __init__(self, seed=0):
         super().__init__()
         self.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=5, seed=seed)
-        self.testbed._world.stall_chance = 0
+        self.testbed.world.stall_chance = 0
 
     def perform(self, call, store):
         return call.arguments[0](store) if call.method == "program" else super().perform(call, store)
 
     def run_program(self, client, program):
-        self._start(call := Call(client, "program", (program,)))
+        self.start(call := RecordedCall(client, "program", (program,)))
         return call
 
     def move_away(self, client):
         """Let each request of this client take a round trip."""
-        network, note_sender = self.testbed._network, self.testbed._network.before_send
+        network, note_sender = self.testbed.network, self.testbed.network.before_send
 
         def delay(connection):
             note_sender(connection)
-            connection.next_delay = ROUND_TRIP_S * (connection.process is self.testbed._processes.get(client))
+            connection.next_delay = ROUND_TRIP_S * (connection.process is self.testbed.processes.get(client))
 
         network.before_send = delay
 
@@ -74,7 +75,7 @@ def test_a_creation_is_not_repeated_after_its_tombstone_could_have_expired():
         clients.call("A", "add", "k", 1, faults=["write: reply lost", "next: held for 4 steps"])
         clients.member_stalls(member=0, how="is down", seconds=2 * TOMBSTONE_TTL_S)
         [call] = (call for call in clients.calls if call.method == "add")
-        testbed.wire.break_connections([call])
+        clients.break_connections()
         testbed.run_until(lambda: call.has_ended, TOMBSTONE_TTL_S)
         assert "may have taken effect" in str(call.error)
         assert call.end - call.start == pytest.approx(MAX_DELAY_S, abs=1)
@@ -97,7 +98,7 @@ def test_a_wait_gets_the_slack_for_a_slow_etcd_once_and_not_for_each_key():
     clients.member_stalls(member=0, how="hangs", seconds=4)
     clients.call("A", "get", "a")
     clients.time_passes(seconds=2)
-    faults = ["next: member hangs for 7 seconds", *["next: passes"] * 3, "next: member hangs for 40 seconds"]
+    faults = ["next: member hangs for 7 seconds", *["next: passes"] * 2, "next: member hangs for 40 seconds"]
     clients.call("A", "wait", ["a", "b"], 0.1, faults=faults)
     clients.time_passes(seconds=400)
     [wait] = (call for call in clients.calls if call.method == "wait")

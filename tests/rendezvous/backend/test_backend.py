@@ -24,7 +24,7 @@ from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any, is_write
 
 
 @pytest.fixture
@@ -115,23 +115,23 @@ def test_the_ttl_can_be_chosen(etcd_server: EtcdServer, prefix: str) -> None:
 def test_a_write_whose_reply_is_lost_counts_as_a_success(
     backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
-    proxy.order(Fault.DROP_REPLY, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
     one = written(lossy.set_state(b"one"), b"one")
     assert backend.get_state() == (b"one", one)
-    proxy.order(Fault.DROP_REPLY, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
     two = written(lossy.set_state(b"two", one), b"two")
     assert backend.get_state() == (b"two", two)
-    assert [one.fault for one in proxy.seen() if one.fault] == [Fault.DROP_REPLY] * 2
+    assert [one.fault for one in proxy.seen() if one.fault] == [ProxyFault.DROP_REPLY] * 2
 
 
-FAULTS = [(fault, nth) for fault in (Fault.DROP_REPLY, Fault.DROP_REQUEST) for nth in (1, 2, 3)]
+FAULTS = [(fault, nth) for fault in (ProxyFault.DROP_REPLY, ProxyFault.DROP_REQUEST) for nth in (1, 2, 3)]
 
 
 @pytest.mark.covers("B-A")
 @pytest.mark.parametrize("create", [True, False], ids=["create", "update"])
 @pytest.mark.parametrize("lose", FAULTS, ids=[f"{fault.name}-{nth}" for fault, nth in FAULTS])
 def test_a_write_succeeds_whichever_request_or_reply_is_lost(
-    backend: EtcdRendezvousBackend, proxy: FaultProxy, prefix: str, lose: tuple[Fault, int], create: bool
+    backend: EtcdRendezvousBackend, proxy: FaultProxy, prefix: str, lose: tuple[ProxyFault, int], create: bool
 ) -> None:
     lossy = EtcdRendezvousBackend(etcd.Client(proxy.host, proxy.port), "run", prefix)
     token = None if create else written(backend.set_state(b"one"), b"one")
@@ -149,11 +149,11 @@ def test_a_write_whose_reply_is_lost_counts_as_a_success_after_a_peer_has_overwr
 ) -> None:
     """The peer builds on the state that our lost write left: our write took effect, and the peer's follows it."""
     one = written(backend.set_state(b"one"), b"one")
-    proxy.order(Fault.DROP_REPLY, is_write)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.number > 0)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: one.number > 0)
     with ThreadPoolExecutor() as pool:
         ours = pool.submit(lossy.set_state, b"two", one)
-        proxy.await_seen(lambda one: one.fault is Fault.DROP_REPLY and one.status is not None)
+        proxy.await_seen(lambda one: one.fault is ProxyFault.DROP_REPLY and one.status is not None)
         current = backend.get_state()
         assert current is not None
         assert current[0] == b"two"
@@ -168,11 +168,11 @@ def test_a_write_whose_request_is_lost_fails_if_a_peer_writes_first(
     backend: EtcdRendezvousBackend, lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
     one = written(backend.set_state(b"one"), b"one")
-    proxy.order(Fault.DROP_REQUEST, is_write)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.number > 0)
+    proxy.order(ProxyFault.DROP_REQUEST, is_write)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: one.number > 0)
     with ThreadPoolExecutor() as pool:
         ours = pool.submit(lossy.set_state, b"two", one)
-        proxy.await_seen(lambda one: one.fault is Fault.DROP_REQUEST)
+        proxy.await_seen(lambda one: one.fault is ProxyFault.DROP_REQUEST)
         peer = written(backend.set_state(b"peer", one), b"peer")
         gate.set()
         assert ours.result(10) == (b"peer", peer, False)
@@ -184,11 +184,11 @@ def test_an_equal_state_that_a_peer_writes_later_is_not_taken_for_our_write(
 ) -> None:
     """Only the write that followed our token directly can have been ours."""
     one = written(backend.set_state(b"one"), b"one")
-    proxy.order(Fault.DROP_REQUEST, is_write)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.number > 0)
+    proxy.order(ProxyFault.DROP_REQUEST, is_write)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: one.number > 0)
     with ThreadPoolExecutor() as pool:
         ours = pool.submit(lossy.set_state, b"two", one)
-        proxy.await_seen(lambda one: one.fault is Fault.DROP_REQUEST)
+        proxy.await_seen(lambda one: one.fault is ProxyFault.DROP_REQUEST)
         peer = written(backend.set_state(b"peer", one), b"peer")
         same = written(backend.set_state(b"two", peer), b"two")
         gate.set()
@@ -223,7 +223,7 @@ def test_a_write_with_the_token_of_a_deleted_state_returns_none(
 def test_a_token_of_an_etcd_that_lost_its_data_returns_none_after_a_lost_reply(
     lossy: EtcdRendezvousBackend, proxy: FaultProxy
 ) -> None:
-    proxy.order(Fault.DROP_REPLY, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
     assert lossy.set_state(b"x", 10**12) is None
 
 
@@ -340,7 +340,7 @@ def test_the_backend_keeps_using_an_address_that_etcd_no_longer_advertises(own_e
         own_etcd._extra_args += ["--advertise-client-urls", f"http://localhost:{own_etcd.get_port()}"]
         own_etcd.start()
         front.cut()
-        front.order(Fault.DROP_REQUEST, is_any, times=4)
+        front.order(ProxyFault.DROP_REQUEST, is_any, times=4)
         assert backend.get_state() == (b"one", token)
 
 
@@ -466,7 +466,7 @@ def test_the_removal_of_old_keys_keeps_what_a_peer_has_just_written(etcd_server:
     """We find no state. Before we remove the old keys, a peer creates the state and writes a key of the new round 0."""
     backend, _ = create_backend(parameters(proxy.endpoint, "newer"))
     _, store = create_backend(parameters(etcd_server.get_endpoint(), "newer"))
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.form.get("recursive") == "true")
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: one.form.get("recursive") == "true")
     with ThreadPoolExecutor() as pool:
         ours = pool.submit(backend.set_state, b"x")
         proxy.await_seen(lambda one: one.fault is not None)

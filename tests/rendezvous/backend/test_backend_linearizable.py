@@ -22,7 +22,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.register import operation
 from rallypoint.testing.linearizability import Call, Result, is_linearizable
 from rallypoint.testing.mutants.faults import _written_without_token
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any, is_write
 
 CALLS = 8  # per client
 TIMEOUT = 1  # seconds for one call of the backend
@@ -31,7 +31,14 @@ PATIENCE = 60.0  # seconds until a history must be done
 
 FAULTS = st.lists(
     st.tuples(
-        st.sampled_from([*[Fault.DROP_REPLY] * 4, *[Fault.DROP_REQUEST] * 2, Fault.DELAY_REPLY, Fault.DELAY_REQUEST]),
+        st.sampled_from(
+            [
+                *[ProxyFault.DROP_REPLY] * 4,
+                *[ProxyFault.DROP_REQUEST] * 2,
+                ProxyFault.DELAY_REPLY,
+                ProxyFault.DELAY_REQUEST,
+            ]
+        ),
         st.sampled_from([is_write, is_write, is_any]),
         st.integers(1, 12),
     ),
@@ -130,5 +137,5 @@ def test_a_wrong_backend_is_noticed(
     planted: tuple[object, str, object], etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(*planted)
-    faults = [(Fault.DROP_REPLY, is_write, nth) for nth in (1, 3, 5)]
+    faults = [(ProxyFault.DROP_REPLY, is_write, nth) for nth in (1, 3, 5)]
     assert not all(is_linearizable(played(etcd_server, 3, seed, faults, 0)) for seed in range(30))

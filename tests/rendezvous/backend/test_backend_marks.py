@@ -17,15 +17,15 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.testing.calls.wire import MAX_REQUESTS_PER_S
-from rallypoint.testing.proxies.proxy import Fault, is_write
+from rallypoint.testing.gates.faults import MAX_REQUESTS_PER_S
+from rallypoint.testing.proxies.proxy import ProxyFault, is_write
 
 TIMEOUT_S = 4
 
 
 class NetworkWithoutWatches(LossyNetwork):
     def _decide(self, exchange, client):
-        return Fault.DROP_REQUEST if is_watch(exchange) else super()._decide(exchange, client)
+        return ProxyFault.DROP_REQUEST if is_watch(exchange) else super()._decide(exchange, client)
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_pytorchs_backend_reads_and_replaces_a_marked_state(etcd_server, prefix,
 @pytest.mark.parametrize("lost", ["nothing", "write", "reply to write"])
 def test_a_created_state_ends_as_pytorch_writes_it(etcd_server, prefix, network, lossy, peer, lost):
     if lost != "nothing":
-        network.order(Fault.DROP_REQUEST if lost == "write" else Fault.DROP_REPLY, is_confirmation)
+        network.order(ProxyFault.DROP_REQUEST if lost == "write" else ProxyFault.DROP_REPLY, is_confirmation)
     assert lossy.set_state(b"x") == (*peer.get_state(), True)
     assert etcd_server.get_client().read(f"{prefix}/run").value == b64encode(b"x").decode()
 

@@ -36,7 +36,7 @@ from rallypoint.model.etcd.store import (
     Snapshot,
     Store,
 )
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault
 
 
 def soon(seconds: float = 60.0) -> float:
@@ -209,7 +209,7 @@ def test_await_ends_at_its_deadline_with_no_reply(v2: EtcdV2) -> None:
 @pytest.mark.covers("S-G")
 def test_an_event_between_the_read_and_the_watch_is_not_lost(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
     v2.perform(Put("/k", "1"), soon())
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
         wait = pool.submit(through.perform, Await("/k", "1"), soon())
         proxy.await_seen(lambda one: "wait" in one.form)
@@ -225,7 +225,7 @@ def test_the_key_is_read_again_when_etcd_has_cleared_its_history(
     through: EtcdV2, v2: EtcdV2, proxy: FaultProxy
 ) -> None:
     v2.perform(Put("/k", "1"), soon())
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
         wait = pool.submit(through.perform, Await("/k", "1"), soon())
         proxy.await_seen(lambda one: "wait" in one.form)
@@ -255,7 +255,7 @@ def test_other_keys_do_not_make_a_waiter_read(
 @pytest.mark.covers("R82")
 def test_a_watch_that_is_cut_is_followed_by_a_read(through: EtcdV2, v2: EtcdV2, proxy: FaultProxy) -> None:
     v2.perform(Put("/k", "1"), soon())
-    proxy.order(Fault.DROP_REQUEST, lambda one: "wait" in one.form)
+    proxy.order(ProxyFault.DROP_REQUEST, lambda one: "wait" in one.form)
     with pytest.raises(EtcdUnavailable):
         through.perform(Await("/k", "1"), soon())
     with ThreadPoolExecutor() as pool:
@@ -270,7 +270,7 @@ def test_an_event_is_delivered_however_slow_the_replies_are(
 ) -> None:
     v2.perform(Put("/v_1/rank_0", ""), soon())
     through.perform(Create("/k", "1"), soon())
-    proxy.order(Fault.DELAY_REPLY, lambda one: one.method == "GET", times=1_000, seconds=1.2)
+    proxy.order(ProxyFault.DELAY_REPLY, lambda one: one.method == "GET", times=1_000, seconds=1.2)
     with ThreadPoolExecutor() as pool:
         wait = pool.submit(through.perform, Await("/k", "1", alive), soon())
         proxy.await_seen(lambda one: "wait" in one.form)
@@ -335,9 +335,9 @@ WRITES: tuple[Request, ...] = (
 
 @pytest.mark.covers("S-B")
 @pytest.mark.parametrize("request_", [*WRITES, Get("/k"), List("/")], ids=lambda one: type(one).__name__)
-@pytest.mark.parametrize("fault", [Fault.DROP_REPLY, Fault.DROP_REQUEST], ids=lambda one: one.name)
+@pytest.mark.parametrize("fault", [ProxyFault.DROP_REPLY, ProxyFault.DROP_REQUEST], ids=lambda one: one.name)
 def test_a_lost_reply_is_reported_and_the_request_is_not_repeated(
-    through: EtcdV2, v2: EtcdV2, proxy: FaultProxy, request_: Request, fault: Fault
+    through: EtcdV2, v2: EtcdV2, proxy: FaultProxy, request_: Request, fault: ProxyFault
 ) -> None:
     v2.perform(Put("/k", "1"), soon())
     before = v2.last_index
@@ -347,7 +347,7 @@ def test_a_lost_reply_is_reported_and_the_request_is_not_repeated(
     assert caught.value.maybe_applied
     assert len(proxy.seen()) == 1
     v2.perform(Get("/k"), soon())
-    applied = fault is Fault.DROP_REPLY and isinstance(request_, WRITES_OF_MODEL)
+    applied = fault is ProxyFault.DROP_REPLY and isinstance(request_, WRITES_OF_MODEL)
     assert v2.last_index - before == int(applied)
 
 

@@ -22,7 +22,7 @@ from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.etcd.rules import Rules
 from rallypoint.model.etcd.worker import Worker
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any
 
 Make = Callable[..., EtcdRendezvousHandler]
 
@@ -182,7 +182,7 @@ def test_a_member_that_has_seen_the_run_closed_does_not_restart_when_the_marker_
 def test_a_round_forms_although_an_attempt_takes_longer_than_the_ttls_of_the_document(
     make: Make, proxy: FaultProxy
 ) -> None:
-    proxy.order(Fault.DELAY_REPLY, is_any, times=1_000_000, seconds=0.3)
+    proxy.order(ProxyFault.DELAY_REPLY, is_any, times=1_000_000, seconds=0.3)
     short = {"setup_ttl": 1, "joinable_ttl": 1, "frozen_ttl": 1, "keep_alive_ttl": 5}
     handlers = [make(3, 3, endpoint=proxy.endpoint, timeout=120, **short) for _ in range(3)]
     attempts = [Attempt(handler._rdzv_impl.rendezvous_barrier) for handler in handlers]

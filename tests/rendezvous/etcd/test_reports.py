@@ -30,7 +30,7 @@ from rallypoint.impl.etcd_options import TTLS
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault
 
 Make = Callable[..., EtcdRendezvousHandler]
 
@@ -184,7 +184,7 @@ def test_a_watch_misses_nothing_when_etcd_has_cleared_its_history(
 ) -> None:
     """Between a node's read and its watch, other keys have more events than etcd remembers."""
     early, late = make(2, 2, endpoint=proxy.endpoint, timeout=600), make(2, 2, timeout=600)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.form.get("wait") == "true", seconds=600)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: one.form.get("wait") == "true", seconds=600)
     meeting = Attempt(early.next_rendezvous)
     proxy.await_seen(lambda one: one.fault is not None)
     other = Attempt(late.next_rendezvous)

@@ -33,7 +33,7 @@ from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3 import store as model
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any
 
 Make = Callable[..., Etcd3RendezvousHandler]
 pytestmark = pytest.mark.v3
@@ -121,8 +121,8 @@ def test_a_watch_that_only_delivers_old_events_does_not_keep_a_view_old(
 # What can happen to it
 
 
-@pytest.mark.parametrize("fault", [Fault.DROP_REPLY, Fault.DROP_REQUEST], ids=lambda fault: fault.name)
-def test_any_request_or_reply_may_be_lost(make: Make, proxy: FaultProxy, fault: Fault) -> None:
+@pytest.mark.parametrize("fault", [ProxyFault.DROP_REPLY, ProxyFault.DROP_REQUEST], ids=lambda fault: fault.name)
+def test_any_request_or_reply_may_be_lost(make: Make, proxy: FaultProxy, fault: ProxyFault) -> None:
     """Each request of a rendezvous of two nodes is affected in turn."""
     lost = 0
     for nth in range(1, 13):
@@ -200,8 +200,8 @@ def test_a_quiet_watch_costs_the_same_however_many_keys_there_are(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("fault", [Fault.DELAY_REPLY, Fault.DELAY_REQUEST], ids=lambda fault: fault.name)
-def test_a_slow_etcd_is_only_slow(make: Make, proxy: FaultProxy, fault: Fault) -> None:
+@pytest.mark.parametrize("fault", [ProxyFault.DELAY_REPLY, ProxyFault.DELAY_REQUEST], ids=lambda fault: fault.name)
+def test_a_slow_etcd_is_only_slow(make: Make, proxy: FaultProxy, fault: ProxyFault) -> None:
     """Each request takes a third of a lease's TTL."""
     handlers = [make(2, 2, endpoint=proxy.endpoint, keep_alive_ttl=2, timeout=120) for _ in range(2)]
     proxy.order(fault, is_any, times=10_000, seconds=0.7)

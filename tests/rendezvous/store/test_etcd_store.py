@@ -36,7 +36,7 @@ from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, is_write
+from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, ProxyFault, is_write
 
 # The wire
 
@@ -283,7 +283,7 @@ def patient_store(proxy: FaultProxy, prefix: str) -> EtcdStore:
 def test_a_wait_for_the_first_key_misses_no_write(proxy: FaultProxy, prefix: str, etcd_store: EtcdStore) -> None:
     """The key is set after the waiter has read "not found" and before its watch reaches etcd."""
     store = patient_store(proxy, prefix)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(store.get, "k")
         proxy.await_seen(lambda one: "wait" in one.form)
@@ -297,7 +297,7 @@ def test_a_barrier_is_not_opened_by_an_arrival_that_is_sent_twice(
     proxy: FaultProxy, prefix: str, etcd_store: Any
 ) -> None:
     store: Any = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
-    proxy.order(Fault.DROP_REPLY, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(store.barrier, "b", 2)
         proxy.await_seen(lambda one: "wait" in one.form)
@@ -305,7 +305,7 @@ def test_a_barrier_is_not_opened_by_an_arrival_that_is_sent_twice(
         assert not waiting.done()
         etcd_store.barrier("b", 2)
         waiting.result(10)
-    assert any(one.fault is Fault.DROP_REPLY for one in proxy.seen())
+    assert any(one.fault is ProxyFault.DROP_REPLY for one in proxy.seen())
 
 
 @pytest.mark.covers("R25")
@@ -327,7 +327,7 @@ def test_a_wait_ends_although_etcd_has_cleared_its_history(proxy: FaultProxy, pr
     """More than 1000 events on other keys happen between the read and the watch."""
     store = patient_store(proxy, prefix)
     writer = EtcdStore(http, prefix)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: "wait" in one.form)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: "wait" in one.form)
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(store.get, "k")
         proxy.await_seen(lambda one: "wait" in one.form)

@@ -20,7 +20,7 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http, as_base64
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import FORM, EtcdHttp
 from rallypoint.model.store.operation import TOMBSTONE_TTL_S
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_any, is_write
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any, is_write
 
 each_api = pytest.mark.parametrize("api", ["v2", pytest.param("v3", marks=pytest.mark.v3)])
 
@@ -78,7 +78,7 @@ WRITES = {
 @pytest.mark.parametrize("later", [b"2", None], ids=["set", "delete_key"])
 def test_a_late_write_undoes_no_later_call(api, first, later, network, server, prefix):
     store, other = open_stores(api, network, server, prefix)
-    network.fault = Fault.DROP_REQUEST
+    network.fault = ProxyFault.DROP_REQUEST
     WRITES[first](store)
     assert other.get("k") == b"1"
     other.set("k", later) if later else other.delete_key("k")
@@ -91,7 +91,7 @@ def test_a_late_write_undoes_no_later_call(api, first, later, network, server, p
 def test_a_late_write_of_extra_data_undoes_no_later_call(network, prefix):
     rendezvous = EtcdRendezvous(etcd.Client("127.0.0.1", network.port), prefix, "job", 1, 1, 60, 0)
     rendezvous.store_extra_data(1, "k", "first")
-    network.fault = Fault.DROP_REQUEST
+    network.fault = ProxyFault.DROP_REQUEST
     rendezvous.store_extra_data(1, "k", "second")
     rendezvous.store_extra_data(1, "k", "first")
     network.deliver_lost_request()
@@ -102,7 +102,7 @@ def test_extra_data_is_not_written_again_after_a_lost_reply(network, server, pre
     ports = network.port, server.get_port()
     one, other = (EtcdRendezvous(etcd.Client("127.0.0.1", port), prefix, "job", 1, 1, 60, 0) for port in ports)
     one.store_extra_data(1, "k", "first")
-    network.fault = Fault.DROP_REPLY
+    network.fault = ProxyFault.DROP_REPLY
     network.meanwhile = lambda: other.store_extra_data(1, "k", "after " + other.load_extra_data(1, "k"))
     one.store_extra_data(1, "k", "second")
     assert other.load_extra_data(1, "k") == "after second"
@@ -110,7 +110,7 @@ def test_extra_data_is_not_written_again_after_a_lost_reply(network, server, pre
 
 def test_a_read_of_many_keys_finds_no_deleted_key(network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
-    network.fault = Fault.DROP_REQUEST
+    network.fault = ProxyFault.DROP_REQUEST
     store.set("k", "1")
     other.delete_key("k")
     network.deliver_lost_request()
@@ -120,7 +120,7 @@ def test_a_read_of_many_keys_finds_no_deleted_key(network, server, prefix):
 @each_api
 def test_a_refused_compare_set_takes_no_effect_later(api, network, server, prefix):
     store, rival = open_stores(api, network, server, prefix)
-    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: rival.set("lock", "rival")
+    network.fault, network.meanwhile = ProxyFault.DROP_REQUEST, lambda: rival.set("lock", "rival")
     assert store.compare_set("lock", "", "me") == b"rival"
     assert rival.delete_key("lock")
     network.deliver_lost_request()
@@ -132,8 +132,8 @@ def test_the_next_write_of_a_store_wins_over_one_that_has_timed_out(api, network
     store, other = open_stores(api, network, server, prefix)
     store.set("k", "first")
     store.set_timeout(timedelta(0))
-    network.fault = Fault.DROP_REQUEST
-    network._decide = lambda *request: Network._decide(network, *request) or (network.lost and Fault.DROP_REQUEST)
+    network.fault = ProxyFault.DROP_REQUEST
+    network._decide = lambda *request: Network._decide(network, *request) or (network.lost and ProxyFault.DROP_REQUEST)
     with pytest.raises(DistStoreError, match="may have taken effect"):
         store.set("k", "old")
     del network._decide
@@ -144,22 +144,25 @@ def test_the_next_write_of_a_store_wins_over_one_that_has_timed_out(api, network
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("fault", [Fault.DROP_REQUEST, Fault.DROP_REPLY], ids=["request", "reply"])
+@pytest.mark.parametrize("fault", [ProxyFault.DROP_REQUEST, ProxyFault.DROP_REPLY], ids=["request", "reply"])
 def test_a_lost_message_fails_no_call_on_an_idle_key(fault, network, server, prefix):
     store, rival = open_stores("v2", network, server, prefix)
     rival.set("k", "1")
     forget_history(server, prefix)
     network.fault, network.meanwhile = fault, lambda: rival.add("k", 10)
-    assert store.add("k", 1) == (12 if fault is Fault.DROP_REQUEST else 2)
+    assert store.add("k", 1) == (12 if fault is ProxyFault.DROP_REQUEST else 2)
     assert rival.get("k") == b"12"
 
 
 @pytest.mark.ci
 def test_a_lost_creation_is_repeated_on_a_busy_etcd_unless_the_key_may_have_been_deleted(network, server, prefix):
     store, rival = open_stores("v2", network, server, prefix)
-    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: forget_history(server, prefix)
+    network.fault, network.meanwhile = ProxyFault.DROP_REQUEST, lambda: forget_history(server, prefix)
     assert store.add("never arrived", 1) == 1
-    network.fault, network.meanwhile = Fault.DROP_REPLY, lambda: (rival.delete_key("k"), forget_history(server, prefix))
+    network.fault, network.meanwhile = (
+        ProxyFault.DROP_REPLY,
+        lambda: (rival.delete_key("k"), forget_history(server, prefix)),
+    )
     with pytest.raises(DistStoreError, match="may or may not"):
         store.set("k", "1")
     assert not rival.check(["k"])
@@ -169,7 +172,7 @@ def test_a_lost_creation_is_repeated_on_a_busy_etcd_unless_the_key_may_have_been
 def test_a_deletion_without_a_reply_succeeds_on_a_busy_etcd(network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
     other.multi_set(["k", "another key"], ["1", "2"])
-    network.fault = Fault.DROP_REPLY
+    network.fault = ProxyFault.DROP_REPLY
     network.meanwhile = lambda: (other.delete_key("another key"), forget_history(server, prefix))
     assert store.delete_key("k") is True
 
@@ -190,7 +193,7 @@ def test_a_set_is_not_lost_beside_an_add_of_pytorchs_store(network, server, pref
     store, other = open_stores("v2", network, server, prefix)
     theirs = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix)
     other.set("k", "1")
-    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: theirs.add("k", 1)
+    network.fault, network.meanwhile = ProxyFault.DROP_REQUEST, lambda: theirs.add("k", 1)
     store.set("k", "10")
     assert other.get("k") == b"10"
 
@@ -198,12 +201,14 @@ def test_a_set_is_not_lost_beside_an_add_of_pytorchs_store(network, server, pref
 def test_a_late_add_counts_once_beside_pytorchs_store(network, server, prefix):
     store, _ = open_stores("v2", network, server, prefix)
     theirs, sums = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix), []
-    network.fault = Fault.DROP_REQUEST
+    network.fault = ProxyFault.DROP_REQUEST
     network.meanwhile = lambda: (network.deliver_lost_request(), sums.append(theirs.add("k", 1)))
     assert (store.add("k", 1), sums, theirs.get("k")) == (1, [2], b"2")
 
 
-@pytest.mark.parametrize(("fault", "results"), [(Fault.DROP_REQUEST, [True, False]), (Fault.DROP_REPLY, [False, True])])
+@pytest.mark.parametrize(
+    ("fault", "results"), [(ProxyFault.DROP_REQUEST, [True, False]), (ProxyFault.DROP_REPLY, [False, True])]
+)
 def test_of_two_deletions_only_one_returns_true(fault, results, network, server, prefix):
     store, rival = open_stores("v2", network, server, prefix)
     rival.set("k", "0")
@@ -258,7 +263,7 @@ def test_set_repairs_a_corrupt_value(network, server, prefix):
 
 def test_a_lost_creation_costs_few_requests_however_busy_the_store_is(network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
-    network.fault = Fault.DROP_REQUEST
+    network.fault = ProxyFault.DROP_REQUEST
     network.meanwhile = lambda: (other.multi_set(map(str, range(50)), ["x"] * 50), other.delete_key("0"))
     store.set("k", "1")
     assert len(network.seen()) < 20
@@ -268,7 +273,7 @@ def test_a_late_creation_under_one_name_of_a_key_does_not_hide_the_other(network
     """In base64, the short key is a file where the long one needs a directory."""
     store, other = open_stores("v2", network, server, prefix)
     other.set("ab?", "in the way")
-    network.fault, network.meanwhile = Fault.DROP_REQUEST, lambda: other.delete_key("ab?")
+    network.fault, network.meanwhile = ProxyFault.DROP_REQUEST, lambda: other.delete_key("ab?")
     store.set("ab?xyz", "1")
     network.deliver_lost_request()
     assert other.read_many(["ab?xyz"]) == [b"1"]
@@ -311,7 +316,7 @@ def test_no_read_of_several_keys_is_older_than_a_deletion_before_it_on_v3(networ
     outdated = [call("/kv/range", data, time.monotonic() + 20)]
     other.delete_many(["data", "flag"])
     monkeypatch.setattr(store.client, "call", lambda *it: outdated.pop() if outdated and it[1] == data else call(*it))
-    network.fault, network.picks = Fault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
+    network.fault, network.picks = ProxyFault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
     assert store.read_many(["flag", "data"]) == [None, None]
     assert not outdated
 
@@ -319,7 +324,7 @@ def test_no_read_of_several_keys_is_older_than_a_deletion_before_it_on_v3(networ
 @pytest.mark.v3
 def test_one_lost_message_does_not_make_v3_read_each_key_alone(network, server, prefix):
     store, _ = open_stores("v3", network, server, prefix)
-    network.fault, network.picks = Fault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
+    network.fault, network.picks = ProxyFault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
     assert store.read_many(map(str, range(100))) == [None] * 100
     assert len(network.seen()) <= 3
 
@@ -327,6 +332,6 @@ def test_one_lost_message_does_not_make_v3_read_each_key_alone(network, server, 
 @pytest.mark.v3
 def test_a_check_of_many_keys_on_v3_says_why_it_has_timed_out(proxy, prefix):
     store = EtcdStore(Etcd3Http(Access(((proxy.host, proxy.port),))), prefix, timedelta(0))
-    proxy.order(Fault.DELAY_REQUEST, is_any)
+    proxy.order(ProxyFault.DELAY_REQUEST, is_any)
     with pytest.raises(DistStoreError, match="cannot be reached"):
         store.check(["a", "b"])

@@ -15,7 +15,7 @@ from rallypoint.impl.store import exactly_once
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp
-from rallypoint.testing.proxies.proxy import Fault, FaultProxy, is_write
+from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_write
 
 
 @pytest.mark.covers("S-B")
@@ -35,7 +35,7 @@ def test_the_deletion_of_a_directory_with_a_similar_name_does_not_repeat_an_upda
         http.call("DELETE", f"{prefix}-1", {"recursive": "true"}, deadline)
         return (old or b"") + b"x"
 
-    proxy.order(Fault.DROP_REPLY, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
     assert space.update(names, change, deadline) == b"5x"
     assert space.read(names, deadline).value == b"5x"
 
@@ -48,17 +48,17 @@ def test_a_slow_history_of_a_deleted_key_is_not_taken_for_an_empty_one(
     store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix, timedelta(seconds=15))
     other = EtcdStore(http, prefix)
     other.set("k", "7")
-    proxy.order(Fault.DROP_REPLY, is_write)
-    gate = proxy.order(Fault.DELAY_REQUEST, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, is_write)
     with ThreadPoolExecutor() as pool:
         added = pool.submit(store.add, "k", 1)
-        proxy.await_seen(lambda one: one.fault is Fault.DELAY_REQUEST)
+        proxy.await_seen(lambda one: one.fault is ProxyFault.DELAY_REQUEST)
         other.delete_key("k")
         gate.set()
         assert added.result(10) == 8
     assert not other.check(["k"])
     other.set("k", "7")
-    proxy.order(Fault.DROP_REPLY, is_write)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
     assert store.delete_key("k") is True
 
 
@@ -70,11 +70,11 @@ def test_a_write_with_an_unknown_outcome_is_an_error_and_is_not_repeated(
     etcd_store.set("k", "0")
     patient = EtcdHttp(Access(((proxy.host, proxy.port),)), attempt_timeout=120)  # It outwaits the noise below.
     store = EtcdStore(patient, prefix, timedelta(seconds=120))
-    proxy.order(Fault.DROP_REPLY, is_write)
-    gate = proxy.order(Fault.DELAY_REQUEST, lambda one: one.number > 1, seconds=120)
+    proxy.order(ProxyFault.DROP_REPLY, is_write)
+    gate = proxy.order(ProxyFault.DELAY_REQUEST, lambda one: one.number > 1, seconds=120)
     with ThreadPoolExecutor() as pool:
         result = pool.submit(store.add, "k", 1)
-        proxy.await_seen(lambda one: one.fault is Fault.DROP_REPLY and one.status is not None)
+        proxy.await_seen(lambda one: one.fault is ProxyFault.DROP_REPLY and one.status is not None)
         etcd_store.set("k", "100")
         list(pool.map(lambda number: etcd_store.set(f"noise{number}", ""), range(1010)))
         gate.set()

@@ -14,7 +14,7 @@ from wiretap import Called, Tap, history
 from rallypoint.defects.stage import UPSTREAM, Attempt, Side, wait_until, writes
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.etcd.rules import Rules, upstream
-from rallypoint.testing.proxies.proxy import Fault
+from rallypoint.testing.proxies.proxy import ProxyFault
 from rallypoint.testing.traces.record import History, Met
 
 PATIENCE = 40.0  # seconds; PyTorch's class sleeps for a second after most failures
@@ -83,7 +83,7 @@ def two_with_a_lost_join(server: EtcdServer, prefix: str) -> tuple[Rules, list[H
     bounds = (2, 2)
     with workers(server, 2, prefix, bounds) as team:
         for worker in team:
-            worker.tap.order(Fault.DROP_REPLY, writes("/active_version", '"participants": [0'))
+            worker.tap.order(ProxyFault.DROP_REPLY, writes("/active_version", '"participants": [0'))
         _all_meet([worker.meet() for worker in team])
         return recorded(prefix, bounds, team)
 

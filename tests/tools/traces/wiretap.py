@@ -24,7 +24,7 @@ from rallypoint.model.etcd.store import Reply, Request
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.testing.proxies.gate import is_renewal, is_watch
-from rallypoint.testing.proxies.proxy import Exchange, Fault, FaultProxy, _Reader
+from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, ProxyFault, _Reader
 from rallypoint.testing.traces.record import ASK, LEASE, MEET, Attempt, History, Met, Record
 from rallypoint.testing.traces.replay import asking, ways
 
@@ -70,7 +70,7 @@ class Tap(FaultProxy):
         """Pass on the headers of a long poll at once, as etcd does. How a client treats a timeout depends on that."""
         if not is_watch(exchange):
             status, reply = super()._reply(exchange, reader)
-            self.heard.append(Wire(exchange) if exchange.fault is Fault.DROP_REPLY else _replied(exchange, reply))
+            self.heard.append(Wire(exchange) if exchange.fault is ProxyFault.DROP_REPLY else _replied(exchange, reply))
             return status, reply
         self.heard.append(Wire(exchange))
         head = reader.until(b"\r\n\r\n")

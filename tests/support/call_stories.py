@@ -1,19 +1,14 @@
 """Shortens the story of a failure.
 
 No step of a ``CallMachine`` needs the result of another, so any of them can be left out. Trying that directly takes
-seconds, where hypothesis's own shrinking can take minutes.
+seconds, where Hypothesis's own shrinking can take minutes.
 """
-
-from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from hypothesis.stateful import RuleBasedStateMachine
-
-PLAIN_ARGUMENTS: Mapping[str, Any] = {
+PLAIN_ARGUMENTS = {
     "members": 1,
     "is_old": False,
     "has_leftovers": False,
@@ -25,13 +20,19 @@ PLAIN_ARGUMENTS: Mapping[str, Any] = {
 }
 
 
+class BrokenPromiseError(AssertionError):
+    def __init__(self, promise, message):
+        super().__init__(message)
+        self.promise = promise
+
+
 class Step(NamedTuple):
     rule: str
-    arguments: dict[str, Any]
+    arguments: dict
 
 
-def read_story(notes: Iterable[str]) -> list[Step]:
-    """Return the steps that hypothesis has printed, without the teardown."""
+def read_story(notes):
+    """Return the steps that Hypothesis has printed, without the teardown."""
     calls = (ast.parse(note, mode="eval").body for note in notes if note.startswith("state."))
     return [
         Step(call.func.attr, {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords})
@@ -40,7 +41,7 @@ def read_story(notes: Iterable[str]) -> list[Step]:
     ]
 
 
-def write_story(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> str:
+def write_story(machine, steps):
     lines = []
     for rule, arguments in steps:
         names = [name for name in inspect.signature(getattr(machine, rule)).parameters if name in arguments]
@@ -48,25 +49,26 @@ def write_story(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> 
     return "\n".join([f"state = {machine.__name__}()", *lines, "state.teardown()"])
 
 
-def replay(machine: type[RuleBasedStateMachine], steps: Sequence[Step]) -> AssertionError | None:
-    """Run a story, and return the assertion that fails."""
+def replay(machine, steps, promise):
+    """Run a story, and return the error if it breaks this promise."""
     state = machine()
+    state.promises = [promise]
     try:
         try:
             for rule, arguments in steps:
                 getattr(state, rule)(**arguments)
         finally:
-            state.teardown()  # type: ignore[no-untyped-call]
-    except AssertionError as error:
+            state.teardown()
+    except BrokenPromiseError as error:
         return error
     return None
 
 
-def shorten(machine: type[RuleBasedStateMachine], steps: Sequence[Step], kind: type[AssertionError]) -> list[Step]:
-    """Return a story that still fails in this way, and from which no step and no fault can be left out."""
+def shorten(machine, steps, promise):
+    """Return a story that still breaks the promise, and from which no step and no fault can be left out."""
 
-    def fails(candidate: Sequence[Step]) -> bool:
-        return isinstance(replay(machine, candidate), kind)
+    def fails(candidate):
+        return replay(machine, candidate, promise) is not None
 
     story, before = list(steps), None
     while story != before:
@@ -81,7 +83,7 @@ def shorten(machine: type[RuleBasedStateMachine], steps: Sequence[Step], kind: t
     return story
 
 
-def _simplify(story: list[Step], index: int) -> Iterator[list[Step]]:
+def _simplify(story, index):
     """Yield the stories in which one argument of this step is plainer, or one of its lists is shorter."""
     rule, arguments = story[index]
     for name, value in arguments.items():

@@ -1,0 +1,122 @@
+"""The gate of one node: which of its requests meet the faults of its plan, and which wait for their turn."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple, TypeAlias
+
+from rallypoint.testing.cluster import JobSpec, NodeKind
+from rallypoint.testing.gates.faults import Plan, Target
+from rallypoint.testing.gates.injector import Injector, InterceptedRequest, Strike
+from rallypoint.testing.gates.real import RealGate
+from rallypoint.testing.gates.simulated import GatedEtcd, SimulatedGate
+from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
+from rallypoint.testing.proxies.gate import HeldRequest, is_renewal
+from rallypoint.testing.proxies.proxy import MEMBER_LISTS, V3_WATCH, Exchange, Predicate, ProxyFault, is_write
+from rallypoint.testing.schedule import Method
+from rallypoint.testing.simulation.network import NetworkProcess
+
+
+class AppliedWrite(NamedTuple):
+    """A write that the store has performed."""
+
+    exchange: Exchange
+    reply: bytes
+    lost_at: TraceLengths | None = None
+    """If the reply was lost, the lengths of the node's traces at that moment."""
+    is_late: bool = False
+    """Whether its sender had given up on it."""
+
+
+GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange | Strike
+"""A request that waits for its turn, a write that has taken effect, a long poll that has begun, or a fault."""
+Report: TypeAlias = Callable[[HandlerNode, GateEvent], None]
+
+
+class NodeInjector(Injector):
+    """Besides the faults of its ``plan``, it holds those requests of ``next_rendezvous`` whose order matters."""
+
+    def __init__(self, node: HandlerNode, report: Report, is_ordered: Predicate) -> None:
+        Injector.__init__(self)
+        self.plan = Plan()
+        """A plan that names no call is for the node's heartbeats, and for what else it sends between its calls."""
+        self.is_ordered = is_ordered
+        self._node = node
+        self._report = report
+
+    def end_faults(self) -> None:
+        """Let nothing that is left of a race strike or hold the node's requests any more."""
+        self.plan = Plan()
+        self.release_overtaken(math.inf)
+
+    def find_plan(self, request: InterceptedRequest) -> Plan | None:
+        running_call = self._node.asked or self._node.call
+        renews = is_renewal(request.exchange) or request.exchange.path == "/v3/lease/keepalive"
+        is_exposed = running_call == self.plan.call and not renews if self.plan.call else renews or not running_call
+        return self.plan if is_exposed else None
+
+    def has_connected(self, request: InterceptedRequest) -> bool:
+        return bool(self._node.rounds)
+
+    def overtakes(self, exchange: Exchange) -> bool:
+        return is_write(exchange) and not is_renewal(exchange)
+
+    def let_pass(self, request: InterceptedRequest) -> None:
+        node, exchange = self._node, request.exchange
+        if request.kind is Target.WATCH and exchange.path != V3_WATCH:
+            self._report(node, exchange)
+        elif node.call == Method.JOIN and not (node.asked or is_renewal(exchange)) and self.is_ordered(exchange):
+            self._report(node, request)
+            if not node.runs_freely:
+                return
+        request.release()
+
+    def report_arrival(self, request: InterceptedRequest) -> None:
+        self._node.requests += request.exchange.method != "DELETE"
+
+    def report_strike(self, request: InterceptedRequest, strike: Strike) -> None:
+        self._report(self._node, strike)
+
+    def report_write(self, request: InterceptedRequest, status: int, reply: bytes, *, is_late: bool) -> None:
+        is_reply_lost = request.exchange.fault is ProxyFault.DROP_REPLY
+        self._node.dropped_replies += is_reply_lost
+        if status < 300 and not is_renewal(request.exchange):
+            lost_at = self._node.trace_lengths() if is_reply_lost else None
+            self._report(self._node, AppliedWrite(request.exchange, reply, lost_at, is_late))
+
+
+class NodeGate(NodeInjector, RealGate):
+    """The proxy between a real node and the ``store``."""
+
+    def __init__(self, store: tuple[str, int], node: HandlerNode, report: Report, is_ordered: Predicate) -> None:
+        NodeInjector.__init__(self, node, report, is_ordered)
+        RealGate.__init__(self, store, self)
+
+
+class SimulatedNodeGate(NodeInjector, SimulatedGate):
+    """It keeps each write that our node has given up while it was held, so that ``deliver`` can let it arrive late."""
+
+    def __init__(
+        self,
+        etcd: GatedEtcd,
+        job: JobSpec,
+        process: NetworkProcess,
+        node: HandlerNode,
+        report: Report,
+        is_ordered: Predicate,
+    ) -> None:
+        NodeInjector.__init__(self, node, report, is_ordered)
+        SimulatedGate.__init__(self, etcd, self, MEMBER_LISTS if job.store_members > 1 else ())
+        self.can_fail_over = job.endpoints > 1 and node.kind is not NodeKind.PYTORCH_HANDLER
+        self.add_client(process)
+
+    def end_faults(self) -> None:
+        super().end_faults()
+        self.keep_replies()
+
+    def decide(self, request: InterceptedRequest) -> None:
+        is_change = request.kind is Target.WRITE and not is_renewal(request.exchange)
+        if is_change and self._node.kind is not NodeKind.PYTORCH_HANDLER:
+            self.postpone(request, math.inf)
+        super().decide(request)

@@ -1,0 +1,357 @@
+"""The base of the state machines of the store and the backend, in which situations are composed, and not listed.
+
+A step starts one call with any faults, or changes the world. A subclass adds a rule for each public call. Nothing is
+judged until the end: then the faults stop, all late requests arrive, and the history must keep call_promises.py.
+"""
+
+import gc
+import math
+import sys
+from contextlib import ExitStack, closing, contextmanager
+from unittest import mock
+
+import hypothesis
+from call_history import OBSERVER, RECOVERY_S, RecordedCall
+from call_promises import MAX_SLACK_S, PROMISES
+from call_stories import BrokenPromiseError, read_story, replay, shorten, write_story
+from call_testbeds import RealTestbed, SimulatedTestbed
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.internal.conjecture import engine
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
+
+from rallypoint.testing.gates.faults import ATTEMPT_S, HISTORY_EVENTS, Fate, Plan, RequestFault, Stall, Symptom, Target
+from rallypoint.testing.mutants.faults import silence_logs
+
+CLIENTS = ("A", "B", "C")
+NEW_CLIENT = "new"
+"""Stands for a process that makes only one call."""
+STEPS = 30
+LONGEST_CALL_S = 2400
+"""Each call that writes has ended after this time."""
+FAULT_WEIGHTS = {
+    (Fate.PASSES, 0): (4, 12, 0),
+    **{(fate, 0): (4, 6, 2) for fate in (Fate.LOST, Fate.REPLY_LOST)},
+    (Fate.HISTORY_FORGOTTEN, 0): (1, 1, 1),
+    **{(Fate.HELD, steps): (4 // steps, 6 // steps, 8 // steps) for steps in (1, 2, 4)},
+    **{(Fate.LATE, requests): (0, 3, 0) for requests in (1, 2, 3, 5, 10, 30)},
+    **{(Fate.MEMBER_HANGS, seconds): (1, 1, 1) for seconds in (7, 40)},
+    (Fate.MEMBER_LAGS, 7): (1, 1, 1),
+}
+"""How often each is drawn for any request, a write and a watch. Most can go wrong at a write, and before a watch."""
+WEIGHTS = {
+    RequestFault(target, *fate_and_amount): weight
+    for fate_and_amount, weights in FAULT_WEIGHTS.items()
+    for target, weight in zip((Target.NEXT, Target.WRITE, Target.WATCH), weights, strict=True)
+}
+FAULTS = {str(fault): fault for fault in WEIGHTS}
+"""The faults that a story can name, by their texts."""
+
+
+def _faults_at(*targets):
+    """Draw up to four faults, from any request on. Half of them give other calls a turn before the caller can react."""
+    texts = [str(fault) for fault, weight in WEIGHTS.items() if fault.target in targets for _ in range(weight)]
+    holds = [(str(RequestFault(Target.NEXT, Fate.HELD, steps)),) for steps in (1, 1, 2, 4)]
+    turns = st.sampled_from([()] * 5 + holds + [(*holds[0], "next: history forgotten")])
+    pairs = st.lists(st.tuples(st.sampled_from(texts), turns), max_size=4)
+    faults = pairs.map(lambda drawn: [text for first, turn in drawn for text in (first, *turn)])
+    passes = st.sampled_from([0, 0, 0, 0, 1, 1, 2, 3]).map(lambda count: ["next: passes"] * count)
+    return st.builds(lambda before, drawn: before + drawn if drawn else [], passes, faults)
+
+
+ANY_CLIENT = st.sampled_from([*CLIENTS, NEW_CLIENT, NEW_CLIENT])
+ANY_FAULTS = _faults_at(Target.NEXT, Target.WRITE, Target.WATCH)
+READ_FAULTS = _faults_at(Target.NEXT, Target.WATCH)
+"""For a call that does not write. A fault that waits for a write would keep the later ones from striking."""
+SECONDS = st.sampled_from([0.3, 2, 7, 40, 400])
+
+
+class CallMachine(RuleBasedStateMachine):
+    """Clients call etcd. After each step, an observer without faults reads what has changed."""
+
+    bounds_delays = False
+    """Whether the manual requires that no request is delayed for more than an hour."""
+    shortens_stories = True
+
+    def __init__(self):
+        super().__init__()
+        self.testbed = None
+        self.promises = PROMISES
+        self._objects = {}
+        self._running = []
+        self._observed_revision = -1
+
+    @classmethod
+    def run(cls, examples, seed=0, *, max_failures=3):
+        """Let Hypothesis run so many examples. An error has a short story for each promise that is broken."""
+        chosen = settings(
+            max_examples=examples,
+            stateful_step_count=STEPS,
+            deadline=None,
+            database=None,
+            derandomize=False,
+            phases=[Phase.generate],
+            print_blob=False,
+            report_multiple_bugs=False,
+            suppress_health_check=list(HealthCheck),
+        )
+        with ExitStack() as patches:
+            # Otherwise six copies that differ in a single choice would follow each example.
+            patches.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from"))
+            patches.enter_context(silence_logs())
+            patches.callback(gc.set_threshold, *gc.get_threshold())
+            gc.set_threshold(100_000)
+            reports = {}
+
+            @hypothesis.seed(f"{cls.__name__} {seed}")
+            def create():
+                machine = cls()
+                machine.promises = [promise for promise in PROMISES if promise not in reports]
+                return machine
+
+            while len(reports) < max_failures:
+                try:
+                    run_state_machine_as_test(create, settings=chosen)
+                    break
+                except BrokenPromiseError as error:
+                    if not cls.shortens_stories:
+                        raise
+                    promise, steps = error.promise, read_story(error.__notes__)
+                steps = shorten(cls, steps, promise)  # While an error is being handled, ``teardown`` checks nothing.
+                reports[promise] = f"{replay(cls, steps, promise)}\n\n{write_story(cls, steps)}"
+        if reports:
+            raise BrokenPromiseError(next(iter(reports)), "\n\nAnother failure: ".join(reports.values()))
+
+    # What a subclass defines.
+
+    def create_oracle(self):
+        raise NotImplementedError
+
+    def connect(self, client, endpoints):
+        """Return the object whose methods this client calls."""
+        raise NotImplementedError
+
+    def connect_and_learn_members(self, client, endpoint):
+        """Like ``connect``, for a client that asks etcd for its other members. See ``Testbed.connected``."""
+        raise NotImplementedError
+
+    def leave_leftovers(self):
+        """Write what an earlier run has left in etcd."""
+
+    def observe(self):
+        """Read everything that the calls may have changed, with ``ask``."""
+        raise NotImplementedError
+
+    def end_waits(self):
+        """Write what the running calls wait for, with ``ask``."""
+
+    def clean_up(self):
+        """Delete what the calls have written, with ``ask``. Late requests then meet the world as it was at first."""
+
+    # The rules for the world.
+
+    @initialize(
+        members=st.sampled_from([1, 3]),
+        is_old=st.booleans(),
+        has_leftovers=st.booleans(),
+        losses=st.sampled_from(["reset", "any", "any", "any", "silence"]),
+        timeout=st.sampled_from([60, 300]),
+        seed=st.integers(0, 9),
+        pause_s=st.sampled_from([0, 0, 1.5]),
+        one_endpoint=st.booleans(),
+    )
+    def etcd_starts(
+        self, members, is_old, has_leftovers, losses, timeout, seed, pause_s=0, real=False, one_endpoint=False
+    ):
+        """``losses`` is what a client sees of a lost message. ``pause_s`` passes after each step.
+
+        With ``one_endpoint``, the three simulated clients are given one member each, and ask it for the others.
+        Add ``real=True`` to a story to run it on a real etcd.
+        """
+        self.timeout, self._pause_s, self._losses, self._seed = timeout, pause_s, Symptom(losses), seed
+        self.testbed = RealTestbed(members) if real else SimulatedTestbed(members, seed)
+        self.history, self.calls = self.testbed.history, self.testbed.history.calls
+        if one_endpoint and not real:
+            for client in CLIENTS:
+                self._connect_to_one_member(client)
+        if has_leftovers:
+            self.leave_leftovers()
+        if is_old:
+            self.testbed.add_foreign_events(HISTORY_EVENTS)
+        self._observe_changes()
+
+    @rule(events=st.sampled_from([HISTORY_EVENTS, HISTORY_EVENTS // 2]))
+    def others_use_etcd(self, events):
+        """The v2 API remembers its last 1,000 events, and the history of the v3 API is compacted."""
+        with self.step(f"others write {events} times"):
+            self.history.foreign_events += events
+            self.testbed.add_foreign_events(events)
+
+    @rule(member=st.integers(0, 2), how=st.sampled_from([stall.value for stall in Stall]), seconds=SECONDS)
+    def member_stalls(self, member, how, seconds):
+        with self.step(f"member {member % self.testbed.members} {how} for {seconds} s"):
+            if Stall(how) is Stall.IS_DOWN:
+                self.break_connections()
+            self.history.note_stall(self.testbed.now, seconds)
+            self.testbed.stall_member(member, Stall(how), seconds)
+
+    @rule()
+    def connections_break(self):
+        with self.step("all connections break"):
+            self.break_connections()
+
+    @rule(seconds=SECONDS)
+    def time_passes(self, seconds):
+        with self.step():
+            self.wait_for(seconds)
+
+    @rule(client=ANY_CLIENT, faults=ANY_FAULTS)
+    def last_call_is_made_again(self, client, faults):
+        """Nodes run the same program, so their calls are often equal, and often at the same time."""
+        if last := next((call for call in reversed(self.calls) if call.client != OBSERVER), None):
+            self.call(client, last.method, *last.arguments, faults=faults)
+
+    @precondition(lambda self: self.running_calls())
+    @rule(client=ANY_CLIENT)
+    def running_call_gets_a_twin(self, client):
+        for call in self.running_calls()[-1:]:
+            self.call(client, call.method, *call.arguments)
+
+    # For the rules of a subclass.
+
+    def call(self, client, method, *arguments, faults=()):
+        """Start a call in a new thread of a client, and let it run until it ends, is held, or waits."""
+        with self.step():
+            plan = Plan(method, [FAULTS[text] for text in faults], self._losses, 100 * self._seed + len(self.calls))
+            call = RecordedCall(self.name_caller(client), method, arguments, plan)
+            self.testbed.expect_activity(call, ATTEMPT_S * self.testbed.is_stalled())
+            self.start(call)
+
+    def name_caller(self, client):
+        """A real gate cannot tell a client's threads apart, so there a second call gets a client of its own."""
+        if client == NEW_CLIENT:
+            client = f"{CLIENTS[len(self._objects) % len(CLIENTS)]}{len(self.calls)}"
+        while not self.testbed.is_simulated and any(call.client == client for call in self.running_calls()):
+            client += "'"
+        return client
+
+    def ask(self, method, *arguments):
+        """Let the observer make a whole call, and return its result. It is part of the history."""
+        self.start(call := RecordedCall(OBSERVER, method, arguments))
+        self.testbed.run_until(lambda: call.has_ended, self.timeout + MAX_SLACK_S)
+        return call.result
+
+    def start(self, call):
+        testbed, history, endpoints = self.testbed, self.history, self.endpoints_of(call.client)
+
+        def run():
+            call.start = testbed.now  # A thread starts a moment later, so it does not overlap the previous call.
+            try:
+                if call.client not in self._objects:
+                    self._objects[call.client] = self.connect(call.client, endpoints)
+                call.result = self.perform(call, self._objects[call.client])
+            except Exception as error:
+                call.error = error
+            call.foreign_events, call.end = range(events_before, history.foreign_events), testbed.now
+
+        call.start, events_before = testbed.now, history.foreign_events
+        self.calls.append(call)
+        self._running.append(call)
+        testbed.start_thread(call, run)
+
+    def perform(self, call, target):
+        """Make the call on the object that ``connect`` has returned, and return its result."""
+        return getattr(target, call.method)(*call.arguments)
+
+    def endpoints_of(self, client):
+        """Each of the three clients begins at a member of its own, and so do the processes that are named after it."""
+        return self.testbed.endpoints(client, CLIENTS.index(client[0]) if client[0] in CLIENTS else None)
+
+    def running_calls(self):
+        self._running = [call for call in self._running if not call.has_ended]
+        return self._running
+
+    def break_connections(self):
+        """Reset all connections. A request that is held becomes a late one."""
+        self.history.note_broken_connections(self.testbed.now)
+        for call in self.running_calls():
+            self.testbed.expect_activity(call)
+        self.testbed.break_connections()
+
+    def wait_for(self, seconds):
+        self.testbed.run_until(lambda: False, seconds)
+
+    def skip_hours(self, hours):
+        """Calls that wait go on waiting. Late requests stay on their way, unless the manual bounds their delay."""
+        self.wait_for(LONGEST_CALL_S)
+        if self.bounds_delays:
+            self._release_all()
+            self.testbed.deliver(only_due=False)
+        self.wait_for(hours * 3600 - LONGEST_CALL_S)
+
+    @contextmanager
+    def step(self, event=""):
+        if event:
+            self.history.events.append((self.testbed.now, event))
+        yield
+        self.testbed.settle()
+        if self.testbed.release_overtaken(1):
+            self.testbed.settle()
+        self.testbed.deliver(only_due=True)
+        self._observe_changes()
+        self._await_calls(self._pause_s)
+
+    # The mechanism.
+
+    def teardown(self):
+        if self.testbed is not None:
+            with closing(self.testbed):
+                if sys.exc_info()[0] is None:  # Hypothesis also calls this for an example that it has given up.
+                    self._finish()
+                    self._check()
+
+    def _connect_to_one_member(self, client):
+        def connect():
+            self._objects[client] = self.connect_and_learn_members(client, endpoint)
+
+        endpoint = self.endpoints_of(client)[0]
+        self.testbed.start_thread(RecordedCall(client, "connect"), connect)
+        self.testbed.run_until(lambda: client in self._objects, self.history.prompt_s)
+
+    def _observe_changes(self):
+        if (revision := self.testbed.revision()) != self._observed_revision:
+            self._observed_revision = revision
+            self.observe()
+
+    def _finish(self):
+        """Let the faults run out, the calls end and the late requests arrive, and read what has come of it."""
+        self._release_all()
+        for call in self.running_calls():
+            call.plan.faults.clear()
+        self._await_calls(RECOVERY_S + 2 * self.history.prompt_s if self.testbed.is_simulated else 0)
+        self._deliver_late_requests()
+        self.end_waits()
+        self._await_calls(LONGEST_CALL_S if self.testbed.is_simulated else 2 * self.timeout)
+        self._deliver_late_requests()
+        self.clean_up()
+        self._deliver_late_requests()
+
+    def _release_all(self):
+        while self.testbed.release_overtaken(math.inf):
+            self.testbed.settle()
+
+    def _await_calls(self, seconds):
+        self.testbed.run_until(lambda: not self.running_calls(), seconds)
+
+    def _deliver_late_requests(self):
+        self.testbed.recover_members()
+        self._observe_changes()
+        self.testbed.make_all_due()
+        self.testbed.deliver(only_due=True)
+        self._observe_changes()
+
+    def _check(self):
+        oracle = self.create_oracle()
+        for promise in self.promises:
+            for problem in promise(self.history, oracle):
+                raise BrokenPromiseError(promise, f"{promise.__name__}: {problem}\n{self.history}")
