@@ -292,7 +292,7 @@ def test_two_creations_of_a_key_count_both_if_tombstones_expire_between_them(sho
                 client.delete(node.key)
         other.add(long, 1)
 
-    network.fault, network.meanwhile = Fault.DROP_REQUEST, expire_tombstones_and_add
+    network.fault, network.meanwhile = ProxyFault.DROP_REQUEST, expire_tombstones_and_add
     assert store.add(long, 1) == 2
     assert other.get(long) == b"2"
 
