@@ -85,13 +85,14 @@ def _find_differences(checkpoint: Path) -> Iterator[tuple[str, int, int | None]]
 
 
 def is_only_edited(checkpoint: Path, other: Path) -> bool:
-    """Tell whether each file that differs from the list was compressed, or is no better in the checkpoint ``other``.
+    """Return whether the checkpoint differs from its file list because a script has edited it, and not by damage.
 
-    The latter counts only where a list can mislead. If ``other`` has none, it may have been edited in the same way.
-    And with several ranks, a fast one may have added a temporary file before the list was written.
+    A missing file counts as edited if a compressed copy is there. Otherwise the checkpoint ``other`` is the evidence:
 
-    So a missing file is then no damage if this checkpoint has all kinds of files that ``other`` has. Names are compared
-    without their digits.
+    * A shorter file counts if ``other`` has no list, and has that file with the same size.
+    * A missing file counts if ``other`` has no file of its kind, that is, of its name without the digits. This applies
+      only if ``other`` has no list, or if one of several ranks may have had a temporary file when the list was written.
+      ``other`` must also be damaged itself, or have no kind of file that this checkpoint lacks.
     """
     try:
         sizes, other_sizes, other_list = _read_sizes(checkpoint), _read_sizes(other), _read_file_list(other)

@@ -29,7 +29,7 @@ from rallypoint.impl.training.rounds.groups import Groups
 from rallypoint.impl.training.rounds.loop import Held
 from rallypoint.impl.training.rounds.meeting import Attendance, Meeting
 from rallypoint.impl.training.rounds.state import Settings, State, StateError, name_roots
-from rallypoint.impl.training.rounds.tracker import Legacy, StateDiscardedError, Tracker
+from rallypoint.impl.training.rounds.tracker import CarryOver, StateDiscardedError, Tracker
 from rallypoint.model.training.handover.plan import (
     FRESH,
     HandoverPlan,
@@ -75,7 +75,7 @@ class Handover:
     _is_built_alike: bool = False
     """Whether this worker has built its state as the source of a kept state once did."""
 
-    def copy(self, legacy: Legacy | None, last: Tracker | None) -> tuple[Legacy | None, Tracker]:
+    def copy(self, carried: CarryOver | None, last: Tracker | None) -> tuple[CarryOver | None, Tracker]:
         """Load the source's state. Take what this worker has from its last round, and return that for this round."""
         state, settings = self.state, None
         state.survey()
@@ -88,10 +88,10 @@ class Handover:
         self._is_built_alike = self.meeting.look_up("build") == state.build
         partial = self._compare_names()
         if self.plan.version == FRESH:
-            legacy, names = None, self._choose_first_entries(partial)
+            carried, names = None, self._choose_first_entries(partial)
             self._first_entries = names
         else:
-            legacy, settings = self.groups.share((legacy, state.read_settings()), self.plan.source)
+            carried, settings = self.groups.share((carried, state.read_settings()), self.plan.source)
         values = None
         if self.meeting.rank not in self.plan.receivers:
             values = last.savepoint.read_entries() if last and settings else {name: state.read(name) for name in names}
@@ -102,17 +102,17 @@ class Handover:
         except Exception as error:
             self._discard_if_built_alike(error)
             raise
-        tracker = Tracker(state, self.plan.version, legacy, loaders, is_checked=self.is_checked)
+        tracker = Tracker(state, self.plan.version, carried, loaders, is_checked=self.is_checked)
         self.held.is_torn = False
         if self.held.version != FRESH:  # A new worker's state counts only once it has been compared.
             self.held.version = self.plan.version
-        return legacy, tracker
+        return carried, tracker
 
-    def compare(self, legacy: Legacy | None) -> None:
+    def compare(self, carried: CarryOver | None) -> None:
         """Compare every value that was handed over. The loaders are compared at the first commit."""
         is_fresh = self.plan.version == FRESH
         is_compared = self.is_checked and not self._has_nothing_to_send
-        pieces = self._list_compared(legacy) if is_compared else {}
+        pieces = self._list_compared(carried) if is_compared else {}
         digests = {key: digest_leaf(piece) for key, piece in pieces.items()}
         self.meeting.await_all("loaded")
         if is_compared and is_fresh:  # An entry that some rank cannot read is not kept, and ends no training.
@@ -247,12 +247,12 @@ class Handover:
                 digests[path] = digest_leaves(enumerate(split_tensor(each, PIECE_BYTES)))
         return digests
 
-    def _list_compared(self, legacy: Legacy | None) -> dict[Path, Any]:
+    def _list_compared(self, carried: CarryOver | None) -> dict[Path, Any]:
         """Return the pieces of the state that the ranks compare.
 
         A single rank could not know which of its numbers differ from rank to rank, so then only tensors count.
         """
-        differing, was_alone = (legacy.progress.differing, legacy.world_size == 1) if legacy else ((), True)
+        differing, was_alone = (carried.progress.differing, carried.world_size == 1) if carried else ((), True)
         state, is_fresh = self.state, self.plan.version == FRESH
         values = state.read_each(self._first_entries) if is_fresh else state.read_all_but_loaders()
         leaves = state.list_compared(values).items()

@@ -28,7 +28,7 @@ from rallypoint.impl.training.rounds.loop import Held, Loop, RoundOver
 from rallypoint.impl.training.rounds.meeting import Attendance, Meeting, serves_store
 from rallypoint.impl.training.rounds.mistakes import ScriptCheck
 from rallypoint.impl.training.rounds.state import State, StateError
-from rallypoint.impl.training.rounds.tracker import Legacy, StateDiscardedError, Tracker
+from rallypoint.impl.training.rounds.tracker import CarryOver, StateDiscardedError, Tracker
 from rallypoint.model.agent.job.evidence import MAX_MESSAGE_LENGTH
 from rallypoint.model.agent.workers.failures import VICTIM_SYMPTOMS, Symptom
 from rallypoint.model.agent.workers.parking import Word, may_be_due_to_keeping, may_park
@@ -72,7 +72,7 @@ class Member:
         self._state, self._options, self._is_checked = state, options, is_checked
         self._lacks_state = not state.entries
         self._groups: Groups | None = None
-        self._legacy: Legacy | None = None
+        self._carried: CarryOver | None = None
         self._tracker: Tracker | None = None
         self._has_garbage = self._discards_state = self._is_script_running = False
         self._last_error = ""
@@ -197,7 +197,7 @@ class Member:
         if self._lacks_state or self._discards_state:  # What the script has built inside the round is gone.
             self.held.version, self.held.is_torn = FRESH, False
         elif self._tracker and self._is_script_running and self.held.version != FRESH:
-            self._legacy, doubt = self._tracker.leave()
+            self._carried, doubt = self._tracker.leave()
             self._give_up_state_if(doubt)
         self._is_script_running = False
         for each in self._state.objects.values():
@@ -257,9 +257,9 @@ class Member:
 
     def _meet_peers(self) -> None:
         agent = self._agent
-        if legacy := self._legacy:
-            is_resized = legacy.world_size != int(os.environ["WORLD_SIZE"])
-            self._give_up_state_if(find_doubt_at_arrival(legacy.progress, is_resized=is_resized))
+        if carried := self._carried:
+            is_resized = carried.world_size != int(os.environ["WORLD_SIZE"])
+            self._give_up_state_if(find_doubt_at_arrival(carried.progress, is_resized=is_resized))
         if serves_store() and not self._discards_state:  # A later start would take the store from its peers.
             self._build_again_if_needed(is_state_held=self.held.version != FRESH)
         self._meeting = Meeting(self._options.get("timeout"), None if agent is None else lambda: agent.is_interrupted)
@@ -292,9 +292,9 @@ class Member:
         elif plan.version != FRESH:  # It must not save a state that is half copied.
             outdated.suspend()
         handover = Handover(self._state, self.held, plan, groups, self._meeting, self._attendance, self._is_checked)
-        self._legacy, self._tracker = handover.copy(self._legacy, self._tracker)
+        self._carried, self._tracker = handover.copy(self._carried, self._tracker)
         self.held.confirmed_in = mark.round, mark.token
-        handover.compare(self._legacy)
+        handover.compare(self._carried)
         outdated.resume()
         is_verbose = os.environ.get("LOGLEVEL", "INFO") in ("INFO", "DEBUG")
         if rank == 0 and not self._lacks_state and _read_round() > 1 and is_verbose:
@@ -305,7 +305,7 @@ class Member:
         """Return the plan on which all ranks agree, and the mark of its source."""
         rows = groups.gather([*self.held.version, _read_round(), secrets.randbits(63)])
         plan = plan_handover([Claim(Version(*row[:-2]), *row[-2:]) for row in rows])
-        progress = self._legacy.progress if self._legacy else Progress()
+        progress = self._carried.progress if self._carried else Progress()
         mine = [progress.position, progress.is_between_loops, progress.has_ended_block]
         marks = [Mark(*row) for row in groups.gather([*mine, *self.held.confirmed_in])]
         plan = prefer_furthest(plan, marks)

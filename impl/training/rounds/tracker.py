@@ -68,7 +68,7 @@ class StateDiscardedError(RuntimeError):
         super().__init__(f"the kept state is discarded: {reason}")
 
 
-class Legacy(NamedTuple):
+class CarryOver(NamedTuple):
     """What a broken round leaves for the next one to repeat or to restore."""
 
     progress: Progress
@@ -78,13 +78,13 @@ class Legacy(NamedTuple):
 
 
 class Tracker:
-    """Follows the script's state through one round. ``legacy`` is None if the round begins with no step behind it."""
+    """Follows the script's state through one round. ``carried`` is None if the round begins with no step behind it."""
 
     def __init__(
         self,
         state: State,
         began_with: Version,
-        legacy: Legacy | None,
+        carried: CarryOver | None,
         loaders: Mapping[str, Snapshot],
         *,
         is_checked: bool,
@@ -97,11 +97,11 @@ class Tracker:
         self._sampler = Sampler(state, is_checked=is_checked)
         self.savepoint = self._sampler.take_savepoint(loaders, reads_loaders=False)
         self.writes, self._world_size = WriteCounter(state), dist.get_world_size()
-        self.progress = legacy.progress if legacy else Progress()
-        self._legacy = legacy
+        self.progress = carried.progress if carried else Progress()
+        self._carried = carried
         """It is dropped once the script has taken up the work where it was left."""
-        self._unlisted = legacy.unlisted if legacy else frozenset()
-        self._is_first_comparison = is_checked and legacy is not None and legacy.world_size == self._world_size
+        self._unlisted = carried.unlisted if carried else frozenset()
+        self._is_first_comparison = is_checked and carried is not None and carried.world_size == self._world_size
         moving = state.loaders | {name for name, each in state.objects.items() if isinstance(each, LRScheduler)}
         digests = self.savepoint.digests if self._is_first_comparison else {}
         self._loaded = {name: digest for name, digest in digests.items() if name in moving}
@@ -109,7 +109,7 @@ class Tracker:
         self._steps_taken = 0
         self._collectives_at_exit: int | None = None
         """The count when a loop was left early. If it grows, the script has left the loop, and not an exception."""
-        self._has_step_behind = legacy is not None
+        self._has_step_behind = carried is not None
         self._last_step: tuple[Sample, Sample] | None = None
         """The weights before and after the commit of this round's last step."""
         self._unread: list[tuple[Savepoint, Savepoint, Callable[[Progress, frozenset[str]], Progress]]] = []
@@ -125,7 +125,7 @@ class Tracker:
 
         A call of ``after_step`` stays due, but the next epoch's function cannot stand in for the last one's.
         """
-        if self._legacy and self.owes_after_step and step == self.progress.total != total:
+        if self._carried and self.owes_after_step and step == self.progress.total != total:
             raise StateDiscardedError(Doubt.END_LOST.describe())
         self._collectives_at_exit = None
         self.progress = self.progress._replace(total=total, uses_after_step=uses_after_step or self.owes_after_step)
@@ -137,7 +137,7 @@ class Tracker:
         """Note that ``round.steps`` is about to yield its first step, and raise if the state cannot be trusted."""
         is_after_loop = self.progress.is_between_loops
         self._doubt_first_step()
-        if self._legacy and (is_after_loop or self.progress.position is Position.COMMITTED) and dist.get_rank() == 0:
+        if self._carried and (is_after_loop or self.progress.position is Position.COMMITTED) and dist.get_rank() == 0:
             link.tell(SKIPPED.format(step - 1))
         self.progress = self.progress._replace(is_between_loops=False)
         self._advance(Position.NEXT_LOOP_BEGUN if is_after_loop else Position.STEP_ENDED)
@@ -150,24 +150,24 @@ class Tracker:
         self._advance(Position.STEP_ENDED)
 
     def end_loop(self) -> None:
-        if self._legacy and (doubt := trust.find_doubt_at_end_of_loop(self.progress)):
+        if self._carried and (doubt := trust.find_doubt_at_end_of_loop(self.progress)):
             raise StateDiscardedError(doubt)
         self.take_census()
-        self._legacy, self.progress = None, self.progress._replace(is_between_loops=True)
+        self._carried, self.progress = None, self.progress._replace(is_between_loops=True)
 
     def confirm_end_of_loop(self) -> None:
         """Note that all ranks have left the loop. That says nothing about the loop of an earlier round."""
-        if self.progress.is_between_loops and not self._legacy:
+        if self.progress.is_between_loops and not self._carried:
             self.confirm(Position.LOOP_ENDED)
 
     def end_block(self) -> None:
-        if self._legacy:
+        if self._carried:
             self.take_census()
         self.progress = self.progress._replace(has_ended_block=True)
 
     def finish(self, step: int, *, has_saved: bool) -> None:
         """Raise if a save may be missing. Call this when all ranks have ended the block."""
-        if doubt := trust.find_doubt_at_end(self.progress, step, has_resumed=not self._legacy, has_saved=has_saved):
+        if doubt := trust.find_doubt_at_end(self.progress, step, has_resumed=not self._carried, has_saved=has_saved):
             raise StateDiscardedError(doubt)
 
     def keep_result(self) -> None:
@@ -208,7 +208,7 @@ class Tracker:
         self._state.exclude_other_objects()
         self._doubt_first_step()
         self.take_census()
-        if self._legacy:
+        if self._carried:
             self.progress = trust.note_skipped_work(self.progress, step)
 
     def take_census(self) -> None:
@@ -238,7 +238,7 @@ class Tracker:
         if is_step and self._state.first_unsaved is None:
             self._state.first_unsaved = saved.read_unsaved()
         if is_step or after != before:
-            self._legacy, self._unlisted, self._loaded = None, frozenset(), {}
+            self._carried, self._unlisted, self._loaded = None, frozenset(), {}
             self._steps_taken, self._has_step_behind = self._steps_taken + 1 if is_step else 0, is_step
             self.progress = trust.note_commit(self.progress, is_step=is_step)
 
@@ -262,11 +262,11 @@ class Tracker:
         if not self._drift and (not has_equal_values or (self.progress.differing and step % STEPS_PER_TURN == 0)):
             self._note_differing(frozenset(list_unequal(savepoint.digests, groups)), step, is_first=is_first)
 
-    def leave(self) -> tuple[Legacy | None, str]:
+    def leave(self) -> tuple[CarryOver | None, str]:
         """Undo what the interrupted work has changed. Return what the next round inherits, and any doubt."""
         self._state.exclude_other_objects()
-        legacy, doubt = (None, "") if self._obstacle else self._roll_back()
-        return legacy, self._obstacle or doubt
+        carried, doubt = (None, "") if self._obstacle else self._roll_back()
+        return carried, self._obstacle or doubt
 
     @property
     def _obstacle(self) -> str:
@@ -274,7 +274,7 @@ class Tracker:
         changed = Doubt.CHANGED.describe(self._renormalizing) if self._renormalizing else ""
         return next(iter(self._state.excluded.values()), self._drift or changed)
 
-    def _roll_back(self) -> tuple[Legacy | None, str]:
+    def _roll_back(self) -> tuple[CarryOver | None, str]:
         self._read_changes()
         if self._collectives_at_exit is not None and count_collectives() > self._collectives_at_exit:
             self.progress = trust.note_leaving_loop(self.progress)
@@ -286,7 +286,9 @@ class Tracker:
         dependents = trust.find_dependents(self.progress, findings) if self._is_checked else frozenset()
         has_changed = self._has_census and not self._unlisted
         unlisted = self._state.census.list_changed(self._state.list_identities()) if has_changed else self._unlisted
-        return Legacy(self.progress, dependents, unlisted, self._world_size) if self._has_step_behind else None, doubt
+        return CarryOver(
+            self.progress, dependents, unlisted, self._world_size
+        ) if self._has_step_behind else None, doubt
 
     def _inspect(self) -> Findings:
         saved, optimizers = self.savepoint, frozenset(self._state.optimizers)
@@ -314,7 +316,7 @@ class Tracker:
         )
 
     def _doubt_first_step(self) -> None:
-        if self._legacy and (doubt := trust.find_doubt_at_first_step(self.progress, self._legacy.dependents)):
+        if self._carried and (doubt := trust.find_doubt_at_first_step(self.progress, self._carried.dependents)):
             raise StateDiscardedError(doubt)
 
     def _advance(self, position: Position) -> None:
