@@ -1,7 +1,7 @@
 """Compare what a killed node costs with keep_workers and under torchft, on a machine that does nothing else.
 
 The jobs are those of time_lost.py. They take turns, so that a change in the machine's speed hits all of them alike.
-The results are stored only if all jobs have ended. The exit code is 1 if the harness failed.
+The results are shown only if all jobs have ended. The exit code is 1 if the harness failed.
 
 torchft uses gloo, and ``PGTransport`` without the option to receive in place. Its lighthouse has a join timeout of
 0.1 s and a heartbeat timeout of 1 s. Its script calls ``Manager.allreduce`` after the backward pass, because with the
@@ -22,14 +22,14 @@ import time_lost  # isort: skip  # It sets variables that torch reads when it is
 import report
 from launchers import TORCHFT
 from plan import AGAINST_TORCHFT, FAULTS, TURNS
-from results import TORCHFT_RESULTS, Results, surroundings
+from results import Results, surroundings
 
 NOT_INSTALLED = "torchft is not on PYTHONPATH: benchmarks/README.md says how to install it"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--out", type=Path, default=TORCHFT_RESULTS, help="the result file")
+    parser.add_argument("--out", type=Path, help="a file for the results")
     parser.add_argument("--turns", type=int, default=TURNS, help=f"jobs of each kind, with {FAULTS} faults in each")
     args = parser.parse_args(arguments)
     if args.turns < 1:
@@ -43,7 +43,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if not (records := time_lost.record_job(name, run, first_number=turn * run.faults)):
                 return 1
             results.records += records
-    results.save(args.out)
+    if args.out:
+        results.save(args.out)
     print(report.torchft_table(results))
     return 0
 

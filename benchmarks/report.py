@@ -21,7 +21,7 @@ import plan
 import restart_traffic
 from launchers import OUR_PRELOAD, TIMEOUT_S, Launcher
 from plan import AT_SCALE, HANG, KILL, PLAN, RECIPES, RENDEZVOUS, SILENT, SIZES, TRAINER, TRAINING_NODES, TRAININGS, Run
-from results import RESULTS, ROOT, TIME_LOST_RESULTS, TORCHFT_RESULTS, Results, Values
+from results import RESULTS, ROOT, TIME_LOST_RESULTS, Results, Values
 from tables import digits, spread, table
 
 from rallypoint.impl.core.options import HEARTBEAT_INTERVAL_S, MAX_MISSED_HEARTBEATS
@@ -191,17 +191,6 @@ def _real_model_figures(results: Results) -> dict[str, str]:
     }
 
 
-def _torchft_figures(results: Results) -> dict[str, str]:
-    theirs, ours, _ = (_median(results, run, "lost_steps") for run in plan.AGAINST_TORCHFT.values())
-    return {
-        "torchft": f"{torchft_table(results)}\n\n{_provenance(results, 'python benchmarks/against_torchft.py')} "
-        f"Each job had {plan.FAULTS} faults.",
-        "torchft-difference": f"In a separate run of version {results.versions['rallypoint']}, a fault cost "
-        f"{digits(abs(ours - theirs))} steps {'more' if ours > theirs else 'less'} with `keep_workers` and DDP "
-        "than [under torchft](../../benchmarks/README.md#side-by-side-with-torchft).",
-    }
-
-
 def _job_figures(results: Results) -> dict[str, str]:
     scripts = [f"`train_{recipe}.py`" for recipe in RECIPES]
     recipes = [
@@ -236,7 +225,6 @@ def figures(jobs: Results) -> dict[str, str]:
         **_job_figures(jobs),
         **_etcd_figures(Results.load(etcd_report.RESULTS), Results.load(etcd_report.CALL_RESULTS)),
         **_real_model_figures(Results.load(TIME_LOST_RESULTS)),
-        **_torchft_figures(Results.load(TORCHFT_RESULTS)),
         "traffic": f"{_traffic_table()}\n\nA restart counts from the fault until "
         f"{restart_traffic.AFTERMATH_S} s after the new workers have connected.",
         "large-jobs": large_jobs.report(large_jobs.load(large_jobs.RESULTS)),

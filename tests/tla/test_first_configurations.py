@@ -36,7 +36,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_the_readme_lists_the_introductory_configurations() -> None:
-    assert sorted(re.findall(r"^\| `(MC\w+)\.tla` \|", (SPEC_DIR / "README.md").read_text(), re.M)) == FIRST
+    assert sorted(re.findall(r"^\| `(?:agent/)?(MC\w+)\.tla` \|", (SPEC_DIR / "README.md").read_text(), re.M)) == FIRST
 
 
 @pytest.mark.ci

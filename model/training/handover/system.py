@@ -6,7 +6,7 @@ from the functions that a real worker calls. A collective changes several worker
 TLC checks for two and three workers that the members of a round agree on a committed state, that each step has the
 result of exactly one call of ``after_step``, and that an old round never overrides a later one. For two workers, it
 checks that no drain takes the last copy, although the holder that stays may still give it up. This model has the same
-graph. Neither covers the checks and guesses of ``workers/trust.py``.
+graph. Neither covers the checks and guesses of ``trust.py``.
 
 ``rallypoint tlc handover-crash handover-most-steps`` runs two configurations. The second lets the most steps win, and
 is violated.
