@@ -7,18 +7,39 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from rallypoint.model.agent.job.history import FOLDER
 from rallypoint.model.errors import UnusableError
+from rallypoint.parsing import strict_converter, structure, typed_dict
 
 MAX_NUMBER = 1e10
-_SECONDS = (int, float)
-_MAYBE_SECONDS = (int, float, type(None))
-_FAILURES = [{"host": str, "node": str, "kind": str}]
-_LOST = {"noticing_s": _MAYBE_SECONDS, "regrouping_s": _SECONDS, "starting_s": _MAYBE_SECONDS, "silence_s": _SECONDS}
-_EVERY_LINE = {"time": str, "event": str, "run_id": str, "host": str, "agent": str, "uptime_s": _SECONDS}
+_CONVERTER = strict_converter(forbid_extra_keys=False, largest={int: MAX_NUMBER, float: MAX_NUMBER})
+_structure = partial(structure, converter=_CONVERTER)
+
+
+class _Failure(TypedDict):
+    host: str
+    node: str
+    kind: str
+
+
+class _Member(TypedDict):
+    host: str
+    node: str
+    agent: str
+
+
+class _Lost(TypedDict):
+    noticing_s: float | None
+    regrouping_s: float
+    starting_s: float | None
+    silence_s: float
+
+
+_ANY_LINE = typed_dict({"time": str, "event": str, "run_id": str, "host": str, "agent": str, "uptime_s": float})
 _FIELDS: Mapping[str, Mapping[str, Any]] = {
     "start": {"pid": int},
     "round": {
@@ -28,15 +49,16 @@ _FIELDS: Mapping[str, Mapping[str, Any]] = {
         "nodes": int,
         "rank": int,
         "restarts": int,
-        "causes": [str],
-        "failures": _FAILURES,
-        "members": ([{"host": str, "node": str, "agent": str}], type(None)),
+        "causes": list[str],
+        "failures": list[_Failure],
+        "members": list[_Member] | None,
     },
-    "training": {"is_seen": bool, "lost": (_LOST, type(None))},
+    "training": {"is_seen": bool, "lost": _Lost | None},
     "stall": {"is_seen": bool},
-    "end": {"job": str, "outcome": str, "summary": str, "is_member": bool, "failures": _FAILURES},
-    "exit": {"error": (str, type(None))},
+    "end": {"job": str, "outcome": str, "summary": str, "is_member": bool, "failures": list[_Failure]},
+    "exit": {"error": str | None},
 }
+_EVENTS = {name: typed_dict(fields) for name, fields in _FIELDS.items()}
 
 
 class Line(NamedTuple):
@@ -49,8 +71,10 @@ class Line(NamedTuple):
     @property
     def progress_s(self) -> float | None:
         """The uptime of the last progress, if the line has it."""
-        seconds = self.fields.get("progress_s")
-        return seconds if _fits(seconds, _SECONDS) else None
+        try:
+            return float(_structure(self.fields.get("progress_s"), float))
+        except ValueError:
+            return None
 
 
 @dataclass
@@ -108,24 +132,9 @@ def _find_files(folders: Iterable[Path]) -> Iterator[Path]:
 def _parse(text: bytes) -> Line | None:
     """Parse a line, or return None if it is invalid. Unknown events and fields are accepted."""
     try:
-        fields = json.loads(text)
-        if _fits(fields, _EVERY_LINE) and _fits(fields, _FIELDS.get(fields["event"], {})):
-            wall_time = datetime.fromisoformat(fields["time"]).timestamp()
-            return Line(fields["event"], fields["uptime_s"], wall_time, fields) if _fits(wall_time, float) else None
+        fields = _structure(json.loads(text), _ANY_LINE)
+        _structure(fields, _EVENTS.get(fields["event"], dict))
+        wall_time = _structure(datetime.fromisoformat(fields["time"]).timestamp(), float)
     except (ValueError, OverflowError, RecursionError):
-        pass
-    return None
-
-
-def _fits(value: Any, shape: Any) -> bool:
-    """Return whether a JSON value has this shape.
-
-    A shape is a type, a tuple of alternatives, a list with the shape of each item, or a mapping of fields.
-    """
-    if isinstance(shape, tuple):
-        return any(_fits(value, alternative) for alternative in shape)
-    if isinstance(shape, list):
-        return isinstance(value, list) and all(_fits(item, shape[0]) for item in value)
-    if isinstance(shape, Mapping):
-        return isinstance(value, dict) and all(name in value and _fits(value[name], it) for name, it in shape.items())
-    return type(value) is shape and (shape not in _SECONDS or 0 <= value < MAX_NUMBER)
+        return None
+    return Line(fields["event"], fields["uptime_s"], wall_time, fields)

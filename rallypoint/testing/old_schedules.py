@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
+from rallypoint.parsing import strict_converter, structure
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, KillPoint, NodeKind, NodeSpec
 from rallypoint.testing.schedule import (
     Advance,
@@ -19,9 +22,11 @@ from rallypoint.testing.schedule import (
     Step,
     Until,
     Wait,
-    from_json,
 )
 
+MAX_SECONDS = 100_000
+from_json = partial(structure, converter=strict_converter(largest={int: math.inf, float: MAX_SECONDS}))
+"""Converts a part of a schedule of any format. No number in a schedule is negative."""
 _APIS = {"v2": "rallypoint-etcd", "v3": "rallypoint-etcd3"}
 _WAIT_S = {"rallypoint-etcd": 1.8, "rallypoint-etcd3": 2.8, "rallypoint-c10d": 3.8, "rallypoint-etcd-v2": 3.8}
 _KINDS = {"ours": NodeKind.HANDLER, "upstream": NodeKind.PYTORCH_HANDLER}
@@ -98,24 +103,24 @@ def _convert_commands(
     last_call: int = 0,
 ) -> Schedule:
     """Each step was a few words, such as "advance 0 write". The nodes keep their numbers as their names."""
-    wait_s = _WAIT_S[from_json(str, backend, "backend")]
+    wait_s = _WAIT_S[from_json(backend, str, "backend")]
     converted: list[Step] = []
     kinds: list[NodeKind] = []
-    for index, text in enumerate(from_json(list, steps, "steps")):
+    for index, text in enumerate(from_json(steps, list, "steps")):
         try:
-            new_steps = _convert_command(from_json(str, text, f"steps[{index}]"), str(len(kinds)), wait_s)
+            new_steps = _convert_command(from_json(text, str, f"steps[{index}]"), str(len(kinds)), wait_s)
         except KeyError:
             raise TypeError(f"steps[{index}]: {text!r:.40} is not a step") from None
         converted += new_steps
         kinds += [step.spec.kind for step in new_steps if isinstance(step, Start)]
     job = JobSpec(
         backend,
-        from_json(int, min_workers, "min_workers"),
-        from_json(int, max_workers, "max_workers"),
-        conf={"last_call_timeout": str(from_json(int, last_call, "last_call"))},
+        from_json(min_workers, int, "min_workers"),
+        from_json(max_workers, int, "max_workers"),
+        conf={"last_call_timeout": str(from_json(last_call, int, "last_call"))},
         kind=NodeKind.PYTORCH_HANDLER if set(kinds) == {NodeKind.PYTORCH_HANDLER} else NodeKind.HANDLER,
-        store_members=from_json(int, members, "members"),
-        bug="" if fault is None else from_json(str, fault, "fault"),
+        store_members=from_json(members, int, "members"),
+        bug="" if fault is None else from_json(fault, str, "fault"),
     )
     return Schedule(job, tuple(converted), is_simulated=False, policies=False)
 
@@ -126,7 +131,7 @@ def _convert_arrivals(
     """An entry said after how many requests of the previous node a node starts, and when it is killed."""
 
     def commands(number: int, /, gap: int, kill: Any) -> Iterator[str]:
-        requests = min(from_json(int, gap, f"entries[{number}].gap"), _MAX_GAP)
+        requests = min(from_json(gap, int, f"entries[{number}].gap"), _MAX_GAP)
         if number:
             yield from [f"advance {number - 1} request"] * requests
         yield "start ours" if kill is None else f"start_doomed {kill['moment']} {kill['count']}"
@@ -174,10 +179,10 @@ def _convert_first_format(
     defaults: list[Any] = [1, "trainer", None]
     for name, node in zip(names, nodes, strict=True):
         workers, role, trap = list(node) + defaults[len(node) :]
-        steps.append(Start(name, from_json(NodeSpec, {"workers": workers, "role": role}, name)))
+        steps.append(Start(name, from_json({"workers": workers, "role": role}, NodeSpec, name)))
         if trap is not None:
             kind = _FIRST_FAULTS["pause" if backend == "rallypoint-c10d" and name == "N1" else trap[1]]
-            request = 1 + from_json(int, [*trap, 0][2], f"{name}.trap")
+            request = 1 + from_json([*trap, 0][2], int, f"{name}.trap")
             steps.append(Fault(kind, name, pause_s * (kind is FaultKind.PAUSE), "", request, _FIRST_TRAPS[trap[0]]))
     living = list(names)
     for number, event in enumerate(events):
@@ -196,6 +201,6 @@ def _convert_first_format(
     if ends_badly:
         steps += [Settle(), Fault(FaultKind.FAIL_WORKER, living[0])] * (max_restarts + 1)
     conf = {"last_call_timeout": "1", **({"keep_alive_interval": "1"} if has_heartbeats else {"keep_alive_ttl": "3"})}
-    low, high = from_json(int, min_nodes, "job[1]"), from_json(int, max_nodes, "job[2]")
+    low, high = from_json(min_nodes, int, "job[1]"), from_json(max_nodes, int, "job[2]")
     job = JobSpec(backend, low, high, max_restarts, conf)
     return Schedule(job, tuple(steps), is_simulated=any(isinstance(step, Fault) and step.at_request for step in steps))

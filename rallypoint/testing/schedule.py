@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import Enum
-from typing import Any, TypeAlias, get_origin, get_type_hints
+from typing import Any, TypeAlias
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 
 FORMAT_VERSION = 2
-MAX_SECONDS = 100_000
 
 
 @dataclass(frozen=True)
@@ -302,34 +299,3 @@ def _to_json(value: Any) -> Any:
         )
         return {field.name: _to_json(getattr(value, field.name)) for field in given}
     return value.value if isinstance(value, Enum) else value
-
-
-def from_json(kind: Any, value: Any, path: str) -> Any:
-    """Convert a JSON value to this type.
-
-    Raises TypeError, whose message begins with the path of the field that is wrong.
-    """
-    if isinstance(kind, type) and is_dataclass(kind):
-        kinds = get_type_hints(kind)
-        for name in from_json(dict, value, path):
-            check_choice(name, kinds, path)
-        for field in fields(kind):
-            if field.name not in value and field.default is MISSING and field.default_factory is MISSING:
-                raise TypeError(f"{path}.{field.name}: this field is missing")
-        return kind(**{name: from_json(kinds[name], item, f"{path}.{name}") for name, item in value.items()})
-    if get_origin(kind) is Mapping:
-        entries = from_json(dict, value, path)
-        return {name: from_json(str, item, f"{path}[{name!r:.40}]") for name, item in entries.items()}
-    if issubclass(kind, Enum):
-        check_choice(value, [member.value for member in kind], path)
-        return kind(value)
-    if type(value) is not kind and not (kind is float and type(value) is int):
-        raise TypeError(f"{path}: {value!r:.40} is no {kind.__name__}")
-    if kind in (int, float) and not 0 <= value <= (MAX_SECONDS if kind is float else math.inf):
-        raise TypeError(f"{path}: {value!r:.40} is out of range")
-    return value
-
-
-def check_choice(value: object, choices: Collection[str], path: str) -> None:
-    if value not in choices:
-        raise TypeError(f"{path}: {value!r:.40} is unknown (known: {', '.join(choices) or 'none'})")

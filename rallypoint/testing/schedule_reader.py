@@ -8,9 +8,10 @@ from typing import Any, get_args
 
 from rallypoint.impl.core.options import BACKENDS, parse_options
 from rallypoint.model.agent.job.rules import Rules
+from rallypoint.parsing import check_choice
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
 from rallypoint.testing.gates.faults import AGAIN, FAULTS, Symptom, split_faults
-from rallypoint.testing.old_schedules import convert_old_schedule
+from rallypoint.testing.old_schedules import convert_old_schedule, from_json
 from rallypoint.testing.schedule import (
     FORMAT_VERSION,
     Begin,
@@ -18,8 +19,6 @@ from rallypoint.testing.schedule import (
     Schedule,
     Start,
     Step,
-    check_choice,
-    from_json,
 )
 
 MAX_NODES = 64
@@ -34,7 +33,7 @@ def load_schedule(text: str) -> Schedule:
     """Read a schedule in any of its stored formats. Raises ValueError."""
     data = json.loads(text)
     try:
-        schedule = convert_old_schedule(from_json(dict, data, "the file")) or _read_schedule(data)
+        schedule = convert_old_schedule(from_json(data, dict, "the file")) or _read_schedule(data)
         _validate(schedule)
     except KeyError as error:
         raise ValueError(f"not the schedule of a job: {error} is unknown or missing") from None
@@ -50,15 +49,15 @@ def _read_schedule(data: dict[str, Any]) -> Schedule:
         for meant in get_close_matches(name, _FIELDS - {"version", *data}, n=1, cutoff=0.7):
             raise ValueError(f"{name!r:.40} is unknown: write {meant!r}")
     steps = []
-    for index, step in enumerate(from_json(list, data["steps"], "steps")):
+    for index, step in enumerate(from_json(data["steps"], list, "steps")):
         path = f"steps[{index}]"
-        for name, value in from_json(dict, step, path).items():
+        for name, value in from_json(step, dict, path).items():
             check_choice(name, _STEPS, path)
-            steps.append(from_json(_STEPS[name], value, f"{path}.{name}"))
+            steps.append(from_json(value, _STEPS[name], f"{path}.{name}"))
     check_choice(data["cluster"], ("simulated", "real"), "cluster")
-    policies = from_json(bool, data.get("policies", True), "policies")
-    only = tuple(from_json(str, name, "only") for name in from_json(list, data.get("only", []), "only"))
-    job = from_json(JobSpec, data["job"], "job")
+    policies = from_json(data.get("policies", True), bool, "policies")
+    only = from_json(data.get("only", []), tuple[str, ...], "only")
+    job = from_json(data["job"], JobSpec, "job")
     return Schedule(job, tuple(steps), data["cluster"] == "simulated", policies, only)
 
 

@@ -145,7 +145,7 @@ def test_a_stored_trace_has_the_default_of_a_new_constant_and_lacks_a_new_rule(d
     _, rules = files._opened(opening)
     assert (rules.new_field, rules.members_decide) == (assumed, True)
     del opening["rules"]["keep_alive_ttl"]
-    with pytest.raises(ValueError, match="missing or unknown fields: keep_alive_ttl"):
+    with pytest.raises(ValueError, match="keep_alive_ttl: this field is missing"):
         files._opened(opening)
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.plain import Transcript
@@ -12,54 +13,64 @@ from rallypoint.cli.conform.report import COLUMNS, Report
 from rallypoint.cli.conform.run import OUTCOMES, Outcome, Run
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, TEST_BUG, Reason, TestFile
 from rallypoint.model.errors import UnusableError
+from rallypoint.parsing import check_choice, strict_converter, structure
+
+
+@dataclass(frozen=True)
+class _File:
+    name: str
+    repaired: bool
+    sha256: str
+    patch: str = ""
+
+
+@dataclass(frozen=True)
+class _Run:
+    file: str
+    side: str
+    torch_npu: bool
+    tests: Sequence[Outcome]
+    reason: Reason | None
+    broken: str
+
+
+@dataclass(frozen=True)
+class _Report:
+    files: Sequence[_File]
+    runs: Sequence[_Run]
+    cann: str
+    environment: dict[str, str]
+    date: str
+    unittest: Sequence[Transcript] = ()
 
 
 def load_report(path: Path) -> Report:
     """Return the report in a file. Its verdicts are worked out anew from its tests. Raises UnusableError."""
     try:
-        return _report(json.loads(path.read_text(encoding="utf-8")))
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        stored = json.loads(path.read_text(encoding="utf-8"))
+        return _report(structure(stored, _Report, converter=strict_converter(forbid_extra_keys=False)))
+    except (OSError, ValueError, RecursionError) as error:
         todo = "name a file that `rallypoint conform --json` has written"
-        raise UnusableError("no results of conform", f"{path}: {type(error).__name__}: {error}", todo) from None
+        raise UnusableError("no results of conform", f"{path}: {error}", todo) from None
 
 
-def _report(stored: Any) -> Report:
-    files = {entry["name"]: _file(entry) for entry in stored["files"]}
-    runs = [_run(entry, files[entry["file"]]) for entry in stored["runs"]]
+def _report(stored: _Report) -> Report:
+    files = {
+        it.name: TestFile(Path(it.name.removesuffix(" (repaired)") + ".py"), "", it.repaired, it.patch, it.sha256)
+        for it in stored.files
+    }
+    runs = [_run(run, files[check_choice(run.file, files, "runs.file")]) for run in stored.runs]
     expected = [(file, *column) for file in files.values() for column in COLUMNS]
     found = [(run.file, run.side, run.with_npu) for file in files.values() for run in runs if run.file == file]
     if not files or found != expected:
         raise ValueError("it does not have four runs of each test file")
-    text = str(stored["cann"])
-    npu = Npu(text != "torch_npu is not installed", text)
-    transcripts = [
-        Transcript(str(entry["file"]), str(entry["command"]), str(entry["output"]), bool(entry["succeeded"]))
-        for entry in stored.get("unittest", [])
-    ]
-    environment = {name: str(value) for name, value in stored["environment"].items()}
-    return Report(list(files.values()), runs, npu, environment, str(stored["date"]), transcripts)
+    npu = Npu(stored.cann != "torch_npu is not installed", stored.cann)
+    return Report(list(files.values()), runs, npu, stored.environment, stored.date, list(stored.unittest))
 
 
-def _file(entry: Any) -> TestFile:
-    path = Path(entry["name"].removesuffix(" (repaired)") + ".py")
-    return TestFile(path, "", bool(entry["repaired"]), str(entry.get("patch", "")), str(entry["sha256"]))
-
-
-def _run(entry: Any, file: TestFile) -> Run:
-    outcomes = tuple(map(_outcome, entry["tests"]))
-    odd, broken = _reason(entry["reason"]), str(entry["broken"])
-    return Run(file, entry["side"], entry["torch_npu"], outcomes, odd=odd, broken=broken)
-
-
-def _outcome(entry: Any) -> Outcome:
-    if entry["outcome"] not in OUTCOMES:
-        raise ValueError(f"unknown outcome {entry['outcome']!r}")
-    return Outcome(str(entry["test"]), entry["outcome"], reason=_reason(entry["reason"]))
-
-
-def _reason(entry: Any) -> Reason | None:
-    if entry is None:
-        return None
-    if entry["kind"] not in (API, ENVIRONMENT, TEST_BUG):
-        raise ValueError(f"unknown kind of reason {entry['kind']!r}")
-    return Reason(entry["kind"], str(entry["text"]))
+def _run(run: _Run, file: TestFile) -> Run:
+    for test in run.tests:
+        check_choice(test.outcome, OUTCOMES, "runs.tests.outcome")
+    for reason in filter(None, (run.reason, *(test.reason for test in run.tests))):
+        check_choice(reason.kind, (API, ENVIRONMENT, TEST_BUG), "runs.reason.kind")
+    return Run(file, run.side, run.torch_npu, tuple(run.tests), odd=run.reason, broken=run.broken)

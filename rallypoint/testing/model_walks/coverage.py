@@ -19,6 +19,7 @@ from rallypoint.model.etcd.system import Step
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.walks import Graph
+from rallypoint.parsing import structure, typed_dict
 from rallypoint.testing.traces.record import MEET, Attempt, History, Record
 from rallypoint.testing.traces.replay import asking
 
@@ -35,6 +36,9 @@ class Row:
     """For each action that real nodes cannot take: the number of its transitions."""
     behind: int = 0
     """The number of transitions that are reachable only through those."""
+
+
+_TABLE = typed_dict({"rows": dict[str, Row], "kinds": dict[str, int], "possible": list[str]})
 
 
 def _kind(step: Step) -> str:
@@ -108,17 +112,11 @@ class Coverage:
         if not path.exists():
             return cls()
         try:
-            table = json.loads(path.read_text(encoding="utf-8"))
-            rows = {name: Row(**row) for name, row in table["rows"].items()}
-            counts = [*table["kinds"].values()]
-            for row in rows.values():
-                counts += [row.transitions, row.seen, row.behind, *row.unplayable.values()]
-            if any(type(count) is not int for count in counts) or any(row.transitions < 1 for row in rows.values()):
-                raise ValueError("its counts are whole numbers")
-            if any(type(kind) is not str for kind in table["possible"]):
-                raise ValueError("its kinds are texts")
-            return cls(rows, Counter(table["kinds"]), set(table["possible"]))
-        except (OSError, ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+            table = structure(json.loads(path.read_text(encoding="utf-8")), _TABLE)
+            if any(row.transitions < 1 for row in table["rows"].values()):
+                raise ValueError("a configuration has no transitions")
+            return cls(table["rows"], Counter(table["kinds"]), set(table["possible"]))
+        except (OSError, ValueError, RecursionError) as error:
             raise UnusableError(f"not a coverage table ({error})", str(path), "delete it, or name another") from error
 
     def report(self, reasons: Mapping[str, str]) -> Iterator[str]:

@@ -14,6 +14,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.system import Config
 from rallypoint.model.etcd.worker import HARDENING
 from rallypoint.model.walks import follow
+from rallypoint.parsing import structure
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
 from rallypoint.tla.tools.twin_etcd import MODULE, MODULES, model_config
 
@@ -45,15 +46,9 @@ def dumps(chosen: ModelPath) -> str:
 
 def loads(text: str) -> ModelPath:
     """Read what ``dumps`` has written. Raises ValueError for any other text, or a path that is not in the model."""
-    data = json.loads(text)
-    if not isinstance(data, dict) or set(data) != {"model", "set", "path"} or type(data["model"]) is not str:
-        raise ValueError('not a schedule: one with "path" has "model" and "set", too')
-    for name in ("set", "path"):
-        if not isinstance(data[name], list) or any(type(item) is not str for item in data[name]):
-            raise ValueError(f"not a schedule: {name!r} is a list of texts")
-    if len(data["path"]) > MAX_STEPS:
+    chosen: ModelPath = structure(json.loads(text), ModelPath)
+    if len(chosen.path) > MAX_STEPS:
         raise ValueError(f"not a schedule: more than {MAX_STEPS} steps")
-    chosen = ModelPath(**data)
     try:
         follow(configuration(chosen), chosen.path)
     except UnusableError as error:

@@ -20,6 +20,7 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd.system import Config, Step
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.walks import Graph, Transition, covering, follow
+from rallypoint.parsing import structure
 from rallypoint.testing.model_walks import paths
 from rallypoint.testing.model_walks.coverage import Coverage, Row, possible_kinds
 from rallypoint.testing.model_walks.paths import UNPLAYABLE, ModelPath
@@ -259,13 +260,11 @@ class Walk:
 
 def loads(text: str) -> Walk:
     """Read the schedule that a difference was reported with. Raises ValueError for any other text."""
-    data = json.loads(text)
-    if set(data) != {"walk", "seed"} or type(data["walk"]) is not str or type(data["seed"]) is not int:
-        raise ValueError('not a schedule: one with "walk" has a text there, and a whole number as "seed"')
-    name, _, number = data["walk"].partition("/")
+    walk: Walk = structure(json.loads(text), Walk)
+    name, _, number = walk.walk.partition("/")
     if name not in configurations() or not number.isdecimal():
-        raise ValueError(f"not a schedule: there is no walk {data['walk']!r}")
-    return Walk(**data)
+        raise ValueError(f"not a schedule: there is no walk {walk.walk!r}")
+    return walk
 
 
 def replay_walk(walk: Walk) -> WalksResult:

@@ -15,32 +15,24 @@ from typing import Any
 
 from rallypoint.impl.core.trace import ASK, LEASE, MEET
 from rallypoint.model.errors import UnusableError
+from rallypoint.parsing import check_choice, structure, typed_dict
+from rallypoint.testing.traces.messages import built, decoded
 from rallypoint.testing.traces.protocol import Protocol
 from rallypoint.testing.traces.protocols import PROTOCOLS, of
-from rallypoint.testing.traces.record import (
-    Attempt,
-    History,
-    Killed,
-    MachinePosition,
-    Met,
-    Moved,
-    Record,
-    Waited,
-    built,
-    decoded,
-)
+from rallypoint.testing.traces.record import Attempt, History, Killed, MachinePosition, Met, Moved, Record, Waited
 
 HEAD: Mapping[str, Any] = {"event": str, "number": int, "monotonic": float, "wall": float}
 FIELDS: Mapping[str, Mapping[str, Any]] = {
     "open": {"format": int, "host": str, "pid": int, "rules": dict},
     "attempt": {"worker": dict},
     "request": {"kind": str, "by": str, "action": str, "request": dict},
-    "reply": {"to": int, "reply": (dict, type(None)), "index": int, "reason": str},
-    "step": {"by": str, "before": str, "after": str, "version": (int, type(None)), "rank": (int, type(None))},
+    "reply": {"to": int, "reply": dict | None, "index": int, "reason": str},
+    "step": {"by": str, "before": str, "after": str, "version": int | None, "rank": int | None},
     "left": {"by": str, "at": str},
     "met": {"version": int, "rank": int, "world": int, "address": str},
 }
 """The fields that each kind of event has in addition to those of ``HEAD``, with their types."""
+_EVENTS = {name: typed_dict({**HEAD, **own}) for name, own in FIELDS.items()}
 LONGEST = 1 << 20  # The longest line, in bytes. The document of a thousand nodes takes a tenth of it.
 MAX_FILE_BYTES = 256 << 20
 ADVICE = "name the folder of RALLYPOINT_TRACE, or .jsonl files in it (spec/TRACE_FORMAT.md)"
@@ -218,13 +210,13 @@ class _Reading:
                 if worker.pc not in self._protocol.closing:
                     self._has_left = False
             case "request":
-                event["request"] = self._decoded(self._protocol.request, event["request"])
+                event["request"] = decoded(self._protocol.request, event["request"], "request")
                 self.asked[event["number"]] = line, {**event, "items before": len(self.source.history)}
             case "reply":
                 if event["to"] not in self.asked:
                     raise ValueError(f"a reply to request {event['to']}, which does not wait for one")
                 _, asked = self.asked.pop(event["to"])
-                event["reply"] = self._decoded(self._protocol.reply | None, event["reply"])
+                event["reply"] = decoded(self._protocol.reply | None, event["reply"], "reply")
                 if event["reply"] is None and not event["reason"]:
                     if asked["kind"] == MEET:
                         self._add(line, Waited(self._records, asked["request"], asked["by"]))
@@ -253,19 +245,8 @@ class _Reading:
             case "open":
                 raise ValueError("a second opening line")
 
-    def _decoded(self, kind: Any, data: Any) -> Any:
-        try:
-            return decoded(kind, data)
-        except ValueError as error:
-            raise ValueError(
-                f"not a request or reply, {error}" if str(error) else f"not a request or reply: {data}"[:120]
-            ) from error
-
     def _worker(self, data: dict[str, Any]) -> Any:
-        try:
-            worker = _built(self._protocol, self._protocol.worker, data)
-        except ValueError as error:
-            raise ValueError(f"not the state of a node, {error}") from error
+        worker = _built(self._protocol, self._protocol.worker, data, "worker")
         if worker.pc not in (*self._protocol.table, *self._protocol.machine.ENDED):
             raise ValueError(f"not the state of a node: {str(data)[:80]}")
         if not worker.id or "/" in worker.id:
@@ -293,28 +274,22 @@ def _checked(number: int, line: bytes) -> dict[str, Any]:
         raise ValueError(f"no JSON ({error})") from error
     if not isinstance(event, dict) or event.get("event") not in tuple(FIELDS):  # The value may be unhashable.
         raise ValueError(f"no event, but {line[:60]!r}")
-    expected = {**HEAD, **FIELDS[event["event"]]}
-    if set(event) != set(expected):
-        differing = sorted(set(event) ^ set(expected))
-        raise ValueError(f"missing or unknown fields: {', '.join(differing)}")
-    for name, kind in expected.items():
-        if not isinstance(event[name], kind) or isinstance(event[name], bool):
-            raise ValueError(f"{name} is {str(event[name])[:40]!r}")
+    structure(event, _EVENTS[event["event"]])
     if event["number"] != number:
         raise ValueError(f"number {event['number']} where {number} is due: lines are missing")
-    if event["event"] == "request" and event["kind"] not in (MEET, ASK, LEASE):
-        raise ValueError(f"kind is {event['kind']!r:.40}")
+    if event["event"] == "request":
+        check_choice(event["kind"], (MEET, ASK, LEASE), "kind")
     return event
 
 
-def _built(protocol: Protocol, kind: Any, data: dict[str, Any]) -> Any:
+def _built(protocol: Protocol, kind: Any, data: dict[str, Any], path: str) -> Any:
     """Create a protocol's rules or node. A field that is not among ``first_fields`` may be missing.
 
     A release that did not write the switch of a rule did not have that rule, so its runs are validated without it.
     """
     later = {it.name for it in fields(kind)} - set(protocol.first_fields.split())
     lacking = [it.name for it in fields(kind) if it.default is True and it.name in later - ASSUMED_RULES]
-    return built(kind, dict.fromkeys(lacking, False) | data, later)
+    return built(kind, dict.fromkeys(lacking, False) | data, later, path)
 
 
 def _opened(event: dict[str, Any]) -> tuple[str, Any]:
@@ -326,7 +301,6 @@ def _opened(event: dict[str, Any]) -> tuple[str, Any]:
         raise ValueError(f"format {event['format']}, known is {' and '.join(map(str, known))}")
     protocol, given = known[event["format"]], event["rules"]
     kind = protocol.rules
-    rules = _built(protocol, kind, {name: it for name, it in given.items() if name != "root" or hasattr(kind, name)})
-    if not isinstance(given.get("root"), str):
-        raise ValueError("its rules have no root")
-    return given["root"], rules
+    own = {name: value for name, value in given.items() if name != "root" or hasattr(kind, name)}
+    rules = _built(protocol, kind, own, "rules")
+    return structure(given.get("root"), str, "rules.root"), rules

@@ -6,13 +6,10 @@ numbered from 0. Every other item has the ``number`` of the request that follows
 
 from __future__ import annotations
 
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from functools import cache
-from types import UnionType
-from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, TypeAlias
 
-from rallypoint.impl.core.trace import ASK, LEASE, MEET, recorded_fields
+from rallypoint.impl.core.trace import ASK, LEASE, MEET
 
 __all__ = ["ASK", "LEASE", "MEET"]  # A record has the same kinds as a request in a trace file.
 
@@ -100,50 +97,3 @@ class Killed:
 
 
 History: TypeAlias = "list[Attempt | Record | Waited | Moved | Met | Killed]"
-
-
-def decoded(kind: Any, data: Any) -> Any:
-    """Return the value of the type ``kind``, which may be a union, that this JSON data encodes. Raises ValueError."""
-    types = _types(kind)
-    if isinstance(data, dict):
-        if (cls := types.get(str(data.get("is")))) is not None:
-            return built(cls, {name: value for name, value in data.items() if name != "is"})
-    elif isinstance(data, list):
-        if (tuple_type := types.get("tuple")) is not None:
-            item_types = get_args(tuple_type)
-            if item_types[-1] is ...:
-                item_types = (item_types[0],) * len(data)
-            if len(item_types) == len(data):
-                return tuple(map(decoded, item_types, data))
-    elif type(data).__name__ in types or (isinstance(data, int) and "float" in types):
-        return data
-    raise ValueError
-
-
-def built(kind: Any, data: dict[str, Any], later: AbstractSet[str] = frozenset()) -> Any:
-    """Create an instance of a class from its encoded fields. Those in ``later`` may be missing. Raises ValueError."""
-    hints = _hints(kind)
-    if data.keys() != hints.keys() and not set(hints) - later <= set(data) <= set(hints):
-        differing = (set(hints) ^ set(data)) - later
-        raise ValueError(f"missing or unknown fields: {', '.join(sorted(differing))}")
-    values = {}
-    for name, value in data.items():
-        try:
-            values[name] = decoded(hints[name], value)
-        except ValueError as error:
-            raise ValueError(str(error) or f"{name} is {value!r:.60}") from error
-    return kind(**values)
-
-
-@cache
-def _types(kind: Any) -> dict[str, Any]:
-    """Return the members of a union, or the type itself, by name. A ``Literal`` of states counts as ``str``."""
-    members = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
-    types = (str if get_origin(member) is Literal else member for member in members)
-    return {member.__name__: member for member in types}
-
-
-@cache
-def _hints(kind: Any) -> dict[str, Any]:
-    hints = get_type_hints(kind)
-    return {name: hints[name] for name in recorded_fields(kind)}
