@@ -84,7 +84,7 @@ def command(ids: tuple[str, ...], only_list: bool, area: str | None, json_file: 
         find_etcd()
     started = time.monotonic()
     rows = []
-    with activity("importing torch", console) as show, Runner() as theirs, Runner() as ours:
+    with activity("importing torch") as show, Runner() as theirs, Runner() as ours:
         for defect in chosen:
             show(f"{defect.id}: {defect.title}")
             theirs.start(defect.id, UPSTREAM, defect.bound)

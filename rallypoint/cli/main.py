@@ -5,16 +5,12 @@ Each sub-command is imported only when it is called, so that ``rallypoint doctor
 
 from __future__ import annotations
 
-import difflib
 import errno
 import importlib
 import io
 import os
 import signal
 import sys
-import threading
-import time
-import traceback
 from collections.abc import Mapping, Sequence
 from types import FrameType
 from typing import NamedTuple
@@ -35,8 +31,6 @@ WITHOUT_PROGRESS = ("status", "gc")
 """Monitoring and cron jobs run these, and take any line on stderr for an error."""
 UNUSABLE = 2
 INTERRUPTED = 128 + signal.SIGINT
-MAX_IMPORT_WAIT_S = 10.0
-SIGNAL_DELAY_S = 0.05
 _ended_by: list[int] = []  # The signals that have asked this process to end.
 
 
@@ -87,9 +81,6 @@ def _command_without_extra(name: str, module: str) -> click.Command:
 class LazyGroup(click.Group):
     """A group that knows its sub-commands by name, and imports one only to run it."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(SUB_COMMANDS)
-
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in SUB_COMMANDS:
             return None
@@ -104,24 +95,8 @@ class LazyGroup(click.Group):
                 f"{type(error).__name__}: {error}",
                 "`rallypoint doctor` finds the cause",
             ) from error
-        if _ended_by:  # The signal has waited for the import.
-            _signal_delay.cancel()
-            raise KeyboardInterrupt
         assert isinstance(command, click.Command)
         return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        name = args[0]
-        if name not in SUB_COMMANDS and not name.startswith("-"):
-            near = difflib.get_close_matches(name, SUB_COMMANDS, n=1)
-            raise UnusableError(
-                f"unknown command {name!r}",
-                f"there are {', '.join(SUB_COMMANDS)}",
-                f"did you mean {near[0]!r}?" if near else "see `rallypoint --help`",
-            )
-        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, SUB_COMMANDS))
@@ -133,7 +108,7 @@ class LazyGroup(click.Group):
 
 @click.group(
     cls=LazyGroup,
-    invoke_without_command=True,
+    commands=[click.Command(name) for name in SUB_COMMANDS],  # click suggests these names for a misspelt one.
     no_args_is_help=False,
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="See `rallypoint COMMAND --help` for details. Exit codes: 0 success, 1 a check failed, 2 unusable input.",
@@ -142,22 +117,20 @@ class LazyGroup(click.Group):
 @click.pass_context
 def rallypoint(ctx: click.Context) -> None:
     """A formally modelled rendezvous for torchrun."""
-    if ctx.invoked_subcommand is None:
-        raise UnusableError("no command", f"there are {', '.join(SUB_COMMANDS)}", "see `rallypoint --help`")
+    # The sub-command has been imported by now. Until here a signal just ends the process, which owns nothing yet.
+    for ending in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):  # nohup ignores SIGHUP.
+            signal.signal(ending, _interrupt)
     if ctx.invoked_subcommand not in WITHOUT_PROGRESS:
         ctx.with_resource(report_progress(f"rallypoint {ctx.invoked_subcommand}"))
 
 
-def main(arguments: Sequence[str] | None = None, command: click.Command = rallypoint) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line, by default this process's own, and return its exit code.
 
     That is what the sub-command returns, or 2 with one line on stderr for unusable input, or 128 plus the number of a
     signal.
     """
-    for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        # A signal that nohup ignores stays ignored.
-        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):
-            signal.signal(ending, _interrupt)
     _ended_by.clear()
     if arguments is None:  # Keep hypothesis from writing into the current folder.
         os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.devnull)
@@ -167,7 +140,7 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
     try:
         if sys.flags.optimize:
             raise UnusableError("Python runs without assertions", "-O or PYTHONOPTIMIZE", "run it without")
-        code = _run(command, arguments)
+        code = _run(arguments)
     except UnusableError as error:
         return _print_error(str(error), UNUSABLE)
     except click.UsageError as error:
@@ -195,27 +168,14 @@ def interruption_code() -> int:
     return 128 + _ended_by[-1] if _ended_by else INTERRUPTED
 
 
-def _run(command: click.Command, arguments: Sequence[str] | None) -> object:
+def _run(arguments: Sequence[str] | None) -> object:
     """Run the command. Whatever fails after a signal, for example in the clean-up, counts as the interruption."""
-    report_unraisable = sys.unraisablehook
-
-    def repeat_lost_signal(lost: sys.UnraisableHookArgs) -> None:
-        """Python drops an exception that is raised in a finalizer, or in a hook of ``os.fork``."""
-        if lost.exc_type is KeyboardInterrupt and _ended_by:
-            _signal_delay.repeat(_ended_by[-1])
-        else:
-            report_unraisable(lost)
-
-    sys.unraisablehook = repeat_lost_signal
     try:
-        code = command.main(arguments, prog_name=command.name, standalone_mode=False)
+        code = rallypoint.main(arguments, prog_name="rallypoint", standalone_mode=False)
     except Exception as error:
         if _ended_by:
             raise KeyboardInterrupt from error
         raise
-    finally:
-        sys.unraisablehook = report_unraisable
-        _signal_delay.cancel()
     if sys.stdout is not None:
         sys.stdout.flush()
     if code and _ended_by:
@@ -229,45 +189,7 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
     Libraries let that exception pass, whereas hypothesis takes a SystemExit for a failing example.
     """
     _ended_by.append(number)
-    if not _signal_delay.defers(number, frame):
-        raise KeyboardInterrupt
-
-
-class _SignalDelay:
-    """Holds a signal back until the running import has ended, for ``MAX_IMPORT_WAIT_S`` at most.
-
-    An exception in the middle of an import can abort the process inside torch's C++ code, or be swallowed.
-    """
-
-    def __init__(self) -> None:
-        self._deadline: float | None = None
-        self._timer: threading.Timer | None = None
-
-    def defers(self, number: int, frame: FrameType | None) -> bool:
-        """Return whether ``frame`` is inside an import. If so, the signal is sent again a moment later."""
-        files = (caller.f_code.co_filename for caller, _ in traceback.walk_stack(frame))
-        if self._deadline is None:
-            self._deadline = time.monotonic() + MAX_IMPORT_WAIT_S
-        if "<frozen importlib._bootstrap>" not in files or time.monotonic() > self._deadline:
-            self.cancel()
-            return False
-        self.repeat(number)
-        return True
-
-    def repeat(self, number: int) -> None:
-        """Send the signal to this thread again in a moment."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = threading.Timer(SIGNAL_DELAY_S, signal.pthread_kill, (threading.get_ident(), number))
-        self._timer.start()
-
-    def cancel(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._deadline = self._timer = None
-
-
-_signal_delay = _SignalDelay()
+    raise KeyboardInterrupt
 
 
 def _drop_output() -> None:

@@ -105,7 +105,7 @@ def _run_proof(name: str, folder: Path, second_solver: proof.Solver | None, cons
     """Show the progress, and each failure as soon as it is found."""
     started, obligations = time.monotonic(), list[proof.Obligation]()
     console.print(f"proving: {name} ({proof.PROOFS[name]}Proof.tla)")
-    with activity(f"{name}: parsing", console) as show:
+    with activity(f"{name}: parsing") as show:
         module = proof.load(name, folder)
         for one in proof.prove(module, second_solver=second_solver):
             if one.verdict != HOLDS and one not in obligations:

@@ -184,8 +184,8 @@ def command(
     # Quick configurations run side by side with one thread each, and then the long ones in turn with all threads.
     # Simulations all run side by side, because only a single thread gives the same behaviours for the same seed.
     small = [config for config in chosen if not distributed and (simulation or config.time != "long")]
-    found = dict(_run(small, replace(mode, workers=1), mode.workers, bool(names), console))
-    found.update(_run([config for config in chosen if config not in small], mode, 1, bool(names), console))
+    found = dict(_run(small, replace(mode, workers=1), mode.workers, bool(names)))
+    found.update(_run([config for config in chosen if config not in small], mode, 1, bool(names)))
     outcomes = [found[config.name] for config in chosen]
     console.print(_table([_cells(config, found.get(config.name), mode) for config in listed], mode))
     for outcome in outcomes:
@@ -288,9 +288,7 @@ def _plain_tlc() -> str:
         return "java -jar tla2tools.jar"
 
 
-def _run(
-    configs: Sequence[Config], mode: Mode, parallel: int, coverage: bool, console: Console
-) -> Iterator[tuple[str, Outcome]]:
+def _run(configs: Sequence[Config], mode: Mode, parallel: int, coverage: bool) -> Iterator[tuple[str, Outcome]]:
     """Yield each name with its outcome when its run ends. ``coverage`` counts the uses of actions, which takes time."""
     jobs = [_job(config, mode, coverage) for config in configs]
     running: dict[int, str] = {}
@@ -299,7 +297,7 @@ def _run(
         running[index] = configs[index].name + (f" ({_describe_progress(now)})" if now else "")
         show_activity(f"checking {', '.join(running.values())}")
 
-    with activity("starting TLC", console) as show_activity:
+    with activity("starting TLC") as show_activity:
         for index, result in run_all(jobs, parallel, on_progress=update, on_start=update):
             del running[index]
             yield configs[index].name, _outcome(configs[index], result, mode)

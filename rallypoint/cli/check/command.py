@@ -164,7 +164,7 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
 
     forked = [task.run for task in tasks if task.is_forked]
     completed = run_as_completed(run_part, [task.run for task in tasks], timeout_s, TASKS_AT_ONCE, forked=forked)
-    with activity(describe_progress(), console) as show, closing(completed):
+    with activity(describe_progress()) as show, closing(completed):
         for index, result in completed:
             if isinstance(result, tuple):
                 raise UnusableError(*result)

@@ -97,7 +97,7 @@ def _colour(run: Run) -> str:
 def _run_all(files: list[TestFile], console: Console) -> Report:
     """Run each file on both sides at the same time: all files without torch_npu first, and then with it."""
     runs: list[Run] = []
-    with activity("looking for torch_npu, and for CANN or its emulation", console) as show:
+    with activity("looking for torch_npu, and for CANN or its emulation") as show:
         npu = find_npu()
         for loaded in (None, npu):
             for file in files:

@@ -81,7 +81,7 @@ def command(endpoint: str | None, patches: bool, json_file: Path | None, **acces
         user = f"jobs on this {server} need"
     console = wide_console()
     conditions = []
-    with activity("looking at the environment", console) as show_activity:
+    with activity("looking at the environment") as show_activity:
         for condition in examine(probes):
             conditions.append(condition)
             if len(conditions) < len(probes):

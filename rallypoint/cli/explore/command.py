@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 from click.core import ParameterSource
-from rich.console import Console
 
 from rallypoint.cli.shared import sampling, spaces
 from rallypoint.cli.shared.console import table, wide_console
@@ -97,7 +96,7 @@ def command(
     free = all_invariants or bool(changes)
     # A source file may change during the search.
     checksums = {config.name: search_checksum(config) for config in chosen}
-    results = [_search(console, it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
+    results = [_search(it, everything=free, walks=random, length=depth, seed=seed) for it in chosen]
     surprising = [f"{it.config.name} ({'; '.join(how)})" for it in results if (how := it.surprises(free=free))]
     title = f"model, random walks, seed {seed}" if random else "model"
     rows = ((found.config.name, *found.sizes.values(), found.verdict, found.seconds) for found in results)
@@ -135,7 +134,7 @@ def _sample(protocol: Protocol, walks: int | None, seed: int, json_file: Path | 
     """Take random walks with random constants, and show the values that were covered, or the walk that has failed."""
     require_agreement(protocol)
     console = wide_console()
-    with activity(protocol.title, console) as show:
+    with activity(protocol.title) as show:
         result = sampling.sample(protocol, seed=seed, walks=walks, on_progress=show)
     violations: dict[str, list[dict[str, Any]]] = {}
     if found := result.counterexample:
@@ -170,9 +169,9 @@ def _choose_configs(
     return chosen, left
 
 
-def _search(console: Console, config: Config, **options: Any) -> Found:
+def _search(config: Config, **options: Any) -> Found:
     """Search one configuration, and show the number of states so far."""
-    with activity(config.name, console) as show:
+    with activity(config.name) as show:
         return spaces.explore(
             config, on_progress=lambda *counts: show(f"{config.name}: {counts[-1]:,} states"), **options
         )

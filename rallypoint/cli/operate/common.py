@@ -8,7 +8,6 @@ from typing import Any
 import click
 
 from rallypoint.cli.operate.delivery import Delivery
-from rallypoint.cli.shared.console import wide_console
 from rallypoint.cli.shared.options import Command as Callback
 from rallypoint.cli.shared.options import number_option
 from rallypoint.cli.shared.progress import activity
@@ -34,7 +33,7 @@ def deliver(command: Command, run_id: str | None, endpoint: str | None, **option
     with closing(RunInspector(endpoint or find_local_endpoint(run_id, **options), **options)) as inspector:
         run_id = only_run_id(inspector, f"nothing to {command.kind}") if run_id is None else run_id
         delivery = Delivery(inspector.runs_of(run_id, read_report(inspector, run_id)), run_id, command)
-        with activity("reading the job", wide_console()) as show:
+        with activity("reading the job") as show:
             step = delivery.run(lambda text: show(f"waiting: {printable(text)}"))
     if warning := step.progress.warning:
         click.echo(printable(f"rallypoint: {command.kind} of run '{run_id}': {warning}"), err=True)

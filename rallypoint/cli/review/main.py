@@ -137,7 +137,7 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
     def print_failure(row: Row) -> None:
         console.print(coloured(row.verdict, report.describe_failure(row)), soft_wrap=True)
 
-    with activity("reading the changes", console) as show:
+    with activity("reading the changes") as show:
         reviewed = since.review_since(revision, show, print_failure, everything=everything)
     blocks = list(report.to_blocks(reviewed))
     document.print_blocks(console, blocks)

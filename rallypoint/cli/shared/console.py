@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType
-from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
@@ -36,12 +35,6 @@ def wide_console() -> Console:
     if not console.is_terminal and os.environ.get("COLUMNS", "0") == "0":
         console.width = 120
     return console
-
-
-def spinners(console: Console) -> Progress:
-    """Return a display with a spinner for each task. It shows nothing unless the console is a terminal."""
-    parts = SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn()
-    return Progress(*parts, console=console, transient=True, disable=not console.is_terminal)
 
 
 def table(

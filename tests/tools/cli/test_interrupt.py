@@ -29,14 +29,9 @@ runpy.run_module("rallypoint", run_name="__main__")
 
 
 @pytest.mark.parametrize(
-    ("moment", "arguments", "code", "said"),
-    [
-        ("click", ["--help"], -signal.SIGINT, ""),
-        ("rich.console", ["doctor", "--help"], 130, "rallypoint: interrupted"),
-        ("exit", ["--help"], -signal.SIGINT, ""),
-    ],
+    ("moment", "arguments"), [("click", ["--help"]), ("rich.console", ["doctor", "--help"]), ("exit", ["--help"])]
 )
-def test_ctrl_c_during_an_import_or_the_exit_shows_no_traceback(moment, arguments, code, said):
+def test_ctrl_c_during_an_import_or_the_exit_shows_no_traceback(moment, arguments):
     command = [sys.executable, "-c", PROGRAM, moment, *arguments]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert (ran.returncode, ran.stderr.strip()) == (code, said)
+    assert (ran.returncode, ran.stderr.strip()) == (-signal.SIGINT, "")

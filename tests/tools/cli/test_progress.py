@@ -1,6 +1,5 @@
-"""A long command shows its progress in a pipe, and leaves stdout to the results."""
+"""A long command shows its progress on stderr, and leaves stdout to the results."""
 
-import io
 import json
 import os
 import select
@@ -9,7 +8,6 @@ import types
 
 import click
 import pytest
-from rich.console import Console
 
 from rallypoint.cli import main as cli
 from rallypoint.cli.shared import progress
@@ -59,23 +57,8 @@ def test_a_command_for_monitoring_prints_no_progress(name, run_instead):
 
 def test_the_line_names_the_present_activity_without_control_characters(run_instead):
     def work(next_line):
-        with progress.activity("outer"), progress.activity("inner", Console(file=io.StringIO())) as show:
+        with progress.activity("outer"), progress.activity("inner") as show:
             show("7 states\x1b")
             return next(line for line in iter(next_line, "") if "states" in line)
 
     assert run_instead("explore", work).endswith(" s: 7 states\\x1b\n")
-
-
-def test_a_long_line_is_cut_to_the_width_of_a_terminal(run_instead):
-    def work(next_line):
-        with progress.activity("long " * 100):
-            return next(line for line in iter(next_line, "") if "long" in line)
-
-    assert len(run_instead("check", work).rstrip()) <= 80
-
-
-def test_a_terminal_shows_the_activity_beside_a_spinner():
-    terminal = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "xterm"})
-    with progress.activity("first", terminal) as show:
-        show("w[/0].pc")
-    assert "w[/0].pc" in terminal.file.getvalue()
