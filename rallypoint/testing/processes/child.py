@@ -18,11 +18,11 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, Pipe
-from typing import IO, Any, NamedTuple, TypeAlias
+from typing import IO, Any, NamedTuple, TypeAlias, TypeVar, cast
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing.processes.imports import lasting_objects
@@ -30,6 +30,7 @@ from rallypoint.testing.processes.namespaces import NoNetworkError, enter_namesp
 from rallypoint.testing.processes.tree import end_with_parent, name_signal
 
 Main: TypeAlias = Callable[[Connection], object]
+Result = TypeVar("Result")
 
 FORK = get_context("fork")
 """Starts the nodes under test, which have an exit code and no result."""
@@ -217,6 +218,12 @@ def fork(
     theirs.close()
     kill_signal = signal.SIGTERM if own_network else signal.SIGKILL
     return Child(_ForkedProcess(pid), ours, grace_s, kill_signal=kill_signal, folder=folder, log=log)
+
+
+def call_in_fork(function: Callable[[], Result], timeout_s: float = 60.0, *, own_network: bool = False) -> Result:
+    """Return what the function returns in a ``fork``. Raises what ``Child.receive`` does."""
+    with closing(fork(lambda _: function(), own_network=own_network)) as child:
+        return cast(Result, child.receive(timeout_s))
 
 
 def spawn(main: Main, grace_s: float, environment: Mapping[str, str] | None = None, *, capture: bool = False) -> Child:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextlib import closing
-from typing import ParamSpec, TypeVar, cast
+from typing import ParamSpec, TypeVar
 
-from rallypoint.testing.processes.child import ChildError, ChildTimeoutError, fork
+from rallypoint.testing.processes.child import ChildError, ChildTimeoutError, call_in_fork
 from rallypoint.testing.processes.namespaces import NoNetworkError
 
 __all__ = ["ENDPOINT", "PORT", "NoNetworkError", "isolated", "why_unavailable"]
@@ -33,13 +32,12 @@ def isolated(seconds: float) -> Callable[[Callable[Given, Result]], Callable[Giv
     def decorate(function: Callable[Given, Result]) -> Callable[Given, Result]:
         @functools.wraps(function)
         def run(*args: Given.args, **kwargs: Given.kwargs) -> Result:
-            with closing(fork(lambda _: function(*args, **kwargs), own_network=True)) as child:
-                try:
-                    return cast("Result", child.receive(seconds))
-                except ChildTimeoutError:
-                    raise
-                except ChildError as error:
-                    raise AssertionError(str(error)) from None
+            try:
+                return call_in_fork(lambda: function(*args, **kwargs), seconds, own_network=True)
+            except ChildTimeoutError:
+                raise
+            except ChildError as error:
+                raise AssertionError(str(error)) from None
 
         return run
 

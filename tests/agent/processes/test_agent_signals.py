@@ -17,7 +17,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from rallypoint.impl.agent import signals
 from rallypoint.impl.agent.patches import replaced
 from rallypoint.impl.agent.signals import SIGNALS_VARIABLE, Signals
-from rallypoint.testing.contracts.drivers.isolation import call_in_fork
+from rallypoint.testing.processes.child import call_in_fork
 
 STEPS = ("SIGHUP", "acknowledge", "defer", "resume", "hold", "release")
 

@@ -50,7 +50,9 @@ def test_a_case_leaves_nothing_behind_and_a_failure_names_its_arguments(ending, 
     if ending == "passes":
         assert contract.try_cases(CASES, 0) == 1
     else:
-        with pytest.raises(AssertionError, match="has not happened" if ending == "hangs" else "in line") as raised:
+        with pytest.raises(
+            AssertionError, match="has not happened" if ending == "hangs" else 'assert ending == "passes"'
+        ) as raised:
             contract.try_cases(CASES, 0)
         assert ending in " ".join(raised.value.__notes__)
     assert not is_alive(int((tmp_path / "pid").read_text()))

@@ -23,10 +23,10 @@ from rallypoint.testing.contracts.drivers.isolation import (
     await_that,
     read_file,
     read_log,
-    start_fork,
     write_file,
 )
 from rallypoint.testing.contracts.drivers.scripts import Script
+from rallypoint.testing.processes.child import fork
 
 C10D = "torch.distributed.distributed_c10d"
 WORKER_API = os.path.join(os.path.dirname(rallypoint.__file__), "worker.py")
@@ -397,7 +397,7 @@ def test_the_error_of_a_function_is_known_although_pytorch_catches_it(fails):
         os.write(writer, b".")
         os.read(os.pipe()[0], 1)
 
-    start_fork(act_as_pytorch)
+    fork(lambda _: act_as_pytorch())
     os.read(reader, 1)
     await_that(lambda: hooks.read_status()[0].position)
     assert hooks.read_status()[0].is_uncaught == fails

@@ -8,10 +8,10 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import pytest
-from forks import BOUND, in_fork, result, start
 from timing import renew_now
 
 from rallypoint.defects.stage import wait_until
@@ -25,6 +25,9 @@ from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.impl.transport.etcd_keys import joined_key
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease
+from rallypoint.testing.processes.child import ChildError, call_in_fork, fork
+
+BOUND = 60.0  # seconds for what a child does
 
 
 def soon() -> float:
@@ -42,7 +45,7 @@ def test_a_child_never_sends_on_its_parents_connection(http: EtcdHttp, prefix: s
         [(_, own)] = http._connections[0]._idle
         return own is not inherited and own.getsockname()[1] != port
 
-    assert in_fork(renewed) == "True"
+    assert call_in_fork(renewed) is True
     http.call("GET", prefix, {}, soon())
     assert http._connections[0]._idle == [(pid, inherited)]
 
@@ -64,14 +67,15 @@ def test_a_request_under_way_at_the_fork_does_not_stop_the_child(http: EtcdHttp,
     with ThreadPoolExecutor(1) as pool:
         pool.submit(http._connections[0].ask, "GET", "/health", {}, b"", soon(), hold)
         assert held.wait(BOUND)
-        child = start(ask)
+        child = fork(lambda _: ask())
         over.set()
-    assert result(child) == "'done'"
+    with closing(child):
+        assert child.receive(BOUND) == "done"
 
 
 def test_no_ticket_is_given_twice(http: EtcdHttp, prefix: str) -> None:
     tickets = [KEEPER.hold(EtcdV2(http, ""), Lease(joined_key(prefix, key), 60)) for key in "abc"]
-    child = int(in_fork(lambda: KEEPER.hold(EtcdV2(http, ""), Lease(joined_key(prefix, "d"), 60))))
+    child = call_in_fork(lambda: KEEPER.hold(EtcdV2(http, ""), Lease(joined_key(prefix, "d"), 60)))
     for ticket in tickets:
         KEEPER.release(ticket)
     assert child not in tickets
@@ -100,7 +104,7 @@ def test_the_exit_of_a_child_does_not_affect_its_parent(
 ) -> None:
     lease = member._worker.lease
     assert lease is not None
-    assert in_fork(lambda: call(member)) == "None"
+    assert call_in_fork(lambda: call(member)) is None
     assert isinstance(EtcdV2(http, "").perform(model.Get(lease), soon()), model.Done)
     assert member._driver._tickets
     assert not member.membership_status().stale
@@ -112,14 +116,15 @@ def test_a_child_renews_its_leases_with_a_keeper_of_its_own(member: EtcdRendezvo
         driver._hold_leases(tuple(driver._tickets))
         return bool(driver._tickets) and set(driver._tickets.values()) <= set(KEEPER._held)
 
-    assert in_fork(held) == "True"
+    assert call_in_fork(held) is True
 
 
 def test_a_child_that_joins_does_not_make_its_parent_leave(member: EtcdRendezvous, http: EtcdHttp) -> None:
     lease = member._worker.lease
     assert lease is not None
     member._timeout = 0.3
-    assert "TimeoutError" in in_fork(member.rendezvous_barrier)
+    with pytest.raises(ChildError, match="TimeoutError"):
+        call_in_fork(member.rendezvous_barrier)
     assert isinstance(EtcdV2(http, "").perform(model.Get(lease), soon()), model.Done)
 
 
@@ -137,13 +142,13 @@ def test_an_inherited_driver_keeps_the_childs_own_leases(
         assert wait_until(lambda: renewals == [True], 20), renewals
         return isinstance(run._driver.client.perform(model.Get(lease), soon()), model.Done)
 
-    assert in_fork(own_lease_after_the_parents_is_given_up) == "True"
+    assert call_in_fork(own_lease_after_the_parents_is_given_up) is True
 
 
 @pytest.mark.parametrize("end", [EtcdServer.stop, EtcdServer.__exit__, EtcdServer.kill])
 def test_a_child_does_not_end_its_parents_etcd(end: Callable[[EtcdServer], object], own_etcd: EtcdServer) -> None:
     pid, directory = own_etcd.pid, own_etcd._temporary
-    assert in_fork(lambda: end(own_etcd)) == "None"
+    assert call_in_fork(lambda: end(own_etcd)) is None
     assert is_healthy("127.0.0.1", own_etcd.get_port(), 5)
     assert own_etcd.pid == pid
     assert os.path.isdir(directory)
@@ -159,7 +164,7 @@ def test_after_stop_a_childs_etcd_is_another_one(own_etcd: EtcdServer) -> None:
         own_etcd.stop()
         return different
 
-    assert in_fork(again) == "(True, True)"
+    assert call_in_fork(again) == (True, True)
     assert os.path.isdir(directory)
 
 
@@ -180,7 +185,7 @@ def test_an_etcd_that_a_child_starts_is_its_own(state: str) -> None:
         return different
 
     try:
-        assert in_fork(started_anew) == "(True, True)"
+        assert call_in_fork(started_anew) == (True, True)
         server.start()
         assert is_healthy("127.0.0.1", server.get_port(), 5)
         assert server._temporary == directory
@@ -193,7 +198,8 @@ def test_a_child_starts_nothing_of_its_parents_cluster() -> None:
     with EtcdCluster(1) as cluster:
         cluster.kill(0)
         for call in (lambda: cluster.restart(0), cluster.start):
-            assert "make an EtcdCluster in the fork" in in_fork(call)
+            with pytest.raises(ChildError, match="make an EtcdCluster in the fork"):
+                call_in_fork(call)
         cluster.restart(0)
         assert is_healthy(*cluster.endpoints[0], 5)
 
@@ -201,7 +207,7 @@ def test_a_child_starts_nothing_of_its_parents_cluster() -> None:
 def test_a_child_does_not_end_its_parents_cluster() -> None:
     with EtcdCluster(1) as cluster:
         pid = cluster.pid(0)
-        assert in_fork(cluster.stop) == "None"
+        assert call_in_fork(cluster.stop) is None
         assert is_healthy(*cluster.endpoints[0], 5)
         assert cluster.pid(0) == pid
 
@@ -210,7 +216,7 @@ def test_the_creator_learns_of_etcds_exit_even_if_a_child_has_asked_first(own_et
     process = own_etcd._process
     assert process is not None
     os.kill(own_etcd.pid, signal.SIGKILL)
-    assert in_fork(lambda: process.ended(1.0)) == "None"
+    assert call_in_fork(lambda: process.ended(1.0)) is None
     end = process.ended(5.0)
     assert end is not None
     assert end.code == -signal.SIGKILL

@@ -12,7 +12,6 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
-from forks import in_fork
 from timing import Clock
 from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import (
@@ -33,6 +32,7 @@ from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3 import store as model
+from rallypoint.testing.processes.child import call_in_fork
 from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault, is_any
 
 Make = Callable[..., Etcd3RendezvousHandler]
@@ -315,7 +315,7 @@ def test_a_fork_neither_inherits_nor_ends_its_parents_membership(make: Make) -> 
         member._rdzv_impl.leave()
         return waiting, make(1, 1, "of the child").next_rendezvous().world_size
 
-    assert in_fork(child) == "(0, 1)"
+    assert call_in_fork(child) == (0, 1)
     assert member.num_nodes_waiting() == 0
     [lease] = member._rdzv_impl._driver._tickets
     assert member._rdzv_impl._client.renew(lease, soon())

@@ -20,7 +20,6 @@ from typing import Any
 import etcd
 import pytest
 import torch.distributed as dist
-from forks import in_fork
 from torch.distributed import DistStoreError
 from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.multiprocessing import SignalException
@@ -36,6 +35,7 @@ from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.testing.processes.child import call_in_fork
 from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, ProxyFault, is_write
 
 # The wire
@@ -317,7 +317,7 @@ def test_the_store_outlives_the_member_that_leaves_first(etcd_server: EtcdServer
         store.barrier("end", 1)
         store.set("last words", "v")
 
-    assert in_fork(leave) == "None"
+    assert call_in_fork(leave) is None
     etcd_store.barrier("end", 1)
     assert etcd_store.get("last words") == b"v"
 

@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from types import ModuleType
 
 import pytest
-from forks import in_fork
 
 import rallypoint.impl
 from rallypoint.impl.etcd.client import EtcdV2
@@ -30,6 +29,7 @@ from rallypoint.model.etcd.store import (
     Get,
     Put,
 )
+from rallypoint.testing.processes.child import call_in_fork
 
 
 def soon(seconds: float = 10.0) -> float:
@@ -69,7 +69,7 @@ def test_the_modules_can_be_imported_without_the_optional_packages() -> None:
             sys.modules[name] = None  # type: ignore[assignment]
         return len([importlib.import_module(name) for name in names])
 
-    assert in_fork(imported_anew) == str(len(names))
+    assert call_in_fork(imported_anew) == len(names)
     assert "rallypoint.impl.etcd_store" in names
 
 

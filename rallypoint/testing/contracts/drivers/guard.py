@@ -13,7 +13,6 @@ import time
 from collections.abc import Sequence
 from contextlib import closing
 from enum import Enum
-from functools import partial
 from itertools import combinations_with_replacement
 from multiprocessing.connection import Connection
 
@@ -31,10 +30,10 @@ from rallypoint.testing.contracts.drivers.isolation import (
     list_children,
     read_file,
     read_log,
-    start_fork,
 )
 from rallypoint.testing.contracts.drivers.scripts import Script
 from rallypoint.testing.processes import tree
+from rallypoint.testing.processes.child import fork
 
 FAMILY = """
 def start(leaves_session, leaves_parent, environment):
@@ -112,7 +111,7 @@ def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, 
     listener.listen()
     watcher.connect("liveness")
     ours, theirs = multiprocessing.Pipe()
-    agent = start_fork(partial(_act_as_agent, ending, is_watched, listener, theirs))
+    agent = fork(lambda _: _act_as_agent(ending, is_watched, listener, theirs)).pid
     theirs.close()
     listener.close()
     bystander, guard_pid, marks, family = ours.recv()

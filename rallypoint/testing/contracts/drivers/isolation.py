@@ -7,15 +7,12 @@ empty working directory. It awaits events, and fails if it is not done by one de
 from __future__ import annotations
 
 import ctypes
-import gc
 import logging
-import multiprocessing
 import os
 import signal
 import sys
 import tempfile
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +22,7 @@ from typing import NoReturn, TypeVar
 
 from rallypoint.testing.contracts.contract import Contract
 from rallypoint.testing.processes import tree
+from rallypoint.testing.processes.child import ChildError, call_in_fork
 
 CASE_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.005
@@ -63,59 +61,24 @@ class ProcessContract(Contract):
 def run_isolated(case: Callable[[], object]) -> None:
     """Call the function in a process and a session of its own. Raise an AssertionError if it fails."""
 
-    def run_in_session(folder: str) -> None:
-        os.setsid()
+    def run_in_folder(folder: str) -> None:
         _enter_folder(folder)
         _call_with_deadline(case)
 
-    def supervise() -> None:
+    def supervise() -> str:
         _reset_process()
         tree.adopt_orphans()
-        with tempfile.TemporaryDirectory(prefix="rallypoint-contract-") as folder:
+        with tempfile.TemporaryDirectory(prefix="rallypoint-case-") as folder:
             try:
-                call_in_fork(partial(run_in_session, folder), 1.5 * CASE_TIMEOUT_S)
+                call_in_fork(partial(run_in_folder, folder), 1.5 * CASE_TIMEOUT_S)
+            except ChildError as error:
+                return f"{error}\nThe log ends with {read_file(f'{folder}/.log')[-300:]!r}"
             finally:
-                _end_descendants()
+                tree.kill_descendants()
+        return ""
 
-    call_in_fork(supervise)
-
-
-def start_fork(function: Callable[[], object]) -> int:
-    """Return the id of a child that calls the function and exits."""
-    if pid := os.fork():
-        return pid
-    try:
-        function()
-    except BaseException:
-        os.write(2, traceback.format_exc().encode(errors="replace"))
-    finally:
-        os._exit(0)
-
-
-def call_in_fork(function: Callable[[], _T], timeout_s: float | None = None) -> _T:
-    """Return what the function returns in a child process, or raise its error."""
-    reader, writer = multiprocessing.Pipe(duplex=False)
-
-    def answer() -> None:
-        try:
-            writer.send((function(), None))
-        except Exception as error:
-            writer.send((None, AssertionError(str(error) if isinstance(error, AssertionError) else repr(error))))
-
-    with reader:
-        with writer:
-            pid = start_fork(answer)
-        if not reader.poll(timeout_s):
-            os.kill(pid, signal.SIGKILL)
-        try:
-            result: tuple[_T, AssertionError | None] = reader.recv()
-        except EOFError:
-            raise AssertionError("the process of this case has died, or was killed at its deadline") from None
-        finally:
-            os.waitpid(pid, 0)
-    if result[1] is not None:
-        raise result[1]
-    return result[0]
+    if failure := call_in_fork(supervise, 2 * CASE_TIMEOUT_S):
+        raise AssertionError(failure)
 
 
 def await_that(condition: Callable[[], _T | None]) -> _T:
@@ -162,7 +125,6 @@ def _read_stat(pid: int) -> list[bytes]:
 
 def _reset_process() -> None:
     """Nothing may depend on how the caller was started, for example under nohup or Slurm."""
-    gc.freeze()
     for name in os.environ.keys() - KEPT_VARIABLES:
         del os.environ[name]
     for number in signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD:
@@ -183,8 +145,8 @@ def _enter_folder(folder: str) -> None:
         os.dup2(log.fileno(), 2)
 
 
-def _call_with_deadline(case: Callable[[], _T]) -> _T:
-    """The error names the statement of the case that has failed, because its traceback stays in this process."""
+def _call_with_deadline(case: Callable[[], object]) -> None:
+    """Interrupt a case that is not done in time, so that its traceback shows what it has waited for."""
 
     def give_up(*_: object) -> NoReturn:
         raise AssertionError(f"this has not happened within {CASE_TIMEOUT_S:g} s")
@@ -192,21 +154,6 @@ def _call_with_deadline(case: Callable[[], _T]) -> _T:
     signal.signal(signal.SIGALRM, give_up)
     signal.setitimer(signal.ITIMER_REAL, CASE_TIMEOUT_S)
     try:
-        return case()
-    except Exception as error:
-        frames = traceback.extract_tb(error.__traceback__)
-        case_file = next((it.filename for it in frames if it.filename != __file__), __file__)
-        place = [it for it in frames if it.filename == case_file][-1]
-        where = f"`{place.line}` in line {place.lineno} of {Path(place.filename).name}"
-        raise AssertionError(f"{error!r} at {where}; the log ends with {read_log()[-300:]!r}") from error
+        case()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-
-
-def _end_descendants() -> None:
-    with suppress(ChildProcessError):
-        while True:
-            if not os.waitpid(-1, os.WNOHANG)[0]:
-                for pid in list_children(os.getpid()):
-                    os.kill(pid, signal.SIGKILL)
-                    os.waitpid(pid, 0)

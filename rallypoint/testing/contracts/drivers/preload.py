@@ -22,10 +22,10 @@ from rallypoint.testing.contracts.drivers.isolation import (
     list_children,
     read_file,
     read_log,
-    start_fork,
     write_file,
 )
 from rallypoint.testing.processes import tree
+from rallypoint.testing.processes.child import fork
 
 TORCH = "class cuda:\n    is_used = False\n    is_initialized = classmethod(lambda cls: cls.is_used)\n"
 LIGHTNING = """\
@@ -169,6 +169,6 @@ def a_spare_ends_with_its_agent_and_never_runs_the_script(source: str) -> None:
     install({"site-packages/library.py": source})
     words = [sys.executable, "job/train.py"]
     tree.adopt_orphans()
-    os.waitpid(start_fork(lambda: keep_spare(words, "library")), 0)
+    os.waitpid(fork(lambda _: keep_spare(words, "library")).pid, 0)
     assert os.wait()[1] == 0
     assert not read_log()
