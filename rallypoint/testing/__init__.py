@@ -10,7 +10,7 @@ The other modules serve these, and the commands ``live``, ``simulate``, ``compar
 
     where a job runs        cluster.py (the interface), real.py, real_host.py, simulation/
     what happens to it      moves.py, generator.py, random_job.py, choices.py, run.py
-    what must hold          invariants/, linearizability.py, contracts/
+    what must hold          invariants/, linearizability.py
     many jobs               campaign.py, target.py, search.py, comparison.py, validation.py, coverage.py
     results and replays     results.py, reporting.py, schedule.py, schedule_reader.py, old_schedules.py
     any backend             backends.py (``BackendTests``), link.py

@@ -7,18 +7,18 @@ import dynamic_contracts
 import etcd3_contracts
 import etcd_contracts
 import etcd_plants
+import job_contracts
 import job_plants
+import worker_contracts
 import worker_plants
-
-from rallypoint.testing.contracts import job, workers
-from rallypoint.testing.contracts.contract import contracts_of
+from contract import contracts_of
 
 CONTRACTS = {
     "etcd": (*document_contracts.CONTRACTS, *etcd_contracts.CONTRACTS),
     "etcd3": etcd3_contracts.CONTRACTS,
     "dynamic": dynamic_contracts.CONTRACTS,
-    "job": contracts_of(job),
-    "workers": contracts_of(workers),
+    "job": contracts_of(job_contracts),
+    "workers": contracts_of(worker_contracts),
 }
 PLANTS = {
     "etcd": etcd_plants.PLANTS,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contract import Contract, Plant, after, instead
+from contract import Contract
 from hypothesis import strategies as st
+from plants import Plant, after, instead
 
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import store as stores

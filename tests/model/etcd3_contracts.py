@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
-from contract import Contract, Plant, after, instead
+from contract import Contract
 from hypothesis import strategies as st
+from plants import Plant, after, instead
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs

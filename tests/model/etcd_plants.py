@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from contract import Faulty, Plant, after, instead
+from plants import Faulty, Plant, after, instead
 
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs

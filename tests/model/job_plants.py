@@ -1,6 +1,6 @@
 """Bugs that show that the contracts of ``model/agent/job`` can fail."""
 
-from contract import Plant, after, instead
+from plants import Plant, after, instead
 
 from rallypoint.model.agent.job import node, planning, ranks
 from rallypoint.model.agent.job.rules import Rules

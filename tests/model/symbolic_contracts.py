@@ -7,12 +7,15 @@ type of its own, whose values come from its strategy, with a symbolic number or 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 # Importing the plugin of trio would start a process, which CrossHair forbids.
 os.environ["HYPOTHESIS_NO_PLUGINS"] = "1"
+sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from contract import Contract
 from contracts import CONTRACTS

@@ -15,14 +15,15 @@ import time
 from pathlib import Path
 
 import pytest
-from contract import Contract, Plant
+import worker_contracts
+from contract import Contract
 from contracts import CONTRACTS, PLANTS
 from hypothesis import settings
+from plants import Plant
 from running import run_contract
 from samples import sized
 
 from rallypoint.model.agent.workers import hangs
-from rallypoint.testing.contracts import workers
 
 ROOT = Path(__file__).parents[2]
 MIN_EXAMPLES = sized(ci=0, slow=150)
@@ -85,7 +86,7 @@ def test_a_planted_bug_is_found(plant: Plant, contract: Contract, monkeypatch: p
 @needs_crosshair
 def test_crosshair_finds_a_bug_that_only_one_number_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hangs, "count_time", lambda seconds, timeout: timeout if seconds == 7351 else 0)
-    verdict = run_contract(workers.a_suspension_is_no_hang, examples=20, backend="crosshair")
+    verdict = run_contract(worker_contracts.a_suspension_is_no_hang, examples=20, backend="crosshair")
     assert isinstance(verdict.failure, AssertionError)
 
 
@@ -101,7 +102,7 @@ def test_crosshair_finds_the_planted_bug(plant: Plant, contract: Contract, monke
 @needs_crosshair
 @pytest.mark.slow
 def test_the_manuals_crosshair_line_checks_each_contract_and_reports_only_a_planted_bug(tmp_path: Path) -> None:
-    for folder in ("rallypoint", "tests/model"):
+    for folder in ("rallypoint", "tests/model", "tests/support"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__"))
     with (tmp_path / "rallypoint/model/agent/workers/hangs.py").open("a") as file:
         file.write("_right = count_time\n")

@@ -1,31 +1,26 @@
 """The relations between the time limits hold for all values of the options, also between nodes whose options differ."""
 
+import limit_contracts
 import pytest
+from contract import contracts_of
 from hypothesis import given
 
-from rallypoint.cli.check.contracts import check_contracts
 from rallypoint.impl.core.options import DEFAULTS
 from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
 from rallypoint.model.agent.workers.hangs import SAMPLE_INTERVAL_S
 from rallypoint.spec.sources import ROOT
-from rallypoint.testing.contracts import limits
-from rallypoint.testing.contracts.contract import contracts_of
 from tools.node_life import limits_table, phase_diagram
 
 
-@pytest.mark.parametrize("contract", contracts_of(limits), ids=lambda contract: contract.name)
+@pytest.mark.parametrize("contract", contracts_of(limit_contracts), ids=lambda contract: contract.name)
 def test_the_relation_holds(contract):
     given(**contract.arguments)(contract.check)()
 
 
-@pytest.mark.ci
-def test_check_runs_the_contracts_and_names_a_broken_one(monkeypatch):
-    assert [row.verdict for row in check_contracts(1, 0).rows] == ["holds"]
-    monkeypatch.setattr(limits, "roll_call_delay_s", lambda rank, nodes: 1000)
-    [row] = check_contracts(1, 0).rows
-    assert row.verdict == "violated"
-    assert row.detail.startswith("every member calls the roll within the grace period: ")
-    assert "nodes=1" in row.detail
+def test_a_broken_relation_is_found(monkeypatch):
+    monkeypatch.setattr(limit_contracts, "roll_call_delay_s", lambda rank, nodes: 1000)
+    with pytest.raises(AssertionError):
+        limit_contracts.every_member_calls_the_roll_within_the_grace_period.try_cases(5, seed=0)
 
 
 def test_the_manual_has_the_limits_and_phases_of_today():

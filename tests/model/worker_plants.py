@@ -1,6 +1,6 @@
 """Bugs that show that the contracts of a stop can fail."""
 
-from contract import Plant, after
+from plants import Plant, after
 
 from rallypoint.model.agent.workers import stopping
 

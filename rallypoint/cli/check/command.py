@@ -162,8 +162,8 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
         waiting = [f"waiting for {task.name}" for index, task in enumerate(tasks) if index not in results]
         return ", ".join([f"{len(results)} of {len(tasks)} done", *waiting[:1]])
 
-    forked = [task.run for task in tasks if task.is_forked]
-    completed = run_as_completed(run_part, [task.run for task in tasks], timeout_s, TASKS_AT_ONCE, forked=forked)
+    runs = [task.run for task in tasks]
+    completed = run_as_completed(run_part, runs, timeout_s, TASKS_AT_ONCE, forked=runs)
     with activity(describe_progress()) as show, closing(completed):
         for index, result in completed:
             if isinstance(result, tuple):

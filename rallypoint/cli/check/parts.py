@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from enum import IntEnum, auto
 from functools import partial
 
-from rallypoint.cli.check.contracts import check_all_contracts
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.formal import check_model, check_tla, is_refinement
 from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
@@ -63,18 +62,15 @@ class Priority(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A piece of a part. It runs in a process of its own, and its verdict is printed as soon as it ends."""
+    """A piece of a part. It runs in a fork of the command, and its verdict is printed as soon as it ends."""
 
     name: str
     run: Callable[[], Checked]
-    """It may be pickled, so it must be a module's function or a ``partial`` of one."""
     kind: str
     """The kind of the row that stands in for its results if its process dies."""
     subject: str = ""
     """The protocol that it is about, or "" if there are several."""
     priority: Priority = Priority.SHORT
-    is_forked: bool = True
-    """A fork of the command's process saves the imports. Otherwise the task gets a new interpreter, without torch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +115,6 @@ def _plan_simulation(options: Options) -> Iterator[Task]:
         run = partial(check_simulation, backends_of_task, options.examples, options.seed)
         name = f"simulated jobs on {' and '.join(backends_of_task)}"
         yield Task(name, run, "simulation", JOB.title, Priority.LONG)
-    contracts = partial(check_all_contracts, options.examples, options.seed)
-    yield Task("contracts", contracts, "simulation", JOB.title, is_forked=False)
 
 
 def is_left_to_model(config: Config) -> bool:

@@ -11,16 +11,15 @@ from contextlib import closing
 from typing import NamedTuple
 
 import pytest
+from driver_contracts.preload import keep_spare, run_worker, wait_for_imports
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from isolated_tests import in_own_process
+from isolated_tests import await_that, in_own_process, read_file, write_file
 from samples import sized
 
 from rallypoint.impl.agent.workers.hooks import WorkerHooks, startup_path
 from rallypoint.impl.agent.workers.spares import Command, Spares
 from rallypoint.impl.core.options import parse_options
-from rallypoint.testing.contracts.drivers.isolation import await_that, read_file, write_file
-from rallypoint.testing.contracts.drivers.preload import keep_spare, run_worker, wait_for_imports
 
 pytestmark = pytest.mark.ci
 

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from isolated_tests import in_own_process
+from isolated_tests import await_that, in_own_process, read_log, write_file
 from torch.distributed import DistError, DistStoreError, HashStore
 
 from rallypoint.impl.agent.job import progress
@@ -31,7 +31,6 @@ from rallypoint.model.agent.job.events import Sent, Written
 from rallypoint.model.agent.job.fencing import Sign
 from rallypoint.model.agent.job.machine import recording
 from rallypoint.model.agent.job.record import Record
-from rallypoint.testing.contracts.drivers.isolation import await_that, read_log, write_file
 
 
 def _is_refused(read: Callable[[], object]) -> bool:

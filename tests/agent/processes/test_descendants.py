@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from driver_contracts.scripts import WRAPPER
 from scripts import ScriptJob
 from test_processes import is_alive
 
@@ -21,7 +22,6 @@ from rallypoint.impl.agent.workers import guard
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
-from rallypoint.testing.contracts.drivers.scripts import WRAPPER
 from rallypoint.testing.jobs.cluster import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated

@@ -6,23 +6,23 @@ import subprocess
 import threading
 from functools import partial
 
+import driver_contracts
 import pytest
+from driver_contracts import guard
 from hypothesis import strategies as st
-
-from rallypoint.impl.agent.workers.processes import WorkerProcesses
-from rallypoint.testing.contracts import drivers
-from rallypoint.testing.contracts.drivers import guard
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     SLEEP,
     ProcessContract,
     is_alive,
 )
 
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
+
 CASES = 100
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("contract", drivers.CONTRACTS, ids=lambda contract: contract.name)
+@pytest.mark.parametrize("contract", driver_contracts.CONTRACTS, ids=lambda contract: contract.name)
 def test_the_contract_holds(contract):
     assert contract.try_cases(CASES, seed=1) > 1
 

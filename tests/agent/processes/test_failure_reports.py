@@ -9,7 +9,7 @@ import tempfile
 import traceback
 
 import pytest
-from isolated_tests import in_own_process
+from isolated_tests import in_own_process, read_file, write_file
 from torch.distributed import DistError  # type: ignore[attr-defined]
 
 from rallypoint.impl.agent import patches
@@ -17,7 +17,6 @@ from rallypoint.impl.agent.workers import failures
 from rallypoint.impl.agent.workers.log_folders import LogFolders
 from rallypoint.model.agent.workers.failures import Symptom
 from rallypoint.model.agent.workers.status import WorkerStatus
-from rallypoint.testing.contracts.drivers.isolation import read_file, write_file
 
 MESSAGES = {
     "ValueError: sample 4711 is damaged": Symptom.OTHER,

@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 
 import pytest
-from isolated_tests import in_own_process
-
-from rallypoint.impl.agent.workers import health
-from rallypoint.impl.core.errors import UnhealthyNodeError
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     await_that,
+    in_own_process,
     is_alive,
     read_file,
 )
+
+from rallypoint.impl.agent.workers import health
+from rallypoint.impl.core.errors import UnhealthyNodeError
 
 
 @pytest.mark.ci

@@ -11,21 +11,21 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
+from driver_contracts.scripts import Script
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from isolated_tests import in_own_process
+from isolated_tests import (
+    await_that,
+    in_own_process,
+    read_file,
+    read_log,
+    write_file,
+)
 
 import rallypoint
 from rallypoint.impl.agent.workers.hooks import HookedFunction, WorkerHooks
 from rallypoint.impl.agent.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.model.agent.workers.status import WorkerStatus
-from rallypoint.testing.contracts.drivers.isolation import (
-    await_that,
-    read_file,
-    read_log,
-    write_file,
-)
-from rallypoint.testing.contracts.drivers.scripts import Script
 from rallypoint.testing.processes.child import fork
 
 C10D = "torch.distributed.distributed_c10d"

@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from isolated_tests import in_own_process
+from isolated_tests import in_own_process, read_log
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 from torch.distributed.launcher import api as launcher
@@ -24,7 +24,6 @@ from rallypoint.impl.agent.workers.workers import LocalWorkers
 from rallypoint.model.agent.job.evidence import HUNG, OWN, WAITED, Evidence, Failure
 from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
 from rallypoint.model.agent.workers.stopping import SIGINT, SIGTERM, Stop
-from rallypoint.testing.contracts.drivers.isolation import read_log
 
 FIRST_RANK = 8
 WAITING = WorkerStatus(uses_torch=True, collectives={"0": 50}, is_in_collective=True)

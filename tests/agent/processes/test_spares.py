@@ -10,18 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from isolated_tests import in_own_process
-
-from rallypoint.impl.agent.workers.spares import Command, Spares
-from rallypoint.impl.core.options import SCRIPT_IMPORTS
-from rallypoint.testing.contracts.drivers.isolation import (
-    await_that,
-    list_children,
-    read_file,
-    read_log,
-    write_file,
-)
-from rallypoint.testing.contracts.drivers.preload import (
+from driver_contracts.preload import (
     ROUND,
     SCRIPT,
     install,
@@ -29,6 +18,17 @@ from rallypoint.testing.contracts.drivers.preload import (
     run_worker,
     wait_for_imports,
 )
+from isolated_tests import (
+    await_that,
+    in_own_process,
+    list_children,
+    read_file,
+    read_log,
+    write_file,
+)
+
+from rallypoint.impl.agent.workers.spares import Command, Spares
+from rallypoint.impl.core.options import SCRIPT_IMPORTS
 
 GENERATE_AS_OLD_TORCH = """
 open("_remote_module_non_scriptable.py", "w").close()

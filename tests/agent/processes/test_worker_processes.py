@@ -12,20 +12,20 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from driver_contracts.processes import FORKS, open_round
+from driver_contracts.scripts import WRAPPER, Script
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from isolated_tests import in_own_process
-
-from rallypoint.impl.agent.workers import gpus, procfs
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     SLEEP,
     await_that,
+    in_own_process,
     is_alive,
     read_file,
     write_file,
 )
-from rallypoint.testing.contracts.drivers.processes import FORKS, open_round
-from rallypoint.testing.contracts.drivers.scripts import WRAPPER, Script
+
+from rallypoint.impl.agent.workers import gpus, procfs
 
 WORK = """
 import types, _thread

@@ -23,6 +23,7 @@ from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.server.process import is_healthy
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.impl.transport.etcd_keys import joined_key
+from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import store as model
 from rallypoint.model.etcd.worker import Lease
 from rallypoint.testing.processes.child import ChildError, call_in_fork, fork
@@ -198,7 +199,7 @@ def test_a_child_starts_nothing_of_its_parents_cluster() -> None:
     with EtcdCluster(1) as cluster:
         cluster.kill(0)
         for call in (lambda: cluster.restart(0), cluster.start):
-            with pytest.raises(ChildError, match="make an EtcdCluster in the fork"):
+            with pytest.raises(UnusableError, match="make an EtcdCluster in the fork"):
                 call_in_fork(call)
         cluster.restart(0)
         assert is_healthy(*cluster.endpoints[0], 5)

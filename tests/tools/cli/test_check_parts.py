@@ -62,7 +62,7 @@ def test_the_etcd_model_comes_first_then_tlc_and_then_the_state_machine(monkeypa
 def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tmp_path, part, how):
     good = partial(Checked, [Row("live", "another part", "", "holds")])
     plan(monkeypatch, "live", Task("live jobs", part, "live"), Task("others", good, "live"))
-    plan(monkeypatch, "tlc", Task("TLC", partial(part), "TLC", is_forked=False))
+    plan(monkeypatch, "tlc", Task("TLC", partial(part), "TLC"))
     files = ["--json", str(tmp_path / "check.json"), "--html", str(tmp_path / "check.html")]
     assert main(["check", "--only", "live", "--only", "tlc", *files]) == 1
     report = json.loads((tmp_path / "check.json").read_text())

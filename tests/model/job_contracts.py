@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from contract import Contract
 from hypothesis import strategies as st
 
 from rallypoint.model.agent.job import FAILED, SUCCEEDED, identity, node, planning, ranks
@@ -31,9 +32,6 @@ from rallypoint.model.agent.job.record import (
     RollCall,
 )
 from rallypoint.model.agent.job.rules import Rules
-from rallypoint.model.core import codec
-from rallypoint.model.core.node_ids import natural_key
-from rallypoint.testing.contracts.contract import Contract
 
 PHASES = (RUNNING, FINISHING, SUSPECTED, REGROUPING, INTERRUPTED, NOT_STARTED, SUCCEEDED, FAILED)
 NAMES = ("a", "b", "c", "d")

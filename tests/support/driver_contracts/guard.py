@@ -17,11 +17,7 @@ from itertools import combinations_with_replacement
 from multiprocessing.connection import Connection
 
 from hypothesis import strategies as st
-
-from rallypoint.impl.agent.workers import guard, orphans
-from rallypoint.impl.agent.workers.fencing import Guard
-from rallypoint.impl.agent.workers.processes import WorkerProcesses
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     SLEEP,
     ProcessContract,
     await_that,
@@ -31,7 +27,11 @@ from rallypoint.testing.contracts.drivers.isolation import (
     read_file,
     read_log,
 )
-from rallypoint.testing.contracts.drivers.scripts import Script
+
+from driver_contracts.scripts import Script
+from rallypoint.impl.agent.workers import guard, orphans
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.testing.processes import tree
 from rallypoint.testing.processes.child import fork
 

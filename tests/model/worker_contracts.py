@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from contract import Contract
 from hypothesis import strategies as st
 
 from rallypoint.model.agent.job.evidence import IDLE
@@ -20,7 +21,6 @@ from rallypoint.model.agent.workers.stopping import (
     Survey,
     TellOfWait,
 )
-from rallypoint.testing.contracts.contract import Contract
 
 FLAG = st.booleans()
 STATUSES = st.builds(

@@ -7,8 +7,9 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
+from isolated_tests import write_file
+
 from rallypoint.impl.agent.workers.hooks import startup_path
-from rallypoint.testing.contracts.drivers.isolation import write_file
 
 PRELUDE = """\
 import os, sys, time

@@ -12,10 +12,7 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 from hypothesis import strategies as st
-
-from rallypoint.impl.agent.workers.hooks import startup_path
-from rallypoint.impl.agent.workers.spares import Command, Spares
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     POLL_INTERVAL_S,
     ProcessContract,
     is_alive,
@@ -24,6 +21,9 @@ from rallypoint.testing.contracts.drivers.isolation import (
     read_log,
     write_file,
 )
+
+from rallypoint.impl.agent.workers.hooks import startup_path
+from rallypoint.impl.agent.workers.spares import Command, Spares
 from rallypoint.testing.processes import tree
 from rallypoint.testing.processes.child import fork
 

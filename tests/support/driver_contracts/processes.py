@@ -10,12 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 
 from hypothesis import strategies as st
-
-from rallypoint.impl.agent.workers import guard, procfs
-from rallypoint.impl.agent.workers.fencing import Guard
-from rallypoint.impl.agent.workers.processes import WorkerProcesses
-from rallypoint.model.agent.workers.stopping import Reach
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     ProcessContract,
     await_that,
     is_alive,
@@ -23,7 +18,12 @@ from rallypoint.testing.contracts.drivers.isolation import (
     read_file,
     write_file,
 )
-from rallypoint.testing.contracts.drivers.scripts import WRAPPER, Script
+
+from driver_contracts.scripts import WRAPPER, Script
+from rallypoint.impl.agent.workers import guard, procfs
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
+from rallypoint.model.agent.workers.stopping import Reach
 
 FORKS = """
 import _signal as signal

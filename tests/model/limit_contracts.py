@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from contract import Contract
 from hypothesis import strategies as st
 
 from rallypoint.impl.core.options import MAX_DURATION_S
@@ -18,7 +19,6 @@ from rallypoint.model.agent.job.limits import (
 from rallypoint.model.agent.job.machine.common import GUARD_UPDATE_INTERVAL_S
 from rallypoint.model.agent.job.machine.joining import COUNT_AHEAD_S
 from rallypoint.model.agent.job.record import Member
-from rallypoint.testing.contracts.contract import Contract
 
 SECONDS = st.floats(0.001, MAX_DURATION_S)
 LIMITS = st.builds(

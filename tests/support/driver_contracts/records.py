@@ -11,14 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from contract import Contract
 from hypothesis import strategies as st
+from isolated_tests import ProcessContract, write_file
 from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from rallypoint.impl.agent import stable_repr
 from rallypoint.impl.agent.job.record import JobStore
 from rallypoint.impl.agent.workers.log_folders import LogFolders
-from rallypoint.testing.contracts.contract import Contract
-from rallypoint.testing.contracts.drivers.isolation import ProcessContract, write_file
 
 
 @dataclasses.dataclass

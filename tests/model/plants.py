@@ -6,11 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from rallypoint.testing.contracts.contract import Contract
-
-__all__ = ["Contract", "Faulty", "Plant", "after", "instead"]
-
-
 Faulty = Callable[..., Any]
 
 

@@ -6,14 +6,14 @@ import ast
 import os
 
 from hypothesis import strategies as st
-
-from rallypoint.impl.agent.workers.hooks import WorkerHooks
-from rallypoint.testing.contracts.drivers.isolation import (
+from isolated_tests import (
     ProcessContract,
     read_log,
     write_file,
 )
-from rallypoint.testing.contracts.drivers.scripts import PRELUDE, Script
+
+from driver_contracts.scripts import PRELUDE, Script
+from rallypoint.impl.agent.workers.hooks import WorkerHooks
 
 VIEW = "say((dict(os.environ), sys.path, getattr(sys, 'customized', 0), hasattr(sys, 'last_value')))\n"
 
