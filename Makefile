@@ -89,7 +89,7 @@ frameworks: environment
 
 # It shortens each start of TLC. Everything works without it.
 $(ARCHIVE): | environment
-	@$(BIN)/python -m rallypoint.tla.tools.archive >>$(LOG) 2>&1; touch $(ARCHIVE)
+	@$(BIN)/python -m tools.tlc_archive >>$(LOG) 2>&1; touch $(ARCHIVE)
 
 lint: environment
 	$(BIN)/python -m ruff check .

@@ -1,8 +1,8 @@
-"""Plant mistakes into the model, and store which checks tell them: ``python benchmarks/mutation.py [PROTOCOL ...]``.
+"""Plant bugs in the model, and store which checks find them: ``python benchmarks/mutation.py [PROTOCOL ...]``.
 
-Each protocol replaces its own part of the stored matrix, which ``rallypoint check --html`` shows. The exit code is 1 if
-a mutant of a protocol survives without a reason or has a reason without surviving, and 2 if the right code is itself
-rejected. The survivors of the job's model are only listed, because no simulated jobs are run.
+Each protocol replaces its own part of the stored matrix. The exit code is 1 if a mutant of a protocol survives without
+a reason or has a reason without surviving, and 2 if the right code is itself rejected.
+The survivors of the job's model are only listed, because no simulated jobs are run.
 
 ``model/etcd`` is only sampled, but its TLA+ text is mutated, too. The lambdas in the nodes' tables, ``variants.py`` and
 ``etcd/forecast.py`` are not mutated. Neither are ``model/agent/job/machine``, ``model/agent/workers`` and the drivers,
@@ -21,7 +21,7 @@ sys.path[:0] = [str(TESTS / "model"), str(TESTS / "support"), str(TESTS / "tools
 
 from hypothesis import settings  # noqa: E402
 from layers import Judge  # noqa: E402
-from matrix import Record, record, store, stored, summary  # noqa: E402
+from matrix import MATRIX, Record, record, store, stored, summary  # noqa: E402
 from mutate import Mutant, describe  # noqa: E402
 from reference import reference  # noqa: E402
 from results import surroundings  # noqa: E402
@@ -29,7 +29,6 @@ from subjects import SUBJECTS, Subject  # noqa: E402
 from survivors import REASONS  # noqa: E402
 from tla_mutants import TlaMutant, judge_tla  # noqa: E402
 
-from rallypoint.cli.check.mutants import MATRIX  # noqa: E402
 from rallypoint.cli.shared.console import wide_console  # noqa: E402
 
 

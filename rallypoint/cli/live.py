@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -20,6 +21,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.walks import Graph
+from rallypoint.spec.sources import IS_CLONE, ROOT
 from rallypoint.testing.campaign import search, summarize
 from rallypoint.testing.handlers import target as handlers
 from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
@@ -28,7 +30,6 @@ from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
 from rallypoint.testing.model_walks import walks
 from rallypoint.testing.model_walks.coverage import Coverage, possible_kinds
 from rallypoint.testing.model_walks.paths import UNPLAYABLE
-from rallypoint.testing.mutants import kills
 from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.processes import network
 from rallypoint.testing.simulation import BACKENDS
@@ -120,6 +121,16 @@ def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) ->
     return summarize(results, tell)
 
 
+def _run_mutants(*_: object) -> str:
+    """Run the project's test of its own checks, which only a clone has."""
+    if not IS_CLONE:
+        raise UnusableError("the mutants are not installed", "tools/mutants", "run this part in a clone of rallypoint")
+    sys.path.append(str(ROOT))
+    from tools.mutants.kills import play_faults
+
+    return play_faults(list(FAULTS), wide_console())
+
+
 PROFILES = ("ci", "nightly", "deep")
 OWN = dict(zip(PROFILES, PROFILES, strict=True))
 SMALLER = {"nightly": "ci", "deep": "nightly"}
@@ -149,11 +160,7 @@ PARTS: Mapping[str, Part] = {
     "upstream": _handler_part(ALONE, HUNT, replace(ETCD, kinds=PYTORCH)),
     "upstream-dynamic": _handler_part(ALONE, HUNT, HandlerTarget("rallypoint-etcd-v2", kinds=PYTORCH)),
     "walks": Part("the model's own runs, step by step", OWN, _with_seed(walks.play_profile)),
-    "mutants": Part(
-        "mutants: the checks must catch each",
-        dict.fromkeys(("nightly", "deep"), tuple(FAULTS)),
-        lambda names, *_: kills.play_faults(names, wide_console()),
-    ),
+    "mutants": Part("mutants: the checks must catch each", {"only if it is named": None}, _run_mutants),
 }
 
 

@@ -32,6 +32,8 @@ from rallypoint.model.agent.job.record import (
     RollCall,
 )
 from rallypoint.model.agent.job.rules import Rules
+from rallypoint.model.core import codec
+from rallypoint.model.core.node_ids import natural_key
 
 PHASES = (RUNNING, FINISHING, SUSPECTED, REGROUPING, INTERRUPTED, NOT_STARTED, SUCCEEDED, FAILED)
 NAMES = ("a", "b", "c", "d")

@@ -86,7 +86,7 @@ def find_jar() -> Jar:
 
 
 def class_archive(java: Java, jar: Jar) -> Path:
-    """Return where ``archive.py`` stores the loaded classes of this jar for this Java. The file need not exist."""
+    """Return where ``make`` stores the loaded classes of this jar for this Java. The file need not exist."""
     return Path(sys.prefix, f"tlc-{jar.sha256[:12]}-java-{java.version}.jsa")
 
 

@@ -18,7 +18,6 @@ from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import PythonLexer
 
-from rallypoint.cli.check.mutants import matrix
 from rallypoint.cli.check.rows import KINDS, Row, Seen
 from rallypoint.cli.check.summary import COLUMNS, headline, summary_cells
 from rallypoint.cli.review.evidence import Reviewed, Space, review
@@ -73,7 +72,6 @@ def page(claims: Sequence[Row], boundary: Mapping[str, str], tools: Mapping[str,
         levels=[found for found in seen.spaces if found.levels and not found.runs],
         actions=list(_actions(seen)),
         kills=[(found, found.surprises()) for found in seen.spaces if found.config.expected.verdict == "violated"],
-        planted=matrix(),
         counterexamples=[(found, name) for found in seen.spaces for name in found.runs],
         runs=[_describe_run(run) for run in _choose_runs(seen.runs)],
         clauses=reviewed,

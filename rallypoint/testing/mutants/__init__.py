@@ -1,1 +1,1 @@
-"""Bugs that are planted in the live code or in its traces, to show that validation rejects them."""
+"""Bugs that a test or a schedule can plant in the live code, to show that the checks find them."""

@@ -4,18 +4,36 @@ from __future__ import annotations
 
 import json
 from datetime import datetime, timezone
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 from layers import LAYERS, Outcome
 from mutate import Mutant
 from rich.table import Table
+from subjects import SOURCES
 from survivors import REASONS
 from tla_mutants import TlaMutant
 
-from rallypoint.cli.check.mutants import SOURCES, fingerprint, load
+from rallypoint.spec.sources import ROOT
 
 Record = dict[str, Any]
+MATRIX = ROOT / "benchmarks/results/mutation.json"
+
+
+def fingerprint(protocol: str) -> str:
+    """Return a checksum of the protocol's sources."""
+    files = sorted(file for pattern in SOURCES[protocol] for file in ROOT.glob(pattern))
+    return sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:16]
+
+
+def load(file: Path) -> dict[str, Any]:
+    """Read a stored matrix. It may cover only etcd, and lack the total of mutants."""
+    found: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
+    if "protocols" not in found:
+        found["protocols"] = {"etcd": {"date": found["date"], "fingerprint": found["fingerprint"], "possible": None}}
+        found["mutants"] = [{**one, "protocol": "etcd"} for one in found["mutants"]]
+    return found
 
 
 def record(protocol: str, mutant: Mutant | TlaMutant, outcome: Outcome) -> Record:

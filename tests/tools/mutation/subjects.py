@@ -10,11 +10,21 @@ from functools import cache
 from mutate import Mutant, candidates
 from tla_mutants import TLA_MUTANTS, TlaMutant
 
-from rallypoint.cli.check.mutants import SOURCES
 from rallypoint.model.etcd.rules import HARDENING
 from rallypoint.spec.clauses import ROOT
 from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools import manifest, twin_etcd
+
+SOURCES = {
+    "etcd": (
+        *("model/fair.py", "model/relation.py", "model/etcd/*.py"),
+        *("tla/Rendezvous.tla", "tla/RendezvousPyTorch.tla", "tla/RendezvousVariants.tla"),
+    ),
+    "etcd3": ("model/etcd3/*.py", "tla/Rendezvous3.tla"),
+    "dynamic": ("model/dynamic/*.py", "tla/Dynamic.tla", "tla/DynamicBatch.tla", "tla/DynamicPyTorch.tla"),
+    "job": ("model/core/*.py", "model/agent/job/*.py", "tla/agent/Job.tla"),
+}
+"""The model and the specification of each protocol. What the models share is mutated with etcd or with the job."""
 
 Constants = Mapping[str, manifest.Constant]
 

@@ -1,6 +1,6 @@
 """The project's checks detect a model that is wrong in one place. CI tries a sample, and the slow suite the rest.
 
-The project ships no kill matrix. If a run has stored one, ``rallypoint check --html`` says whether it is outdated.
+The project ships no kill matrix.
 """
 
 from __future__ import annotations
@@ -20,14 +20,12 @@ ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT / "tests" / "model"))
 
 from layers import LAYERS, Judge  # noqa: E402
-from matrix import record, store, stored  # noqa: E402
+from matrix import fingerprint, record, store, stored  # noqa: E402
 from mutate import Mutant, compiled  # noqa: E402
 from reference import reference  # noqa: E402
 from subjects import SUBJECTS  # noqa: E402
 from survivors import REASONS  # noqa: E402
 from tla_mutants import TLA_MUTANTS, judge_tla  # noqa: E402
-
-from rallypoint.cli.check import mutants  # noqa: E402
 
 SAMPLES = {
     "etcd": {
@@ -103,19 +101,17 @@ def test_a_protocol_replaces_only_its_own_part_of_the_matrix(tmp_path: Path) -> 
     store(file, "job", [record("job", mutant, {"tests": "a test"})], possible=1, head={})
     assert stored(file, "etcd3") == {other["name"]: other}
     assert [one["told"] for one in stored(file, "job").values()] == [{"tests": "a test"}]
-    file.write_text(file.read_text().replace(mutants.fingerprint("job"), "of other sources"))
+    file.write_text(file.read_text().replace(fingerprint("job"), "of other sources"))
     assert (len(stored(file, "job")), len(stored(file, "etcd3"))) == (0, 1)
 
 
 @pytest.mark.parametrize("commit", ["fe4b8a2", "1e64590"])
-def test_a_stored_matrix_opens(commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    text = stored_data.stored(commit, "results/mutation.json").read_bytes()
-    monkeypatch.setattr(mutants, "MATRIX", tmp_path / "mutation.json")
-    mutants.MATRIX.write_bytes(text)
-    found, count = mutants.matrix(), len(json.loads(text)["mutants"])
-    assert (found["protocols"]["etcd"]["planted"], found["current"]) == (count, False)
-    store(mutants.MATRIX, "job", [], possible=0, head={})
-    assert len(stored(mutants.MATRIX, "etcd", current=False)) == count
+def test_a_stored_matrix_opens(commit: str, tmp_path: Path) -> None:
+    text, file = stored_data.stored(commit, "results/mutation.json").read_bytes(), tmp_path / "mutation.json"
+    file.write_bytes(text)
+    assert stored(file, "etcd") == {}, "it is about other sources"
+    store(file, "job", [], possible=0, head={})
+    assert len(stored(file, "etcd", current=False)) == len(json.loads(text)["mutants"])
 
 
 @pytest.mark.ci

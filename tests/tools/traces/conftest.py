@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.testing.mutants.kills import record
 from rallypoint.testing.traces.files import Run
+from tools.mutants.kills import record
 
 
 @pytest.fixture(autouse=True, scope="module")

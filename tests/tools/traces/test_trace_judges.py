@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from generated_traces import traces
 from rich.console import Console
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
@@ -22,18 +23,17 @@ from rallypoint.impl.transport.connections import ConnectionPool, Reply
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import active_version_key
 from rallypoint.model.verdicts import HOLDS
-from rallypoint.testing.mutants import kills
 from rallypoint.testing.mutants.faults import FAULTS
-from rallypoint.testing.mutants.kills import MutantResult
-from rallypoint.testing.mutants.trace_mutants import TRACE_MUTANTS
 from rallypoint.testing.traces.files import Run, read_runs
-from rallypoint.testing.traces.generated import traces
 from rallypoint.testing.traces.record import Attempt, Met
 from rallypoint.testing.traces.validation import judge_runs
 from rallypoint.tla.tools import trace as tlc_trace
 from rallypoint.tla.tools.toolchain import Java
 from rallypoint.tla.tools.trace import Item, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
+from tools.mutants import kills
+from tools.mutants.kills import MutantResult
+from tools.mutants.trace_mutants import TRACE_MUTANTS
 
 pytestmark = pytest.mark.ci
 

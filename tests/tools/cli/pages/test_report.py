@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import socket
-import sys
 from collections.abc import Callable
-from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +16,7 @@ from selenium.webdriver.support.wait import WebDriverWait
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.cli.check import command as check
-from rallypoint.cli.check import mutants, parts
+from rallypoint.cli.check import parts
 from rallypoint.cli.check.command import BOUNDARY
 from rallypoint.cli.check.report import page, plots
 from rallypoint.cli.check.rows import Row, Seen
@@ -31,14 +28,6 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.testing.traces.files import read_runs
 from rallypoint.testing.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.tla.tools.manifest import load_manifest, select
-
-sys.path.extend(
-    str(Path(__file__).parents[4] / place) for place in ("benchmarks", "tests/tools/mutation", "tests/model")
-)
-
-from matrix import record, store
-from mutate import Mutant
-from results import surroundings
 
 pytestmark = pytest.mark.ci
 NAMES = ["crash", "closing-upstream"]
@@ -58,15 +47,6 @@ def live_run(create, server: EtcdServer, traces: Path) -> RecordedRun:
     )
 
 
-def planted(file: Path) -> Path:
-    """Store a kill matrix with three mutants: one was caught, one is harmless, and one was missed."""
-    caught = record("etcd", Mutant("etcd.document", "join", "guard", 1), {"graph": "another one", "counts": "3 states"})
-    spared = record("etcd", Mutant("etcd.document", "_version", "constant", 1), {})
-    missed = record("etcd", Mutant("etcd.worker", "_wait", "guard", 1), {})
-    store(file, "etcd", [caught, spared, missed], possible=9, head=surroundings())
-    return file
-
-
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory, etcd_server: EtcdServer, etcd3_server: EtcdServer) -> Path:
     """A page with something in every part; one claim does not hold."""
@@ -78,9 +58,7 @@ def report(tmp_path_factory: pytest.TempPathFactory, etcd_server: EtcdServer, et
         Row("live", "jobs <script>", "", "harness failed", 1.0, f"{Path.cwd()}/x on {HOST}: gone"),
     ]
     folder = tmp_path_factory.mktemp("report")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mutants, "MATRIX", planted(folder / "mutation.json"))
-        text = page(rows, dict(BOUNDARY), {"java": "25"}, seen)
+    text = page(rows, dict(BOUNDARY), {"java": "25"}, seen)
     (folder / "report.html").write_text(text, encoding="utf-8")
     return folder / "report.html"
 
@@ -158,7 +136,7 @@ def test_search_filter_and_links_open_what_is_folded(shown: Callable[[str], Brow
     search.send_keys(Keys.ESCAPE)
     assert browser.js(said) == ""
     browser.find_element(By.ID, "only").send_keys(Keys.SPACE)
-    assert browser.js(rows) == int(browser.js(said).split()[0]) == 2, "a claim, and a planted mistake"
+    assert browser.js(rows) == int(browser.js(said).split()[0]) == 1
     assert "harness failed" in browser.find_element(By.CSS_SELECTOR, "li.bad").text
 
 
@@ -169,34 +147,12 @@ def test_on_paper_the_tables_are_there_and_nothing_is_cut_off(shown: Callable[[s
     unfolded = "return [...document.querySelectorAll('.part[open]')].map(one => one.id)"
     before = browser.js(unfolded)
     browser.js("dispatchEvent(new Event('beforeprint'))")
-    assert {"kills", "requirements", "planted"} <= set(browser.js(unfolded))
+    assert {"kills", "requirements"} <= set(browser.js(unfolded))
     assert {"code", "live"}.isdisjoint(browser.js(unfolded)), "hundreds of pages"
     assert browser.js("return document.documentElement.scrollWidth") <= 700
     browser.js("dispatchEvent(new Event('afterprint'))")
     assert browser.js(unfolded) == before
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": ""})
-
-
-@pytest.mark.slow
-def test_planted_mistakes_are_shown_with_their_date(
-    shown: Callable[[str], Browser], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    browser = shown("#planted")
-    text = browser.find_element(By.ID, "planted").text
-    assert "1 of 3 caught" in text
-    assert f"etcd: 3 of 9 possible mistakes, computed on {datetime.now(timezone.utc):%Y-%m-%d}" in text
-    assert "have changed since" not in text
-    browser.find_element(By.CSS_SELECTOR, "#planted .item > summary").click()
-    [missed] = browser.find_elements(By.CSS_SELECTOR, "#planted tr.bad")
-    assert missed.text == "etcd.worker._wait guard 1 none"
-    assert "need not be: It changes only how much" in browser.find_element(By.ID, "planted").text
-
-    monkeypatch.setattr(mutants, "MATRIX", tmp_path / "mutation.json")
-    assert mutants.matrix() is None
-    stored = json.loads(planted(tmp_path / "mutation.json").read_text())
-    stored["protocols"]["etcd"]["fingerprint"] = "of before"
-    mutants.MATRIX.write_text(json.dumps(stored))
-    assert "have changed since" in page([], {}, {}, Seen())
 
 
 def test_the_report_can_be_used_with_the_keyboard_alone(shown: Callable[[str], Browser]) -> None:

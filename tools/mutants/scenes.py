@@ -32,8 +32,8 @@ from rallypoint.testing.traces.files import Run, read_runs
 from rallypoint.testing.traces.ranks import find_rank_violations
 from rallypoint.testing.traces.record import Met
 
-LEAST = 2  # The minimum number of nodes.
-MOST = 3  # The maximum.
+MIN_NODES = 2
+MAX_NODES = 3
 BOUND = 15.0  # The timeout of every call. All times are in seconds.
 TTL = 3  # With this, a lease survives a pause of 1 s at any moment.
 STILL = TTL + 1.5  # Long enough for a lease to expire: etcd checks twice a second.
@@ -53,7 +53,7 @@ class Scene:
         self._folder = folder
         self._handlers: list[EtcdRendezvousHandler] = []
         self._returned: list[tuple[int, Met]] = []
-        self._threads = ThreadPoolExecutor(MOST + 1, "scene")  # Closing the run ends a call that hangs.
+        self._threads = ThreadPoolExecutor(MAX_NODES + 1, "scene")  # Closing the run ends a call that hangs.
         self.runs: list[Run] = []
 
     def play(self) -> str | None:
@@ -113,8 +113,8 @@ class Scene:
             backend="rallypoint-etcd",
             endpoint=endpoint or self._endpoint,
             run_id=f"{self._run_id}-{run}",
-            min_nodes=LEAST,
-            max_nodes=MOST,
+            min_nodes=MIN_NODES,
+            max_nodes=MAX_NODES,
             local_addr="127.0.0.1",
             timeout=timeout,
             last_call_timeout=BOUND,
@@ -138,7 +138,7 @@ class Scene:
         """Let these handlers join, besides the calls that have ``begun``, and check what they return."""
         started = time.monotonic()
         for handler in handlers:  # A full group ends the last call, so a slow node is not left out.
-            handler._rdzv_impl._last_call_timeout = LAST_CALL if len(handlers) + len(begun) < MOST else BOUND
+            handler._rdzv_impl._last_call_timeout = LAST_CALL if len(handlers) + len(begun) < MAX_NODES else BOUND
         futures = [*(self._threads.submit(handler.next_rendezvous) for handler in handlers), *begun]
         latest = max((met.version for _, met in self._returned), default=-1)
         for number, future in enumerate(futures):
@@ -148,10 +148,10 @@ class Scene:
                 raise ScenarioError(f"VersionNeverReused: version {version} after version {latest}")
             store = info.bootstrap_store_info
             met = Met(0, version, info.rank, info.world_size, f"{store.master_addr}:{store.master_port}")
-            for name, text in find_rank_violations((LEAST, MOST), number, met, self._returned):
+            for name, text in find_rank_violations((MIN_NODES, MAX_NODES), number, met, self._returned):
                 raise ScenarioError(f"{name}: {text}")
             self._returned.append((number, met))
-        if len(futures) < MOST and time.monotonic() - started < LAST_CALL:
+        if len(futures) < MAX_NODES and time.monotonic() - started < LAST_CALL:
             raise ScenarioError(f"the last call of {LAST_CALL} s was cut short")
 
     def _expect_told(self, *members: EtcdRendezvousHandler) -> None:

@@ -1,4 +1,4 @@
-"""Make TLC start faster: ``python -m rallypoint.tla.tools.archive``, which ``make`` runs once.
+"""Make TLC start faster: ``python -m tools.tlc_archive``, which ``make`` runs once.
 
 It stores the classes that TLC loads, parsed and verified, in the Python environment (Java's class data sharing).
 TLC runs the same without this archive, and Java ignores one that does not fit.
