@@ -28,7 +28,7 @@ from rallypoint.cli.conform.record import record_text
 from rallypoint.cli.conform.report import cell, conclusion
 from rallypoint.cli.conform.stored import load_report
 from rallypoint.cli.conform.words import LANGUAGES, Words
-from rallypoint.cli.main import main
+from rallypoint.cli.main import interrupt_on_signals, main
 from rallypoint.cli.shared.console import coloured, markdown_table, table, wide_console
 from rallypoint.cli.shared.options import FOLDER, NEW_FOLDER, file_option, write_json, write_text
 from rallypoint.model.errors import UnusableError
@@ -408,4 +408,5 @@ def _notes(results: Sequence[Result]) -> Iterator[str]:
 
 
 if __name__ == "__main__":
+    interrupt_on_signals()
     sys.exit(main(command=command))

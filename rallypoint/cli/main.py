@@ -117,15 +117,12 @@ class LazyGroup(click.Group):
 @click.pass_context
 def rallypoint(ctx: click.Context) -> None:
     """A formally modelled rendezvous for torchrun."""
-    # The sub-command has been imported by now. Until here a signal just ends the process, which owns nothing yet.
-    for ending in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
-        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):  # nohup ignores SIGHUP.
-            signal.signal(ending, _interrupt)
+    interrupt_on_signals()  # While the sub-command was imported, a signal could just end the process.
     if ctx.invoked_subcommand not in WITHOUT_PROGRESS:
         ctx.with_resource(report_progress(f"rallypoint {ctx.invoked_subcommand}"))
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None, command: click.Command = rallypoint) -> int:
     """Run a command line, by default this process's own, and return its exit code.
 
     That is what the sub-command returns, or 2 with one line on stderr for unusable input, or 128 plus the number of a
@@ -140,7 +137,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if sys.flags.optimize:
             raise UnusableError("Python runs without assertions", "-O or PYTHONOPTIMIZE", "run it without")
-        code = _run(arguments)
+        code = _run(command, arguments)
     except UnusableError as error:
         return _print_error(str(error), UNUSABLE)
     except click.UsageError as error:
@@ -168,10 +165,10 @@ def interruption_code() -> int:
     return 128 + _ended_by[-1] if _ended_by else INTERRUPTED
 
 
-def _run(arguments: Sequence[str] | None) -> object:
+def _run(command: click.Command, arguments: Sequence[str] | None) -> object:
     """Run the command. Whatever fails after a signal, for example in the clean-up, counts as the interruption."""
     try:
-        code = rallypoint.main(arguments, prog_name="rallypoint", standalone_mode=False)
+        code = command.main(arguments, prog_name=command.name, standalone_mode=False)
     except Exception as error:
         if _ended_by:
             raise KeyboardInterrupt from error
@@ -181,6 +178,13 @@ def _run(arguments: Sequence[str] | None) -> object:
     if code and _ended_by:
         raise KeyboardInterrupt
     return code
+
+
+def interrupt_on_signals() -> None:
+    """Let SIGTERM and SIGHUP act like Ctrl-C from now on. A signal that is ignored, as under nohup, stays ignored."""
+    for ending in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        if signal.getsignal(ending) in (signal.SIG_DFL, signal.default_int_handler):
+            signal.signal(ending, _interrupt)
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
