@@ -14,7 +14,8 @@ WHOLE := $(if $(ARGS)$(filter-out 1,$(SLOW)),,$(CI)$(SLOW))
 # Each process imports torch and collects all tests. The long tests wait more than the quick ones, and repay that.
 # A part of the slow suite has few files, so its processes share the tests of a file.
 PARALLEL := $(if $(SLOW),-n 4 --dist worksteal,-n $(if $(CI)$(ARGS),6,4) --dist loadfile --no-loadscope-reorder)
-PYTEST := $(BIN)/python -m pytest $(PARALLEL)
+# With a named profile, the property test keeps its seed even if it runs alone.
+PYTEST := $(BIN)/python -m pytest $(PARALLEL) $(if $(CI)$(SLOW)$(RALLYPOINT_PROFILE),,--hypothesis-profile=default)
 # The tests of the etcd classes: their models, TLA+, the live code, and PyTorch's classes beside them.
 REFERENCE := tests/model/test_document.py tests/model/test_etcd*.py tests/model/test_worker.py \
     tests/tla/test_rendezvous_graph.py tests/tla/test_register_graph.py tests/tla/test_store_graph.py \

@@ -18,16 +18,15 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
-from rallypoint.testing.handlers.pytorch_defects import defect_of
 from rallypoint.testing.handlers.registry import PROTOCOLS
-from rallypoint.testing.handlers.target import replay_handlers
+from rallypoint.testing.handlers.session import replay_handlers
 from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.model_walks import paths, walks
 from rallypoint.testing.model_walks.paths import ModelPath
 from rallypoint.testing.model_walks.walks import Walk
 from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.real import RealCluster
-from rallypoint.testing.results import Result, Violation, describe_count
+from rallypoint.testing.results import Result, Violation, defect_of, describe_count
 from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule, Start
 from rallypoint.testing.schedule_reader import load_schedule

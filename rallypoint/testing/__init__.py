@@ -42,15 +42,15 @@ from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
     from rallypoint.testing.generator import Opening
-    from rallypoint.testing.handlers.machine import (
+    from rallypoint.testing.handlers.machine import RendezvousMachine
+    from rallypoint.testing.handlers.machine_runner import run_machine
+    from rallypoint.testing.handlers.machines import (
         CreateBackendMachine,
         Etcd3Machine,
         EtcdMachine,
         EtcdV2Machine,
         PyTorchEtcdMachine,
-        RendezvousMachine,
     )
-    from rallypoint.testing.handlers.machine_runner import run_machine
     from rallypoint.testing.machine import JobMachine
     from rallypoint.testing.real import RealCluster
     from rallypoint.testing.results import Violation
@@ -89,11 +89,11 @@ _MODULES = {
     "Opening": "generator",
     "RealCluster": "real",
     "Violation": "results",
-    "CreateBackendMachine": "handlers.machine",
-    "Etcd3Machine": "handlers.machine",
-    "EtcdMachine": "handlers.machine",
-    "EtcdV2Machine": "handlers.machine",
-    "PyTorchEtcdMachine": "handlers.machine",
+    "CreateBackendMachine": "handlers.machines",
+    "Etcd3Machine": "handlers.machines",
+    "EtcdMachine": "handlers.machines",
+    "EtcdV2Machine": "handlers.machines",
+    "PyTorchEtcdMachine": "handlers.machines",
     "RendezvousMachine": "handlers.machine",
     "run_machine": "handlers.machine_runner",
 }

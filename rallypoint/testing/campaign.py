@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import cycle, islice
@@ -28,7 +28,6 @@ from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.sites import request_sites
 from rallypoint.testing.target import Target
-from rallypoint.testing.validation import count_kinds_of_steps, validate_requests
 from rallypoint.tla.tools.agent.trace_job import parse_trace
 
 BATCH_JOBS = 150
@@ -48,10 +47,8 @@ MOVES_PER_SIMPLE_JOB = 1
 """The strictest invariants apply only while nothing else disturbs a job, which is rare after several steps."""
 BACKEND_ORDER = tuple(BACKENDS[index] for index in (0, 1, 0, 1, 2, 0, 1, 3, 0, 1, 0, 1, 0, 0, 1, 0, 0, 1, 0, 0))
 """The two recommended backends get nine jobs in ten."""
-SESSIONS_AT_ONCE = 3 * (os.cpu_count() or 1)
-MIN_EXTRA_JOBS = 8
-MAX_EXTENSIONS = 6
-"""A campaign that is below its floors is extended by a third of its jobs, at most this often."""
+REAL_JOBS_AT_ONCE = 3 * (os.cpu_count() or 1)
+REAL_SHRINKING_S = 600.0
 
 
 class Batch(NamedTuple):
@@ -143,15 +140,15 @@ def shrink_simulated(violation: Violation, program: Program | None = None) -> Vi
     return shrink(violation, partial(simulate, program=program), SHRINK_SEEDS)
 
 
-class _Session(NamedTuple):
+class _Task(NamedTuple):
     """Work on real jobs that one process does."""
 
     target: Target
-    work: Callable[[type[JobGenerator]], Result]
+    work: Callable[[], Result]
 
     def run(self) -> Result:
         try:
-            return self.target.in_session(self.work)
+            return self.work()
         except UnusableError as error:
             return Result(unusable=str(error))
 
@@ -162,38 +159,25 @@ def search(
     seed: int,
     tell: Callable[[str], object] = str,
     scenarios: Callable[[Target], Iterable[Schedule]] = lambda target: (),
-    at_once: int = SESSIONS_AT_ONCE,
 ) -> dict[str, Result]:
     """Play the scenarios and so many random real jobs on each target, and return the results by backend.
 
     ``tell`` gets one line for each job, in the process that has played it.
     """
     started = time.monotonic()
-    sessions: list[_Session] = []
+    tasks: list[_Task] = []
     for target in targets:
         first_jobs = target.first_jobs()
         seeds = [f"{seed} {number}" for number in range(examples - len(first_jobs))]
-        sessions += _plan_sessions(target, [*scenarios(target), *first_jobs, *seeds], tell)
+        tasks += _plan_tasks(target, [*scenarios(target), *first_jobs, *seeds], tell)
     results = {target.backend: Result() for target in targets}
-    _run_sessions(sessions, results, at_once)
-
-    def below_floors() -> list[Target]:
-        passed = [target for target in targets if results[target.backend].verdict == HOLDS]
-        return [target for target in passed if results[target.backend].shortfall(target.floors)]
-
-    for extension in range(MAX_EXTENSIONS):
-        seeds = [f"{seed} {extension} {number}" for number in range(max(MIN_EXTRA_JOBS, examples // 3))]
-        sessions = [session for target in below_floors() for session in _plan_sessions(target, seeds, tell)]
-        _run_sessions(sessions, results, at_once)
-    for target in below_floors():
-        result = results[target.backend]
-        result.errors.append(f"too little happened: {result.shortfall(target.floors)}")
-    sessions = [
-        _Session(target, partial(_shrink_real, target, violation, tell))
+    _run_tasks(tasks, results)
+    tasks = [
+        _Task(target, partial(_shrink_real, target, violation, tell))
         for target in targets
         for violation in results[target.backend].findings.values()
     ]
-    _run_sessions(sessions, results, at_once)
+    _run_tasks(tasks, results)
     for result in results.values():
         result.seconds = time.monotonic() - started
     return results
@@ -207,48 +191,31 @@ def summarize(results: Mapping[str, Result], tell: Callable[[str], object]) -> s
     return max(verdicts, key=(HOLDS, NOT_CHECKED, HARNESS_FAILED, VIOLATED).index)
 
 
-def _plan_sessions(target: Target, jobs: Sequence[Schedule | str], tell: Callable[[str], object]) -> Iterator[_Session]:
-    def play_from(start: int, generator: type[JobGenerator]) -> Result:
-        total = Result()
-        for number, job in enumerate(jobs[start : start + target.jobs_per_session], start + 1):
-            total += target.play(generator, job)
-            outcome = ", ".join(f"{name} {VIOLATED}" for name in total.findings) or total.verdict
-            tell(f"job {number} of {len(jobs)} on {target.backend}: {outcome}")
-            if total.failure:
-                break
-        return total
+def _plan_tasks(target: Target, jobs: Sequence[Schedule | str], tell: Callable[[str], object]) -> list[_Task]:
+    def play(number: int, job: Schedule | str) -> Result:
+        result = target.play(job)
+        outcome = ", ".join(f"{name} {VIOLATED}" for name in result.findings) or result.verdict
+        tell(f"job {number} of {len(jobs)} on {target.backend}: {outcome}")
+        return result
 
-    for start in range(0, len(jobs), target.jobs_per_session):
-        yield _Session(target, partial(play_from, start))
+    return [_Task(target, partial(play, number, job)) for number, job in enumerate(jobs, 1)]
 
 
-def _run_sessions(sessions: Sequence[_Session], results: dict[str, Result], at_once: int) -> None:
-    """Add what the sessions find to the results. A single one runs in this process, where Ctrl-C lets it clean up."""
-    if any(session.target.workers_import_torch for session in sessions):
-        at_once = 1
-    if len(sessions) <= 1:
-        done = [(session, session.run()) for session in sessions]
-    else:
-        with closing(run_in_forks(_Session.run, sessions, at_once)) as completed:
-            done = [
-                (session, result if isinstance(result, Result) else Result(errors=[f"{HARNESS_FAILED}: {result}"]))
-                for session, result in completed
-            ]
-    validate_requests([result for _, result in done])
-    for session, result in done:
-        results[session.target.backend] += result
-    for backend in {session.target.backend for session in sessions}:
-        count_kinds_of_steps(results[backend])
+def _run_tasks(tasks: Sequence[_Task], results: dict[str, Result]) -> None:
+    """Add what the tasks find to the results. A single one runs in this process, where Ctrl-C lets it clean up."""
+    if len(tasks) == 1:
+        results[tasks[0].target.backend] += tasks[0].run()
+    elif tasks:
+        at_once = 1 if any(task.target.workers_import_torch for task in tasks) else REAL_JOBS_AT_ONCE
+        with closing(run_in_forks(_Task.run, tasks, at_once)) as completed:
+            for task, result in completed:
+                found = result if isinstance(result, Result) else Result(errors=[f"{HARNESS_FAILED}: {result}"])
+                results[task.target.backend] += found
 
 
-def _shrink_real(
-    target: Target, violation: Violation, tell: Callable[[str], object], generator: type[JobGenerator]
-) -> Result:
+def _shrink_real(target: Target, violation: Violation, tell: Callable[[str], object]) -> Result:
     def play(schedule: Schedule) -> Violation | None:
-        result = target.play(generator, schedule)
-        if violation.invariant == "TLC":
-            validate_requests([result])
-        return result.findings.get(violation.invariant)
+        return target.play(schedule).findings.get(violation.invariant)
 
     tell(f"shrinking the job that violates {violation.invariant} on {target.backend}")
-    return Result(violations=[shrink(violation, play, timeout_s=target.shrinking_s)])
+    return Result(violations=[shrink(violation, play, timeout_s=REAL_SHRINKING_S)])

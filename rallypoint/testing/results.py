@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -26,6 +25,12 @@ def describe_count(count: int, plural: str) -> str:
         return f"{count:,} {plural}"
     endings = {"ies": "y", "sses": "ss", "s": ""}
     return "1 " + re.sub(r"(ies|sses|s)\b", lambda ending: endings[ending[0]], plural, count=1)
+
+
+def defect_of(violation: Violation) -> str:
+    """Return the id of the known defect with which the evidence ends, if it does."""
+    match = re.search(r" \[([LD]-[A-Z]|R\d+)\]$", violation.evidence)
+    return match[1] if match else ""
 
 
 class Violation(AssertionError):  # noqa: N818
@@ -123,8 +128,3 @@ class Result:
             return next(iter(self.errors), self.unusable)
         smallest = next(iter(self.findings.values()))
         return "\n".join([*smallest.timeline.splitlines()[-SHOWN_LOG_LINES:], str(smallest)])
-
-    def shortfall(self, floors: Mapping[str, int]) -> str:
-        """Name the counts that are below their floors."""
-        low = [name for name, floor in floors.items() if self.counts[name] < floor]
-        return "; ".join(f"{self.counts[name]} {name}, not {floors[name]}" for name in low)

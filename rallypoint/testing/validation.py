@@ -1,14 +1,15 @@
-"""What becomes of the requests of a campaign after the model has accepted them: TLC's verdict, and their coverage."""
+"""Lets TLC validate the requests of bare handlers that the model has accepted, and counts their kinds of steps."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from rallypoint.model.etcd.worker import Rules
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.testing.model_walks.coverage import Coverage
 from rallypoint.testing.results import Result, Violation
 from rallypoint.testing.schedule_reader import load_schedule
+from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.testing.traces.timeline import timeline
 from rallypoint.testing.traces.validation import judge_by_tlc
 
@@ -32,15 +33,10 @@ def validate_requests(results: Sequence[Result]) -> None:
                 result.errors.append(f"TLC has failed: {outcome.reason}")
 
 
-def model_coverage(result: Result) -> Coverage:
+def model_coverage(runs: Iterable[RecordedRun]) -> Coverage:
     """Return the steps that were seen of the model of rallypoint-etcd. The other protocols have no such table."""
     coverage = Coverage()
-    for run in result.replayed_runs:
+    for run in runs:
         if isinstance(run.rules, Rules):
             coverage.add_histories(run.rules, run.histories)
     return coverage
-
-
-def count_kinds_of_steps(result: Result) -> None:
-    if result.replayed_runs:
-        result.counts["kinds of steps"] = model_coverage(result).moves()

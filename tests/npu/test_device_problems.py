@@ -15,8 +15,9 @@ from rallypoint.npu import worker
 from rallypoint.npu.pool import RELEASE, TIMEOUT, lease_devices
 from rallypoint.npu.worker import DeviceError, Phase
 from rallypoint.testing import ClusterError, EtcdMachine, RealCluster, run_machine
-from rallypoint.testing.handlers.machine import MACHINES, ROUND
-from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.handlers.machine import ROUND
+from rallypoint.testing.handlers.machines import MACHINES
+from rallypoint.testing.handlers.session import open_session
 from rallypoint.testing.jobs.idle import run_job
 from rallypoint.testing.run import replay
 
@@ -101,9 +102,11 @@ def test_a_device_that_fails_later_ends_the_test_without_shrinking(emulated, han
 @pytest.mark.slow
 def test_a_group_that_fails_because_of_its_ranks_is_a_violation(emulated, monkeypatch):
     monkeypatch.setenv(TIMEOUT, "3")
-    target = HandlerTarget(EtcdMachine.backend, "", "npu", emulated | {TIMEOUT: "3"}, max_nodes=2)
     machine = type("Mine", (EtcdMachine,), {"bug": "rank_always_zero"})
-    with target.open_session() as session, closing(machine(session)) as state:
+    with (
+        open_session(EtcdMachine.backend, "", "npu", emulated | {TIMEOUT: "3"}, max_nodes=2) as session,
+        closing(machine(session)) as state,
+    ):
         state.run_begins((2, 2), 0, 0)
         state.cluster.monitor.invariants = {"Group"}
         state.node_joins(ROUND)

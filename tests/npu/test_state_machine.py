@@ -6,9 +6,9 @@ import pytest
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, with_bug
 
 from rallypoint.cli.check.devices import find_devices
-from rallypoint.cli.check.stateful import check_machine
-from rallypoint.testing.handlers.machine import MACHINES, EtcdMachine
-from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.cli.check.stateful import check_machine, validate_machine
+from rallypoint.testing.handlers.machines import MACHINES, EtcdMachine
+from rallypoint.testing.handlers.session import open_session
 
 pytestmark = pytest.mark.ci
 
@@ -20,9 +20,14 @@ def test_the_machine_holds_with_npu_workers(cann, name):
     assert int(re.search(r"(\d+) hccl groups", row.size)[1]) >= 2
 
 
+@pytest.mark.slow
+def test_the_machine_holds_on_a_tcpstore_with_npu_workers(cann):
+    [row] = validate_machine("rallypoint-c10d", 1, 0, find_devices("npu", cann.devices)).rows
+    assert row.verdict == "holds", row.detail
+
+
 def test_nodes_have_several_workers_up_to_the_devices_of_the_machine(cann):
-    target = HandlerTarget(EtcdMachine.backend, "", "npu", cann.environment, max_nodes=cann.devices)
-    with target.open_session() as session:
+    with open_session(EtcdMachine.backend, "", "npu", cann.environment, max_nodes=cann.devices) as session:
         state = EtcdMachine(session)
         state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round", workers=4)
         state.world_size_agrees()

@@ -15,9 +15,6 @@ from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.npu.cann import Cann
 from rallypoint.npu.pool import lease_devices
-from rallypoint.testing.campaign import search
-from rallypoint.testing.handlers.registry import PROTOCOLS
-from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.jobs.idle import WORKER, run_job
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import replay
@@ -78,16 +75,6 @@ def test_torchrun_agents_all_reduce_again_by_hccl_after_a_worker_was_killed(
     variables = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"} if backend == "etcd-v2" else {}
     result = job(backend, cann, server, "--max-restarts=2", str(HERE / "again.py"), **variables)
     assert result == ""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", PROTOCOLS)
-def test_random_jobs_all_gather_by_hccl(cann: Cann, backend: str) -> None:
-    """These are the jobs of `rallypoint check --device npu`, whose requests are all replayed in the model."""
-    target = HandlerTarget(backend, "", "npu", cann.environment, max_nodes=DEVICES).with_profile("sample")
-    result = search([target], 8, 1)[backend]
-    assert result.verdict == "holds", result.failure
-    assert result.counts["groups"] >= 5
 
 
 def test_a_number_of_npus_without_npus_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:

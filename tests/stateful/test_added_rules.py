@@ -10,9 +10,8 @@ from samples import slow_except
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import Etcd3Machine, run_machine
 from rallypoint.testing.handlers.machine import ROUND
-from rallypoint.testing.handlers.machine_base import EFFECT
-from rallypoint.testing.handlers.machine_runner import find_rules_without_effect
-from rallypoint.testing.handlers.target import SimulatedSession
+from rallypoint.testing.handlers.session import SimulatedSession
+from rallypoint.testing.handlers.tried import EFFECT, find_rules_without_effect
 
 pytestmark = pytest.mark.ci
 OUR_RULES = Etcd3Machine.rules_with_effect(SimulatedSession())
@@ -72,7 +71,7 @@ def test_a_run_passes_with_a_warning_that_names_the_rules_without_effect():
         def never(self):
             raise AssertionError
 
-    with pytest.warns(UserWarning, match="have had no effect: node_is_killed, .*never"):
+    with pytest.warns(UserWarning, match="have had no effect: never, node_is_killed"):
         [result] = run_machine(Mine, 1, cluster="simulated")
     assert not result.counts["node_is_killed" + EFFECT]
 

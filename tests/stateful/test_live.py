@@ -9,27 +9,22 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from handler_jobs import ETCD, outcome, play_all, schedule
-from hypothesis import HealthCheck, Phase, settings
-from hypothesis.database import InMemoryExampleDatabase
-from hypothesis.stateful import run_state_machine_as_test
-from hypothesis.statistics import collector, note_statistics
-from real_settings import real_settings
+from handler_jobs import outcome, play_all, schedule
+from planted_machines import find_failure, invariant_that_failed, with_bug
 from samples import sized
 
+from rallypoint.cli.check.devices import find_devices
+from rallypoint.cli.check.stateful import validate_machine
+from rallypoint.cli.main import main
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.verdicts import HOLDS
-from rallypoint.testing import JobMachine, Violation
 from rallypoint.testing.cluster import NodeKind
+from rallypoint.testing.handlers.machines import MACHINES_FOR_TLC, C10dMachine, EtcdMachine
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
-from rallypoint.testing.handlers.registry import PROTOCOLS
-from rallypoint.testing.handlers.target import OURS, PYTORCH, HandlerTarget
 from rallypoint.testing.processes.fork_server import ForkServer
-from rallypoint.testing.results import Result
 from rallypoint.testing.traces.record import LEASE, MEET, History, Met, Record
 from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.testing.traces.replay import RejectedError, replay
-from rallypoint.testing.validation import validate_requests
 
 pytestmark = pytest.mark.ci
 
@@ -44,68 +39,35 @@ def played() -> RecordedRun:
     return result.runs[0]
 
 
-def run_machine(target: HandlerTarget, chosen: settings) -> Result:
-    """Let hypothesis draw the jobs. The session may be another process, whose statistics pytest would not see."""
-
-    phases = set(chosen.phases) - {Phase.explain}
-    patient = settings(chosen, deadline=None, phases=phases, suppress_health_check=list(HealthCheck))
-
-    def run(generator):
-        results, statistics = [], []
-
-        class Machine(JobMachine, generator):
-            def teardown(self):
-                super().teardown()
-                if hasattr(self, "run"):
-                    results.append(self.run.result())
-
-        Machine.__name__ = f"{target.backend}-{len(target.kinds)}"  # It names the entry in the example database.
-        with collector.with_value(statistics.append):
-            run_state_machine_as_test(Machine, settings=patient)
-        return sum(results, Result()), statistics
-
-    result, statistics = target.in_session(run)
-    for entry in statistics:
-        note_statistics(entry)
-    validate_requests([result])
-    return result
-
-
 @pytest.mark.parametrize(
     "backend",
     [
         pytest.param(it, marks=[pytest.mark.v3] * it.endswith("3") + [pytest.mark.slow] * (it != "rallypoint-c10d"))
-        for it in PROTOCOLS
+        for it in MACHINES_FOR_TLC
     ],
 )
 @pytest.mark.timeout(0)
-def test_random_jobs_hold(backend: str) -> None:
-    chosen = real_settings(examples=sized(ci=3, slow=6), steps=20)  # `rallypoint check` runs 20 more.
-    result = run_machine(HandlerTarget(backend), chosen)
-    print(result.size)
-    assert outcome(result) == HOLDS
-    assert result.counts["examples"] >= chosen.max_examples
-    assert result.counts["events validated"] >= 5 * (chosen.max_examples - 1)
+def test_random_jobs_hold(backend: str, pytestconfig) -> None:
+    seed = pytestconfig.option.hypothesis_seed or 0
+    [row] = validate_machine(backend, sized(ci=1, slow=3), seed, find_devices("cpu", None)).rows
+    assert row.verdict == HOLDS, row.detail
+    assert re.search(r"\d{3} events validated", row.size)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", [ETCD, "rallypoint-c10d"])
+@pytest.mark.parametrize("part", ["mixed-dynamic", "cluster"])
 @pytest.mark.timeout(0)
-def test_random_mixed_jobs_hold(backend: str) -> None:
-    chosen = real_settings(examples=8, steps=20)
-    result = run_machine(HandlerTarget(backend, kinds=OURS + PYTORCH), chosen)
-    assert outcome(result) == HOLDS
-    assert result.counts["groups"] >= min(2, chosen.max_examples // 4)
+def test_jobs_with_nodes_of_pytorch_or_three_members_of_etcd_hold(part: str) -> None:
+    assert main(["live", part, "--examples", "2"]) == 0
 
 
-def test_a_failure_on_the_users_etcd_is_saved_and_leaves_no_key(own_etcd, pytestconfig, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(JobMachine, "schedule_folder", tmp_path / "schedules")
-    database = InMemoryExampleDatabase()
-    chosen = settings(stateful_step_count=1, derandomize=False, database=database, phases=[Phase.generate])
-    with pytest.raises(Violation, match="WorldBounds"):
-        run_machine(HandlerTarget(ETCD, own_etcd.get_endpoint(), bug="world_too_large", max_nodes=1), chosen)
-    assert list(JobMachine.schedule_folder.glob("*-WorldBounds.json"))
-    assert any(database.data.values()) == (pytestconfig.option.hypothesis_seed is None)  # A seed switches it off.
+def test_a_violation_on_a_tcpstore_comes_back_from_its_network_with_its_example() -> None:
+    found = find_failure(with_bug(C10dMachine, "rank_always_zero"), "real")
+    assert invariant_that_failed(found) == "ranks_are_unique"
+
+
+def test_a_failure_on_the_users_etcd_leaves_no_key(own_etcd) -> None:
+    assert find_failure(with_bug(EtcdMachine, "world_too_large"), "real", endpoint=own_etcd.get_endpoint())
     assert [leaf.key for leaf in own_etcd.get_client().read("/", recursive=True).leaves if leaf.key] == []
 
 

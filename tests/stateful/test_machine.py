@@ -1,76 +1,30 @@
-"""The test harness for bare handlers generates valid jobs, each invariant can fail, and too small a campaign fails."""
+"""The test harness for bare handlers reads schedules, and each of its invariants can fail."""
 
 import json
-from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest import mock
 
 import pytest
-from handler_jobs import C10D, ETCD, schedule
+from handler_jobs import ETCD, schedule
 
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.etcd import store as etcd
-from rallypoint.testing.campaign import search
-from rallypoint.testing.choices import RandomChoices
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind
+from rallypoint.testing.cluster import JobSpec, NodeKind
 from rallypoint.testing.handlers.etcd import Etcd, EtcdMonitor, ends_long_poll
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.monitor import CallError
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.pytorch_defects import BREAKING_DEFECTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
-from rallypoint.testing.handlers.run import COUNTED
-from rallypoint.testing.handlers.servers import OwnEtcd, RunningEtcd
-from rallypoint.testing.handlers.target import FLOORS, PROFILES, HandlerTarget, Session
 from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.proxies.proxy import Exchange
-from rallypoint.testing.results import Result, Violation
-from rallypoint.testing.schedule import Method, Schedule
+from rallypoint.testing.schedule import Method
 from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.traces.record import MEET, Met, Record
 
 OURS, PYTORCH = NodeKind.HANDLER, NodeKind.PYTORCH_HANDLER
 JOB = JobSpec(ETCD, 1, 3, kind=OURS)
 STATE_KEY = "/p/run_x/rdzv/active_version"
-SERVER_FAULTS = (*OwnEtcd.faults, FaultKind.STORE_KILL_LEADER)
-
-
-def draw(seed, server_faults=SERVER_FAULTS, kinds=(OURS,)):
-    server = SimpleNamespace(prefix="/p", run_name="x", faults=server_faults)
-    generator, steps = HandlerTarget(ETCD, kinds=kinds).generator_on(Session(server, None))(RandomChoices(seed)), []
-    generator.create_run = lambda: mock.Mock(perform=steps.append)
-    generator.play(20)
-    return Schedule(generator.cluster.job, tuple(steps), is_simulated=False)
-
-
-def kinds_of_steps(schedules):
-    steps = [step for each in schedules for step in each.steps]
-    return {
-        (type(it), *(getattr(it, name, None) for name in ("kind", "method", "until", "spec", "within"))) for it in steps
-    }
-
-
-def test_the_same_seed_draws_the_same_steps():
-    assert draw(7) == draw(7) != draw(4)
-
-
-def test_every_step_of_earlier_releases_is_generated_and_survives_its_file():
-    drawn = [draw(seed, kinds=kinds) for seed in range(50) for kinds in ((OURS,), (OURS, PYTORCH))]
-    cases = json.loads(Path(__file__).with_name("old_schedules.json").read_text())
-    assert len(cases) == 25
-    assert kinds_of_steps(load_schedule(json.dumps(case["schedule"])) for case in cases.values()) <= kinds_of_steps(
-        drawn
-    )
-    assert [load_schedule(each.dumps()) for each in drawn[:20]] == drawn[:20]
-
-
-def test_no_job_on_the_users_etcd_harms_it():
-    steps = [step for seed in range(50) for step in draw(seed, RunningEtcd.faults).steps]
-    assert {step.kind for step in steps if isinstance(step, Fault)}.isdisjoint(SERVER_FAULTS)
-
-
 OLD = '{"min_workers": 1, "max_workers": 2, "members": 1, "fault": null, "steps": ["start ours", "advance 0 end"]}'
 NEW = schedule((1, 2), "start_doomed member 1, stop 0").dumps()
 
@@ -337,7 +291,7 @@ def test_a_group_that_gathers_other_values_is_a_violation(result):
 
 def test_every_named_defect_is_in_the_register():
     rules = [rule for each in PROTOCOLS.values() for rule in each.monitor_type.known_defects]
-    assert set(BREAKING_DEFECTS) <= {defect for _, defect, _ in rules} <= set(DEFECTS)
+    assert {defect for _, defect, _ in rules} <= set(DEFECTS)
     assert {invariant for invariant, _, _ in rules} <= HANDLER_INVARIANTS.keys()
 
 
@@ -382,41 +336,3 @@ def test_a_write_without_a_reply_is_placed_by_what_it_wrote():
     history = [Record(number, MEET, each, None, 0) for number, each in enumerate(requests)]
     source = SimpleNamespace(path=file, history=history, lines=[3, 5, 7, 9])
     assert [item.index for item in run.complete_trace(source)] == [0, 0, 350, 0]
-
-
-def campaign_of(result, floors):
-    """Return the result of a campaign of two jobs, each of which has this result."""
-
-    class Scripted(HandlerTarget):
-        def in_session(self, work):
-            return work(None)
-
-        def play(self, generator, job):
-            return result
-
-    return search([Scripted(ETCD, floors=floors)], 2, 0)[ETCD]
-
-
-@pytest.mark.parametrize(
-    ("floor", "verdict", "jobs", "failure"),
-    [(2, "holds", 2, ""), (3, "holds", 10, ""), (51, "harness failed", 50, "too little happened: 50 kills, not 51")],
-)
-def test_a_campaign_below_its_floors_is_extended_and_then_fails(floor, verdict, jobs, failure):
-    result = campaign_of(Result(Counter(processes=1, kills=1)), {"kills": floor})
-    assert (result.verdict, result.counts["processes"], result.failure) == (verdict, jobs, failure)
-
-
-def test_a_violation_below_the_floors_stays_one():
-    result = campaign_of(Result(violations=[Violation("Told", "", Schedule(JOB))]), {"kills": 1})
-    assert (result.verdict, result.errors) == ("violated", [])
-
-
-def test_a_profile_has_the_floors_that_its_jobs_can_reach():
-    assert FLOORS.keys() - COUNTED == {"events validated", "kinds of steps"}
-    assert {len(row) for row in FLOORS.values()} == {len(PROFILES)}
-    assert HandlerTarget(ETCD).with_profile("deep").floors.keys() == FLOORS.keys()
-    assert FLOORS.keys() - HandlerTarget(C10D).with_profile("deep").floors.keys() == {
-        "cleared",
-        "reuses",
-        "kinds of steps",
-    }

@@ -1,11 +1,11 @@
 """Bare handlers on each backend: every fault takes effect, planted bugs are found, and so are PyTorch's defects."""
 
 import pytest
-from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, outcome, play_all, schedule, with_ttl
+from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, counts_below, outcome, play_all, schedule, with_ttl
 from samples import slow_except
 
 from rallypoint.testing.handlers import agents
-from rallypoint.testing.handlers.target import replay_handlers
+from rallypoint.testing.handlers.session import replay_handlers
 
 TWO = "start ours, start ours, run"
 
@@ -29,7 +29,7 @@ def test_a_run_with_every_kind_of_fault_keeps_the_invariants(backend):
     result = replay_handlers(schedule((2, 2), steps, backend=backend))
     assert outcome(result) == "holds"
     floors = {"kills": 2, "stops": 1, "cuts": 2, "replies lost": 1, "requests lost": 1, "restarts": 1, "groups": 4}
-    assert result.shortfall({**floors, "events validated": 40}) == ""
+    assert counts_below(result, {**floors, "events validated": 40}) == {}
 
 
 @pytest.mark.ci

@@ -5,20 +5,17 @@ import math
 import re
 import socket
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
-from handler_jobs import ETCD, ETCD3, ETCD_V2, outcome, play_all, schedule, with_ttl
+from handler_jobs import ETCD, ETCD3, ETCD_V2, counts_below, outcome, play_all, schedule, with_ttl
 from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.testing import Fault, FaultKind, validation
-from rallypoint.testing.campaign import search
 from rallypoint.testing.handlers import agents, run
-from rallypoint.testing.handlers.pytorch_defects import MIN_DEFECTS, find_pytorch_defects
-from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.handlers.session import open_session
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.traces.record import Record
@@ -33,9 +30,8 @@ OLD_SCHEDULES = json.loads(Path(__file__).with_name("old_schedules.json").read_t
 
 @pytest.fixture(scope="module")
 def play():
-    target = HandlerTarget(ETCD)
-    with target.open_session() as session:
-        yield partial(target.play, target.generator_on(session))
+    with open_session(ETCD) as session:
+        yield session.play
 
 
 @pytest.fixture(autouse=True)
@@ -164,7 +160,7 @@ def test_a_mixed_run_with_every_kind_of_fault_keeps_the_invariants(play):
     result = play(schedule((1, 3), EVERYTHING))
     assert (outcome(result), result.counts["kills"]) == ("holds", 1)
     faults = ("stops", "cuts", "replies lost", "requests lost", "expiries", "restarts", "cleared", "delays")
-    assert result.shortfall({**dict.fromkeys(faults, 1), "groups": 2}) == ""
+    assert counts_below(result, {**dict.fromkeys(faults, 1), "groups": 2}) == {}
 
 
 def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play):
@@ -204,27 +200,8 @@ def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_performed_it(play):
 
 
 @pytest.mark.slow
-def test_a_failure_is_shrunk_and_can_be_replayed(play):
-    smallest = search([HandlerTarget(ETCD, bug="rank_always_zero")], 30, 2)[ETCD].findings["RankUnique"].schedule
-    assert len(smallest.steps) <= 12
-    assert outcome(play(smallest)) == "RankUnique"
-
-
-@pytest.mark.slow
-def test_the_random_jobs_of_check_find_a_compare_and_set_without_its_comparison(monkeypatch):
-    monkeypatch.setattr(HandlerTarget, "shrinking_s", 0)
-    assert search([HandlerTarget(ETCD, bug="compare_dropped")], 20, 0, print)[ETCD].verdict == "violated"
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("backend", [ETCD, ETCD3, ETCD_V2])
 def test_a_run_keeps_the_invariants_when_the_etcd_cluster_loses_its_leader(backend):
     steps = "start K, start K, run, kill_leader, look 0, look 1, restart, kill 0, start K, kill_leader"
     result = play_all({backend: schedule((2, 2), steps, members=3, backend=backend)})[backend]
     assert (outcome(result), result.counts["restarts"], result.counts["groups"]) == ("holds", 3, 2)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", MIN_DEFECTS)
-def test_the_machine_finds_the_defects_of_pytorchs_handlers(backend):
-    assert len(find_pytorch_defects(backend, 600.0, 0, print, MIN_DEFECTS[backend])) >= MIN_DEFECTS[backend]

@@ -28,8 +28,9 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
 from rallypoint.npu.pool import VISIBLE
 from rallypoint.testing import PyTorchEtcdMachine, run_machine
-from rallypoint.testing.handlers.machine import MACHINES
-from rallypoint.testing.handlers.machine_runner import MAX_DEVICES, find_rules_without_effect
+from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
+from rallypoint.testing.handlers.machines import MACHINES
+from rallypoint.testing.handlers.tried import count_effects, find_rules_without_effect
 
 # The user chooses how long it runs, and each wait within an example has a deadline of its own.
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
@@ -65,6 +66,7 @@ def run(machine, pytestconfig, record_property, tell):
         seed = pytestconfig.option.hypothesis_seed or 0
         results = run_machine(machine, examples, seed, *where, cluster=cluster, on_example=show_progress, **callbacks)
         record_property(f"{cluster} examples", len(results))
+        record_property("effects", (machine.__name__, count_effects(results)))
         return results
 
     return run_examples

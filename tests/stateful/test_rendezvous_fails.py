@@ -24,9 +24,10 @@ from rallypoint.testing import (
     Violation,
     run_machine,
 )
-from rallypoint.testing.handlers.machine import MACHINES, ROUND
-from rallypoint.testing.handlers.machine_runner import find_rules_without_effect
-from rallypoint.testing.handlers.pytorch_defects import defect_of
+from rallypoint.testing.handlers.machine import ROUND
+from rallypoint.testing.handlers.machines import MACHINES
+from rallypoint.testing.handlers.tried import find_rules_without_effect
+from rallypoint.testing.results import defect_of
 
 pytestmark = pytest.mark.ci
 
@@ -121,7 +122,7 @@ def test_a_fix_of_pytorchs_handler_gets_the_machine_further(example):
         (PyTorchEtcdMachine, {"known_defects": "L-M"}, "give a set"),
         (EtcdMachine, {"handler_cls": ForgetfulHandler}, "write handler_class"),
         (EtcdMachine, {"handler_class": EtcdRendezvousHandler}, "into a subclass"),
-        (RendezvousMachine, {"backend": "rallypoint-c10d"}, "name one of"),
+        (RendezvousMachine, {"backend": "c10d"}, "name one of"),
     ],
 )
 def test_a_machine_that_would_not_test_what_it_names_is_refused(machine, attributes, advice):

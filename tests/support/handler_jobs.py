@@ -3,8 +3,8 @@
 import json
 from dataclasses import replace
 
-from rallypoint.testing.handlers.pytorch_defects import defect_of
-from rallypoint.testing.handlers.target import HandlerTarget
+from rallypoint.testing.handlers.session import play_on_new_store
+from rallypoint.testing.results import defect_of
 from rallypoint.testing.schedule import Wait
 from rallypoint.testing.schedule_reader import load_schedule
 
@@ -26,9 +26,7 @@ def with_ttl(given, ttl_s):
 
 def play_all(schedules):
     """Run the values of a dictionary on one store, and return their results under the same keys."""
-    job = next(iter(schedules.values())).job
-    target = HandlerTarget(job.backend, store_members=job.store_members)
-    return target.in_session(lambda generator: {name: target.play(generator, it) for name, it in schedules.items()})
+    return dict(zip(schedules, play_on_new_store(list(schedules.values())), strict=True))
 
 
 def outcome(result):
@@ -36,3 +34,7 @@ def outcome(result):
     print(result.failure)
     assert not result.errors
     return next((f"{it.invariant} {defect_of(it)}".strip() for it in result.violations), result.verdict)
+
+
+def counts_below(result, floors):
+    return {name: result.counts[name] for name, floor in floors.items() if result.counts[name] < floor}

@@ -15,7 +15,7 @@ def with_bug(machine, bug):
 def find_failure(machine, cluster="simulated", shrinks=False, **devices):
     """Return the violation, with hypothesis's notes."""
     with pytest.raises(Exception) as raised:  # noqa: PT011
-        run_machine(machine, 2 if cluster == "real" else 60, cluster=cluster, shrinks=shrinks, **devices)
+        run_machine(machine, 2 if cluster == "real" else 60, 0, cluster=cluster, shrinks=shrinks, **devices)
     if (violation := find_violation(raised.value)) is None:
         raise raised.value
     violation.__notes__ = getattr(raised.value, "__notes__", [])

@@ -25,7 +25,7 @@ from rallypoint.cli.shared.options import file_option, json_option, number_optio
 from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
-from rallypoint.testing.handlers.machine import MACHINES
+from rallypoint.testing.handlers.machines import MACHINES
 from rallypoint.testing.processes.parallel import NoResultError, run_as_completed
 
 BASE_TIMEOUT_S = 3600.0

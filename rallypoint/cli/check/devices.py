@@ -13,9 +13,9 @@ import click
 from rallypoint.cli.shared.progress import activity
 from rallypoint.npu.pool import DEFAULT_TIMEOUT_S, lease_devices, start_timeout
 from rallypoint.testing.handlers.first_group import form_first_group
-from rallypoint.testing.handlers.generator import MAX_HANDLERS
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
+from rallypoint.testing.handlers.tried import MAX_NODES
 from rallypoint.testing.processes.fork_server import ForkServer
 
 # These are the averages of the default run on the emulation, with two cores.
@@ -46,7 +46,7 @@ def find_devices(kind: str, nproc: int | None) -> Devices:
     if kind == "cpu":
         if nproc is not None:
             raise click.UsageError("--nproc is the number of NPUs: add --device npu, or leave it out")
-        return Devices(kind, "gloo", MAX_HANDLERS, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
+        return Devices(kind, "gloo", MAX_NODES, "devices: CPU, gloo", "NPU devices (see --device)", dict(os.environ))
     from rallypoint.npu.cann import find_cann
 
     with activity("looking for NPUs, or building their emulation"):

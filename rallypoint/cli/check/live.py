@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 from rallypoint.cli.check.devices import Devices
-from rallypoint.cli.check.rows import Checked, Row, Seen, checking
+from rallypoint.cli.check.rows import Checked, Row, checking
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.npu.pool import lease_for, start_allowance
 from rallypoint.spec.protocols import JOB, of_module
 from rallypoint.testing.campaign import search
-from rallypoint.testing.handlers.target import HandlerTarget
 from rallypoint.testing.jobs.idle import run_job
 from rallypoint.testing.processes import network
-from rallypoint.testing.results import Result, describe_count
 from rallypoint.testing.target import Target
-from rallypoint.testing.validation import model_coverage
 
 # The timeout of one job on a busy machine, in seconds. On NPUs, each process also imports torch_npu.
 TORCHRUN = {"cpu": 240.0, "npu": 480.0}
@@ -62,33 +58,12 @@ def _run_torchrun_jobs(devices: Devices, no_network: str) -> Checked:
     return Checked(rows)
 
 
-def check_live(backends: Sequence[str], examples: int, whole_jobs: int, seed: int, devices: Devices) -> Checked:
-    """Run random jobs of bare handlers and of whole agents. They run in forks of this process, which has torch."""
+def check_whole_jobs(backends: Sequence[str], examples: int, seed: int, devices: Devices) -> Checked:
+    """Run random jobs of real agents. They run in forks of this process, which has torch."""
     device, environment = ("npu", devices.environment) if devices.kind == "npu" else ("", None)
-    handlers = [HandlerTarget(name, "", device, environment, max_nodes=devices.members) for name in backends]
-    results = search([target.with_profile("sample") for target in handlers], examples, seed, at_once=len(backends))
-    rows = [_handler_row(name, result, devices) for name, result in results.items()]
-    if whole_jobs:
-        agents = [Target(name, "", device, environment) for name in backends]
-        for name, jobs in search(agents, whole_jobs, seed).items():
-            what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
-            rows.append(
-                Row(
-                    "live", what, f"{jobs.size}, {jobs.tally.size}", jobs.verdict, jobs.seconds, jobs.failure, JOB.title
-                )
-            )
-    total = sum(results.values(), Result())
-    return Checked(rows, Seen(runs=total.runs, kinds=Counter(model_coverage(total).kinds)))
-
-
-def _handler_row(backend: str, result: Result, devices: Devices) -> Row:
-    counts = result.counts
-    faults = ", ".join(describe_count(counts[name], name) for name in ("replies lost", "cuts", "stops", "restarts"))
-    size = (
-        f"{describe_count(counts['examples'], 'jobs')}, {describe_count(counts['processes'], 'processes')}, "
-        f"{counts['kills']} killed, {faults}, "
-        f"{counts['groups']} {devices.collectives} groups, {counts['requests replayed']:,} requests, "
-        f"{result.tally.size}"
-    )
-    what = f"{backend}: ranks unique, worlds consistent, jobs heal, each request as the model and TLC say"
-    return Row("live", what, size, result.verdict, result.seconds, result.failure, subject_of_backend(backend))
+    rows = []
+    for name, jobs in search([Target(name, "", device, environment) for name in backends], examples, seed).items():
+        what = f"{name}: whole jobs have agreed ranks, right restart counts and right exit codes"
+        size = f"{jobs.size}, {jobs.tally.size}"
+        rows.append(Row("live", what, size, jobs.verdict, jobs.seconds, jobs.failure, JOB.title))
+    return Checked(rows)

@@ -15,16 +15,16 @@ from functools import partial
 
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.formal import check_model, check_tla, is_refinement
-from rallypoint.cli.check.live import check_live, check_torchrun, subject_of_backend
+from rallypoint.cli.check.live import check_torchrun, check_whole_jobs, subject_of_backend
 from rallypoint.cli.check.proof_cache import prove_unless_unchanged
 from rallypoint.cli.check.rows import Checked, Row
 from rallypoint.cli.check.simulation import check_simulation
-from rallypoint.cli.check.stateful import check_machine
+from rallypoint.cli.check.stateful import check_machine, validate_machine
 from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.spec.protocols import JOB, MODELLED, of_module
-from rallypoint.testing.handlers.machine import MACHINES
+from rallypoint.testing.handlers.machines import MACHINES, MACHINES_FOR_TLC
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.processes import network
 from rallypoint.tla.tools.manifest import Config, load_manifest
@@ -90,18 +90,17 @@ def not_checked(kind: str, what: str, reason: str, subject: str = "") -> Row:
 
 
 def _plan_live(options: Options) -> Iterator[Task | Row]:
-    no_network = network.why_unavailable()
-    if no_network:
+    if no_network := network.why_unavailable():
         yield not_checked("live", "whole torchrun jobs", no_network, JOB.title)
-    whole_jobs = 0 if no_network else max(2, options.examples // 5)
-    backends = []
-    for name, protocol in PROTOCOLS.items():
-        if protocol.needs_own_network and no_network:
+    else:
+        run = partial(check_whole_jobs, list(PROTOCOLS), max(2, options.examples // 5), options.seed, options.devices)
+        yield Task("live jobs", run, "live", priority=Priority.LONG)
+    for name, machine in MACHINES_FOR_TLC.items():
+        if machine.needs_own_network() and no_network:
             yield not_checked("live", f"live jobs on {name}", no_network, subject_of_backend(name))
         else:
-            backends.append(name)
-    run = partial(check_live, backends, options.examples, whole_jobs, options.seed, options.devices)
-    yield Task("live jobs", run, "live", priority=Priority.LONG)
+            run = partial(validate_machine, name, options.machine_examples, options.seed, options.devices)
+            yield Task(f"state machine and TLC, {name}", run, "live", priority=Priority.LONG)
 
 
 def _plan_stateful(options: Options) -> Iterator[Task]:

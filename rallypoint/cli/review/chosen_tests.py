@@ -107,7 +107,8 @@ def _stateful_batches(protocols: Sequence[Protocol]) -> Iterator[Batch]:
     kinds = ("test_simulated", MACHINES, HANDLER_EXAMPLES), ("test_simulated_histories", HISTORIES, HISTORY_EXAMPLES)
     for test, cases, examples in kinds:
         tests = [f"{STATEFUL_FILE}::{test}[{case}]" for it in protocols for case in cases.get(it.name, ())]
-        yield Batch(tests, WITH_SLOW, named=True, options=(f"--simulated={examples}",), kind="stateful")
+        options = f"--simulated={examples}", "--hypothesis-seed=0"
+        yield Batch(tests, WITH_SLOW, named=True, options=options, kind="stateful")
 
 
 def _importing_files(changes: Sequence[Change], files: Sequence[str]) -> Iterator[str]:

@@ -6,25 +6,27 @@ import gc
 import itertools
 import os
 import warnings
-from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import wraps
 from unittest import mock
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.errors import FlakyStrategyDefinition
 from hypothesis.internal.conjecture import engine
+from hypothesis.reporting import current_reporter, with_reporter
 from hypothesis.stateful import run_state_machine_as_test
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.first_group import form_first_group
-from rallypoint.testing.handlers.machine import MAX_NODES, RendezvousMachine
-from rallypoint.testing.handlers.machine_base import EFFECT
-from rallypoint.testing.handlers.machine_steps import LimitedRules, count_steps, find_added_rules
-from rallypoint.testing.handlers.target import HandlerTarget, Session, SimulatedSession
+from rallypoint.testing.handlers.machine import RendezvousMachine
+from rallypoint.testing.handlers.machine_steps import LimitedRules, count_steps
+from rallypoint.testing.handlers.session import SESSION_TIMEOUT_S, Session, SimulatedSession, open_session
+from rallypoint.testing.handlers.tried import MAX_NODES, find_rules_without_effect
 from rallypoint.testing.mutants.faults import silence_logs
+from rallypoint.testing.processes.network import isolated
 from rallypoint.testing.results import Result
 
 SHRINKING_S = {"simulated": 45, "real": 300}
@@ -33,10 +35,10 @@ MAX_DEVICES = 8
 
 def run_machine(
     machine: type[RendezvousMachine],
-    examples: int,
-    seed: object = 0,
+    examples: int | None = None,
+    seed: object = None,
     device: str = "cpu",
-    environment: Mapping[str, str] = os.environ,
+    environment: Mapping[str, str] | None = None,
     endpoint: str = "",
     *,
     cluster: str = "real",
@@ -45,6 +47,9 @@ def run_machine(
     on_first_group: Callable[[float], object] = float,
 ) -> list[Result]:
     """Let hypothesis run so many examples of a machine, and return what has happened in each.
+
+    Hypothesis's profile, ``--hypothesis-seed``, and ``@settings`` and ``@seed`` on the machine's class apply as usual,
+    unless ``examples`` and ``seed`` say otherwise. There are no deadlines and no health checks.
 
     ``cluster`` is "real" or "simulated". Only the real one uses the next three arguments: for NPU workers, ``device``
     is "npu" and ``environment`` that of ``find_cann``, and without an ``endpoint`` it starts an etcd of its own.
@@ -57,88 +62,33 @@ def run_machine(
     if not (isinstance(machine, type) and issubclass(machine, RendezvousMachine)):
         raise UnusableError("this is no machine", repr(machine), "pass a class that derives from RendezvousMachine")
     machine.check_attributes(cluster)
-    with ExitStack() as resources:
-        if cluster == "real":
-            devices = min(MAX_DEVICES, pool_size(environment)) if device == "npu" else MAX_NODES
-            target = HandlerTarget(machine.backend, endpoint, device, environment, max_nodes=devices)
-            session = resources.enter_context(target.open_session())
-            if device == "npu":
-                on_first_group(form_first_group(session.fork_server, devices))
-        else:
-            session = SimulatedSession()
-            resources.enter_context(silence_logs())
-            resources.callback(gc.set_threshold, *gc.get_threshold())
-            gc.set_threshold(100_000)  # An example creates so many objects that frequent collections would slow it.
-        resources.enter_context(mock.patch.object(engine, "MAX_SHRINKING_SECONDS", SHRINKING_S[cluster]))
-        resources.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from", _do_not_mutate))
-        chosen = settings(
-            max_examples=examples,
-            stateful_step_count=count_steps(machine, session),
-            deadline=None,
-            database=None,
-            phases=[Phase.generate, Phase.shrink] if shrinks else [Phase.generate],
-            print_blob=False,
-            report_multiple_bugs=False,  # There is only time to shrink one failure.
-            suppress_health_check=list(HealthCheck),
-        )
-        numbers = itertools.count(1)
-        calls: Counter[str] = Counter()
-        last_failure: deque[AssertionError] = deque(maxlen=1)
-        unusable: list[UnusableError] = []
+    devices = min(MAX_DEVICES, pool_size(environment or os.environ)) if device == "npu" else MAX_NODES
 
-        def note_failure(error: AssertionError | UnusableError) -> None:
-            if isinstance(error, UnusableError):
-                unusable.append(error)
+    def run_examples() -> list[Result]:
+        with ExitStack() as resources:
+            if cluster == "real":
+                where = endpoint, device, environment, devices, machine.real_members
+                session = resources.enter_context(open_session(machine.backend, *where))
+                if device == "npu":
+                    on_first_group(form_first_group(session.fork_server, devices))
             else:
-                last_failure.append(error)
+                session = SimulatedSession()
+                resources.enter_context(silence_logs())
+                resources.callback(gc.set_threshold, *gc.get_threshold())
+                gc.set_threshold(100_000)  # An example creates so many objects that frequent collections would slow it.
+            with _adapt_hypothesis(machine.shrinking_s or SHRINKING_S[cluster]):
+                _search(machine, session, _choose_settings(machine, session, examples, shrinks), seed, on_example)
+        return session.results
 
-        @hypothesis.seed(f"{machine.__name__} {seed}")
-        def create_machine() -> RendezvousMachine:
-            if unusable:  # This keeps hypothesis from repeating and shrinking the example.
-                raise unusable[0]
-            on_example(next(numbers))
-            state = machine(session)
-            state._rules_strategy = LimitedRules(state, calls)
-            state.on_failure = note_failure
-            return state
-
-        try:
-            run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
-        except Exception as error:
-            if not (unusable or isinstance(error, FlakyStrategyDefinition)):
-                raise
-            # With real timing, a repeated example can fail at another step. hypothesis then drops the failure.
-            causes: list[Exception] = [*last_failure, *unusable, error]
-            raise causes[0] from None
-    _check_coverage(machine, session, calls)
-    return session.results
-
-
-def _check_coverage(machine: type[RendezvousMachine], session: Session, calls: Counter[str]) -> None:
-    """Fail a run that has checked nothing, and warn of one that has not checked all rules."""
-    if not any(result.counts["groups"] for result in session.results):
+    results = _in_own_network(run_examples) if machine.needs_own_network() else run_examples()
+    if not any(result.counts["groups"] for result in results):
         raise AssertionError("the nodes have not completed a round in any example")
-    if machine.known_defects and not any(result.counts["complete examples"] for result in session.results):
+    if machine.known_defects and not any(result.counts["complete examples"] for result in results):
         raise AssertionError("every example has stopped at a known defect: run more examples, or leave out a rule")
-    unused = [rule.function.__name__ for rule in find_added_rules(machine) if not calls[rule.function.__name__]]
-    if idle := [*find_rules_without_effect(session.results, session.max_nodes), *unused]:
+    if idle := find_rules_without_effect(results, devices):
         problem = f"{machine.__name__} has passed, but these rules have had no effect: {', '.join(idle)}"
-        warnings.warn(f"{problem}. Run more examples, or set such a rule to None.", stacklevel=3)
-
-
-def _do_not_mutate(*_: object) -> None:
-    """Skip the step in which hypothesis would follow each example with six copies that differ in a single choice."""
-
-
-def find_rules_without_effect(results: Sequence[Result], devices: int = MAX_NODES) -> list[str]:
-    """Return the rules that have never taken effect in an open run of at least two nodes.
-
-    With fewer than ``MAX_NODES`` devices, the rounds are too small for that, and nothing is demanded.
-    """
-    if devices < MAX_NODES:
-        return []
-    counts = sum(results, Result()).counts
-    return sorted(name.removesuffix(EFFECT) for name in counts if name.endswith(EFFECT) and not counts[name])
+        warnings.warn(f"{problem}. Run more examples, or set such a rule to None.", stacklevel=2)
+    return results
 
 
 def find_violation(error: BaseException) -> AssertionError | None:
@@ -146,3 +96,85 @@ def find_violation(error: BaseException) -> AssertionError | None:
     if isinstance(error, AssertionError):
         return error
     return next(filter(None, map(find_violation, getattr(error, "exceptions", ()))), None)
+
+
+def _choose_settings(
+    machine: type[RendezvousMachine], session: Session, examples: int | None, shrinks: bool
+) -> settings:
+    given: settings = machine.TestCase.settings
+    too_slow = (Phase.explain,) if shrinks else (Phase.explain, Phase.shrink)
+    return settings(
+        given,
+        max_examples=examples or given.max_examples,
+        stateful_step_count=count_steps(machine, session, given.stateful_step_count),
+        phases=[phase for phase in given.phases if phase not in too_slow],
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+        print_blob=False,  # The printed calls of the rules repeat a failure.
+        report_multiple_bugs=False,  # There is only time to shrink one failure.
+    )
+
+
+@contextmanager
+def _adapt_hypothesis(shrinking_s: float) -> Iterator[None]:
+    """Limit the time for shrinking, and do not follow each example with six copies that differ in a single choice."""
+    report = current_reporter()
+    advice = (
+        f"Shrinking has stopped after {shrinking_s:g} s. The example is a true failure, but may have needless steps. "
+        f"Paste it into a test and delete lines, or set shrinking_s = {10 * shrinking_s:g} in the machine's class and "
+        "repeat the run with the same seed."
+    )
+    with (
+        mock.patch.object(engine, "MAX_SHRINKING_SECONDS", shrinking_s),
+        mock.patch.object(engine.ConjectureRunner, "generate_mutations_from"),
+        with_reporter(lambda text: report(advice if "working to shrink" in str(text) else text)),
+    ):
+        yield
+
+
+def _search(
+    machine: type[RendezvousMachine],
+    session: Session,
+    chosen: settings,
+    seed: object,
+    on_example: Callable[[int], object],
+) -> None:
+    numbers = itertools.count(1)
+
+    # hypothesis finds a machine's failures in its database by the name.
+    @wraps(machine, assigned=("__name__", "_hypothesis_internal_use_seed"), updated=())
+    def create_machine() -> RendezvousMachine:
+        if isinstance(session.failure, UnusableError):  # hypothesis is not to repeat and shrink the example.
+            raise session.failure
+        on_example(next(numbers))
+        state = machine(session)
+        state._rules_strategy = LimitedRules(state)
+        return state
+
+    if seed is not None:
+        hypothesis.seed(f"{machine.__name__} {seed}")(create_machine)
+        chosen = settings(chosen, database=None)
+    try:
+        run_state_machine_as_test(create_machine, settings=chosen)  # type: ignore[no-untyped-call]
+    except Exception as error:
+        # With real timing, a repeated example can fail at another step. hypothesis then drops the failure.
+        if isinstance(session.failure, UnusableError) or isinstance(error, FlakyStrategyDefinition):
+            raise session.failure or error from None
+        raise
+
+
+def _in_own_network(run_examples: Callable[[], list[Result]]) -> list[Result]:
+    """Run the examples in a fork. A violation comes back as it is, with the example that hypothesis has noted."""
+
+    def attempt() -> list[Result] | AssertionError:
+        try:
+            return run_examples()
+        except Exception as error:
+            if (violation := find_violation(error)) is None:
+                raise
+            vars(violation).update(__notes__=getattr(error, "__notes__", []))
+            return violation
+
+    if isinstance(outcome := isolated(SESSION_TIMEOUT_S)(attempt)(), AssertionError):
+        raise outcome
+    return outcome

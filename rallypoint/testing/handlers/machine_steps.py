@@ -7,16 +7,18 @@ the steps of a simulated example are races.
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 from hypothesis.stateful import Rule, RuleStrategy
 
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_base import LAST_REAL_RULES, RACE, USES
-from rallypoint.testing.handlers.target import Session
+from rallypoint.testing.handlers.session import Session
+from rallypoint.testing.handlers.tried import draw_index
 
 SIMULATED_STEPS = 30
+HYPOTHESIS_STEPS = 50
+"""hypothesis's default of ``stateful_step_count``. Any other value is the user's choice."""
 FILLER = RendezvousMachine.example_is_over.__name__
 
 
@@ -26,23 +28,24 @@ def find_added_rules(machine: type[RendezvousMachine]) -> list[Rule]:
     return [rule for rule in rules if not hasattr(rule.function, "effect") and rule.function.__name__ != FILLER]
 
 
-def count_steps(machine: type[RendezvousMachine], session: Session) -> int:
+def count_steps(machine: type[RendezvousMachine], session: Session, setting: int) -> int:
     """Return the number of steps of an example."""
+    if setting != HYPOTHESIS_STEPS:
+        return setting
     first_steps = len(machine.setup_state().initializers)  # type: ignore[no-untyped-call]
     our_steps = len(machine.rules_with_effect(session)) if session.kind == "real" else SIMULATED_STEPS
     return first_steps + our_steps + USES[session.kind] * len(find_added_rules(machine))
 
 
 class LimitedRules(RuleStrategy):
-    """Chooses the rules of one example, and counts in ``calls`` how often each added rule has been chosen."""
+    """Chooses the rules of one example, and counts each use of an added rule as an effect."""
 
-    def __init__(self, machine: RendezvousMachine, calls: Counter[str]) -> None:
+    def __init__(self, machine: RendezvousMachine) -> None:
         super().__init__(machine)
-        self.enabled_rules_strategy = machine._rules_strategy.enabled_rules_strategy
         self._is_real = machine.session.kind == "real"
         self._added = find_added_rules(type(machine))
         self._uses_left = {id(rule): USES[machine.session.kind] for rule in self._added}
-        self._calls = calls
+        machine.effects.offer(rule.function.__name__ for rule in self._added)
         self._machine = machine
         self._must_race = False
 
@@ -61,8 +64,15 @@ class LimitedRules(RuleStrategy):
 
     def do_draw(self, data: Any) -> Any:
         self._must_race = not self._is_real and RACE in self._machine.uses_left and data.draw_boolean()
-        rule, arguments = super().do_draw(data)  # type: ignore[no-untyped-call]
+        effects = self._machine.effects
+        if not (valid := [index for index, rule in enumerate(self.rules) if self.is_valid(rule)]):
+            return super().do_draw(data)  # type: ignore[no-untyped-call]  # It raises the usual error.
+        wanted = [index for index in valid if effects.wants_rule(self.rules[index].function.__name__)]
+        drawn = draw_index(data, len(self.rules), valid, wanted)
+        rule = self.rules[next((index for index in valid if index >= drawn), valid[0])]
+        effects.drawn_rule = rule.function.__name__
+        arguments = {name: data.draw(strategy) for name, strategy in rule.arguments_strategies.items()}
         if id(rule) in self._uses_left:
             self._uses_left[id(rule)] -= 1
-            self._calls[rule.function.__name__] += 1
+            effects.note(effects.drawn_rule)
         return rule, arguments

@@ -78,10 +78,6 @@ class Coverage:
         """Return the possible kinds of steps that have never been seen."""
         return sorted(self.possible - set(self.kinds))
 
-    def moves(self) -> int:
-        """Return how many of the kinds seen move a node to a next state."""
-        return sum(" > " in kind for kind in self.kinds)
-
     def shortfall(self, transitions: float, kinds: float) -> str | None:
         """Say what is missing if the coverage is below these shares of transitions and of kinds. Else return None."""
         if self.share() < transitions:

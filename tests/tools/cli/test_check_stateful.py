@@ -5,8 +5,8 @@ from planted_machines import with_bug
 
 from rallypoint.cli.check import stateful
 from rallypoint.cli.check.devices import find_devices
-from rallypoint.testing.handlers.machine import MACHINES
 from rallypoint.testing.handlers.machine_runner import run_machine
+from rallypoint.testing.handlers.machines import MACHINES
 
 BACKEND = "rallypoint-etcd3"
 

@@ -131,7 +131,7 @@ def record(code: LiveCode, test: str, finish: Finish) -> None:
         finally:
             _finish_if_failed(data, test, finish)
             cpu_s = time.process_time() - start_s
-            recording.examples.append(Example(data.prefix, data.max_choices, state, frozenset(reached), cpu_s))
+            recording.examples.append(Example(data.choices, data.max_choices, state, frozenset(reached), cpu_s))
             reached.clear()
 
     def run(items: Mapping[str, pytest.Item]) -> None:
@@ -217,7 +217,7 @@ def _run_pytest(run: Callable[[Mapping[str, pytest.Item]], None], finish: Finish
             if session.items and not session.testsfailed:
                 run({item.nodeid: item for item in session.items})
 
-    status = pytest.main([*SELECTION, "-n0", "--timeout=0"], plugins=[Plugin()])
+    status = pytest.main([*SELECTION, "-n0", "--hypothesis-profile=default", "--timeout=0"], plugins=[Plugin()])
     finish(Outcome(Verdict.CRASHED, f"`pytest {' '.join(SELECTION)}` has run nothing: {status!r}"))
 
 

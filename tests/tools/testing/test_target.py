@@ -5,7 +5,6 @@ from unittest import mock
 import pytest
 
 from rallypoint.testing import ClusterError
-from rallypoint.testing.generator import JobGenerator
 from rallypoint.testing.results import Result
 from rallypoint.testing.target import Target
 
@@ -13,4 +12,4 @@ from rallypoint.testing.target import Target
 @pytest.mark.parametrize(("error", "is_reported"), [(ClusterError("too busy"), False), (KeyError("N1"), True)])
 def test_only_a_job_whose_cluster_gave_up_is_tried_again(error, is_reported):
     with mock.patch.object(Target, "_play_once", side_effect=[error, Result()]):
-        assert bool(Target("rallypoint-c10d").play(JobGenerator, "seed").errors) == is_reported
+        assert bool(Target("rallypoint-c10d").play("seed").errors) == is_reported
