@@ -1,0 +1,216 @@
+"""``rallypoint live``: the live property tests of a profile, one part after the other."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+import click
+
+from rallypoint.cli.check.devices import Devices, find_devices
+from rallypoint.cli.check.stateful import check_examples
+from rallypoint.cli.shared.console import table, wide_console
+from rallypoint.cli.shared.options import file_option, number_option
+from rallypoint.cli.shared.progress import activity
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.text import printable
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.spec.sources import IS_CLONE, ROOT
+from rallypoint.testing.campaign import search, summarize
+from rallypoint.testing.handlers.machine import RendezvousMachine
+from rallypoint.testing.handlers.machines import MACHINES_FOR_TLC, C10dMachine, EtcdMachine
+from rallypoint.testing.model_walks import walks
+from rallypoint.testing.model_walks.coverage import Coverage
+from rallypoint.testing.model_walks.paths import UNPLAYABLE
+from rallypoint.testing.mutants.faults import FAULTS
+from rallypoint.testing.processes import network
+from rallypoint.testing.simulation import BACKENDS
+from rallypoint.testing.target import Target
+from rallypoint.testing.validation import model_coverage
+
+Tell: TypeAlias = Callable[[str], object]
+JOB_OPTIONS = ("--backend", "--endpoint", "--examples", "--device")
+EXAMPLES = {"ci": 2, "nightly": 15, "deep": 75}
+"""The real examples of the state machine in each profile. One takes about a minute."""
+
+
+class Choices(NamedTuple):
+    """What the user has chosen beside the parts and the profile."""
+
+    seed: int
+    backends: tuple[str, ...] = ()
+    endpoint: str = ""
+    examples: int | None = None
+    devices: Devices | None = None
+
+    @property
+    def options(self) -> set[str]:
+        """The names of those ``JOB_OPTIONS`` that the user has given."""
+        values = self.backends, self.endpoint, self.examples, self.devices
+        return {option for option, value in zip(JOB_OPTIONS, values, strict=True) if value}
+
+
+class Part(NamedTuple):
+    """One kind of live test."""
+
+    about: str
+    sizes: Mapping[str, Any]
+    """The size of this part in each profile that has it."""
+    play: Callable[[Any, Choices, Coverage, Tell], str]
+    """Runs the part in a given size, and returns a verdict."""
+    listens: bool = False
+    """Whether it needs a network of its own."""
+    options: tuple[str, ...] = ()
+    """The ``JOB_OPTIONS`` that this part accepts."""
+
+
+def _machine_part(about: str, machine: type[RendezvousMachine], sizes: Mapping[str, int] = EXAMPLES) -> Part:
+    can_share_etcd = not machine.needs_own_network() and machine.real_members == 1
+    options = ("--examples", "--device", *["--endpoint"] * can_share_etcd)
+    play = functools.partial(_run_machine, machine)
+    return Part(f"{machine.backend}: {about}", sizes, play, machine.needs_own_network(), options)
+
+
+def _with_seed(play: Callable[[Any, int, Coverage, Tell], str]) -> Callable[[Any, Choices, Coverage, Tell], str]:
+    return lambda size, choices, coverage, tell: play(size, choices.seed, coverage, tell)
+
+
+def _run_machine(
+    machine: type[RendezvousMachine], examples: int, choices: Choices, coverage: Coverage, tell: Tell
+) -> str:
+    arguments = choices.examples or examples, choices.seed, choices.devices or find_devices("cpu", None)
+    checked = check_examples(machine, "", *arguments, choices.endpoint, uses_tlc=machine.pytorch_node_joins is None)
+    coverage.merge(model_coverage(checked.seen.runs))
+    [row] = checked.rows
+    tell(f"{row.verdict}, {row.size}\n{row.detail}".strip(", \n"))
+    return row.verdict
+
+
+def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
+    """Jobs whose workers import torch are slower, so by default they are fewer and run on one backend."""
+    device, environment = (choices.devices.kind, choices.devices.environment) if choices.devices else ("", None)
+    names = choices.backends or (("rallypoint-etcd3",) if choices.endpoint or device else BACKENDS)
+    targets = [Target(name, choices.endpoint, device, environment) for name in dict.fromkeys(names)]
+    results = search(targets, choices.examples or (examples // 4 if device else examples), choices.seed, tell)
+    return summarize(results, tell)
+
+
+def _run_mutants(*_: object) -> str:
+    """Run the project's test of its own checks, which only a clone has."""
+    if not IS_CLONE:
+        raise UnusableError("the mutants are not installed", "tools/mutants", "run this part in a clone of rallypoint")
+    sys.path.append(str(ROOT))
+    from tools.mutants.kills import play_faults
+
+    return play_faults(list(FAULTS), wide_console())
+
+
+PROFILES = ("ci", "nightly", "deep")
+EVERY_FAULT = "the state machine, and TLC on its traces"
+MIXED = "the state machine with PyTorch's nodes"
+LONGER_PROFILES = {"nightly": 2, "deep": 15}
+ETCD = MACHINES_FOR_TLC["rallypoint-etcd"]
+PARTS: Mapping[str, Part] = {
+    **{
+        "ours" if machine is ETCD else name.removeprefix("rallypoint-"): _machine_part(EVERY_FAULT, machine)
+        for name, machine in MACHINES_FOR_TLC.items()
+    },
+    "jobs": Part(
+        "whole torchrun jobs of real agents, with random faults",
+        {"ci": 12, "nightly": 300, "deep": 2000},
+        _run_whole_jobs,
+        listens=True,
+        options=JOB_OPTIONS,
+    ),
+    "mixed": _machine_part(MIXED, EtcdMachine),
+    "mixed-dynamic": _machine_part(MIXED, C10dMachine, LONGER_PROFILES),
+    "cluster": _machine_part(
+        "on an etcd of three members, whose leader is killed",
+        type(ETCD.__name__, (ETCD,), {"real_members": 3}),
+        LONGER_PROFILES,
+    ),
+    "walks": Part(
+        "the model's own runs, step by step", {name: name for name in PROFILES}, _with_seed(walks.play_profile)
+    ),
+    "mutants": Part("mutants: the checks must catch each", {"only if it is named": None}, _run_mutants),
+}
+
+
+@click.command("live")
+@click.argument("parts", nargs=-1, metavar="[PART]...", type=click.Choice(list(PARTS)))
+@click.option("--profile", type=click.Choice(PROFILES), default="ci", show_default=True, help="How many jobs to run.")
+@click.option("--seed", default=1, show_default=True, help="The same seed gives the same jobs and walks.")
+@file_option("--coverage", "coverage", "Add the model coverage of this run to the table in this file.", read=True)
+@click.option("--backend", "backend_names", multiple=True, help="Any backend of torchrun, or ft_launcher. Repeatable.")
+@click.option(
+    "--endpoint",
+    default="",
+    metavar="HOST:PORT",
+    help="Use this running store. On etcd the jobs have a prefix of their own, and no fault touches the server.",
+)
+@number_option("--examples", 1, None, "Number of jobs for each backend, in place of the profile's.")
+@click.option("--device", type=click.Choice(["cpu", "npu"]), help="Workers communicate by gloo, or by hccl.")
+@number_option("--nproc", 1, 64, "Number of NPUs. No job has more workers.  [default: all]")
+def command(
+    parts: tuple[str, ...],
+    profile: str,
+    seed: int,
+    coverage: Path | None,
+    backend_names: tuple[str, ...] = (),
+    endpoint: str = "",
+    examples: int | None = None,
+    device: str | None = None,
+    nproc: int | None = None,
+) -> int:
+    """Run jobs on a real etcd or TCPStore with real processes, inject faults, and check the invariants.
+
+    A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, walks or mutants.
+    The default is all parts of the profile, or jobs alone with --backend, --endpoint, --examples or --device.
+    Each part reports what it did, and fails if that was too little.
+    The exit code is 0 if all parts hold, else 1. docs/verification/tests.md says how to reproduce a failure.
+    """
+    started = time.monotonic()
+    devices = find_devices(device or "cpu", nproc)
+    choices = Choices(seed, backend_names, endpoint, examples, devices if device else None)
+    if choices.options and not parts:
+        parts = ("jobs",)
+    for name in parts:
+        if refused := choices.options.difference(PARTS[name].options):
+            able = ", ".join(other for other, part in PARTS.items() if min(refused) in part.options)
+            raise click.UsageError(f"the part {name} does not take {min(refused)}; these do: {able}")
+    if device:
+        click.echo(devices.text)
+    seen = Coverage() if coverage is None else Coverage.load(coverage)
+    rows, verdicts = [], []
+    for name, part in PARTS.items():
+        if name in parts or (not parts and profile in part.sizes):
+            click.echo(f"{name}: {part.about}")
+            if not parts and part.listens and (why := network.why_unavailable()):
+                click.echo(f"  {NOT_CHECKED}: {why}")
+                rows.append((name, part.about, 0, NOT_CHECKED))
+                continue
+            begun = time.monotonic()
+            with activity(f"running the part {name}"):
+                verdicts.append(_run_part(part, profile, choices, seen))
+            rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
+            if coverage is not None:
+                seen.save(coverage)
+    if seen.possible:
+        click.echo("\n".join(["model coverage:", *seen.report(UNPLAYABLE)]))
+    wide_console().print(table("", ("part", "what was run", "seconds", "verdict"), rows))
+    click.echo(f"{verdicts.count(HOLDS)} of {len(rows)} parts hold, {time.monotonic() - started:.0f} s")
+    return int(any(verdict != HOLDS for verdict in verdicts))
+
+
+def _run_part(part: Part, profile: str, choices: Choices, seen: Coverage) -> str:
+    """Run a part, and return its verdict. If the profile lacks the part, it runs in its smallest size."""
+    size = part.sizes.get(profile, next(iter(part.sizes.values())))
+    try:
+        return part.play(size, choices, seen, lambda text: click.echo("  " + printable(text, "\n")))
+    except UnusableError as error:
+        click.echo(f"  {printable(str(error))}")
+        return NOT_CHECKED
