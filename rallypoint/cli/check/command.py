@@ -26,11 +26,10 @@ from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
 from rallypoint.testing.handlers.machines import MACHINES
-from rallypoint.testing.processes.parallel import NoResultError, run_as_completed
+from rallypoint.testing.processes.parallel import IDLE_SHARES_FACTOR, NoResultError, run_as_completed
 
 BASE_TIMEOUT_S = 3600.0
-TASKS_AT_ONCE = (os.cpu_count() or 1) + 2
-"""Tasks with real processes wait for much of their time. With still more at once, the first verdicts would be late."""
+PROCESSORS = os.cpu_count() or 1
 BOUNDARY = (
     (
         "proved",
@@ -137,7 +136,8 @@ def _try_npus(parts: Mapping[str, Part], options: Options, console: Console) -> 
     group_s, count = time_first_group(options.devices), options.devices.members
     console.print(f"A plain hccl group of size {count} has formed in {group_s:.0f} s.")
     if "stateful" in users:
-        console.print(describe_duration(MACHINES.values(), options.machine_examples, group_s, count, TASKS_AT_ONCE))
+        processes = IDLE_SHARES_FACTOR * PROCESSORS
+        console.print(describe_duration(MACHINES.values(), options.machine_examples, group_s, count, processes))
         if others := [name for name in users if name != "stateful"]:
             console.print(f"The jobs of {' and '.join(others)} need the same NPUs, so their time comes on top.")
 
@@ -163,7 +163,8 @@ def _run_tasks(tasks: Sequence[Task], timeout_s: float, console: Console) -> lis
         return ", ".join([f"{len(results)} of {len(tasks)} done", *waiting[:1]])
 
     runs = [task.run for task in tasks]
-    completed = run_as_completed(run_part, runs, timeout_s, TASKS_AT_ONCE, forked=runs)
+    idle = [task.run for task in tasks if task.kind == "live"]  # Real nodes wait for five sixths of their time.
+    completed = run_as_completed(run_part, runs, timeout_s, PROCESSORS, forked=runs, idle=idle)
     with activity(describe_progress()) as show, closing(completed):
         for index, result in completed:
             if isinstance(result, tuple):

@@ -51,7 +51,7 @@ class Priority(IntEnum):
     """Tasks start in this order.
 
     The etcd rendezvous comes first, because the project is its reference. Short tasks come last, so that no processor
-    is idle for long at the end.
+    is idle for long at the end. Tasks of the kind "live" mostly wait, so they have a queue of their own.
     """
 
     ETCD_SPECIFICATION = auto()

@@ -9,8 +9,7 @@ import signal
 import sys
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from multiprocessing.connection import Connection, wait
@@ -35,6 +34,7 @@ GRACE_S = CLEAN_UP_S + 2 * INTERRUPT_INTERVAL_S
 BUSY_S = 30.0
 """An older fork is taken to be idle. Up to ``IDLE_FACTOR`` times as many forks as usual may then run."""
 IDLE_FACTOR = 4
+IDLE_SHARES_FACTOR = 2
 
 
 class NoResultError(UnusableError):
@@ -52,8 +52,8 @@ def run_in_forks(
     This suits tasks that mostly wait, and saves each of them the import of torch.
     """
 
-    def has_room(ages_s: Sequence[float]) -> bool:
-        return sum(age_s < BUSY_S for age_s in ages_s) < at_once and len(ages_s) < IDLE_FACTOR * at_once
+    def has_room(_: int, ages_s: Mapping[int, float]) -> bool:
+        return sum(age_s < BUSY_S for age_s in ages_s.values()) < at_once and len(ages_s) < IDLE_FACTOR * at_once
 
     tasks = list(tasks)
     with closing(_run_pool(lambda task: fork(lambda _: function(task)), tasks, has_room)) as completed:
@@ -74,7 +74,7 @@ def compute_in_forks(
             signal.signal(number, signal.SIG_DFL)
         return function(share)
 
-    pool = _run_pool(lambda share: fork(partial(compute, share)), shares, lambda ages_s: len(ages_s) < at_once)
+    pool = _run_pool(lambda share: fork(partial(compute, share)), shares, lambda _, ages_s: len(ages_s) < at_once)
     with closing(pool):
         for index, result, child in pool:
             if isinstance(explained := _explain(result, child, shares[index], math.inf), NoResultError):
@@ -88,13 +88,16 @@ def run_as_completed(
     seconds: float,
     at_once: int,
     forked: Container[Share] = (),
+    idle: Container[Share] = (),
 ) -> Generator[tuple[int, Result | NoResultError], None, None]:
     """Run each share in a process of its own for at most so many seconds, and yield its index with its result.
 
     The shares in ``forked`` run in forks, which saves them their imports, and all others in new interpreters.
     This call makes those forks at once, so the caller may start threads afterwards.
+    The shares in ``idle`` mostly wait. ``IDLE_SHARES_FACTOR`` times ``at_once`` of them run beside the others.
     """
     shares = list(shares)
+    is_idle = [share in idle for share in shares]
     waiting: dict[int, Child] = {}
 
     def wait_and_run(share: Share, pipe: Connection) -> object:
@@ -111,8 +114,12 @@ def run_as_completed(
         waiting[index].send("start")
         return waiting[index]
 
+    def has_room(index: int, running: Iterable[int]) -> bool:
+        alike = sum(is_idle[other] == is_idle[index] for other in running)
+        return alike < at_once * (IDLE_SHARES_FACTOR if is_idle[index] else 1)
+
     def collect_results() -> Generator[tuple[int, Result | NoResultError], None, None]:
-        pool = _run_pool(start, range(len(shares)), lambda ages_s: len(ages_s) < at_once, seconds)
+        pool = _run_pool(start, range(len(shares)), has_room, seconds)
         try:
             for index, result, child in pool:
                 yield index, _explain(result, child, shares[index], seconds)
@@ -157,19 +164,22 @@ def run_in_processes(
 def _run_pool(
     start: Callable[[Share], Child],
     tasks: Sequence[Share],
-    has_room: Callable[[Sequence[float]], bool],
+    has_room: Callable[[int, Mapping[int, float]], bool],
     timeout_s: float = math.inf,
 ) -> Generator[tuple[int, Any, Child], None, None]:
-    """Yield each task's index, result or ChildError, and child. ``has_room`` gets the ages of the running children."""
-    left = deque(enumerate(tasks))
+    """Yield each task's index, result or ChildError, and child.
+
+    ``has_room`` says whether the task with an index may start. It also gets the ages of the running ones, by index.
+    """
+    left = dict(enumerate(tasks))
     running: dict[Child, tuple[int, float]] = {}
     children: list[Child] = []
 
     def start_more() -> None:
-        while left and has_room([time.monotonic() - started_at for _, started_at in running.values()]):
-            index, task = left.popleft()
-            children.append(start(task))
-            running[children[-1]] = index, time.monotonic()
+        for index in list(left):
+            if has_room(index, {other: time.monotonic() - started_at for other, started_at in running.values()}):
+                children.append(start(left.pop(index)))
+                running[children[-1]] = index, time.monotonic()
 
     try:
         start_more()

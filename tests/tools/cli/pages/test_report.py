@@ -177,7 +177,7 @@ def test_the_plots_of_a_page_are_in_it(tmp_path: Path) -> None:
 def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     run, part = check.run_as_completed, partial(select, [], ["none"])
     monkeypatch.setattr(parts, "load_manifest", tuple)
-    monkeypatch.setattr(check, "run_as_completed", lambda play, _, *limits, forked: run(play, [part], *limits))
+    monkeypatch.setattr(check, "run_as_completed", lambda play, _, *limits, **groups: run(play, [part], *limits))
     assert main(["check"]) == 2
     [line] = [line for line in capfd.readouterr().err.splitlines() if not line.startswith("rallypoint check, after")]
     assert "no configuration 'none'" in line
