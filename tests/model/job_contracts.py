@@ -39,7 +39,7 @@ PHASES = (RUNNING, FINISHING, SUSPECTED, REGROUPING, INTERRUPTED, NOT_STARTED, S
 NAMES = ("a", "b", "c", "d")
 REPORTS = (PRESENT, FINISHED, WITHDRAWN, LEFT, None, None)
 HERE, DONE, REJOINS, HAS_LEFT, SILENT, LOST = range(6)
-"""How a member stands, as an index of REPORTS. Only a lost one has no heartbeat."""
+"""The situation of a member, as an index into REPORTS. All members but a lost one have a heartbeat."""
 BELOW_2, BELOW_3, BELOW_4 = st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)
 PHASE_INDEXES = st.integers(0, len(PHASES) - 1)
 STANDINGS = st.lists(st.integers(HERE, LOST), min_size=1, max_size=3)
@@ -68,7 +68,7 @@ def worker_ranks_are_dense(counts: list[tuple[bool, int]]) -> None:
 
 @Contract.drawing(asked=BELOW_4, last=BELOW_4)
 def a_requested_rank_comes_before_the_last_one(asked: int, last: int, is_recent: bool) -> None:
-    """Node d asks for a rank and node c had one. Of the others, the store's host comes first."""
+    """Node d asks for a rank, and node c had a rank in the last round. Of the others, the store's host comes first."""
     known = Record(round_id="last" if is_recent else "older")
     offers = [offer("a"), offer("b", hosts_store=True), offer("c", known=known, last_rank=last)]
     names = [it.member.node for it in ranks.order_nodes([*offers, offer("d", node_rank=asked)], "last")]
@@ -117,7 +117,10 @@ def records_survive_their_text(number: int, missing: list[int], is_full: bool) -
 
 @Contract.drawing(words=st.lists(st.tuples(BELOW_2, BELOW_2, BELOW_3), min_size=1, max_size=2))
 def only_the_same_job_may_exit_idle(words: list[tuple[int, int, int]], late: bool, done: bool) -> None:
-    """Each word is given for two members and for this node. Only where the members differ, this node may differ too."""
+    """Each tuple has one word of the command lines of two members and of this node.
+
+    This node belongs to the same job if its words differ only in places where the members' words differ, too.
+    """
     first, second, mine = (Launch("r", tuple(NAMES[word[n]] for word in words)) for n in range(3))
     launches = identity.merge_launches([first, second])
     why = identity.why_another_job(mine, launches, came_late=late, finished_before=done)
@@ -142,7 +145,7 @@ def a_round_starts_only_when_the_last_is_over(phase: int, standings: list[int], 
 
 
 def decided(phase: int, standings: list[int], max_restarts: int, **seen: bool) -> tuple[Record, node.Action]:
-    """Return the record, and what rank 0 does once it has reported what ``standings`` says of it."""
+    """Return the record and the decision of rank 0, whose own situation is the first of ``standings``."""
     record = Record() if PHASES[phase] == NOT_STARTED else Record("job", "round", 1, PHASES[phase], suspect="a")
     report = REPORTS[standings[0]] or ""
     me = node.Node("a", "round", 0, False, SUCCEEDED if report == FINISHED else RUNNING, report, report == LEFT)
@@ -161,7 +164,7 @@ def success_needs_every_member(phase: int, standings: list[int], grace_over: boo
 
 @Contract.drawing(others=STANDINGS, max_restarts=BELOW_2)
 def only_a_worker_failure_costs_a_restart(others: list[int], max_restarts: int, grace_over: bool) -> None:
-    """It is one if every member has answered the roll call. Without a restart left, it fails the job."""
+    """A failure is a worker's if all members have answered the roll call. It ends a job that has no restart left."""
     _, action = decided(PHASES.index(SUSPECTED), [HERE, *others], max_restarts, grace_over=grace_over)
     have_answered = all(standing in (HERE, DONE) for standing in others)
     assert (action.kind == node.WAIT) == (SILENT in others and not grace_over)
@@ -172,7 +175,7 @@ def only_a_worker_failure_costs_a_restart(others: list[int], max_restarts: int, 
 
 @Contract.drawing(standings=STANDINGS, standbys=BELOW_3, high=st.integers(1, 4))
 def members_keep_their_places(standings: list[int], standbys: int, high: int, replaces: bool) -> None:
-    """Standbys are admitted only to the places that remain, and all are if the next round has room."""
+    """Standbys get only the places that members leave free. If the next round has room, all standbys get one."""
     call = call_of(standings, standbys)
     staying = len(standings) - len(call.missing) - replaces
     if 0 <= staying <= high:

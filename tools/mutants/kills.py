@@ -55,7 +55,7 @@ def record(server: EtcdServer, folder: Path, fault: str | None) -> tuple[str | N
 def implementation_kills(
     server: EtcdServer, folder: Path, names: Sequence[str | None]
 ) -> tuple[list[MutantResult], list[Run]]:
-    """Run the job once with each bug, or with none for None. Return the results, and the first job's traces."""
+    """Run the job with each bug, where None stands for no bug. Return the results, and the first job's traces."""
     jobs = [(name or NONE, *record(server, folder, name)) for name in names]
     judged = iter(judge_runs([run for _, _, runs in jobs for run in runs]))
     kills = [_kill(name, seen or "", [next(judged) for _ in runs]) for name, seen, runs in jobs]

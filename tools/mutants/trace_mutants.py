@@ -208,7 +208,7 @@ TRACE_MUTANTS: dict[str, Mutant] = {
         _asks(etcd.Get, etcd.Done, key="version_counter"),
         lambda item: {"reply": etcd.Done(str(int(item.reply.value or 0) + 1))},
     ),
-    # etcd's reply is wrong. Every run has a refusal to change, because one of its attempts to close comes too late.
+    # etcd's reply is wrong. In each run etcd refuses one attempt to close it, and a mutant can change that reply.
     "success_refused": _changed(joins, lambda _: {"reply": etcd.Failed(etcd.COMPARE_FAILED)}),
     "refusal_granted": _changed(
         _asks(etcd.Create | etcd.Cas, etcd.Failed, key="active_version"),

@@ -151,7 +151,7 @@ def only_the_last_lifetime_of_the_current_round_counts(renewed_s: float | None) 
             assert worker.stdin is not None
             assert worker.stdout is not None
             processes.watch({0: worker.pid}, {})
-            time.sleep(0.03)  # A guard that is wrong gets the chance to strike.
+            time.sleep(0.03)  # This gives a faulty guard the time to kill the worker.
             worker.stdin.write(b".")
             assert worker.stdout.read(1) == b"."
             assert not processes.has_expired
@@ -180,7 +180,7 @@ def a_mark_fits_the_limit_and_differs_from_the_agents_own(highest: int) -> None:
 
 @ProcessContract.drawing(rounds=st.lists(st.integers(1, 2), min_size=8, max_size=12), max_cases=3)
 def the_agent_adopts_orphans_while_any_round_runs(rounds: Sequence[int]) -> None:
-    """Each number begins that round, or ends it if it runs."""
+    """Each item of ``rounds`` starts the round with that number, or ends that round if it is running."""
     for was_subreaper in False, True:
         if was_subreaper:
             tree.adopt_orphans()

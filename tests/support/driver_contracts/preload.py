@@ -127,7 +127,7 @@ def run_worker(words: Sequence[str], spares: Spares | None = None) -> Run:
 
 
 def wait_for_imports() -> None:
-    """These libraries never sleep, so a spare that does is waiting for its round."""
+    """Wait until all warm interpreters sleep. These libraries never do, so the imports are then over."""
     for pid in list_children(os.getpid()):
         while is_alive(pid) and read_file(f"/proc/{pid}/stat").rpartition(") ")[2][0] != "S":
             time.sleep(POLL_INTERVAL_S)

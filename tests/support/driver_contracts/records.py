@@ -61,7 +61,7 @@ DETAILS: dict[str, Callable[[int, int], object]] = {
     "set": lambda value, process: {value * 8, 800} if process % 2 else {800, value * 8},
     "printed set": lambda value, process: _Printed(f"M({{{', '.join([str(value), 'a'][:: process % 2 * 2 - 1])}}})"),
 }
-"""Each one builds an argument with a value, as the process with some number would."""
+"""Each function builds an argument of a launch from a value and from the number of the launching process."""
 
 
 @Contract.drawing(

@@ -20,7 +20,7 @@ AT_EVERY_LINE = """
 import mmap, os, select, signal, sys, time
 from collections import Counter
 import click
-from rallypoint.cli.main import main
+from rallypoint.cli.main import interrupt_on_signals, main
 from rallypoint.testing.processes import child, parallel
 
 is_signalled = mmap.mmap(-1, 1)
@@ -52,6 +52,7 @@ def run(moment, number):
 
 visits = Counter()
 signal.signal(signal.SIGINT, signal.default_int_handler)
+interrupt_on_signals()
 assert run(None, 0) == 0
 sys.settrace(None)
 moments = sorted({(line, visit) for line, count in visits.items() for visit in (1, min(count, 2))})

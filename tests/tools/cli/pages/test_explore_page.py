@@ -339,7 +339,7 @@ def test_a_path_is_replayed_on_a_real_etcd(tmp_path: Path, capsys: pytest.Captur
         ({"model": "crash", "set": [], "path": ["Fly 0"]}, "step 1 cannot be 'Fly 0'"),
         ({"model": "crash", "set": ["N=x"], "path": []}, "a whole number"),
         ({"model": "nowhere", "set": [], "path": []}, "nowhere"),
-        ({"model": "crash", "path": []}, "not a schedule"),
+        ({"model": "crash", "path": []}, "set: this field is missing"),
         ({"model": CONFIG, "set": [], "path": ["InitCounter 0"]}, "only our own nodes"),
     ],
 )
