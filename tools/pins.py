@@ -29,22 +29,26 @@ def pinned(entry: str, config: Config) -> str:
         raise ValueError(f"{want.property} is not violated")
     steps = len(found.runs[want.property]) if want.property is not None else 0
     numbers = {**found.sizes, "steps": steps}
+    if want.states and want.states / 2 <= found.states <= want.states * 2:
+        numbers["states"] = want.states  # Where a search meets a violation depends on the order of the model's moves.
     return NUMBERS.sub(lambda match: f"{match[1]} = {numbers[match[1]]}", _with_places(entry, config))
 
 
 def _with_places(entry: str, config: Config) -> str:
-    """Add zeros for the numbers that an entry lacks. A run that violates liveness has none: TLC finds another one."""
-    if not _lacks_numbers(config):
-        return entry
+    """Add zeros for the numbers that an entry lacks."""
     if config.expected.property is not None:
-        return re.sub(r"(?m)^(expected = \{.*?) *\}", r"\1, steps = 0 }", entry)
-    return re.sub(r"(?m)^expected = .*", r"\g<0>\ncounts = { states = 0, edges = 0, depth = 0 }", entry)
+        zeros = "".join(f", {name} = 0" for name in _lacking(config))
+        return re.sub(r"(?m)^(expected = \{.*?) *\}", rf"\1{zeros} }}", entry)
+    counts = r"\g<0>\ncounts = { states = 0, edges = 0, depth = 0 }"
+    return re.sub(r"(?m)^expected = .*", counts, entry) if _lacking(config) else entry
 
 
-def _lacks_numbers(config: Config) -> bool:
-    if config.expected.property is None:
-        return config.counts == Counts()
-    return config.expected.steps is None and not config.properties
+def _lacking(config: Config) -> list[str]:
+    """Return the numbers that an entry lacks. A run that violates liveness has no steps: TLC finds another one."""
+    want = config.expected
+    if want.property is None:
+        return ["counts"] * (config.counts == Counts())
+    return ["steps"] * (want.steps is None and not config.properties) + ["states"] * (want.states is None)
 
 
 def renewed(path: Path, names: Sequence[str] = (), *, long: bool = True) -> tuple[str, int]:
@@ -59,7 +63,7 @@ def renewed(path: Path, names: Sequence[str] = (), *, long: bool = True) -> tupl
         config = configs[re.findall(r'(?m)^name = "(.*)"', entry)[0]]
         if (names and config.name not in names) or spaces.left_to_tlc(config):
             continue
-        if config.time == "long" and not long and not _lacks_numbers(config):
+        if config.time == "long" and not long and not _lacking(config):
             left_out += 1
             continue
         try:
@@ -67,7 +71,7 @@ def renewed(path: Path, names: Sequence[str] = (), *, long: bool = True) -> tupl
         except ValueError as error:
             wrong += 1
             print(f"{config.name}: {error}; mend the protocol, or `expected` in {path.name}", file=sys.stderr)
-        has_changed |= entries[number] != entry and not _lacks_numbers(config)
+        has_changed |= entries[number] != entry and not _lacking(config)
     if has_changed and left_out:
         todo = "`python -m tools.generate --long` renews them"
         print(f"The numbers of {left_out} long configurations may have changed, too: {todo}.", file=sys.stderr)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
+from rallypoint.cli.shared import spaces
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import declarations
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS
@@ -173,4 +175,11 @@ def test_a_new_configuration_gets_its_numbers(name, numbers, tmp_path: Path):
     start = text.index(numbers, text.index(f'name = "{name}"\n'))
     end = text.index("}", start) + (1 if "counts" in numbers else -1)
     (tmp_path / "manifest.toml").write_text(text[:start] + text[end:])
-    assert pins.renewed(tmp_path / "manifest.toml", [name]) == (text, 0)
+    renewed, wrong_verdicts = pins.renewed(tmp_path / "manifest.toml", [name])
+    rough_size = re.compile(r"(?<=, states = )\d+(?= \})")
+    assert (rough_size.sub("", renewed), wrong_verdicts) == (rough_size.sub("", text), 0)
+
+
+def test_the_manifests_know_the_size_of_each_search():
+    searched = (config for config in load_manifest() if not spaces.left_to_tlc(config))
+    assert [config.name for config in searched if not (config.counts.states or config.expected.states)] == []

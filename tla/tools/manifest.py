@@ -14,7 +14,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     refines = "ImplementsOther"        # optional: a refinement that TLC checks, too; the model checks the rest
     specification = "Spec"             # optional, as are symmetry, view, constraint (names) and deadlock = true
     model_values = { Workers = ["w1", "w2"], Nobody = "Nobody" }                 # optional
-    expected = { verdict = "violated", property = "RankUnique", steps = 17 }     # or { verdict = "holds" }
+    expected = { verdict = "violated", property = "RankUnique", steps = 17, states = 950 }   # or { verdict = "holds" }
     counts = { states = 1201, edges = 4096, depth = 23 }                         # each optional
 
 ``[defaults]`` may hold any of these keys except name; an entry's own key wins, and constants are merged by name.
@@ -74,6 +74,8 @@ class Expected:
     verdict: Literal["holds", "violated"]
     property: str | None = None
     steps: int | None = None
+    states: int | None = field(default=None, compare=False)
+    """About how many states the model visits until it finds the violation. It only limits and orders the searches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,8 +320,8 @@ def _nonsense(config: Config) -> Iterator[str]:
         yield "nothing to check: no invariant, no property"
     if want.verdict == "violated" and want.property not in [*checked, TEMPORAL]:
         yield f"expected to violate {want.property!r}, which it does not check"
-    if want.verdict == "holds" and (want.property is not None or want.steps is not None):
-        yield "expected to hold, yet with a property or steps of a violation"
+    if want.verdict == "holds" and (want.property, want.steps, want.states) != (None, None, None):
+        yield "expected to hold, yet with a property, steps or states of a violation"
     for name, value in config.constants.items():
         try:
             _constant(value)

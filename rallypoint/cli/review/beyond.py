@@ -13,7 +13,6 @@ from rallypoint.cli.review.results import Results
 from rallypoint.cli.shared import sampling, spaces
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import NOT_CHECKED
-from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools.manifest import Config, Counts
 
 WALKS, LIVENESS, CONSTANTS = "random walks", "liveness", "new constants"
@@ -35,9 +34,9 @@ class NewConstant:
         return [config for config in holding if config.constants.get(self.name, self.default) != self.default]
 
 
-def find_new_constants(impacts: Sequence[Impact], old_manifest: Sequence[Config]) -> Iterator[NewConstant]:
+def find_new_constants(impacts: Sequence[Impact]) -> Iterator[NewConstant]:
     for impact in impacts:
-        old = {name for it in old_manifest if of_module(it.module) == impact.protocol for name in it.constants}
+        old = {name for config in impact.old_configs for name in config.constants}
         today = {name for config in impact.configs for name in config.constants}
         for name, default in impact.protocol.twin.CONSTANTS.defaults().items():
             if name in today - old:
@@ -84,7 +83,7 @@ def check_constant(constant: NewConstant, results: Results, on_progress: Callabl
         todo = f"add a configuration that must hold with another value than {constant.default}"
         detail = f"TLA+ and the model are compared only at its default; {todo}"
         results.add(Row(CONSTANTS, name, "", NOT_CHECKED, detail=detail, subject=protocol.title))
-    if protocol.twin.CONSTANTS.places()[name].startswith("Budget."):
+    if name in constant.impact.budgets:
         return
     for config in _derived_configs(constant):
         on_progress(f"{protocol.title}: searching {config.name}")

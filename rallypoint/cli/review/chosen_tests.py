@@ -53,7 +53,7 @@ def choose_tests(
         protocols: Their stateful tests run on the simulator, with a few examples.
         everything: Whether the tests of CI run, too, and the slow ones among ``edited``.
     """
-    existing = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
+    existing = _test_files()
     changed_files = [file for file in existing if file in files]
     importing = list(_importing_files(changes, existing))
     executing = executing_files(changes, calls)
@@ -72,6 +72,17 @@ def choose_tests(
         *rest[1:],
     ]
     return [batch for batch in batches if batch.tests]
+
+
+def spare_batches(calls: CallMap, chosen: Iterable[Batch]) -> list[Batch]:
+    """Return all other quick tests if the record is out of date, because any of them may execute a change by now."""
+    others = set(_test_files() if calls.outdated else ()).difference(*(batch.tests for batch in chosen))
+    edited_first = sorted(others, key=lambda file: (file in calls.tests and file not in calls.outdated, file))
+    return [Batch(files, QUICK, is_spare=True) for files in divide(edited_first)]
+
+
+def _test_files() -> list[str]:
+    return sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
 
 
 def executing_files(changes: Iterable[Change], calls: CallMap) -> list[str]:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.review import beyond, requirements
 from rallypoint.cli.review.cautions import MAX_NAMES_SHOWN, list_some
-from rallypoint.cli.review.document import Block, Bullets, Heading
-from rallypoint.cli.review.impact import rewording
+from rallypoint.cli.review.document import Block, Bullets, Heading, run_table
 from rallypoint.cli.review.lines import format_ranges
+from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla.tools.manifest import Config
 
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 
 def decision_blocks(review: ChangeReview) -> Iterator[Block]:
+    yield from _promise_blocks(review.results)
+    if resized := list(_describe_sizes(review)):
+        yield from (Heading("Changed numbers of states"), Bullets(resized))
     if review.edited_clauses:
         yield Heading("New and reworded clauses")
         yield Bullets([_describe_clause(edited, review) for edited in review.edited_clauses])
@@ -29,9 +32,42 @@ def decision_blocks(review: ChangeReview) -> Iterator[Block]:
     ]
     if checked:
         yield from (Heading("Properties, configurations and constants"), Bullets(checked))
-    shown = {rewording(it.before, it.clause) for it in review.edited_clauses if it.before}
-    if warnings := [warning for warning in review.warnings if warning not in shown]:
-        yield from (Heading("Warnings"), Bullets(warnings))
+    if review.warnings:
+        yield from (Heading("Warnings"), Bullets(review.warnings))
+
+
+def _promise_blocks(results: Results) -> Iterator[Block]:
+    if not results.weakenings:
+        return
+    yield Heading("Weaker promises")
+    yield Bullets(
+        [f"`{it.name}`{' (accepted)' * (it.name in results.accepted)}: {it.reason}." for it in results.weakenings]
+    )
+    if names := dict.fromkeys(it.name for it in results.weakenings if it.name not in results.accepted):
+        yield f"If that is intended, review again with `{' '.join(f'--accept {name}' for name in names)}`."
+    for weakening in results.weakenings:
+        if weakening.run is not None:
+            yield from (f"This run breaks the base revision's `{weakening.name}`:", run_table(weakening.run))
+
+
+def _describe_sizes(review: ChangeReview) -> Iterator[str]:
+    """Yield a line for each protocol with a resized graph. Today's numbers come from a search, or else the manifest."""
+    for impact in review.impacts:
+        old, resized, unsearched = {config.name: config.counts for config in impact.old_configs}, [], 0
+        for config in impact.configs:
+            before, found = old.get(config.name), review.results.searches.get(config.name)
+            after = found if found and found.complete and not config.expected.property else config.counts
+            if not (before and before.states and before.edges and after.states and after.edges):
+                continue
+            if before.states != after.states:
+                resized.append(f"`{config.name}` {before.states:,} -> {after.states:,}")
+            elif before.edges != after.edges:
+                resized.append(f"`{config.name}` {before.edges:,} -> {after.edges:,} edges")
+            elif after is not found:
+                unsearched += 1
+        if resized:
+            others = f" The numbers of {unsearched} others come only from the manifest." if unsearched else ""
+            yield f"{impact.protocol.title}: {'; '.join(resized)}.{others}"
 
 
 def _worst(rows: Sequence[Row]) -> str:
@@ -41,7 +77,7 @@ def _worst(rows: Sequence[Row]) -> str:
 
 def _describe_clause(edited: requirements.EditedClause, review: ChangeReview) -> str:
     clause, before = edited.clause, edited.before
-    row = next(row for row in review.results.rows if (row.part, row.what) == (requirements.KIND, clause.id))
+    row = review.results.of_clauses[clause.id]
     lines = [f"{clause.id} ({'reworded' if before else 'new'}): {clause.statement}"]
     if before and before.statement != clause.statement:
         lines.append(f"Before: {before.statement}")
@@ -58,17 +94,16 @@ def _describe_clause(edited: requirements.EditedClause, review: ChangeReview) ->
 
 def _describe_properties(review: ChangeReview) -> Iterator[str]:
     for impact in review.impacts:
-        rows = [
-            it for it in review.results.rows if (it.part, it.subject) == (requirements.VACUITY, impact.protocol.title)
-        ]
+        row = review.results.of_premises.get(impact.protocol)
         reached = {HOLDS: "Each case of their premises is reached", VIOLATED: "A property holds vacuously"}
         names = [f"`{name}` ({'new' if name in impact.new_properties else 'changed'})" for name in impact.properties]
+        premises = reached.get(row.verdict if row else NOT_CHECKED, "Their premises are not checked")
         if names:
-            yield f"Properties: {', '.join(names)}. {reached.get(_worst(rows), 'Their premises are not checked')}."
+            yield f"Properties: {', '.join(names)}. {premises}."
 
 
 def _describe_config(config: Config, review: ChangeReview) -> str:
-    verdict = _worst([row for row in review.results.rows if row.what == config.name])
+    verdict = _worst(review.results.of_configs[config.name])
     wanted = config.expected.property
     if verdict == HOLDS and wanted:
         verdict = f"violates `{wanted}`, as it must"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from rich.console import Console
@@ -51,6 +51,11 @@ class SideBySide:
 
 Block = str | Heading | Bullets | Table | Listing | SideBySide
 """A string is a paragraph."""
+
+
+def run_table(steps: Sequence[Mapping[str, object]]) -> Block:
+    """Show a run whose steps have the same keys. A run without steps is its first state."""
+    return Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
 
 
 def to_markdown(blocks: Iterable[Block]) -> str:

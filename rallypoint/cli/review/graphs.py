@@ -24,16 +24,14 @@ from rallypoint.spec.results import find_uncompared
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.output import TlcResult
-from rallypoint.tla.tools.tlc import Job, state_graphs
+from rallypoint.tla.tools.tlc import state_graphs
 
 COMPARISON = "TLC = model"
 MAX_TINY_STATES = 500  # Searches of this size together take about as long as a start of pytest.
 MAX_SMALL_STATES = 6_000
-MAX_UNKNOWN_STATES = 100_000
 MAX_CUT_OFF_SEARCHES = 3
 MAX_FIRST_PER_REASON = 3
 TLC_START_STATES = 1_500  # A start of TLC takes as long as comparing a graph of about this size.
-SMALL_TLC_TIMEOUT_S = 120.0
 AFTER_FAILURE = "it runs once the failures are corrected"
 
 # --- the model --------------------------------------------------------------------------------------------------------
@@ -55,7 +53,7 @@ def search_models(
             on_progress(f"{plan.title}: searching {config.name}")
             _search(plan, config, results)
         elif not only_tiny:
-            results.skip(plan.title, "model", config.name, reason)
+            results.skip(plan.title, "model", config, reason)
 
 
 def _why_not_search(plan: Plan, config: Config, results: Results) -> str:
@@ -76,9 +74,7 @@ def _is_cut_off(found: Found) -> bool:
 
 
 def _limit(config: Config) -> int:
-    if size(config):
-        return MAX_GROWTH * max(size(config), MAX_TINY_STATES)
-    return spaces.MAX_STATES if config.time == "long" else MAX_UNKNOWN_STATES
+    return MAX_GROWTH * max(size(config), MAX_TINY_STATES) if size(config) else spaces.MAX_STATES
 
 
 def _search(plan: Plan, config: Config, results: Results) -> None:
@@ -94,9 +90,8 @@ def _search(plan: Plan, config: Config, results: Results) -> None:
         if size(config):
             row.detail = f"more than {limit:,} states where {size(config):,} are expected"
         else:
-            todo = f"`rallypoint explore {config.name}` searches further"
-            row.verdict, row.detail = NOT_CHECKED, f"no violation within {limit:,} states; {todo}"
-    results.add(row)
+            row.verdict, row.detail = NOT_CHECKED, f"no violation within {limit:,} states"
+    results.add(row, config)
     if found and found.runs and not config.expected.property:
         results.counterexamples.append(found)
 
@@ -135,9 +130,9 @@ def compare_rest(plan: Plan, configs: Sequence[Config], results: Results, on_pro
                 break
     for config in waiting:
         for kind in ("TLC", COMPARISON) if _has_graph(config) else ("TLC",):
-            results.skip(plan.title, kind, config.name, AFTER_FAILURE)
+            results.skip(plan.title, kind, config, AFTER_FAILURE)
     for config in plan.too_long:
-        results.skip(plan.title, "TLC", config.name, "its entry has changed, but it is long; add `--all`")
+        results.skip(plan.title, "TLC", config, "its entry has changed, but it is long; add `--all`")
     if plan.long:
         names = ", ".join(f"`{config.name}`" for config in plan.long)
         results.left_out.append(f"{plan.title}: only `--all` runs the configurations that are marked long: {names}.")
@@ -165,10 +160,13 @@ def _graph_size(graph: Graph) -> tuple[int, int]:
 
 def _choose_first(plan: Plan, searches: Mapping[str, Found | None]) -> list[Config]:
     """Return the crowded configurations, a few that the change is about, and enough to take every action once."""
-    small = [config for config in plan.for_tlc if size(config) <= MAX_SMALL_STATES and config not in plan.crowded]
-    found = {config.name: it for config in small if _has_graph(config) and (it := searches.get(config.name))}
+    affordable = [it for it in plan.for_tlc if size(it) <= MAX_GRAPH_STATES and it not in plan.crowded]
+    small = [config for config in affordable if size(config) <= MAX_SMALL_STATES]
+    found = {config.name: it for config in affordable if _has_graph(config) and (it := searches.get(config.name))}
     holding = [config for config in small if config.name in found]
-    resized = [it for it in holding if it.name in plan.old and found[it.name].edges != plan.old[it.name].counts.edges]
+    known = (config for config in affordable if config.name in found and config.name in plan.old)
+    resized = [config for config in known if found[config.name].edges != plan.old[config.name].counts.edges]
+    resized = [config for config in resized if config in small] or resized[:1]
     must_fail = [config for config in small if config.expected.property in plan.impact.properties]
     new = [config for config in small if config.name not in plan.old]
     chosen = [config for group in (resized, must_fail, new) for config in group[:MAX_FIRST_PER_REASON]]
@@ -193,25 +191,19 @@ def _cover_actions(configs: Sequence[Config], searches: Mapping[str, Found], cho
     return cover
 
 
-def _job(config: Config, *, checking: bool = True) -> Job:
-    job = config.job(checking=checking)
-    is_small = config.time != "long" and size(config) <= MAX_SMALL_STATES
-    return replace(job, timeout_s=SMALL_TLC_TIMEOUT_S) if is_small else job
-
-
 def _run_tlc(
     plan: Plan, configs: Sequence[Config], results: Results, on_progress: Callable[[str], None]
 ) -> Iterator[tuple[Config, tuple[Graph | None, Graph | None]]]:
     """Add the rows of each configuration as soon as TLC has ended, and yield it with TLC's graph and the model's."""
     wanted = [_has_graph(config) and size(config) <= MAX_GRAPH_STATES for config in configs]
-    runs = state_graphs(list(map(_job, configs)), os.cpu_count() or 1, wanted)
+    runs = state_graphs([config.job() for config in configs], os.cpu_count() or 1, wanted)
     for done, (index, result, of_tlc) in enumerate(runs, 1):
         on_progress(f"{plan.title}: TLC has checked {done} of {len(configs)} configurations")
         config, surprises = configs[index], configs[index].surprises(result)
         verdict = HARNESS_FAILED if result.verdict == HARNESS_FAILED else VIOLATED if surprises else HOLDS
         if result.verdict in (HOLDS, VIOLATED):
             results.tlc_runs.append(config)
-        results.add(Row("TLC", config.name, "", verdict, result.seconds, "; ".join(surprises), plan.title))
+        results.add(Row("TLC", config.name, "", verdict, result.seconds, "; ".join(surprises), plan.title), config)
         of_model = _compare_sides(plan, config, result, of_tlc, results) if _has_graph(config) else None
         yield config, (of_tlc, of_model)
 
@@ -222,7 +214,7 @@ def _compare_sides(
     """Add the row that says whether the model and the specification have the same graph, and return the model's."""
     found, of_model = results.searches.get(config.name), None
     if not (found and found.complete):
-        results.skip(plan.title, COMPARISON, config.name, "the model gave no complete graph")
+        results.skip(plan.title, COMPARISON, config, "the model gave no complete graph")
         return None
     with checking(plan.title, COMPARISON, config.name) as row, results.execution.measure():
         if size(config) <= MAX_GRAPH_STATES:
@@ -233,15 +225,15 @@ def _compare_sides(
             if result.verdict == HOLDS and (result.states, result.edges) != (found.states, found.edges):
                 row.detail = f"TLC has {result.states:,} states and {result.edges:,} edges, unlike the model"
     if row.verdict == HOLDS and result.verdict != HOLDS:
-        results.skip(plan.title, COMPARISON, config.name, "TLC gave no complete graph")
+        results.skip(plan.title, COMPARISON, config, "TLC gave no complete graph")
     else:
-        results.add(row)
+        results.add(row, config)
     return of_model
 
 
 def _old_graphs(plan: Plan, configs: Sequence[Config], results: Results) -> dict[str, Graph | None]:
     graphs = {}
-    for index, result, graph in state_graphs([_job(it, checking=False) for it in configs], os.cpu_count() or 1):
+    for index, result, graph in state_graphs([it.job(checking=False) for it in configs], os.cpu_count() or 1):
         graphs[configs[index].name] = graph
         if graph is None:
             results.skip(plan.title, "old graph", configs[index].name, f"TLC gave none ({result.reason})")

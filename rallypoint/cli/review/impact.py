@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 
 from rallypoint.cli.review.cautions import list_some
 from rallypoint.cli.review.changes import Change
+from rallypoint.cli.review.formulas import closure, has_other_fairness, module_of
 from rallypoint.cli.review.pairs import pairing, twins_of
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
@@ -18,7 +19,7 @@ from rallypoint.spec.protocols import MODELLED, STORE, Protocol, of_module
 from rallypoint.spec.sources import ROOT, module_files, protocol_files
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.graph import RESULTS
-from rallypoint.tla.tools.manifest import Config, Counts
+from rallypoint.tla.tools.manifest import Config
 
 PROOF_ROOTS = (
     "Given",
@@ -50,24 +51,46 @@ class Impact:
     """The changes of the TLA+ modules that its configurations use."""
     new_configs: Sequence[Config]
     """The configurations whose entries in the manifest are new or have changed."""
-    new_properties: frozenset[str] = frozenset()
-    """The properties that no configuration has checked before."""
+    old_configs: Sequence[Config]
+    """All its configurations in the base revision."""
+
+    @property
+    def spec_dir(self) -> Path:
+        return next((config.spec_dir for config in self.configs), SPEC_DIR)
+
+    @property
+    def new_properties(self) -> frozenset[str]:
+        """The properties that no configuration has checked before."""
+        return checked_by(self.configs) - checked_by(self.old_configs)
+
+    @cached_property
+    def budgets(self) -> list[str]:
+        """The constants that limit faults and choices."""
+        return [name for name, place in self.protocol.twin.CONSTANTS.places().items() if place.startswith("Budget.")]
 
     @property
     def changes_tla_steps(self) -> bool:
         """Can the state graphs of the specification have changed?"""
         return any(_affects_steps(change, self.configs) for change in self.tla)
 
+    @cached_property
+    def changed_formulas(self) -> set[str]:
+        return {name for change in self.tla for name in self.properties_changed_by(change)}
+
+    @cached_property
+    def changed_predicates(self) -> set[str]:
+        return {name for change in self.python for name in self.properties_changed_by(change)}
+
     @property
     def properties(self) -> list[str]:
         """The properties whose own formula or predicate has changed."""
-        return sorted({name for change in (*self.python, *self.tla) for name in self.properties_changed_by(change)})
+        return sorted(self.changed_formulas | self.changed_predicates)
 
     def properties_changed_by(self, change: Change) -> set[str]:
-        names = _checked(self.configs)
+        names = checked_by(self.configs)
         if change.is_tla and not _affects_steps(change, self.configs):
             modules = {config.module for config in self.configs}
-            return {name for name in names if any(change.name in _tla_uses(module, name) for module in modules)}
+            return {name for name in names if any(_is_used(change, module, [name]) for module in modules)}
         if change.file.startswith("spec/"):
             uses = {name: _predicate_uses(name, self.protocol) for name in names}
             in_table = set(re.findall(r'"(\w+)"', "\n".join(re.findall(r"^[+-].*", change.diff(), re.M))))
@@ -85,13 +108,13 @@ def find_impacts(changes: Sequence[Change], manifest: Sequence[Config], old: Seq
         python = [change for change in changes if not change.is_tla and change.file in protocol_files(protocol)]
         tla = [change for change in changes if change.file in modules]
         new_configs = [config for config in configs if _entry(config) != old_entries.get(config.name)]
-        if python or tla or new_configs:
-            new_properties = _checked(configs) - _checked(it for it in old if of_module(it.module) == protocol)
-            impacts.append(Impact(protocol, configs, python, tla, new_configs, new_properties))
+        old_configs = [config for config in old if of_module(config.module) == protocol]
+        if python or tla or new_configs or len(old_configs) > len(configs):
+            impacts.append(Impact(protocol, configs, python, tla, new_configs, old_configs))
     return impacts
 
 
-def _checked(configs: Iterable[Config]) -> frozenset[str]:
+def checked_by(configs: Iterable[Config]) -> frozenset[str]:
     return frozenset(name for config in configs for name in (*config.invariants, *config.tlc_properties))
 
 
@@ -119,12 +142,6 @@ def _used_by(roots: Iterable[Definition], known: Sequence[Definition]) -> list[D
 
 def _short_name(name: str) -> str:
     return name.rpartition(".")[2]
-
-
-@cache
-def _tla_uses(module: str, name: str) -> frozenset[str]:
-    known = [definition for file in module_files(module) for definition in definitions_in(file).values()]
-    return frozenset(used.name for used in _used_by((root for root in known if root.name == name), known))
 
 
 @cache
@@ -160,7 +177,8 @@ def is_used_by_trace(module: str, change: Change) -> bool:
 def _is_used(change: Change, module: str, roots: Iterable[str]) -> bool:
     if change.file not in module_files(module):
         return False
-    return change.name == REST or any(change.name in _tla_uses(module, root) for root in roots)
+    used = (it for root in roots for it in closure(SPEC_DIR, module, root))
+    return change.name == REST or any((module_of(it), it.name) == (Path(change.file).stem, change.name) for it in used)
 
 
 # --- clauses and twins ------------------------------------------------------------------------------------------------
@@ -201,22 +219,18 @@ def _names(clause: Clause, definition: Definition) -> bool:
     return any(f"{definition.file}:{name}" in references for name in (definition.name, definition.name.split(".")[0]))
 
 
-def twin_of(definition: Definition) -> Definition | None:
-    """Return the first twin of a definition: ``IsBroken`` for ``is_broken``, and the reverse."""
-    return next(iter(twins_of(definition)), None)
-
-
 # --- warnings ---------------------------------------------------------------------------------------------------------
 
 
 def protocol_warnings(impact: Impact) -> Iterator[str]:
     title = impact.protocol.title
     for name in (name for name in impact.properties if name not in impact.new_properties):
-        in_python, in_tla = (
-            any(name in impact.properties_changed_by(change) for change in side) for side in (impact.python, impact.tla)
-        )
+        in_python, in_tla = name in impact.changed_predicates, name in impact.changed_formulas
         where = "in Python and in TLA+" if in_python and in_tla else f"only in {'TLA+' if in_tla else 'Python'}"
         yield f"{title}: the property `{name}` has changed, {where}. Make sure that it has not become weaker."
+    today = {config.name: config for config in impact.configs}
+    if any(has_other_fairness(old, today[old.name]) for old in impact.old_configs if old.name in today):
+        yield f"{title}: the fairness has changed. Make sure that it does not assume more than real nodes do."
     folders = (f"{impact.protocol.model_folder}/", *(["model/register/"] if impact.protocol == STORE else []))
     changes_model = any(change.file.startswith(folders) for change in impact.python)
     if changes_model and not impact.changes_tla_steps:
@@ -226,45 +240,6 @@ def protocol_warnings(impact: Impact) -> Iterator[str]:
     yield from (f"{title}: {sentence}" for sentence in pairing(impact.protocol).unknown_names())
 
 
-def manifest_warnings(old: Sequence[Config], new: Sequence[Config]) -> Iterator[str]:
-    """Yield each way in which the manifest checks less than before, or expects another verdict."""
-    today = {config.name: config for config in new}
-    new_rules = _rules(new) - _rules(old)
-    names: dict[str, list[str]] = {}
-    for config in old:
-        for difference in _differences(config, today.get(config.name), new_rules):
-            names.setdefault(difference, []).append(config.name)
-    for difference, configs in names.items():
-        yield f"{difference}: {list_some(configs)}."
-
-
-def _rules(configs: Iterable[Config]) -> set[str]:
-    return {rule for config in configs for rule in config.constants.get("Rules", ())}
-
-
-def _differences(old: Config, new: Config | None, new_rules: set[str]) -> Iterator[str]:
-    if new is None:
-        yield "Removed from the manifest"
-        return
-    for name in sorted({*old.invariants, *old.tlc_properties} - {*new.invariants, *new.tlc_properties}):
-        yield f"`{name}` is no longer checked in"
-    if old.expected.property != new.expected.property:
-        yield "The manifest expects another verdict for"
-    for name in sorted((old.constants.keys() & new.constants.keys()) - {"Rules"}):
-        if old.constants[name] != new.constants[name]:
-            yield f"`{name}` was {old.constants[name]}, and is now {new.constants[name]}, in"
-    for rule in sorted(((_rules([old]) ^ _rules([new])) | ({*old.without} ^ {*new.without})) - new_rules):
-        yield f"The rule `{rule}` was switched on or off in"
-    if old.specification != new.specification:
-        yield f"The specification is now `{new.specification}` in"
-    if (old.constraint, old.view) != (new.constraint, new.view):
-        yield "Another constraint or view limits the search of"
-    if new.time == "long" and old.time != "long":
-        yield "No longer run by CI"
-    if new.counts == Counts() != old.counts:
-        yield "The number of states is no longer compared in"
-
-
 def clause_warnings(old: Sequence[Clause], new: Sequence[Clause]) -> Iterator[str]:
     today = {clause.id: clause for clause in new}
     for before in old:
@@ -272,13 +247,7 @@ def clause_warnings(old: Sequence[Clause], new: Sequence[Clause]) -> Iterator[st
         if after is None:
             yield f"The clause {before.id} was removed. It said: {before.statement}"
             continue
-        if after.statement != before.statement:
-            yield rewording(before, after)
         for name in sorted(set(before.properties) - set(after.properties)):
             yield f"The clause {before.id} no longer asks for `{name}`."
         if dropped := sorted({*before.tests, *before.code} - {*after.tests, *after.code}):
             yield f"The clause {before.id} no longer names {list_some(dropped)}."
-
-
-def rewording(before: Clause, after: Clause) -> str:
-    return f'The clause {before.id} said "{before.statement}" It now says "{after.statement}"'

@@ -49,6 +49,13 @@ LAST = ROOT / ".venv"
     help="With --since, also run the long configurations and tests that the change concerns. This can take an hour.",
 )
 @click.option(
+    "--accept",
+    "accepted",
+    multiple=True,
+    metavar="NAME",
+    help="With --since, accept that this promise of the revision becomes weaker. The report gives the names.",
+)
+@click.option(
     "--code", metavar="TEXT", help="Only clauses that name code or tests with this text, such as worker.reenter."
 )
 @click.option(
@@ -70,6 +77,7 @@ def command(
     ids: tuple[str, ...],
     revision: str | None,
     everything: bool,
+    accepted: tuple[str, ...],
     code: str | None,
     results: Path | None,
     searches: Path | None,
@@ -85,17 +93,18 @@ def command(
 
     With --since, show the new requirements, the changed decisions beside their TLA+ definitions, and how the state
     graphs differ. The quick tests that execute the changed code run. A changed protocol is searched and compared with
-    its specification, and its proof, random walks and a trace validation run. The first failure ends the review. The
-    exit code is then 1 unless every check has run and holds, and these checks have executed every changed line.
+    its specification, and its proof, random walks and a trace validation run. It must also keep the promises of the
+    revision. The first failure ends the review. The exit code is then 1 unless every check has run and holds, and these
+    checks have executed every changed line.
     """
     if revision is not None:
         if ids or code is not None or results or searches or fail_on_gaps:
             raise click.UsageError(
-                "--since chooses its own clauses and checks: it takes only --all, --markdown, --json"
+                "--since chooses its own clauses and checks: it takes only --all, --accept, --markdown, --json"
             )
-        return _review_change(revision, markdown, json_file, everything=everything)
-    if everything:
-        raise click.UsageError("--all needs --since")
+        return _review_change(revision, markdown, json_file, accepted, everything=everything)
+    if everything or accepted:
+        raise click.UsageError(f"{'--all' if everything else '--accept'} needs --since")
     chosen = _chosen(clauses.load_clauses(), ids, code)
     console, manifest = wide_console(), load_manifest()
     results, searches = results or _last("tests.xml"), searches or _last("explored.json")
@@ -125,7 +134,9 @@ def command(
     return 1 if lost or (fail_on_gaps and gaps) else 0
 
 
-def _review_change(revision: str, markdown: Path | None, json_file: Path | None, *, everything: bool) -> int:
+def _review_change(
+    revision: str, markdown: Path | None, json_file: Path | None, accepted: Sequence[str], *, everything: bool
+) -> int:
     try:  # The change may have broken any of these modules.
         for protocol in MODELLED:
             protocol.load()
@@ -138,7 +149,7 @@ def _review_change(revision: str, markdown: Path | None, json_file: Path | None,
         console.print(coloured(row.verdict, report.describe_failure(row)), soft_wrap=True)
 
     with activity("reading the changes") as show:
-        reviewed = since.review_since(revision, show, print_failure, everything=everything)
+        reviewed = since.review_since(revision, show, print_failure, everything=everything, accepted=accepted)
     blocks = list(report.to_blocks(reviewed))
     document.print_blocks(console, blocks)
     console.print(report.summary(reviewed), style="bold green" if reviewed.holds else "bold red")

@@ -11,7 +11,7 @@ The crowded configurations come from the protocol's first one, with ``Min`` 1 an
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 
 from rallypoint.cli.check.formal import is_refinement
 from rallypoint.cli.review.changes import Change
@@ -50,13 +50,13 @@ class Plan:
 
 
 def size(config: Config) -> int:
-    """Return the manifest's number of states, or 0. A search that stops at a violation has none."""
-    return config.counts.states or 0
+    """Return how many states a search visits according to the manifest, or 0 if it does not say."""
+    return config.counts.states or config.expected.states or 0
 
 
-def make_plan(impact: Impact, old_manifest: Sequence[Config], *, everything: bool = False) -> Plan:
+def make_plan(impact: Impact, *, everything: bool = False) -> Plan:
     """Return the plan for one protocol. With ``everything``, both sides check each touched configuration."""
-    old = {config.name: config for config in old_manifest}
+    old = {config.name: config for config in impact.old_configs}
     touched = [config for config in impact.configs if _is_touched(config, impact)]
     usual = [config for config in touched if config.time != "long" and not config.expected.property]
     tried = {edit for config in usual for edit in _edits(config, old.get(config.name))}
@@ -143,7 +143,7 @@ def _crowded(impact: Impact, old: Mapping[str, Config]) -> list[Config]:
         has_three = any(config.constants["N"] > PLACES and config.time != "long" for config in plain)
         return [] if has_three else [_with_numbers(smallest, {"N": PLACES + 1}, smallest.invariants)]
     invariants = [name for name in plain[0].invariants if name in impact.protocol.properties.INVARIANTS]
-    crowd = {"N": PLACES + 1, "Max": PLACES, **dict.fromkeys(_budgets(impact), 0)}
+    crowd = {"N": PLACES + 1, "Max": PLACES, **dict.fromkeys(impact.budgets, 0)}
     found = [_with_numbers(plain[0], {**crowd, "Min": low}, invariants) for low in range(PLACES, 0, -1)]
     for config in plain:
         if config.name not in old and config.constants["Max"] == PLACES:
@@ -156,12 +156,6 @@ def _is_plain(config: Config, impact: Impact) -> bool:
     """Does this configuration check invariants that must hold, under all rules of the protocol's own module?"""
     is_variant = config.module != impact.protocol.module or config.without or config.replaced
     return not (is_variant or config.expected.property or config.properties) and config.specification == "Spec"
-
-
-def _budgets(impact: Impact) -> Iterator[str]:
-    """Yield the constants that limit faults and choices."""
-    for budget in fields(vars(impact.protocol.load().system)["Budget"]):
-        yield budget.name.title().replace("_", "")
 
 
 def _with_numbers(config: Config, numbers: Mapping[str, int], invariants: Sequence[str]) -> Config:

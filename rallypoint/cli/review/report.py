@@ -13,7 +13,7 @@ from rallypoint.cli.review import beyond, generated, graphs, requirements
 from rallypoint.cli.review.beside import change_blocks
 from rallypoint.cli.review.changes import Change
 from rallypoint.cli.review.decisions import decision_blocks
-from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, Table
+from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, Table, run_table
 from rallypoint.cli.review.results import GraphChange, Results
 from rallypoint.cli.review.since import COVERAGE, ChangeReview
 from rallypoint.cli.shared.spaces import Found
@@ -31,6 +31,9 @@ def to_json(review: ChangeReview) -> dict[str, Any]:
         "since": review.commit,
         "holds": review.holds,
         "warnings": review.warnings,
+        "weaker_promises": [
+            asdict(it) | {"accepted": it.name in review.results.accepted} for it in review.results.weakenings
+        ],
         "changes": [
             {
                 "name": change.reference,
@@ -185,9 +188,8 @@ def _check_blocks(results: Results, *, has_tla_changed: bool) -> Iterator[Block]
     if results.counterexamples:
         runs = [(found, name, run) for found in results.counterexamples for name, run in found.runs.items()]
         found, name, run = min(runs, key=lambda item: len(item[2]))
-        steps = found.model.rows(run)
         yield f"The shortest violation is that of `{name}` in `{found.config.name}`:"
-        yield Table(list(steps[0]), [list(map(str, step.values())) for step in steps]) if steps else "the first state"
+        yield run_table(found.model.rows(run))
     elif resized := [found for found in results.searches.values() if found and _has_other_size(found)]:
         is_long = any(found.config.time == "long" for found in resized)
         command = generated.GENERATE + " --long" * is_long

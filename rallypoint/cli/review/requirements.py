@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from rallypoint.cli.check.rows import Row, checking
 from rallypoint.cli.review import evidence
 from rallypoint.cli.review.impact import Impact
+from rallypoint.cli.review.plan import size
 from rallypoint.cli.review.results import Results
 from rallypoint.cli.shared import spaces
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
@@ -54,14 +55,14 @@ def search_properties(
             with checking(clause.protocol.title, "model", config.name) as row:
                 found = results.searches[config.name] = spaces.explore(config)
                 row.detail = "; ".join(found.surprises())
-            results.add(row)
+            results.add(row, config)
 
 
 def _smallest_configs(clause: Clause, manifest: Sequence[Config]) -> Iterator[Config]:
     for name in clause.properties:
         checking_it = evidence.configs_of(replace(clause, properties=(name,)), manifest)
         usable = [it for it in checking_it if it.time != "long" and not spaces.left_to_tlc(it)]
-        usable.sort(key=lambda it: it.counts.states or it.expected.steps or math.inf)
+        usable.sort(key=lambda it: size(it) or math.inf)
         yield from [it for it in usable if not it.expected.property][:SEARCHES_PER_PROPERTY]
         yield from [it for it in usable if it.expected.property == name][:1]
 
@@ -104,4 +105,5 @@ def check_vacuity(impact: Impact, results: Results, on_progress: Callable[[str],
     else:
         row.detail = " ".join(json.loads(done.stdout))
         row.verdict = VIOLATED if row.detail else HOLDS
+    results.of_premises[protocol] = row
     results.add(row)

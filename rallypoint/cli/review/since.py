@@ -7,15 +7,16 @@ The checks run in this order, and the first failure ends them:
 3. The generated files must be up to date.
 4. The tests start, and run in the background: the quick ones that execute the changed code, and a few simulated
    examples of the stateful tests.
-5. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
-6. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
-7. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
+5. Today's steps must keep the promises of the base revision.
+6. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
+7. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
+8. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
    are compared with the model's, and with the old ones. That also explains a search that has failed.
-8. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
+9. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
    trace comes from simulated jobs. Stored traces must stay valid.
-9. If a property has changed, each case of each premise must be reached.
-10. TLC checks all other configurations that must hold, and their graphs are compared.
-11. The protocol's proof is reported. It has run in the background since the start, or is reused.
+10. If a property has changed, each case of each premise must be reached.
+11. TLC checks all other configurations that must hold, and their graphs are compared.
+12. The protocol's proof is reported. It has run in the background since the start, or is reused.
 
 The first failure is printed at once. With ``--json -``, that line and the report go to stderr.
 """
@@ -23,13 +24,13 @@ The first failure is printed at once. With ``--json -``, that line and the repor
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review import beyond, call_map, generated, graphs, proofs, requirements, traces
+from rallypoint.cli.review import beyond, call_map, generated, graphs, promises, proofs, requirements, traces, withdrawn
 from rallypoint.cli.review.call_map import CallMap
 from rallypoint.cli.review.cautions import check_warnings, value_warnings
 from rallypoint.cli.review.changes import (
@@ -43,7 +44,7 @@ from rallypoint.cli.review.changes import (
     find_base,
     unpack,
 )
-from rallypoint.cli.review.chosen_tests import choose_tests, divide, executing_files
+from rallypoint.cli.review.chosen_tests import choose_tests, divide, executing_files, spare_batches
 from rallypoint.cli.review.drivers import live_protocols
 from rallypoint.cli.review.execution import Execution
 from rallypoint.cli.review.impact import (
@@ -54,7 +55,6 @@ from rallypoint.cli.review.impact import (
     find_impacts,
     is_used_by_proof,
     is_used_by_trace,
-    manifest_warnings,
     protocol_warnings,
 )
 from rallypoint.cli.review.lines import format_ranges
@@ -109,10 +109,12 @@ def review_since(
     on_failure: Callable[[Row], None] | None = None,
     *,
     everything: bool = False,
+    accepted: Collection[str] = (),
 ) -> ChangeReview:
     """Compare today's files with a revision, and run the checks that the difference concerns.
 
     ``on_failure`` is called as soon as a check has failed. With ``everything``, the long checks run, too.
+    ``accepted`` names the promises of the revision that may become weaker.
     """
     commit = find_base(revision)
     files, known, manifest = changed_files(commit), load_clauses(), load_manifest()
@@ -120,16 +122,12 @@ def review_since(
     with tempfile.TemporaryDirectory(prefix="rallypoint-review-") as folder:
         old_root = Path(folder)
         unpack(commit, old_root)
-        old_manifests, old_clause_file = find_files("manifest*.toml", old_root / "tla"), old_root / "spec/clauses.toml"
-        if not old_manifests or not old_clause_file.is_file():
-            raise UnusableError(f"{revision} has no manifest or no clauses", commit[:7], "name a later revision")
-        old_manifest, old_clauses = load_manifest(*old_manifests), load_clauses(old_clause_file)
+        old_manifest, old_clauses = _read_base(old_root, revision, commit)
         changes, in_tests = changed_definitions(written, old_root, known), changes_in_tests(files, old_root)
         impacts = find_impacts(changes, manifest, old_manifest)
         warnings = [warning for impact in impacts for warning in protocol_warnings(impact)]
-        warnings += [*manifest_warnings(old_manifest, manifest), *clause_warnings(old_clauses, known)]
-        warnings += [*value_warnings(changes), *check_warnings(files, in_tests)]
-        results = Results(execution=Execution(changes, old_root), on_failure=on_failure)
+        warnings += [*clause_warnings(old_clauses, known), *value_warnings(changes), *check_warnings(files, in_tests)]
+        results = Results(execution=Execution(changes, old_root), on_failure=on_failure, accepted=accepted)
         review = ChangeReview(
             commit,
             files,
@@ -142,25 +140,51 @@ def review_since(
             requirements.find_edited_clauses(old_clauses, known),
             edited_tests(in_tests),
             [config for config in manifest if all(config.name != old.name for old in old_manifest)],
-            list(beyond.find_new_constants(impacts, old_manifest)),
+            list(beyond.find_new_constants(impacts)),
         )
         _check_names(known, results)
         _check_declarations(results)
         if files and not results.has_failed:
+            _report_withdrawn(review)
             calls = CallMap(old_root)
             _report_age(calls, review)
             batches = _choose_batches(review, calls, _tests_of(known) - _tests_of(old_clauses), everything=everything)
-            plans = [make_plan(impact, old_manifest, everything=everything) for impact in impacts]
-            _run_checks(review, plans, batches, on_progress)
+            plans = [make_plan(impact, everything=everything) for impact in impacts]
+            _run_checks(review, plans, batches, old_root, on_progress)
             _measure_remaining_lines(review, calls, batches if everything else [], on_progress)
+            if results.execution.unexecuted and results.execution.can_measure:
+                with testing(spare_batches(calls, batches), results):
+                    on_progress("looking for a test that executes the remaining lines")
     if results.has_failed:
         results.skip("changed code", COVERAGE, "the remaining checks", graphs.AFTER_FAILURE)
     else:
         results.rows += list(_unchecked_rows(written, changes, results))
         results.rows += [row for impact in impacts for row in _uncompared_rows(impact, results)]
-    results.rows += [requirements.clause_row(edited.clause, results) for edited in review.edited_clauses]
+        needless = sorted({*accepted} - {weakening.name for weakening in results.weakenings})
+        warnings += [f"`--accept {name}` was not needed: no promise of this name is weaker." for name in needless]
+    results.of_clauses = {it.clause.id: requirements.clause_row(it.clause, results) for it in review.edited_clauses}
+    results.rows += results.of_clauses.values()
     results.left_out += _unread_files(written)
     return review
+
+
+def _read_base(old_root: Path, revision: str, commit: str) -> tuple[Sequence[Config], Sequence[Clause]]:
+    manifests, clause_file = find_files("manifest*.toml", old_root / "tla"), old_root / "spec/clauses.toml"
+    if not manifests or not clause_file.is_file():
+        raise UnusableError(f"{revision} has no manifest or no clauses", commit[:7], "name a later revision")
+    for file in (protocol.tla_file() for protocol in MODELLED):
+        if not (old_root / file).is_file() and (flat := old_root / "tla" / Path(file).name).is_file():
+            where = f"{commit[:7]} has {flat.relative_to(old_root)}, which is now {file}"
+            raise UnusableError(f"{revision} has its files in other folders", where, "name a later revision")
+    return load_manifest(*manifests), load_clauses(clause_file)
+
+
+def _report_withdrawn(review: ChangeReview) -> None:
+    for impact in review.impacts:
+        for weakening in withdrawn.find_withdrawn(impact):
+            review.results.add_weakening(weakening, impact.protocol.title)
+    for weakening in withdrawn.find_unproved(review.changes):
+        review.results.add_weakening(weakening, "proofs")
 
 
 def _report_age(calls: CallMap, review: ChangeReview) -> None:
@@ -212,7 +236,11 @@ class _HasFailed(Exception):  # noqa: N818  (It ends a loop, and is no error.)
 
 
 def _run_checks(
-    review: ChangeReview, plans: Sequence[Plan], batches: Sequence[Batch], on_progress: Callable[[str], None]
+    review: ChangeReview,
+    plans: Sequence[Plan],
+    batches: Sequence[Batch],
+    old_root: Path,
+    on_progress: Callable[[str], None],
 ) -> None:
     """Run the cheapest kind of check first, and each kind for all protocols before the next."""
     changes, impacts, results = review.changes, review.impacts, review.results
@@ -229,6 +257,8 @@ def _run_checks(
         generated.check_generated(results)
         tests.enter_context(testing(batches, results))
         with suppress(_HasFailed):
+            for impact in () if results.has_failed else impacts:  # One review shows all broken promises.
+                promises.check_promises(impact, old_root, results, on_progress)
             _check_models(review, plans, begin)
         remaining = [_compare_first(plan, results, on_progress) for plan in plans]
         with suppress(_HasFailed):
@@ -304,10 +334,6 @@ def _unchecked_rows(files: Sequence[str], changes: Sequence[Change], results: Re
 def _uncompared_rows(impact: Impact, results: Results) -> Iterator[Row]:
     """Yield a row for each change of the specification that equal state graphs say nothing about."""
     protocol, gaps = impact.protocol, {}
-    in_python = {name for change in impact.python for name in impact.properties_changed_by(change)}
-    for name in impact.properties:
-        if name != "TypeOK" and name not in in_python and clauses.predicate(name, protocol):
-            gaps[name] = "only its formula has changed, and no search can compare that with its predicate; change both"
     searches = (results.searches.get(config.name) for config in results.tlc_runs)
     taken = {action for found in searches if found for action in found.actions}
     for change in impact.tla:

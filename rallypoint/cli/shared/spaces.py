@@ -42,8 +42,8 @@ set_option = click.option(
 class Model:
     """An entry of the manifest (``config``), and the same configuration in its model's form (``space``)."""
 
-    def __init__(self, config: Config) -> None:
-        self.config, self.protocol = config, of_module(config.module)
+    def __init__(self, config: Config, protocol: Protocol | None = None) -> None:
+        self.config, self.protocol = config, protocol or of_module(config.module)
         self.space = self.protocol.twin.model_config(config)
 
     def __reduce__(self) -> tuple[type[Model], tuple[Config]]:
@@ -166,19 +166,21 @@ def explore(
     seed: int = 0,
     on_progress: Callable[..., None] | None = None,
     max_states: int | None = None,
+    protocol: Protocol | None = None,
 ) -> Found:
     """Search one configuration for violations of its properties, or take a number of random ``walks`` through it.
 
     With ``everything``, all invariants are checked, unless the configuration has temporal properties. The last argument
     of ``on_progress`` is the number of states so far. If the manifest expects a violation, the search stops there,
     because some of these state spaces are infinite. A search that exceeds ``max_states`` returns as incomplete.
+    A ``protocol`` supplies other predicates than the usual ones.
     """
     if walks and config.properties:
         where = f"{config.name} is about {', '.join(config.properties)}"
         raise UnusableError("random walks check states, not runs", where, "search it without --random")
     if reason := left_to_tlc(config):
         raise UnusableError(f"{config.name} is left to TLC", reason, f"run `rallypoint tlc {config.name}`")
-    model = Model(config)
+    model = Model(config, protocol)
     if config.properties:
         return _search_fair_runs(model, max_states)
     names = [*(model.protocol.properties.INVARIANTS if everything else ()), *config.invariants]

@@ -87,12 +87,21 @@ def test_a_call_is_recorded_in_a_program_that_is_killed(tmp_path):
     assert called == {("lazy.py", "A.used"): 1, ("lazy.py", "A.idle"): 0}
 
 
-def test_a_changed_model_runs_the_tests_of_its_driver_and_a_test_file_that_the_record_lacks():
-    change, calls = change_of("model/register/operation.py", "_ended"), call_map.CallMap(ROOT)
-    calls.tests[calls.tests.index("tests/model/test_document.py")] = "tests/model/test_renamed.py"
-    chosen = {test for batch in chosen_tests.choose_tests([change], [change.file], calls) for test in batch.tests}
-    assert {"tests/rendezvous/backend/test_backend.py", "tests/model/test_document.py"} <= chosen
-    assert "tests/model/test_parking.py" not in chosen
+def test_the_recorded_callers_and_new_test_files_run_and_an_old_record_keeps_the_others_ready(tmp_path, monkeypatch):
+    change, files = change_of("model/register/operation.py", "_ended"), chosen_tests._test_files()
+    new, caller, edited, *others = (file for file in files if file.startswith("tests/tools/"))
+    known = [file for file in files if file != new]
+    (tmp_path / "calls.json").write_text(
+        call_map.to_text(ROOT, known, [change.file], {(change.file, "_ended"): {caller}})
+    )
+    monkeypatch.setattr(call_map, "FILE", tmp_path / "calls.json")
+    calls = call_map.CallMap(ROOT)
+    batches = chosen_tests.choose_tests([change], [change.file], calls)
+    assert {test for batch in batches for test in batch.tests if test.startswith("tests/tools/")} == {new, caller}
+    assert chosen_tests.spare_batches(calls, batches) == []
+    calls.outdated.add(edited)
+    spare = [test for batch in chosen_tests.spare_batches(calls, batches) for test in batch.tests]
+    assert (spare[0], {*others} - {*spare}) == (edited, set())
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def change_of(file, name):
 
 def plan_for(*changed, manifest=MANIFEST, old=MANIFEST, everything=False):
     [impact] = find_impacts(changed, manifest, old)
-    return make_plan(impact, old, everything=everything)
+    return make_plan(impact, everything=everything)
 
 
 def edited(name, **fields):

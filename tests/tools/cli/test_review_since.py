@@ -13,33 +13,71 @@ import pytest
 from samples import slow_except
 
 from rallypoint.cli.main import main
-from rallypoint.cli.review import call_map, changes, execution, graphs, impact, plan, traces
+from rallypoint.cli.review import call_map, changes, document, execution, graphs, impact, pairs, plan, since, traces
+from rallypoint.cli.review.report import to_blocks
 from rallypoint.cli.review.results import Results
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
-from rallypoint.spec.protocols import JOB, PROTOCOLS
+from rallypoint.spec.protocols import JOB, MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
-from rallypoint.tla.tools.manifest import Expected, load_manifest
+from rallypoint.tla.tools.manifest import load_manifest
 
 FORGET_TOKEN_IN_PYTHON = ("model/register/operation.py", "UNKNOWN, client.token)", "UNKNOWN, None)")
 FORGET_TOKEN_IN_TLA = ("tla/Register.tla", '"unknown", c[i].token)', '"unknown", NoToken)')
+SMALL_REGISTER = """
+[[config]]
+name = "register-small"
+about = "Three clients make two writes."
+module = "Register"
+invariants = ["TypeOK", "NoLostUpdate", "VanishedIsTold"]
+refines = "ImplementsAtomicRegister"
+expected = { verdict = "holds" }
+counts = { states = 910, edges = 1572, depth = 11 }
+[config.constants]
+N = 3
+Rules = ["read_back", "settle_first", "strict_tokens", "vanished_is_absent", "create_again", "marks", "help_to_confirm"]
+LateCreates = false
+Sets = 2
+Gets = 0
+Vanishings = 0
+GiveUps = 1
+"""
+
+
+def commit(clone):
+    command = "git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm before"
+    subprocess.run(["sh", "-ec", command], cwd=clone, check=True, timeout=60)
+    return clone
+
+
+def copy(folder, *left_out):
+    others = shutil.ignore_patterns(
+        ".git", ".venv", ".matrix", ".hypothesis", ".*_cache", "build", "*.egg-info", *left_out
+    )
+    return shutil.copytree(ROOT, folder, symlinks=True, ignore=others, dirs_exist_ok=True)
 
 
 @pytest.fixture
 def clone(tmp_path):
     """The review may choose any quick test, so the copy has every file that one of them reads."""
-    others = shutil.ignore_patterns(".git", ".venv", ".matrix", ".hypothesis", ".*_cache", "build", "*.egg-info")
-    shutil.copytree(ROOT, tmp_path, symlinks=True, ignore=others, dirs_exist_ok=True)
-    record = json.loads((tmp_path / call_map.FILE).read_text())  # An old record would make a review run most tests.
-    for kind in ("tests", "sources"):
-        record[kind] = {file: call_map._checksum(tmp_path / file) for file in record[kind]}
-    (tmp_path / call_map.FILE).write_text(json.dumps(record))
-    commit = "git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm before"
-    subprocess.run(["sh", "-ec", commit], cwd=tmp_path, check=True, timeout=60)
-    return tmp_path
+    return commit(copy(tmp_path))
 
 
-def start_review(clone, *edits):
+@pytest.fixture
+def small_clone(tmp_path):
+    """A copy with two small configurations of the register, in which a review runs only the tests that it names."""
+    copy(tmp_path, "docs", "site")
+    (tmp_path / "tools/generate.py").write_text("")
+    (tmp_path / call_map.FILE).write_text(call_map.to_text(tmp_path, all_test_files(tmp_path), [], {}))
+    sampling = tmp_path / "rallypoint/cli/shared/sampling.py"
+    sampling.write_text(sampling.read_text().replace('"register": 2_000', '"register": 20'))
+    head, *entries = (tmp_path / "tla/manifest.toml").read_text().split("[[config]]")
+    kept = [entry for entry in entries if 'name = "register-' not in entry or 'register-delayed-creation"' in entry]
+    (tmp_path / "tla/manifest.toml").write_text("[[config]]".join([head, *kept]) + SMALL_REGISTER)
+    return commit(tmp_path)
+
+
+def start_review(clone, *edits, options=()):
     """Apply these (file, old text, new text), and start the command."""
     for file, old, new in edits:
         text = (clone / file).read_text()
@@ -47,14 +85,14 @@ def start_review(clone, *edits):
         (clone / file).write_text(text.replace(old, new))
     command = [sys.executable, "-m", "rallypoint", "review", "--since", "HEAD", "--json", "-", "--markdown", "out.md"]
     environment = {**os.environ, "PYTHONPATH": str(clone)}
-    return subprocess.Popen(command, cwd=clone, env=environment, stdout=PIPE, stderr=PIPE, text=True)
+    return subprocess.Popen([*command, *options], cwd=clone, env=environment, stdout=PIPE, stderr=PIPE, text=True)
 
 
-def review(clone, *edits):
+def review(clone, *edits, options=()):
     """Return the exit code, the JSON report and the Markdown for these edits."""
-    with start_review(clone, *edits) as process:
+    with start_review(clone, *edits, options=options) as process:
         try:
-            output, errors = process.communicate(timeout=600)
+            output, errors = process.communicate(timeout=3000)
         finally:
             process.terminate()
     assert output, errors
@@ -70,9 +108,11 @@ def verdicts(report, kind):
 
 
 @pytest.mark.ci
-def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
-    (clone / "tests/model/test_a.py").write_text("def test_a(): pass\n")
-    code, report, markdown = review(clone, FORGET_TOKEN_IN_PYTHON, FORGET_TOKEN_IN_TLA)
+def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clone):
+    dropped = ("tla/manifest.toml", '"NoLostUpdate", "VanishedIsTold"]', '"NoLostUpdate"]')
+    edits = FORGET_TOKEN_IN_PYTHON, FORGET_TOKEN_IN_TLA, dropped
+    code, report, markdown = review(small_clone, *edits, options=["--accept", "VanishedIsTold"])
+    assert "`VanishedIsTold` (accepted): it is no longer checked in `register-small`" in markdown
     assert not any("register" in warning for warning in report["warnings"])
     assert {row["subject"] for row in report["checks"]} <= {"register", "generated files", ""}, (
         "no other protocol is checked"
@@ -84,20 +124,19 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(clone):
     assert '+    /\\ Become(i, Ended(c[i], "unknown", NoToken))' in right
     assert "After GiveUp, the old graph has c[" in markdown
     assert verdicts(report, "stateful") == verdicts(report, "random walks") == {"holds"}
-    assert any(row["what"].startswith("tests/tools/cli/test_explore.py") for row in report["checks"])
+    assert verdicts(report, "tests") == verdicts(report, "promises of the base") == {"holds"}
     assert (code, report["unexecuted_lines"]) == (0, {})
 
 
 @pytest.mark.ci
-def test_a_failure_is_printed_with_its_message_and_ends_the_tests(clone):
-    (clone / "tools/generate.py").write_text("")  # This saves seconds.
-    (clone / "tests/model/test_a.py").write_text(
+def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
+    (small_clone / "tests/model/test_a.py").write_text(
         "import pathlib, time\n"
         "def test_fails(): assert False, 'the rank is taken'\n"
         "def test_waits(): time.sleep(50); pathlib.Path('waited').touch()\n"
     )
-    (clone / "model/new.py").write_text("RANK = 1\n")
-    with start_review(clone) as process:
+    (small_clone / "model/new.py").write_text("RANK = 1\n")
+    with start_review(small_clone) as process:
         try:
             failure = next(line for line in process.stderr if "violated" in line)
         finally:
@@ -105,25 +144,23 @@ def test_a_failure_is_printed_with_its_message_and_ends_the_tests(clone):
         process.communicate(timeout=60)
     assert "tests/model/test_a.py::test_fails" in failure
     assert "the rank is taken" in failure
-    assert not (clone / "waited").exists()
+    assert not (small_clone / "waited").exists()
 
 
 @pytest.mark.ci
-def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
-    (clone / "tools/generate.py").write_text("")  # This saves seconds.
-    (clone / ".coveragerc").write_text("[run]\nomit = *\n")
-    (clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
-    (clone / "tests/model/test_a.py").write_text(
+def test_what_no_check_has_executed_is_named_and_does_not_pass(small_clone):
+    (small_clone / ".coveragerc").write_text("[run]\nomit = *\n")
+    (small_clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
+    (small_clone / "tests/model/test_a.py").write_text(
         "import os, subprocess, sys\n"
         "from rallypoint.new import sign\n"
         "def test_in_a_fork(): os.waitpid(os.fork() or os._exit(sign(1)), 0)\n"
         "def test_in_a_program(): subprocess.check_call([sys.executable, '-c', 'import rallypoint.lazy'])\n"
     )
-    (clone / "rallypoint/lazy.py").write_text("print()\n")
-    (clone / "tests/calls.json").write_text(call_map.to_text(clone, all_test_files(clone), [], {}))
-    (clone / "tla/New.tla").write_text("---- MODULE New ----\nUnused == 1\n====\n")
-    (clone / "rallypoint/new.c").write_text("int unused;\n")
-    code, report, markdown = review(clone)
+    (small_clone / "rallypoint/lazy.py").write_text("print()\n")
+    (small_clone / "tla/New.tla").write_text("---- MODULE New ----\nUnused == 1\n====\n")
+    (small_clone / "rallypoint/new.c").write_text("int unused;\n")
+    code, report, markdown = review(small_clone)
     assert (code, report["holds"], verdicts(report, "tests")) == (1, False, {"holds"})
     assert report["unexecuted_lines"] == {"rallypoint/new.py": [3]}
     assert "not checked: coverage, `rallypoint/new.py:3`" in markdown
@@ -132,8 +169,7 @@ def test_what_no_check_has_executed_is_named_and_does_not_pass(clone):
 
 
 @pytest.mark.ci
-def test_a_new_clause_is_on_the_first_screen_with_its_verdict(clone):
-    (clone / "tools/generate.py").write_text("")  # This saves seconds.
+def test_a_new_clause_is_on_the_first_screen_with_its_verdict(small_clone):
     clause = """[[clause]]
         id = "H-NEW"
         api = "EtcdRendezvousHandler"
@@ -144,7 +180,7 @@ def test_a_new_clause_is_on_the_first_screen_with_its_verdict(clone):
         code = ["model/etcd/requests.py:join"]
     """
     first = '[[clause]]\nid = "H-RANKS"'
-    code, report, markdown = review(clone, ("spec/clauses.toml", first, f"{clause}\n{first}"))
+    code, report, markdown = review(small_clone, ("spec/clauses.toml", first, f"{clause}\n{first}"))
     screen = "\n".join(markdown.splitlines()[:15])
     assert (code, report["edited_clauses"], verdicts(report, "edited clauses")) == (0, ["H-NEW"], {"holds"})
     assert "A node keeps its rank." in screen
@@ -152,10 +188,9 @@ def test_a_new_clause_is_on_the_first_screen_with_its_verdict(clone):
 
 
 @pytest.mark.slow
-def test_the_searches_alone_check_a_model_and_its_constants(clone):
-    code, report, _ = review(
-        clone, ("model/training/handover/system.py", "import annotations\n", "import annotations\nX = 1\n")
-    )
+def test_the_searches_alone_check_a_model_and_its_constants(small_clone):
+    constant = ("model/training/handover/system.py", "import annotations\n", "import annotations\nX = 1\n")
+    code, report, _ = review(small_clone, constant)
     assert (code, report["unexecuted_lines"]) == (0, {})
 
 
@@ -223,7 +258,7 @@ def test_a_search_that_outgrows_its_size_fails_early(is_temporal):
     config = next(it for it in load_manifest() if bool(it.properties) == is_temporal and (it.counts.states or 0) > 9000)
     grown = replace(config, time="quick", counts=replace(config.counts, states=10))
     results = Results()
-    graphs.search_models([plan.make_plan(*impact.find_impacts([], [grown], []), [])], results, print)
+    graphs.search_models([plan.make_plan(*impact.find_impacts([], [grown], []))], results, print)
     assert [row.verdict for row in results.rows] == ["violated"]
     assert results.searches[config.name].states < config.counts.states
 
@@ -283,20 +318,45 @@ def test_the_trace_of_a_review_holds_for_the_unchanged_code(protocol):
 
 
 @pytest.mark.slow
-def test_a_weakened_invariant_gets_a_warning_and_no_longer_catches_its_bug(clone):
+def test_a_weakened_invariant_fails_with_the_run_that_it_lets_through(clone):
     formula = definitions_in("tla/Register.tla")["VanishedIsTold"].text
     code, report, markdown = review(clone, ("tla/Register.tla", formula, "VanishedIsTold == store = store"))
-    assert code == 1
-    assert ["`VanishedIsTold` has changed, only in TLA+" in warning for warning in report["warnings"]] == [True]
-    assert report["changes"][0]["clauses"] == ["B-TOKEN"]
-    assert "violated: TLC, `register-vanished-upstream`" in markdown
+    assert (code, report["changes"][0]["clauses"]) == (1, ["B-TOKEN"])
+    assert "violated: promises of the base, `VanishedIsTold`" in markdown
+    assert "This run breaks the base revision's `VanishedIsTold`" in markdown.partition("Changed definitions: reg")[0]
 
 
 @pytest.mark.slow
-def test_a_formula_that_changes_without_its_predicate_is_not_checked(clone):
-    code, _, markdown = review(clone, ("tla/Register.tla", "\nNoLostUpdate ==\n", "\nNoLostUpdate ==\n    /\\ N > 0\n"))
-    assert code == 1
-    assert "not checked: coverage, `NoLostUpdate`" in markdown
+def test_a_formula_that_changes_without_its_predicate_passes_once_it_is_accepted(small_clone):
+    code, _, markdown = review(
+        small_clone, ("tla/Register.tla", "\nNoLostUpdate ==\n", "\nNoLostUpdate ==\n    /\\ N > 0\n")
+    )
+    assert (code, "`--accept NoLostUpdate`" in markdown) == (1, True)
+    _, report, _ = review(small_clone, options=["--accept", "NoLostUpdate"])
+    assert not verdicts(report, "promises of the base")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("protocol", MODELLED, ids=lambda protocol: protocol.name)
+def test_a_refactoring_of_a_model_passes(clone, protocol):
+    """The body of ``initial`` moves into a helper."""
+    head = "def initial(config: Config) -> State:\n"
+    with_helper = f"{head}    return _first_state(config)\n\n\n{head.replace('initial', '_first_state')}"
+    code, report, _ = review(clone, (f"{protocol.model_folder}/system.py", head, with_helper))
+    assert (code, [row for row in report["checks"] if row["verdict"] != "holds"]) == (0, [])
+    assert (verdicts(report, "TLC = model"), report["weaker_promises"]) == ({"holds"}, [])
+
+
+@pytest.mark.slow
+def test_a_test_that_the_record_does_not_know_of_yet_executes_a_change(small_clone):
+    code, test = small_clone / "rallypoint/new.py", small_clone / "tests/model/test_a.py"
+    code.write_text("def one():\n    return 1\n")
+    test.write_text("")
+    (small_clone / call_map.FILE).write_text(call_map.to_text(small_clone, all_test_files(small_clone), [], {}))
+    test.write_text("import importlib\ndef test_one(): assert importlib.import_module('rallypoint.new').one() == 1\n")
+    exit_code, report, _ = review(commit(small_clone), ("rallypoint/new.py", "return 1", "return 2 - 1"))
+    assert (exit_code, report["unexecuted_lines"]) == (0, {})
 
 
 @pytest.mark.slow
@@ -310,12 +370,14 @@ def test_a_changed_action_that_no_run_takes_is_not_checked(clone):
 
 
 @pytest.mark.slow
-def test_comments_need_no_check_and_code_without_one_does_not_pass(clone):
+def test_comments_need_no_check_and_code_without_one_does_not_pass(small_clone):
     docstring = ("model/register/operation.py", "Return the client's state after", "Return the next state after")
-    code, report, _ = review(clone, docstring, ("tla/Register.tla", "\nGiveUp(i) ==", "\n\\* Stop.\nGiveUp(i) =="))
+    code, report, _ = review(
+        small_clone, docstring, ("tla/Register.tla", "\nGiveUp(i) ==", "\n\\* Stop.\nGiveUp(i) ==")
+    )
     assert (code, report["changes"], [row["part"] for row in report["checks"]]) == (0, [], ["generated"])
-    (clone / "impl/core/new.py").write_text("def unheard_of():\n    return 1\n")
-    code, report, _ = review(clone)
+    (small_clone / "impl/core/new.py").write_text("def unheard_of():\n    return 1\n")
+    code, report, _ = review(small_clone)
     assert (code, list(report["unexecuted_lines"])) == (1, ["impl/core/new.py"])
 
 
@@ -331,6 +393,27 @@ def test_a_change_of_a_driver_runs_the_tests_of_its_clause(clone):
 def test_an_unknown_revision_is_one_line(revision, capsys):
     assert main(["review", f"--since={revision}"]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+def test_a_revision_with_the_modules_in_other_folders_is_one_line(monkeypatch, capsys):
+    def unpack(commit, folder):
+        shutil.copytree(ROOT / "tla/agent", folder / "tla")
+        shutil.copytree(ROOT / "spec", folder / "spec")
+
+    monkeypatch.setattr(since, "unpack", unpack)
+    monkeypatch.setattr(since, "find_base", lambda revision: "a" * 40)
+    monkeypatch.setattr(since, "changed_files", lambda commit: [])
+    assert main(["review", "--since", "v0.6.0"]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert "tla/Job.tla, which is now tla/agent/Job.tla" in line
+
+
+def test_each_changed_number_of_states_is_on_the_first_screen_however_large():
+    old = [config for config in load_manifest() if config.module == "Rendezvous3" and config.counts.states]
+    new = [replace(config, counts=replace(config.counts, states=config.counts.states + 1)) for config in old]
+    review = since.ChangeReview("a" * 40, [], [], impact.find_impacts([], new, old), {}, [], Results())
+    screen = "\n".join(document.to_markdown(to_blocks(review)).splitlines()[:10])
+    assert all(f"`{it.name}` {it.counts.states:,} -> {it.counts.states + 1:,}" in screen for it in old)
 
 
 def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):
@@ -391,24 +474,13 @@ def test_each_rule_of_the_dynamic_protocol_has_a_twin_and_a_clause():
     rules = [found for name, found in definitions_in("model/dynamic/rules.py").items() if name.startswith("Rules.")]
     assert len(rules) > 5
     for rule in (rule for rule in rules if not rule.name.endswith("__")):
-        twin = impact.twin_of(rule)
-        assert twin, rule.name
-        for side in (rule, twin):
+        twins = pairs.twins_of(rule)
+        assert twins, rule.name
+        for side in (rule, twins[0]):
             assert impact.clauses_of(changes.Change(side.file, side.name, side, side), [], known), side.name
 
 
-def test_checking_less_gets_a_warning():
-    config = load_manifest(ROOT / "tla/agent/manifest_job.toml")[0]
-    assert list(impact.manifest_warnings([config], [replace(config, about="Other words.")])) == []
-    for weaker in (
-        [],
-        [replace(config, invariants=config.invariants[1:])],
-        [replace(config, time="long")],
-        [replace(config, constants={**config.constants, "N": 1})],
-        [replace(config, expected=Expected("violated", config.invariants[0]))],
-    ):
-        [warning] = impact.manifest_warnings([config], weaker)
-        assert config.name in warning
+def test_a_clause_that_asks_for_less_gets_a_warning():
     clause = Clause("X", "api", "It holds.", "Because.", (), properties=("RankUnique",))
-    for weaker in ([], [replace(clause, statement="It may hold.")], [replace(clause, properties=())]):
+    for weaker in ([], [replace(clause, properties=())]):
         assert len(list(impact.clause_warnings([clause], weaker))) == 1
