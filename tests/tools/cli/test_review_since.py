@@ -65,10 +65,13 @@ def clone(tmp_path):
 
 @pytest.fixture
 def small_clone(tmp_path):
-    """A copy with two small configurations of the register, in which a review runs only the tests that it names."""
+    """A copy with two small configurations of the register, and a record of calls that names one small test."""
     copy(tmp_path, "docs", "site")
     (tmp_path / "tools/generate.py").write_text("")
-    (tmp_path / call_map.FILE).write_text(call_map.to_text(tmp_path, all_test_files(tmp_path), [], {}))
+    (tmp_path / "tests/model/test_recorded.py").write_text("def test_recorded(): pass\n")
+    calls = {("model/register/operation.py", "give_up"): {"tests/model/test_recorded.py"}}
+    record = call_map.to_text(tmp_path, all_test_files(tmp_path), ["model/register/operation.py"], calls)
+    (tmp_path / call_map.FILE).write_text(record)
     sampling = tmp_path / "rallypoint/cli/shared/sampling.py"
     sampling.write_text(sampling.read_text().replace('"register": 2_000', '"register": 20'))
     head, *entries = (tmp_path / "tla/manifest.toml").read_text().split("[[config]]")
@@ -125,6 +128,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
     assert "After GiveUp, the old graph has c[" in markdown
     assert verdicts(report, "stateful") == verdicts(report, "random walks") == {"holds"}
     assert verdicts(report, "tests") == verdicts(report, "promises of the base") == {"holds"}
+    assert any(row["what"] == "tests/model/test_recorded.py::test_recorded" for row in report["checks"])
     assert (code, report["unexecuted_lines"]) == (0, {})
 
 
