@@ -27,6 +27,22 @@ from rallypoint.model.relation import Step, pay, relation, steps
 Check: TypeAlias = Callable[[Any, Any], bool]
 """Takes a configuration and a state, and returns whether a property holds there."""
 
+
+@dataclass(frozen=True, slots=True)
+class ActionProperty:
+    """A property of steps: ``allows`` must hold for each step from a state in which ``applies`` holds.
+
+    ``allows`` takes the configuration, the state before the step, the action's name, and the state after the step.
+    """
+
+    allows: Callable[[Any, Any, str, Any], bool]
+    applies: Check = lambda config, state: True
+
+    def holds(self, config: Any, before: Any, action: str, after: Any) -> bool:
+        """Return whether one step satisfies the property. A step that changes nothing always does."""
+        return not self.applies(config, before) or before == after or self.allows(config, before, action, after)
+
+
 Code: TypeAlias = int
 """An encoded state. It has fields of ``WIDTH`` bits: the number of the world in the lowest, then one field per node.
 
@@ -277,6 +293,13 @@ class Explorer:
         for action, delta in zip(moves.actions, moves.deltas, strict=True):
             yield action, code + delta, worlds[(code + delta) & FIELD].budget != worlds[code & FIELD].budget
 
+    def action_between(self, code: Code, target: Code) -> str:
+        """Return the action of a step between these states. If a node changes, only that node's steps are computed."""
+        changed = (slot for slot, shift in enumerate(self._shifts) if ((code ^ target) >> shift) & FIELD)
+        actors = [*changed] or range(len(self._parts) - 1, -1, -1)
+        possible = (step for actor in actors for step in self.successors_by(code, actor))
+        return next(action for action, after, _ in possible if after == target)
+
     # --- search ---------------------------------------------------------------------------------------------------
 
     @collector_off()
@@ -284,6 +307,7 @@ class Explorer:
         self,
         invariants: Mapping[str, Check] | None = None,
         *,
+        action_properties: Mapping[str, ActionProperty] | None = None,
         stop_at_first: bool = False,
         max_states: int = 5_000_000,
         on_edge: Callable[[Code, str, Code], None] | None = None,
@@ -293,6 +317,7 @@ class Explorer:
 
         Args:
             invariants: Functions by name, which take the configuration and a state, and return False for a bad state.
+            action_properties: The properties by name that each step must satisfy.
             stop_at_first: Whether the first violation ends the search.
             max_states: The number of states above which the search ends.
             on_edge: A function that gets the source, the action and the target of every transition.
@@ -304,7 +329,7 @@ class Explorer:
         """
         started = time.perf_counter()
         result = Exploration(complete=True)
-        unbroken = dict(invariants or {})
+        unbroken, of_steps = dict(invariants or {}), dict(action_properties or {})
         for moves in self._known_moves():
             moves.taken = 0
         parents: dict[Code, Code | None] = {self.start: None}
@@ -317,10 +342,10 @@ class Explorer:
                     result.depth = depth
                     result.levels.append(0)
                 result.levels[-1] += 1
-                if unbroken:
-                    broken = broken_by(self.config, self.decode(code), unbroken)
-                    for name in broken:
-                        result.violations[name] = Violation(name, self.run(_path(code, parents)))
+                if unbroken or of_steps:
+                    broken = self.find_violated(code, unbroken, of_steps)
+                    for name, onward in broken.items():
+                        result.violations[name] = Violation(name, self.run([*_path(code, parents), *onward]))
                     if broken and stop_at_first:
                         result.complete = False
                         break
@@ -338,6 +363,27 @@ class Explorer:
                 result.actions[action] = result.actions.get(action, 0) + moves.taken
         result.seconds = time.perf_counter() - started
         return result
+
+    def find_violated(
+        self, code: Code, invariants: dict[str, Check], action_properties: dict[str, ActionProperty]
+    ) -> dict[str, tuple[Code, ...]]:
+        """Return the properties that a state or one of its steps violates, and remove them from their mappings.
+
+        An action property comes with the state to which that step leads, and an invariant with none.
+        """
+        config, state = self.config, self.decode(code)
+        violated: dict[str, tuple[Code, ...]] = {
+            name: () for name, holds in invariants.items() if not holds(config, state)
+        }
+        if applying := [(name, it.allows) for name, it in action_properties.items() if it.applies(config, state)]:
+            for action, target in self.successors(code):
+                after = self.decode(target)
+                for name, allows in applying:
+                    if target != code and not allows(config, state, action, after):
+                        violated.setdefault(name, (target,))
+        for name in violated:
+            del (invariants if name in invariants else action_properties)[name]
+        return violated
 
     def _breadth_first(self, parents: dict[Code, Code | None]) -> Iterator[tuple[int, Code]]:
         """Yield every state that is reachable from those in ``parents`` with its level, and record its parent there."""
@@ -370,14 +416,6 @@ class Explorer:
             next(step for step in steps(self.config, before) if step.state == after)
             for before, after in pairwise(states)
         )
-
-
-def broken_by(config: Any, state: Any, unbroken: dict[str, Check]) -> list[str]:
-    """Return the invariants that do not hold in this state, and remove them from ``unbroken``."""
-    broken = [name for name, check in unbroken.items() if not check(config, state)]
-    for name in broken:
-        del unbroken[name]
-    return broken
 
 
 def _path(code: Code, parents: Mapping[Code, Code | None]) -> list[Code]:

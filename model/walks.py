@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from rallypoint.model.explorer import Check, Code, Explorer, Violation, broken_by, collector_off
+from rallypoint.model.explorer import ActionProperty, Check, Code, Explorer, Violation, collector_off
 from rallypoint.model.relation import relation
 
 
@@ -42,28 +42,29 @@ def wander(
     walks: int,
     length: int,
     seed: int,
+    action_properties: Mapping[str, ActionProperty] | None = None,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> Wandering:
-    """Take random walks from the initial state, and check the invariants in each new state.
+    """Take random walks from the initial state, and check each new state and all of its steps.
 
-    A walk ends after ``length`` steps, or where no step is possible. No further walk starts once all invariants are
+    A walk ends after ``length`` steps, or where no step is possible. No further walk starts once all properties are
     violated. The same seed gives the same walks. ``on_progress(walks, states)`` is called before each walk.
     """
     started = time.perf_counter()
     result = Wandering()
     explorer = Explorer(config)
     choice = random.Random(seed).choice
-    unbroken = dict(invariants)
+    unbroken, of_steps = dict(invariants), dict(action_properties or {})
     seen: set[Code] = set()
-    while result.walks < walks and unbroken:
+    while result.walks < walks and (unbroken or of_steps):
         if on_progress is not None:
             on_progress(result.walks, len(seen))
         walk = [explorer.start]
         while True:
             if walk[-1] not in seen:
                 seen.add(walk[-1])
-                for name in broken_by(config, explorer.decode(walk[-1]), unbroken):
-                    result.violations[name] = Violation(name, explorer.run(walk))
+                for name, onward in explorer.find_violated(walk[-1], unbroken, of_steps).items():
+                    result.violations[name] = Violation(name, explorer.run([*walk, *onward]))
             targets = [target for _, target in explorer.successors(walk[-1])]
             if not targets or len(walk) > length:
                 break

@@ -87,8 +87,8 @@ def spelled(reference: str) -> str:
 
 def predicate(name: str, first: Protocol = MODELLED[0]) -> Place | None:
     """Return the Python function that the protocol ``first`` checks under this name, or None if it has none."""
-    liveness = first.properties.LIVENESS.get(name)
-    function = liveness.due if liveness else first.properties.INVARIANTS.get(name)
+    liveness, of_steps = first.properties.LIVENESS.get(name), first.action_properties.get(name)
+    function = liveness.due if liveness else of_steps.allows if of_steps else first.properties.INVARIANTS.get(name)
     if function is None:
         return None
     source = inspect.unwrap(getattr(function, "func", function)).__code__

@@ -156,13 +156,13 @@ class _Sides:
 
     def properties(self) -> Iterator[tuple[str, str]]:
         stated, file = self._protocol.properties, self._protocol.spec_file
-        of_model = [*stated.INVARIANTS, *stated.NEVER, *stated.LIVENESS]
+        of_model = [*stated.INVARIANTS, *self._protocol.action_properties, *stated.NEVER, *stated.LIVENESS]
         for name in of_model:
             if name not in self._defined:
                 yield name, f"The property {name} is only in {file}: define it in {self._module}."
         for name in (*(name for config in self._configs for name in _needs_predicate(config)), *self._unused()):
             if name not in of_model:
-                tables = "INVARIANTS (or NEVER, or LIVENESS)"
+                tables = "INVARIANTS (or ACTION_PROPERTIES, NEVER or LIVENESS)"
                 todo = f"write its predicate in {file}, and enter that in {tables}"
                 if name in self._defined:
                     yield name, f"The property {name} is only in TLA+: {todo}."
@@ -179,5 +179,5 @@ class _Sides:
 
 
 def _needs_predicate(config: Config) -> tuple[str, ...]:
-    """Only TLC checks a refinement, or a property of steps. The model checks those of fair runs, too."""
-    return (*config.invariants, *(config.properties if config.specification.startswith("Fair") else ()))
+    """Only TLC checks a refinement. The model checks the properties of fair runs, too."""
+    return (*config.safety, *(config.properties if config.specification.startswith("Fair") else ()))

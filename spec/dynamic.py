@@ -1,8 +1,8 @@
 """The properties of the dynamic rendezvous, under the names that TLA+, the tests and the reports use.
 
-Each is a predicate of a configuration and one state. ``INVARIANTS`` must hold in every state, and their docstrings are
-the statements that reports show. ``LIVENESS`` has the conditions that must not last forever. Each check in ``NEVER``
-must be violated, which shows that the search reaches the states that the other properties are about.
+``INVARIANTS`` must hold in every state, and ``ACTION_PROPERTIES`` for every step. Their docstrings are the statements
+that reports show. ``LIVENESS`` has the conditions that must not last forever. Each check in ``NEVER`` must be violated,
+which shows that the search reaches the states that the other properties are about.
 
 In a run that has both our nodes and PyTorch's, the properties are promised only to ours.
 """
@@ -16,14 +16,24 @@ from rallypoint.model.core.run import FAILED
 from rallypoint.model.dynamic import agent, fair, system
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
-from rallypoint.model.dynamic.membership import may_finish
+from rallypoint.model.dynamic.membership import may_finish, without_lost
 from rallypoint.model.dynamic.participant import LEAVING, MEMBER, REJOIN, NodeState, Worker
-from rallypoint.model.dynamic.store import GONE
+from rallypoint.model.dynamic.store import GONE, HUNG
 from rallypoint.model.dynamic.system import Config, State
-from rallypoint.model.explorer import Check
+from rallypoint.model.explorer import ActionProperty, Check
 from rallypoint.model.relation import slot_of
 from rallypoint.spec.liveness import Liveness
-from rallypoint.spec.members import have_different_bounds, stops_have_causes
+from rallypoint.spec.members import (
+    changed_nodes,
+    have_different_bounds,
+    is_told_to_stop,
+    is_undisturbed,
+    spends,
+    stops_have_causes,
+)
+
+RANKED: tuple[NodeState, ...] = ("confirm", "gather", "publish", "find", *agent.HERE)
+"""The states of a node that has taken a rank, whether or not it has the address yet."""
 
 
 def judged(state: State) -> list[Worker]:
@@ -75,8 +85,7 @@ def type_ok(config: Config, state: State) -> bool:
 
 def rank_unique(config: Config, state: State) -> bool:
     """No two nodes of one round share a rank, from the moment at which they take it."""
-    with_rank: tuple[NodeState, ...] = ("confirm", "gather", "publish", "find", *agent.HERE)
-    return all(a.rank != b.rank for a, b in _pairs(config, state, with_rank))
+    return all(a.rank != b.rank for a, b in _pairs(config, state, RANKED))
 
 
 def ranks_dense(config: Config, state: State) -> bool:
@@ -126,10 +135,13 @@ def closed_is_final(config: Config, state: State) -> bool:
     return not state.history.reopened
 
 
+def _workers_have_ended(config: Config, state: State) -> bool:
+    return state.left.finishes < config.budget.finishes or state.left.failures < config.budget.failures
+
+
 def only_members_decide(config: Config, state: State) -> bool:
     """A node that times out does not close the run."""
-    workers_have_ended = state.left.finishes < config.budget.finishes or state.left.failures < config.budget.failures
-    return workers_have_ended or not state.store.document.closed
+    return _workers_have_ended(config, state) or not state.store.document.closed
 
 
 def failure_is_told(config: Config, state: State) -> bool:
@@ -145,9 +157,49 @@ def stop_has_cause(config: Config, state: State) -> bool:
     ours = [worker for worker in state.workers if not docs.is_pytorch_node(worker.id)]
     stopped = (worker for worker in ours if worker.pc in (*machine.ENDED, *LEAVING) and worker.pc != MEMBER)
     stops = [{"withdraw": str(worker.then), "close": "closed"}.get(worker.pc, worker.pc) for worker in stopped]
-    is_ending = state.left.finishes < config.budget.finishes or state.left.failures < config.budget.failures
+    is_ending = _workers_have_ended(config, state)
     is_mismatch = "mismatch" in stops and (len(ours) < len(state.workers) or have_different_bounds(config, state))
     return stops_have_causes(config, state, stops, is_ending=is_ending, is_mismatch=is_mismatch)
+
+
+def _takes_part(state: State, worker: Worker) -> bool:
+    """Return whether the node is a running participant, which has taken its rank in the round or is about to."""
+    document = state.store.document
+    names = docs.participant_names(document)
+    if worker.id not in names or worker.id in state.store.silent or docs.is_pytorch_node(worker.id):
+        return False
+    if worker.pc in RANKED:
+        return worker.version == document.round and set(worker.roster) == set(names) and not worker.then
+    return worker.is_at("wait", "enter", "complete") and worker.version != document.round
+
+
+def is_healthy(config: Config, state: State) -> bool:
+    """Return whether an open run's round is complete, all its nodes take part, and nobody has found one silent."""
+    document = state.store.document
+    if not document.complete or document.closed or len(document.participants) != document.size:
+        return False
+    suspected = {node for worker in state.workers if worker.seen for node in worker.seen.lost}
+    return sum(_takes_part(state, worker) and worker.id not in suspected for worker in state.workers) == document.size
+
+
+def answers_are_true(config: Config, state: State) -> bool:
+    """A member of a healthy round is told only of waiting nodes. One whose job has failed or left it must stop."""
+    members = [worker for worker in state.workers if worker.pc in agent.HERE and not docs.is_pytorch_node(worker.id)]
+    if not members:
+        return True
+    document, is_round_healthy = state.store.document, is_healthy(config, state)
+    names = docs.participant_names(document)
+    alive = {*state.store.silent, *(worker.id for worker in state.workers if system.is_alive(worker))}
+    for worker in members:
+        if is_round_healthy and worker.id in names:
+            has_room = len(names) < system.rules_of(config, worker).max_workers
+            waiting = len(alive.intersection(document.waiting).difference(names)) if has_room else 0
+            if not is_undisturbed(system.results_of(config, state.store, worker), waiting):
+                return False
+        is_over = document.outcome == FAILED or worker.id not in names
+        if is_over and not is_told_to_stop(system.results_of(config, state.store, worker)):
+            return False
+    return True
 
 
 INVARIANTS: dict[str, Check] = {
@@ -164,6 +216,63 @@ INVARIANTS: dict[str, Check] = {
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
     "StopHasCause": stop_has_cause,
+    "AnswersAreTrue": answers_are_true,
+}
+
+# ------------------------------------------------------------------------------------------------- action properties
+
+
+def round_stays(config: Config, before: State, action: str, after: State) -> bool:
+    """A healthy round ends only for a lost or leaving member, a newcomer, a request, or a fault of the store."""
+    document = before.store.document
+    return (
+        (after.store.document.round == document.round and is_healthy(config, after))
+        or spends(before, after, ("crashes", "pauses", "deadlines", "rejoins", "failures", "lost_runs"))
+        or len(before.store.of_round(document.round).done) >= document.size
+        or before.store.away == HUNG
+        or (after.store.document.closed and _workers_have_ended(config, before))
+        or action == "MeetAgain"
+    )
+
+
+def _may_skip_last_call(config: Config, state: State, worker: Worker) -> bool:
+    """Return whether the node comes from an earlier round, and knows of no node that has yet to enter."""
+    assert worker.seen is not None
+    seen = without_lost(system.rules_of(config, worker), worker, worker.seen)
+    is_former_member = (seen.round > 0 or _store_was_lost(config, state)) and worker.id in worker.expected
+    return is_former_member and {*worker.expected, *seen.beating} <= set(docs.participant_names(seen))
+
+
+def last_call_is_kept(config: Config, before: State, action: str, after: State) -> bool:
+    """Only the end of the last call, or the return of all former members, completes a round that is not full."""
+    for _, worker in changed_nodes(before, after):
+        is_hasty = worker.pc == "complete" and action != "LastCallOver" and not docs.is_pytorch_node(worker.id)
+        if is_hasty and not _may_skip_last_call(config, before, worker):
+            return False
+    old, new = before.store.document, after.store.document
+    if not (new.complete and new.size) or (old.complete and old.round == new.round):
+        return True
+    return any(it.pc == "complete" or new.size >= system.rules_of(config, it).max_workers for it in before.workers)
+
+
+def close_takes_effect(config: Config, before: State, action: str, after: State) -> bool:
+    """A node finds the run closed only if it is. One that closes it succeeds, unless the job goes on without it."""
+    for old, new in changed_nodes(before, after):
+        has_ended = new.pc != old.pc and (new.pc == "closed" or old.pc == "close")
+        if not has_ended or docs.is_pytorch_node(old.id) or spends(before, after, ("crashes", "deadlines")):
+            continue
+        if "overruled" in (new.pc, new.then):
+            rest = without_lost(system.rules_of(config, old), old, system.full_view(before.store, old))
+            return bool(old.outcome) and machine.is_broken(old, rest)
+        document = after.store.document
+        return document.closed and (before.store.document.closed or document.outcome == old.outcome)
+    return True
+
+
+ACTION_PROPERTIES = {
+    "RoundStays": ActionProperty(round_stays, applies=is_healthy),
+    "LastCallIsKept": ActionProperty(last_call_is_kept),
+    "CloseTakesEffect": ActionProperty(close_takes_effect),
 }
 
 # --------------------------------------------------------------------------------------------------------- liveness

@@ -1,8 +1,8 @@
 """The properties of the rendezvous on etcd v3, under the names that TLA+, the tests and the reports use.
 
-Each is a predicate of a configuration and one state. ``INVARIANTS`` must hold in every state, and their docstrings are
-the statements that reports show. ``LIVENESS`` has the conditions that must not last forever. Each check in ``NEVER``
-must be violated, which shows that the search reaches the states that the other properties are about.
+``INVARIANTS`` must hold in every state, and ``ACTION_PROPERTIES`` for every step. Their docstrings are the statements
+that reports show. ``LIVENESS`` has the conditions that must not last forever. Each check in ``NEVER`` must be violated,
+which shows that the search reaches the states that the other properties are about.
 """
 
 from __future__ import annotations
@@ -13,27 +13,35 @@ from collections.abc import Callable
 from rallypoint.model.core.run import FAILED
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
-from rallypoint.model.etcd3 import system
+from rallypoint.model.etcd3 import fair, system
 from rallypoint.model.etcd3.document import Document
-from rallypoint.model.etcd3.participant import CLOSING, StoredDocument
+from rallypoint.model.etcd3.participant import CLOSING, NodeState, StoredDocument, closed_marker
 from rallypoint.model.etcd3.system import Config, State
 from rallypoint.model.etcd3.variants import machine
 from rallypoint.model.etcd3.worker import Worker
-from rallypoint.model.explorer import Check
+from rallypoint.model.explorer import ActionProperty, Check
 from rallypoint.spec.liveness import Liveness
 from rallypoint.spec.members import (
+    can_progress,
+    changed_nodes,
     have_address_of_rank0,
     have_different_bounds,
+    is_told_to_stop,
+    is_undisturbed,
     members_of,
     never_at,
     never_two_versions,
     one_live_version,
     rank_unique,
     ranks_dense,
+    spends,
     stops_have_causes,
     world_agree,
     world_bounds,
 )
+
+WATCHING: tuple[NodeState, ...] = ("wait", "foreign", "gather", "look")
+"""The states in which a node's request can block."""
 
 
 def _document(config: Config, state: State) -> StoredDocument | None:
@@ -162,13 +170,81 @@ def final_stays(config: Config, state: State) -> bool:
     return found is None or found.document.status == docs.FINAL or not _current_members(config, state)
 
 
+def _destination(worker: Worker) -> str:
+    return worker.then if worker.pc == "leave" else worker.pc
+
+
 def stop_has_cause(config: Config, state: State) -> bool:
     """A node stops trying only after its crash or its timeout, because the run is ended, or for other settings."""
-    ends = (worker.then if worker.pc == "leave" else worker.pc for worker in state.workers if not _live(worker))
-    stops = ["closed" if end in CLOSING else str(end) for end in ends]
+    ends = (_destination(worker) for worker in state.workers if not _live(worker))
+    stops = ["closed" if end in CLOSING else end for end in ends]
     is_ending = state.left.closes < config.budget.closes
     is_mismatch = "mismatch" in stops and have_different_bounds(config, state)
     return stops_have_causes(config, state, stops, is_ending=is_ending, is_mismatch=is_mismatch)
+
+
+def _final_round(config: Config, state: State) -> int | None:
+    """Return the number of the document's round if that is final, and otherwise None."""
+    found = _document(config, state)
+    return machine.round_number(config.rules, found.entry) if found and found.document.status == docs.FINAL else None
+
+
+def _outcome(config: Config, state: State) -> str | None:
+    """Return the outcome with which the run is closed, or None if it is open."""
+    marker = closed_marker(config.rules, state.store.keys.nodes)
+    return None if marker is None else marker.outcome
+
+
+def _takes_part(document: Document, worker: Worker) -> bool:
+    return worker.id in document.members and worker.lease == worker.id and _live(worker)
+
+
+def is_healthy(config: Config, state: State) -> bool:
+    """Return whether an open run's round is final, and each member is alive, is not leaving, and has its key."""
+    found = _document(config, state)
+    if found is None or found.document.status != docs.FINAL or _closed(config, state):
+        return False
+    taking_part = (worker for worker in state.workers if _takes_part(found.document, worker))
+    return sum(_registered(config, state, worker) for worker in taking_part) == len(found.document.members)
+
+
+def answers_are_true(config: Config, state: State) -> bool:
+    """A member of a healthy round is told only of waiting nodes. One whose job has failed or left it must stop."""
+    members = members_of(state)
+    if not members:
+        return True
+    healthy = _document(config, state) if is_healthy(config, state) else None
+    outcome, final = _outcome(config, state), _final_round(config, state)
+    for worker in members:
+        if healthy and worker.id in healthy.document.members:
+            has_room = len(healthy.document.members) < system.rules_of(config, worker).max_workers
+            waiting = healthy.document.waiting if has_room else 0
+            if not is_undisturbed(system.results_of(config, state.store, worker), waiting):
+                return False
+        is_over = final not in (None, worker.version) if outcome is None else outcome == FAILED
+        if is_over and not is_told_to_stop(system.results_of(config, state.store, worker)):
+            return False
+    return True
+
+
+def nobody_is_left_out(config: Config, state: State) -> bool:
+    """When the nodes only wait for the end of the last call, each one that tries to join the round is a candidate.
+
+    This is not required after a late grant, which can hide from a node that its key is gone.
+    """
+    if not all(worker.pc in WATCHING or worker.pc in machine.ENDED for worker in state.workers):
+        return True  # Some node has a request that returns at once. Asking the model for its steps would be slow.
+    for leader in state.workers:
+        rules = system.rules_of(config, leader)
+        if machine.owns_last_call(rules, leader) and state.left.late_grants == config.budget.late_grants:
+            asking = {worker.id for worker in state.workers if _trying(worker) and _agree(config, leader, worker)}
+            if not asking <= set(machine.candidates(rules, leader.seen or (), leader.id)):
+                return can_progress(config, state, fair.PROGRESS)
+    return True
+
+
+def _agree(config: Config, worker: Worker, other: Worker) -> bool:
+    return system.rules_of(config, worker) == system.rules_of(config, other)
 
 
 INVARIANTS: dict[str, Check] = {
@@ -188,6 +264,62 @@ INVARIANTS: dict[str, Check] = {
     "OnlyMembersDecide": only_members_decide,
     "FailureIsTold": failure_is_told,
     "StopHasCause": stop_has_cause,
+    "AnswersAreTrue": answers_are_true,
+    "NobodyIsLeftOut": nobody_is_left_out,
+}
+
+# ------------------------------------------------------------------------------------------------- action properties
+
+
+def round_stays(config: Config, before: State, action: str, after: State) -> bool:
+    """A healthy round ends only for a lost or leaving member, a newcomer, a request, or the loss of the run."""
+    if is_healthy(config, after) and _final_round(config, after) == _final_round(config, before):
+        return True
+    left, budget = before.left, config.budget
+    return (
+        spends(before, after, ("crashes", "deadlines", "lost_leases", "rejoins", "closes", "lost_runs"))
+        or (left.lost_leases < budget.lost_leases and left.lost_replies < budget.lost_replies)
+        or (_closed(config, after) and left.closes < budget.closes)
+        or action == "MeetAgain"
+    )
+
+
+def _ends_last_call(config: Config, state: State, worker: Worker) -> bool:
+    return worker.pc == "freeze" and _before_all_are_in(config, state, worker)
+
+
+def last_call_is_kept(config: Config, before: State, action: str, after: State) -> bool:
+    """Only the end of the last call freezes a round that is not full."""
+    if action != "LastCallOver" and any(_ends_last_call(config, after, new) for _, new in changed_nodes(before, after)):
+        return False
+    if before.store is after.store or before.store.late:
+        return True
+    old, new = _document(config, before), _document(config, after)
+    if old is None or new is None or old.document.status != docs.JOINABLE:
+        return True
+    is_early = 0 < len(new.document.members) < old.document.max
+    return not is_early or any(_ends_last_call(config, before, worker) for worker in before.workers)
+
+
+def close_takes_effect(config: Config, before: State, action: str, after: State) -> bool:
+    """A node finds the run closed only if it is. One that closes it succeeds, unless the job goes on without it."""
+    is_request = before.store.late != after.store.late or any(changed_nodes(before, after))
+    if is_request and before.store is not after.store and _closed(config, before) and not _closed(config, after):
+        return False
+    for old, new in changed_nodes(before, after):
+        goal = _destination(new)
+        if goal in (_destination(old), "crashed", *CLOSING) or not (goal == "closed" or old.pc in CLOSING):
+            continue
+        if goal == "overruled":
+            return bool(old.outcome) and _final_round(config, before) not in (None, old.version)
+        return _closed(config, after) and (_closed(config, before) or _outcome(config, after) == old.outcome)
+    return True
+
+
+ACTION_PROPERTIES = {
+    "RoundStays": ActionProperty(round_stays, applies=is_healthy),
+    "LastCallIsKept": ActionProperty(last_call_is_kept),
+    "CloseTakesEffect": ActionProperty(close_takes_effect),
 }
 
 # --------------------------------------------------------------------------------------------------------- liveness

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import combinations, product
 from typing import Any
 
@@ -73,6 +73,33 @@ def have_different_bounds(config: Any, state: Any) -> bool:
     """Return whether two nodes were started with different ``--nnodes``."""
     rules = [relation(config).rules_of(config, worker) for worker in state.workers]
     return len({(each.min_workers, each.max_workers) for each in rules}) > 1
+
+
+def spends(before: Any, after: Any, kinds: Collection[str]) -> bool:
+    """Return whether a step uses up a fault or a choice of one of these kinds."""
+    return any(getattr(after.left, kind) < getattr(before.left, kind) for kind in kinds)
+
+
+def changed_nodes(before: Any, after: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield each node that a step changes, as it is before and after the step."""
+    return ((old, new) for old, new in zip(before.workers, after.workers, strict=True) if old is not new and old != new)
+
+
+def can_progress(config: Any, state: Any, progress: Collection[str]) -> bool:
+    """Return whether some node can take one of these actions."""
+    moves = (move for worker in state.workers for move in relation(config).moves(config, state.store, worker))
+    return any(move.action in progress for move in moves)
+
+
+def is_undisturbed(results: Mapping[str, int | bool], waiting: int) -> bool:
+    """Return whether a member's calls tell it of nothing but this many waiting nodes."""
+    is_alarmed = results["is_round_over"] or results["should_abort_wait"] or results["is_closed"]
+    return results["num_nodes_waiting"] == waiting and bool(results["shutdown_closes"]) and not is_alarmed
+
+
+def is_told_to_stop(results: Mapping[str, int | bool]) -> bool:
+    """Return whether a member's calls tell it that its round is over, and that its peers will not come."""
+    return bool(results["is_round_over"] and results["should_abort_wait"])
 
 
 def never_two_versions(config: Any, state: Any) -> bool:

@@ -1092,6 +1092,86 @@ BarrierEnds == []<>~BarrierStands
 RestartsEnd == store.document.round > 0 ~> ~TooManyRounds
 
 -----------------------------------------------------------------------------
+(**************************************************************************************************)
+(* No disturbance without a cause. A protocol that ends every round, or gives every member a      *)
+(* reason to restart, has all the properties above. These rule it out. Those of the form          *)
+(* [][A]_vars are action properties: each step must satisfy A.                                    *)
+(**************************************************************************************************)
+
+\* Is node i a running participant of the document's round, which has taken its rank there or is about to?
+TakesPart(i) ==
+    LET d == store.document
+    IN  /\ w[i].id \in Inside(d) \ store.silent
+        /\ IF i \in Ranked THEN w[i].version = d.round /\ Elements(w[i].roster) = Inside(d) /\ w[i].then = ""
+           ELSE w[i].pc \in {"wait", "enter", "complete"} /\ w[i].version # d.round
+
+\* The run is open, its round is complete, and each node with which it was completed takes part. No node has found one
+\* of them silent, as it may have during a pause that is over. A round with one of PyTorch's nodes does not count.
+IsHealthy ==
+    LET d == store.document
+    IN  /\ d.complete /\ ~d.closed
+        /\ Cardinality({i \in Slots \ Theirs : TakesPart(i)}) = d.size /\ Count(d) = d.size
+        /\ \A i \in Slots : w[i].seen.lost \cap Inside(d) = {}
+
+\* The number of the healthy round, and that of the complete one, or -1 if there is none.
+HealthyRound == IF IsHealthy THEN store.document.round ELSE -1
+CompleteRound == IF store.document.complete THEN store.document.round ELSE -1
+
+\* Does the step use up a fault or a choice of one of these kinds?
+Spends(kinds) == \E kind \in kinds : left'[kind] < left[kind]
+
+\* The workers of some node have finished or failed.
+WorkersHaveEnded == left.finishes + left.failures < Finishes + Failures
+
+\* A healthy round stays so until a participant dies, stalls, gives up or is asked to rejoin, the workers of one fail or
+\* those of all finish, the store hangs or is lost, the run is closed on request, or a member makes room for a newcomer.
+RoundStays ==
+    [][IsHealthy /\ HealthyRound' # HealthyRound =>
+          \/ Spends({"crashes", "pauses", "deadlines", "rejoins", "failures", "lost_runs"})
+          \/ Cardinality(OfRound(store, store.document.round).done) >= store.document.size
+          \/ store.away = "hung"
+          \/ store'.document.closed /\ WorkersHaveEnded
+          \/ \E i \in Slots : MeetAgain(i)]_vars
+
+\* The nodes that the document lists as waiting, and that are alive or have yet to be found lost.
+Waiters ==
+    (store.document.waiting \ Inside(store.document))
+        \cap (store.silent \cup {w[i].id : i \in {k \in Slots : w[k].pc \notin Ended}})
+
+\* A member of a healthy round is told only of the nodes that wait, if there is room for them, and its shutdown() closes
+\* the run. A member whose job has failed, or goes on without it, is told to stop waiting for its peers.
+AnswersAreTrue ==
+    \A i \in AllMembers \ Theirs :
+        LET d == store.document
+            r == ResultsOf(w[i])
+        IN  /\ IsHealthy /\ w[i].id \in Inside(d) =>
+                  /\ r.num_nodes_waiting = IF Count(d) < MaxOf(w[i].id) THEN Cardinality(Waiters) ELSE 0
+                  /\ ~r.is_round_over /\ ~r.should_abort_wait /\ ~r.is_closed /\ r.shutdown_closes
+            /\ d.outcome = "failed" \/ w[i].id \notin Inside(d) => r.is_round_over /\ r.should_abort_wait
+
+\* May node x skip the last call? It must come from an earlier round, and know of no node that has yet to enter.
+MaySkipLastCall(x) ==
+    LET d == WithoutLost(x, x.seen)
+    IN  (Lost \/ d.round > 0) /\ x.id \in x.expected /\ x.expected \cup d.beating \subseteq Inside(d)
+
+\* Only the timer or the return of all former members ends a last call. Nothing else completes a round that is not full.
+LastCallIsKept ==
+    [][/\ \A i \in Slots \ Theirs :
+             w'[i].pc = "complete" /\ w'[i] # w[i] => LastCallOver(i) \/ MaySkipLastCall(w'[i])
+       /\ (/\ CompleteRound' \notin {-1, CompleteRound}
+           /\ \A i \in Slots : store'.document.size \in 1 .. (MaxOf(w[i].id) - 1)) =>
+             \E i \in Slots : w[i].pc = "complete"]_vars
+
+\* One of our nodes finds the run closed only if it is. A node that closes the run goes on until that is done, with its
+\* own outcome if it is the first, unless it dies or times out. It is overruled only if its round is broken.
+CloseTakesEffect ==
+    [][\A i \in Slots \ Theirs :
+          w'[i].pc # w[i].pc /\ (w[i].pc = "close" \/ w'[i].pc = "closed") /\ ~Spends({"crashes", "deadlines"}) =>
+              IF Destination(w'[i]) = "overruled"
+              THEN w[i].outcome # "" /\ IsBroken(w[i], WithoutLost(w[i], FullView(w[i]))) = TRUE
+              ELSE store'.document.closed /\ (store.document.closed \/ store'.document.outcome = w[i].outcome)]_vars
+
+-----------------------------------------------------------------------------
 (* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)
 
 \* Violated when a later round has more than one node.

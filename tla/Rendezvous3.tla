@@ -946,6 +946,87 @@ EventuallyFree == DeadEntry ~> ~DeadEntry
 ClosedEnds == IsClosed ~> ~IsClosed
 
 -----------------------------------------------------------------------------
+(**************************************************************************************************)
+(* No disturbance without a cause. A protocol that ends every round, or gives every member a      *)
+(* reason to restart, has all the properties above. These rule it out. Those of the form          *)
+(* [][A]_vars are action properties: each step must satisfy A.                                    *)
+(**************************************************************************************************)
+
+\* Is node x on the document's list of members, and has it not begun to leave?
+TakesPart(x) == x.id \in Elements(store.doc.members) /\ x.lease = x.id /\ Live(x)
+
+\* The run is open, its version is final, and each of its members is alive, takes part, and has its key.
+IsHealthy ==
+    /\ store.doc.status = "final"
+    /\ ~IsClosed
+    /\ Cardinality({i \in Slots : TakesPart(w[i]) /\ w[i].id \in Elements(store.workers)}) = Len(store.doc.members)
+
+\* The number of the healthy version, or 0 if there is none.
+HealthyVersion == IF IsHealthy THEN Number(store.doc) ELSE 0
+
+\* Does the step use up a fault or a choice of one of these kinds?
+Spends(kinds) == \E kind \in kinds : left'[kind] < left[kind]
+
+\* A member's lease may have expired, and the member may have registered again, while the leader's deletion of the
+\* version is still in flight.
+KeyMayBeBack == left.lost_leases < LostLeases /\ left.lost_replies < LostReplies
+
+\* A healthy version stays so until a member dies, gives up, loses its lease or is asked to rejoin or to close the run,
+\* the run is lost or closed on request, or a member makes room for a newcomer.
+RoundStays ==
+    [][IsHealthy /\ HealthyVersion' # HealthyVersion =>
+          \/ Spends({"crashes", "deadlines", "lost_leases", "rejoins", "closes", "lost_runs"})
+          \/ KeyMayBeBack
+          \/ IsClosed' /\ left.closes < Closes
+          \/ \E i \in Slots : MeetAgain(i)]_vars
+
+\* A member of a healthy version is told only of the nodes that wait, and its shutdown() closes the run. A member whose
+\* job has failed, or goes on without it, is told to stop waiting for its peers.
+AnswersAreTrue ==
+    \A i \in Members :
+        LET r == ResultsOf(w[i])
+        IN  /\ IsHealthy /\ w[i].id \in Elements(store.doc.members) =>
+                  /\ r.num_nodes_waiting = IF Len(store.doc.members) < MaxOf(w[i].id) THEN store.doc.waiting ELSE 0
+                  /\ ~r.is_round_over /\ ~r.should_abort_wait /\ ~r.is_closed /\ r.shutdown_closes
+            /\ (IF IsClosed THEN Told(store) = "failed"
+                ELSE store.doc.status = "final" /\ Number(store.doc) # w[i].version) =>
+                  r.is_round_over /\ r.should_abort_wait
+
+\* Is the leader about to freeze a version that is not full?
+EndsLastCall(x) == x.pc = "freeze" /\ Len(Candidates(x, x.seen)) < MaxOf(x.id)
+
+\* Only the timer ends a last call, and nothing else freezes a version that is not full.
+LastCallIsKept ==
+    [][/\ \A i \in Slots : w'[i] # w[i] /\ EndsLastCall(w'[i]) => LastCallOver(i)
+       /\ store.doc.status = "joinable" /\ Len(store'.doc.members) \in 1 .. (MaxOf(store.doc.leader) - 1) =>
+             late # {} \/ \E i \in Slots : EndsLastCall(w[i])]_vars
+
+\* Once the nodes have nothing left to do but wait for the end of the last call, each node that tries to join with the
+\* leader's --nnodes is a candidate. Otherwise the members could rejoin for a newcomer forever, and never admit it.
+\* This is not claimed after a late grant, which can hide from a node that its key is gone: see NeverUncounted.
+NobodyIsLeftOut ==
+    \A i \in Slots :
+        OwnsLastCall(w[i]) /\ left.late_grants = LateGrants /\ Quiet =>
+            {w[j].id : j \in {k \in Slots : Trying(w[k]) /\ Agree(w[i].id, w[k].id)}}
+                \subseteq Elements(Candidates(w[i], w[i].seen))
+
+\* Is the node closing the run?
+IsClosing(x) == x.pc \in Between \ {"leave"}
+
+\* A node finds the run closed only if it is. A node that closes the run goes on until that is done, with its own
+\* outcome if it is the first. It is overruled only if it has an outcome, and the others have formed another version.
+\* No request of a node opens the run again.
+CloseTakesEffect ==
+    [][/\ \A i \in Slots :
+             LET goal == Destination(w'[i])
+             IN  goal # Destination(w[i]) /\ (IsClosing(w[i]) \/ goal = "closed")
+                 /\ ~IsClosing(w'[i]) /\ goal # "crashed" =>
+                     IF goal = "overruled"
+                     THEN w[i].outcome # "" /\ store.doc.status = "final" /\ Number(store.doc) # w[i].version
+                     ELSE IsClosed' /\ (IsClosed \/ Told(store') = w[i].outcome)
+       /\ IsClosed /\ ~IsClosed' => UNCHANGED <<w, late>>]_vars
+
+-----------------------------------------------------------------------------
 (* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)
 
 \* Violated when a version becomes final.

@@ -1,4 +1,4 @@
-"""The defaults of the manifests that repeat a model's declarations: its invariants, its rules and its constants.
+"""The defaults of the manifests that repeat a model's declarations: its properties, its rules and its constants.
 
 In a manifest, each of these stands between one of the comments below and the next empty line.
 """
@@ -26,6 +26,8 @@ def renewed(protocol: Protocol, text: str) -> str:
     """Return the text of a protocol's manifest with today's defaults."""
     left_out = getattr(protocol.properties, "ONLY_OF_PYTORCH", ())
     invariants = _assignment("invariants", [name for name in protocol.properties.INVARIANTS if name not in left_out])
+    if protocol.action_properties:
+        invariants += _assignment("action_properties", list(protocol.action_properties))
     text = _with_block(text, INVARIANTS.format(protocol.spec_file), invariants)
     text = _with_block(text, WITH_PYTORCH, _assignment("invariants", list(protocol.properties.INVARIANTS)))
     comment = CONSTANTS.format(protocol.model_folder)

@@ -33,6 +33,7 @@ class Shape(Enum):
     EQUAL = auto()
     LEADS_TO = auto()
     ALWAYS = auto()
+    STEP = auto()  # [A]_vars
     RECURS = auto()  # []<>
     ATOM = auto()
 
@@ -52,6 +53,7 @@ _SHAPES = {
     "=": (Shape.EQUAL, Shape.ATOM),
     "/=": (Shape.ATOM, Shape.EQUAL),
     "~>": (Shape.LEADS_TO, Shape.ATOM),
+    "$SquareAct": (Shape.STEP, Shape.ATOM),
     "[]": (Shape.ALWAYS, Shape.ATOM),
 }
 """The shape of each built-in operator, and that of its negation."""

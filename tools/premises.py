@@ -8,6 +8,7 @@ A property says nothing about a state in which its premise is false. These parts
     IF and CASE            the condition of each arm, except that of OTHER -> FALSE
     P ~> Q                 P
     []<>Q                  ~Q
+    [][A]_vars             those of A, which are about a step
 
 A premise has a case for each disjunct, each arm, each operand of a union, and each string of a set such as
 ``pc \\in {"a", "b"}``. A disjunct counts only in a state in which those before it are false. Negations are moved
@@ -61,6 +62,8 @@ class Premises:
         match claim.shape:
             case Shape.AND | Shape.ALWAYS:
                 return [case for part in parts for case in self._of_claim(part)]
+            case Shape.STEP:
+                return self._of_claim(parts[0])
             case Shape.OR if claim.has_variables:
                 return _given([_whole(~part) for part in parts[:-1]], self._of_claim(parts[-1]))
             case Shape.IMPLIES | Shape.ARMS:

@@ -1,7 +1,7 @@
-"""``python -m tools.vacuity [PROTOCOL...]`` shows that no invariant and no liveness property holds vacuously.
+"""``python -m tools.vacuity [PROTOCOL...]`` shows that no property holds vacuously.
 
-For each case of each premise, TLC must reach a state in a configuration that checks the property, must hold, and is
-not long. No configuration that must hold may check an invariant which cannot be false in its module.
+For each case of each premise, TLC must reach a state or a step in a configuration that checks the property, must hold,
+and is not long. No configuration that must hold may check an invariant which cannot be false in its module.
 """
 
 from __future__ import annotations
@@ -37,6 +37,10 @@ EXTENDS {module}, TLC
 {definitions}
 ASSUME \A caseNumber \in {{{numbers}}} : TLCSet(caseNumber, FALSE)
 NoteCase(caseNumber) == TLCSet(caseNumber, TRUE) /\ PrintT(ToString(caseNumber))
+StepsAreNoted == [][
+    /\ TRUE
+{notes_of_steps}
+    ]_vars
 SomeCaseIsMissing ==
 {notes}
     /\ \E caseNumber \in {{{wanted}}} : ~TLCGet(caseNumber)
@@ -72,7 +76,7 @@ def check(protocol: Protocol, configs: Sequence[Config], first: Collection[str] 
     Raises UnusableError if SANY or TLC fails.
     """
     holding = [it for it in configs if of_module(it.module) == protocol and it.expected.verdict == "holds"]
-    names = dict.fromkeys([*protocol.properties.INVARIANTS, *protocol.properties.LIVENESS])
+    names = dict.fromkeys([*protocol.properties.INVARIANTS, *protocol.action_properties, *protocol.properties.LIVENESS])
     names |= dict.fromkeys(name for it in holding if it.module == protocol.module for name in _checked(it))
     problems = list(_find_unfalsifiable(holding))
     premises: dict[str, Premises] = {}
@@ -107,7 +111,7 @@ def _parse(folder: Path, module: str) -> Module:
 
 
 def _checked(config: Config) -> tuple[str, ...]:
-    return (*config.invariants, *config.properties)
+    return (*config.safety, *config.properties)
 
 
 def _able_to_test(name: str, protocol: Protocol, holding: Sequence[Config]) -> list[Config]:
@@ -142,11 +146,15 @@ def _search(
     """Return the obligations that TLC reaches in a configuration. It stops once it has reached all missing ones."""
     numbered = dict(enumerate(obligations, 1))
     definitions = [*premises.definitions, *(f"IsCase{k} == {it.case.condition}" for k, it in numbered.items())]
+    notes: dict[bool, list[str]] = {False: [], True: []}
+    for k, it in numbered.items():
+        notes[it.property in config.action_properties].append(f"    /\\ ~TLCGet({k}) /\\ IsCase{k} => NoteCase({k})")
     text = _OBSERVER.format(
         module=config.module,
         definitions="\n".join(definitions),
         numbers=", ".join(map(str, numbered)),
-        notes="\n".join(f"    /\\ ~TLCGet({k}) /\\ IsCase{k} => NoteCase({k})" for k in numbered),
+        notes="\n".join(notes[False]),
+        notes_of_steps="\n".join(notes[True]),
         wanted=", ".join(str(k) for k, it in numbered.items() if it in missing),
     )
     with tempfile.TemporaryDirectory(prefix="rallypoint-vacuity-") as name:
@@ -155,7 +163,13 @@ def _search(
             shutil.copy(file, folder)
         (folder / "Observer.tla").write_text(text, encoding="utf-8")
         observing = replace(
-            config, spec_dir=folder, module="Observer", invariants=("SomeCaseIsMissing",), properties=(), refines=""
+            config,
+            spec_dir=folder,
+            module="Observer",
+            invariants=("SomeCaseIsMissing",),
+            action_properties=("StepsAreNoted",),
+            properties=(),
+            refines="",
         )
         result = tlc.run(replace(observing.job(), coverage=False, deadlock=False))
     if result.verdict == "harness failed":

@@ -179,7 +179,7 @@ def command(
         return _write(chosen if names else [], spec_dir or SPEC_DIR, folder, mode.choice)
     _check_mode(mode, chosen)
     if distributed:
-        chosen = [replace(config, refines="") for config in chosen]
+        chosen = [replace(config, refines="", action_properties=()) for config in chosen]
     java, jar = find_java(), find_jar()
     # Quick configurations run side by side with one thread each, and then the long ones in turn with all threads.
     # Simulations all run side by side, because only a single thread gives the same behaviours for the same seed.

@@ -14,7 +14,7 @@ from rallypoint.model.etcd.rules import HARDENING, Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.etcd.variants import machine
 from rallypoint.model.explorer import Code, Exploration, Explorer
-from rallypoint.spec.etcd import INVARIANTS
+from rallypoint.spec.etcd import ACTION_PROPERTIES, INVARIANTS
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools import twin_etcd as twin
 
@@ -98,14 +98,16 @@ SPACES = tuple(
 
 @cache
 def explored(config: system.Config, names: tuple[str, ...], stop_at_first: bool) -> Exploration:
-    return Explorer(config).explore({name: INVARIANTS[name] for name in names}, stop_at_first=stop_at_first)
+    invariants = {name: INVARIANTS[name] for name in names if name not in ACTION_PROPERTIES}
+    of_steps = {name: ACTION_PROPERTIES[name] for name in names if name in ACTION_PROPERTIES}
+    return Explorer(config).explore(invariants, action_properties=of_steps, stop_at_first=stop_at_first)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("config", SPACES)
 def test_the_explorer_gives_the_manifests_verdict_and_counts(config: manifest.Config) -> None:
     want, counts = config.expected, config.counts
-    found = explored(twin.model_config(config), config.invariants, want.verdict == "violated")
+    found = explored(twin.model_config(config), config.safety, want.verdict == "violated")
     lengths = {name: len(violation.run) for name, violation in found.violations.items()}
     if want.verdict == "violated":
         assert lengths == {want.property: want.steps}
@@ -120,6 +122,7 @@ def test_every_invariant_is_checked_and_all_but_the_listed_ones_are_violated_som
     assert checked == set(INVARIANTS)
     violated = {config.expected.property for config in ALL}
     never_violated = {"TypeOK", "RanksDense", "WorldAgree", "WorldBounds", "AddressOfRank0", "ClosedIsFinal"}
+    never_violated.add("NobodyIsLeftOut")  # tests/tla/test_useless_protocols.py plants a mistake that violates it.
     assert set(INVARIANTS) - violated == never_violated, "add a configuration that violates it to tla/manifest.toml"
 
 

@@ -50,7 +50,7 @@ def test_the_kinds_of_faults_are_those_of_the_model(name):
 def test_a_protocol_has_all_invariants_that_hold_in_its_configurations(name):
     config = instance(name, MANIFEST, is_simulated=False)
     holding = [it for it in MANIFEST if it.module == config.module and it.expected.verdict == "holds"]
-    assert set(config.invariants) >= {invariant for it in holding for invariant in it.invariants}
+    assert set(config.safety) >= {name for it in holding for name in it.safety}
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,8 @@ from rallypoint.tla.tools.twin import numbered
 
 LARGEST = 500  # This is a number of states.
 ELSEWHERE = {"TypeOK", "RankUnique", "RanksDense", "WorldAgree", "WorldBounds", "AddressOfRank0", "ClosedIsFinal"}
-"""No state of a small space violates these. test_bites.py constructs states that do."""
+ELSEWHERE.add("NobodyIsLeftOut")
+"""No state of a small space violates these. test_bites.py and test_useless_protocols.py have states that do."""
 
 ALONE: dict[str, Constant] = {"N": 1, "Min": 1, "Max": 1, "LostReplies": 0, "Rules": ["reread"]}
 MORE: dict[str, dict[str, Constant]] = {

@@ -19,7 +19,10 @@ from rallypoint.tla.tools.modules import read_source, settable
 from rallypoint.tla.tools.tlc import Job
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
-_LATER_DEFINITIONS = ("StopHasCause", "ResultsOf", "OneTokenPerState", "UnguardedRoundIsBroken")
+_LATER_DEFINITIONS = (
+    *("StopHasCause", "ResultsOf", "OneTokenPerState", "UnguardedRoundIsBroken"),
+    *("RoundStays", "AnswersAreTrue", "LastCallIsKept", "NobodyIsLeftOut", "CloseTakesEffect"),
+)
 """The manifests name these, but a stored copy of the modules may lack them, and is then checked without them."""
 
 
@@ -94,9 +97,11 @@ def select_in(
     configs = select(manifest, listed, [*cfgs, *suggested]) if names else list(manifest)
     if folder is not None:
         configs = [_in_folder(config, folder) for config in configs]
+    of_steps = tuple({name for config in manifest for name in config.action_properties})
     for name in unlisted:
         about = f"The configuration in {name}.cfg."
-        configs.append(_read(Config(place, name, about, name, "long", {}, Expected("holds")), name))
+        entry = Config(place, name, about, name, "long", {}, Expected("holds"), action_properties=of_steps)
+        configs.append(_read(entry, name))
     return configs
 
 
@@ -106,8 +111,9 @@ def _in_folder(config: Config, folder: Path) -> Config:
         return _read(moved, module_name(config))
     missing = {name for name in _LATER_DEFINITIONS if name not in moved.source()}
     invariants = tuple(name for name in moved.invariants if name not in missing)
+    of_steps = tuple(name for name in moved.action_properties if name not in missing)
     replaced = {name: other for name, other in moved.replaced.items() if name not in missing}
-    return replace(moved, invariants=invariants, replaced=replaced)
+    return replace(moved, invariants=invariants, action_properties=of_steps, replaced=replaced)
 
 
 def _read(entry: Config, module: str) -> FileConfig:
@@ -119,6 +125,7 @@ def _read(entry: Config, module: str) -> FileConfig:
         raise UnusableError("nothing to check", str(path), "add an INVARIANT or a PROPERTY")
     if properties and file.names("SYMMETRY"):
         raise UnusableError("TLC can miss a violated PROPERTY under SYMMETRY", str(path), "remove one of the two")
+    of_steps = tuple(name for name in properties if name in entry.action_properties)
     return FileConfig(
         spec_dir=entry.spec_dir,
         name=entry.name,
@@ -128,7 +135,8 @@ def _read(entry: Config, module: str) -> FileConfig:
         constants=file.numbers(),
         expected=entry.expected,
         invariants=invariants,
-        properties=properties,
+        action_properties=of_steps,
+        properties=tuple(name for name in properties if name not in of_steps),
         view=" ".join(file.names("VIEW")),
         constraint=", ".join((*file.names("CONSTRAINT"), *file.names("ACTION_CONSTRAINT"))),
         deadlock=file.names("CHECK_DEADLOCK") == ("TRUE",),

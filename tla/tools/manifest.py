@@ -10,6 +10,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     replace = { Step = "OtherStep" }   # optional: operators that others stand in for, or names of [variants]
     constants = { Min = 2, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1] }   # a list is a set
     invariants = ["TypeOK", "RankUnique"]
+    action_properties = ["RoundStays"] # optional: formulas [][A]_vars, which the model checks, too
     properties = ["EventuallyFinal"]   # optional; to learn *which* one failed, list a liveness property alone
     refines = "ImplementsOther"        # optional: a refinement that TLC checks, too; the model checks the rest
     specification = "Spec"             # optional, as are symmetry, view, constraint (names) and deadlock = true
@@ -18,6 +19,7 @@ One ``[[config]]`` table per configuration of the files ``manifest*.toml``; unkn
     counts = { states = 1201, edges = 4096, depth = 23 }                         # each optional
 
 ``[defaults]`` may hold any of these keys except name; an entry's own key wins, and constants are merged by name.
+An entry that lists its own ``invariants`` has only the ``action_properties`` that it lists, too.
 ``[variants]`` says for each rule which operators are replaced ``without`` it: ``watch = { Watch = "Never" }``.
 """
 
@@ -110,11 +112,21 @@ class Config:
     constraint: str = ""
     deadlock: bool = False
     refines: str = ""
+    action_properties: tuple[str, ...] = ()
+
+    @property
+    def safety(self) -> tuple[str, ...]:
+        """The properties of states and of steps, which both TLC and the model check."""
+        return (*self.invariants, *self.action_properties)
+
+    @property
+    def _of_runs(self) -> tuple[str, ...]:
+        return (*self.properties, self.refines) if self.refines else self.properties
 
     @property
     def tlc_properties(self) -> tuple[str, ...]:
         """The temporal formulas that TLC checks."""
-        return (*self.properties, self.refines) if self.refines else self.properties
+        return (*self.action_properties, *self._of_runs)
 
     def source(self) -> str:
         """Return the text of the module and its dependencies without comments, or "" if the module is missing."""
@@ -160,8 +172,8 @@ class Config:
 
     def violated(self, result: TlcResult) -> str | None:
         """Return the name of the violated property. TLC names no temporal property, but a single one is inferred."""
-        if result.violates == TEMPORAL and len(self.tlc_properties) == 1:
-            return self.tlc_properties[0]
+        if result.violates == TEMPORAL and len(self._of_runs) == 1:
+            return self._of_runs[0]
         return result.violates
 
     def _undefined(self) -> Iterator[str]:
@@ -283,6 +295,8 @@ def _config(entry: dict[str, Any], file: _File, path: Path) -> Config:
     usual, own = (typed("constants", table.get("constants", {}), dict, where) for table in (file.defaults, entry))
     table, constants = file.defaults | entry, usual | own
     table.pop("constants", None)
+    if "invariants" in entry:
+        table["action_properties"] = entry.get("action_properties", [])
     instead = table.pop("replace", {})
     named = typed("replace", instead, tuple[str, ...], where) if isinstance(instead, list) else ()
     replaced = {} if isinstance(instead, list) else dict(typed("replace", instead, dict, where))
@@ -309,7 +323,7 @@ def _config(entry: dict[str, Any], file: _File, path: Path) -> Config:
 
 def _nonsense(config: Config) -> Iterator[str]:
     """Yield each mistake with which TLC would still run, but give a meaningless verdict."""
-    checked = [*config.invariants, *config.properties, *[DEADLOCK] * config.deadlock]
+    checked = [*config.safety, *config.properties, *[DEADLOCK] * config.deadlock]
     want = config.expected
     if config.symmetry and config.properties:
         yield "symmetry together with properties: TLC's liveness check is unsound then"

@@ -145,18 +145,26 @@ class Walker(Model):
         """Yield the configuration's properties and the model's invariants, each with the step that has violated it."""
         config, properties = self.config, self.protocol.properties
         checks = {**properties.INVARIANTS, **properties.NEVER}
-        for name in dict.fromkeys((*config.tlc_properties, *config.invariants, *properties.INVARIANTS)):
+        of_steps = {name: self.protocol.action_properties[name] for name in config.action_properties}
+        for name in dict.fromkeys((*config.properties, *config.safety, *config.tlc_properties, *properties.INVARIANTS)):
             check = checks.get(name)
             found = [number for number, state in enumerate(states) if not check(self.space, state)] if check else []
             if name in _FOUND_IN_RUNS and (number := _FOUND_IN_RUNS[name](self.space, run)):
                 found.append(number)
             says = (check.__doc__ or "") if check else f"“rallypoint tlc {config.name}” checks it on all runs."
+            if name in of_steps:
+                says = self.protocol.statement(name)
+                found = [
+                    number + 1
+                    for number, step in enumerate(run)
+                    if not of_steps[name].holds(self.space, states[number], step.action, step.state)
+                ]
             if name in properties.NEVER:
                 says += " This is no promise: its violation shows that a run can get there."
             yield {
                 "name": name,
                 "says": " ".join(says.split()),
-                "checked": check is not None,
+                "checked": check is not None or name in of_steps,
                 "expected": name == config.expected.property,
                 "first": min(found, default=None),
             }

@@ -108,7 +108,7 @@ def _describe_config(config: Config, review: ChangeReview) -> str:
     if verdict == HOLDS and wanted:
         verdict = f"violates `{wanted}`, as it must"
     elif verdict == HOLDS:
-        names = config.properties or config.invariants
+        names = config.properties or config.safety
         verdict = f"holds for {list_some(names) if len(names) <= MAX_NAMES_SHOWN else f'{len(names)} invariants'}"
     return f"New configuration `{config.name}`: {verdict}. {config.about}"
 

@@ -146,7 +146,7 @@ def configs_of(clause: Clause, manifest: Iterable[Config]) -> list[Config]:
 
 def _checked_by(config: Config) -> set[str]:
     """Return what the search checks. A search for temporal properties does not evaluate the invariants."""
-    return set(config.properties or config.invariants)
+    return set(config.properties or config.safety)
 
 
 def review(

@@ -169,7 +169,8 @@ class Pairing:
     @cached_property
     def properties(self) -> list[str]:
         tables = self.protocol.properties
-        return [name for name in (*tables.INVARIANTS, *tables.LIVENESS, *tables.NEVER) if name in self.operators]
+        names = (*tables.INVARIANTS, *self.protocol.action_properties, *tables.LIVENESS, *tables.NEVER)
+        return [name for name in names if name in self.operators]
 
     def _pairs_of_properties(self) -> Iterator[Pair]:
         for name in self.properties:

@@ -1,8 +1,8 @@
 """Samples a model beyond the sizes that can be searched: random walks, each with constants of its own.
 
 The constants are the fields of the model's dataclasses, so a new one gets several values without an entry in any list.
-A walk checks all invariants in each state. Where it comes to rest, it also checks that no liveness property
-stays due forever. Its seed alone decides its constants and its steps.
+A walk checks all invariants in each state, and all action properties for each of its steps. Where it comes to rest, it
+also checks that no liveness property stays due forever. Its seed alone decides its constants and its steps.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
 from rallypoint.cli.shared.spaces import Found, Model
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.explorer import Explorer, collector_off
+from rallypoint.model.explorer import Code, Explorer, collector_off
 from rallypoint.model.relation import fair_steps
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.walks import paced_walk
@@ -202,7 +202,9 @@ def _take_walk(model: Model, rng: random.Random) -> _Walk:
             path.append(code)
             state = explorer.decode(code)
             walk.steps, walk.largest = len(path) - 1, max(walk.largest, _count_served(model.protocol, state))
-            if name := _find_violated(model, state, is_at_rest=is_at_rest):
+            if name := _find_violated_by_step(model, explorer, path) or _find_violated(
+                model, state, is_at_rest=is_at_rest
+            ):
                 runs, seconds = {name: explorer.run(path)}, time.monotonic() - started
                 walk.failure = f"{name} is violated after {walk.steps} steps"
                 walk.counterexample = Found(model, runs, len(path), walk.steps, walk.steps, seconds, False, walks=1)
@@ -210,6 +212,16 @@ def _take_walk(model: Model, rng: random.Random) -> _Walk:
     except Exception as error:  # A changed model may raise anything, and the seed must not be lost with it.
         walk.failure = f"the model raises {error!r} after {walk.steps} steps"
     return walk
+
+
+def _find_violated_by_step(model: Model, explorer: Explorer, path: Sequence[Code]) -> str | None:
+    """Return the name of an action property that the last step of this path violates."""
+    properties = model.protocol.action_properties
+    if len(path) < 2 or not properties:
+        return None
+    before, after = map(explorer.decode, path[-2:])
+    action = explorer.action_between(*path[-2:])
+    return next((name for name, it in properties.items() if not it.holds(model.space, before, action, after)), None)
 
 
 def _find_violated(model: Model, state: Any, *, is_at_rest: bool) -> str | None:

@@ -73,9 +73,8 @@ class Model:
         return " and ".join(sorted(owners))
 
     def meaning(self, name: str) -> str:
-        """Explain an invariant by its docstring, and any other property by the configuration's description."""
-        invariant = self.protocol.properties.INVARIANTS.get(name)
-        statement = " ".join((invariant.__doc__ or "").split()) if invariant else ""
+        """Explain a property by its docstring, or else by the configuration's description."""
+        statement = self.protocol.statement(name)
         return f"{name} says: {statement}" if statement else f"How {name} is violated: {self.config.about}"
 
 
@@ -148,6 +147,7 @@ def left_to_tlc(config: Config) -> str:
     """Return why only TLC can check this configuration, or "" if the model can check it, too."""
     protocol = of_module(config.module)
     unknown = [name for name in config.invariants if name not in _predicates(protocol)]
+    unknown += [name for name in config.action_properties if name not in protocol.action_properties]
     unknown += [name for name in config.properties if name not in protocol.properties.LIVENESS]
     if unknown:
         return f"no predicate for {', '.join(unknown)}"
@@ -170,9 +170,9 @@ def explore(
 ) -> Found:
     """Search one configuration for violations of its properties, or take a number of random ``walks`` through it.
 
-    With ``everything``, all invariants are checked, unless the configuration has temporal properties. The last argument
-    of ``on_progress`` is the number of states so far. If the manifest expects a violation, the search stops there,
-    because some of these state spaces are infinite. A search that exceeds ``max_states`` returns as incomplete.
+    With ``everything``, all safety properties are checked, unless the configuration is about liveness. The last
+    argument of ``on_progress`` is the number of states so far. If the manifest expects a violation, the search stops
+    there, because some of these state spaces are infinite. A search that exceeds ``max_states`` returns as incomplete.
     A ``protocol`` supplies other predicates than the usual ones.
     """
     if walks and config.properties:
@@ -185,13 +185,25 @@ def explore(
         return _search_fair_runs(model, max_states)
     names = [*(model.protocol.properties.INVARIANTS if everything else ()), *config.invariants]
     checks = {name: _predicates(model.protocol)[name] for name in names}
+    known = model.protocol.action_properties
+    of_steps = known if everything else {name: known[name] for name in config.action_properties}
     if walks:
-        seen = wander(model.space, checks, walks=walks, length=length, seed=seed, on_progress=on_progress)
+        seen = wander(
+            model.space,
+            checks,
+            walks=walks,
+            length=length,
+            seed=seed,
+            action_properties=of_steps,
+            on_progress=on_progress,
+        )
         runs = {name: violation.run for name, violation in seen.violations.items()}
         return Found(model, runs, seen.states, seen.steps, seen.longest, seen.seconds, False, walks=seen.walks)
     first = config.expected.verdict == "violated" and not everything
     limit = max_states or MAX_STATES
-    it = Explorer(model.space).explore(checks, stop_at_first=first, max_states=limit, on_progress=on_progress)
+    it = Explorer(model.space).explore(
+        checks, action_properties=of_steps, stop_at_first=first, max_states=limit, on_progress=on_progress
+    )
     runs = {name: violation.run for name, violation in it.violations.items()}
     return Found(model, runs, it.states, it.edges, it.depth, it.seconds, it.complete, it.actions, it.levels)
 

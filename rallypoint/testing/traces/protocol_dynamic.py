@@ -29,9 +29,9 @@ from rallypoint.tla.tools.trace_dynamic import DYNAMIC
 
 WROTE, SAW, GATHERED, FOUND = range(4)
 """The order of the records with the same index. Each kind can be caused by the one before it."""
-UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds", "StopHasCause")
+UNJUDGED = ("AddressOfRank0", "StoreIsFresh", "OnlyMembersDecide", "WorldBounds", "StopHasCause", "AnswersAreTrue")
 """The invariants that a trace cannot check. A real address does not say who created it, any program may call
-``set_closed``, each node has its own bounds, and a trace does not count timeouts and crashes."""
+``set_closed``, each node has its own bounds, and a trace has no timeouts, crashes or answers to an agent."""
 
 
 def _lives(histories: Sequence[History]) -> dict[int, int]:

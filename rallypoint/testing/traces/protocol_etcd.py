@@ -26,6 +26,9 @@ from rallypoint.testing.traces.protocol import LOOK, WRITE, InferredStore, Proto
 from rallypoint.testing.traces.record import MEET, Record
 from rallypoint.tla.tools.trace_etcd import ETCD, NODES_WITH
 
+UNJUDGED = ("StopHasCause", "AnswersAreTrue", "NobodyIsLeftOut")
+"""The invariants that a trace cannot check, because it has no timeouts, crashes or answers to an agent."""
+
 _VERSION = re.compile(r"/v_\d+")
 _LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
 _MOST_LOST_WRITES = 3  # One reply is explained by no more than this many.
@@ -61,8 +64,11 @@ class _InferredEtcd(InferredStore):
         history = system.remember(self.rules, self.state.history, before, self.store)
         self.state = self.state._replace(store=self.store, workers=tuple(self.workers), history=history)
         if not self.rules.reread:
-            broken = (name for name, holds in INVARIANTS.items() if not holds(self.config, self.state))
-            yield from (name for name in broken if name != "StopHasCause")  # A trace counts no timeouts and crashes.
+            yield from (
+                name
+                for name, holds in INVARIANTS.items()
+                if name not in UNJUDGED and not holds(self.config, self.state)
+            )
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Reply]:
         return etcd.apply(store, record.request)

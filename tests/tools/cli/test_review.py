@@ -71,7 +71,7 @@ def test_each_property_of_each_protocol_is_asked_for_by_a_clause() -> None:
     checked = {
         (of_module(config.module).name, name)
         for config in MANIFEST
-        for name in (*config.invariants, *config.properties)
+        for name in (*config.safety, *config.properties)
         if not name.startswith(("Never", "TypeOK", "Implements"))
     }
     assert checked - asked == set()
