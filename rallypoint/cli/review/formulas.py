@@ -78,6 +78,7 @@ def checking(config: Config, names: Sequence[str], prefix: str = "") -> Config:
     return replace(
         config,
         invariants=kept(config.invariants),
+        action_properties=kept(config.action_properties),
         properties=kept(config.properties),
         refines="".join(kept([config.refines])),
     )
@@ -90,7 +91,7 @@ def job_with_base(old: Config, steps: Config, names: Sequence[str], beside: Sequ
         old: The base revision's configuration.
         steps: A configuration of today's modules. Its own properties are not checked.
         names: The invariants and properties of ``old`` to check.
-        beside: Today's invariants that TLC evaluates first in each state.
+        beside: Safety properties of ``steps`` that TLC evaluates first.
     """
     promises = checking(old, names, BASE)
     job = replace(
@@ -98,7 +99,8 @@ def job_with_base(old: Config, steps: Config, names: Sequence[str], beside: Sequ
         spec_dir=steps.spec_dir,
         constants={**old.constants, **steps.constants},
         replaced=steps.replaced,
-        invariants=(*beside, *promises.invariants),
+        invariants=(*checking(steps, beside).invariants, *promises.invariants),
+        action_properties=(*checking(steps, beside).action_properties, *promises.action_properties),
     ).job()
     job = replace(job, generated=_with_base_fairness(old, steps) if has_other_fairness(old, steps) else {})
     return add_base(job, old.spec_dir, old.cfg(), names)

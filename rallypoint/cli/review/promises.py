@@ -67,8 +67,8 @@ def _config_checks(configs: Sequence[Config], impact: Impact, old_root: Path) ->
             yield _Check(_uncovered(old, steps, names, is_run=steps is new), partial(_check_steps, old, steps))
             predicates = sorted(only_in_python & checked_by([steps]) & promised)
             yield _Check(predicates, partial(_check_predicates, steps, impact.protocol, old_root))
-        elif name in promised and new and (today := new.expected.property) in new.invariants:
-            names = [name] if name in old.invariants and meaning(old, name) != meaning(new, today) else []
+        elif name in promised and new and (today := new.expected.property) in new.safety:
+            names = [name] if name in old.safety and meaning(old, name) != meaning(new, today) else []
             yield _Check(names, partial(_check_counterexample, old, new))
 
 
