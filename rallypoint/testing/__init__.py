@@ -1,15 +1,15 @@
 """Property tests for any rendezvous: derive a class from ``BackendTests``, ``JobMachine`` or ``RendezvousMachine``.
 
-The package has three state machines for hypothesis, which differ in what they run::
+The package has two state machines for hypothesis, which differ in what they run::
 
     handlers/machine.py     ``RendezvousMachine``: bare handlers, on a real or a simulated store
-    calls/machine.py        ``CallMachine``: single calls of a store or a backend, with faults and races
     machine.py              ``JobMachine``: whole jobs of agents
 
 The other modules serve these, and the commands ``live``, ``simulate``, ``compare`` and ``replay``::
 
     where a job runs        cluster.py (the interface), real.py, real_host.py, simulation/
     what happens to it      moves.py, generator.py, random_job.py, choices.py, run.py
+    faults of requests      gates/ (hold, lose and delay them, on the simulator and on a real etcd)
     what must hold          invariants/, linearizability.py
     many jobs               campaign.py, target.py, search.py, comparison.py, validation.py, coverage.py
     results and replays     results.py, reporting.py, schedule.py, schedule_reader.py, old_schedules.py

@@ -20,7 +20,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 
 from rallypoint.model.verdicts import HARNESS_FAILED
-from rallypoint.testing.linearizability import Call, is_linearizable, shrink_history
+from rallypoint.testing.linearizability import RegisterCall, is_linearizable, shrink_history
 from rallypoint.testing.link import Link
 
 MakeBackend: TypeAlias = Callable[[str], RendezvousBackend]
@@ -245,9 +245,9 @@ def _make_unknown_tokens(make_backend: MakeBackend) -> list[Any]:
     return [*tokens[1:], "invalid"]
 
 
-def _record(client: str, backend: RendezvousBackend | _Retrying, state: bytes = b"", token: Any = None) -> Call:
+def _record(client: str, backend: RendezvousBackend | _Retrying, state: bytes = b"", token: Any = None) -> RegisterCall:
     """Set a state, or get it if none is given."""
-    call = Call("set" if state else "get", time.monotonic(), None, None, state, token, client)
+    call = RegisterCall("set" if state else "get", time.monotonic(), None, None, state, token, client)
     try:
         result = _set_state(backend, state, token) if state else _get_state(backend)
     except RendezvousConnectionError:
@@ -268,7 +268,7 @@ def _lose_each_message(make_backend: MakeBackend, link: Link, operation: str) ->
     return None if link.losses else RuntimeError(f"{HARNESS_FAILED}: no write has passed through lossy_link")
 
 
-def _record_loss(make_backend: MakeBackend, link: Link, operation: str, number: int) -> list[Call]:
+def _record_loss(make_backend: MakeBackend, link: Link, operation: str, number: int) -> list[RegisterCall]:
     """Client A prepares a new run, a call of B loses a message, and A reads what has come of it."""
     run_id = _new_run_id()
     observer, victim = _Retrying(make_backend, run_id), _retry(lambda: make_backend(run_id))
@@ -294,7 +294,7 @@ class _Client(threading.Thread):
         self._connect = connect
         self._turns = turns
         self._random = Random()
-        self.calls: list[Call] = []
+        self.calls: list[RegisterCall] = []
         self.error: Exception | None = None
 
     def run(self) -> None:
@@ -352,7 +352,7 @@ def _find_failure(make_backend: MakeBackend, programs: Programs) -> Exception | 
     return _check_history(history)
 
 
-def _check_history(history: Sequence[Call], *remarks: str) -> NotLinearizableError | None:
+def _check_history(history: Sequence[RegisterCall], *remarks: str) -> NotLinearizableError | None:
     if is_linearizable(history):
         return None
     calls = shrink_history(sorted(history, key=lambda call: call.start))

@@ -93,7 +93,7 @@ def _find_next_steps(ready: Sequence[Operation], state: Hashable) -> list[tuple[
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class RegisterCall:
     """One call of ``get_state`` or ``set_state``."""
 
     kind: Literal["get", "set"]
@@ -113,7 +113,7 @@ class Call:
         return f"{call} -> {self.result!r}"
 
 
-def is_linearizable(history: Sequence[Call]) -> bool:
+def is_linearizable(history: Sequence[RegisterCall]) -> bool:
     """Check a history that begins without a state.
 
     Raises ValueError if two calls set the same state, or if there are more than ``MAX_CALLS``.
@@ -129,7 +129,7 @@ def is_linearizable(history: Sequence[Call]) -> bool:
     return _has_order(history, {result[0]: result[1] for result in results})
 
 
-def shrink_history(history: Sequence[Call]) -> list[Call]:
+def shrink_history(history: Sequence[RegisterCall]) -> list[RegisterCall]:
     """Drop the calls that a violation does not need. Those stay that explain another call's state or token."""
     for index in reversed(range(len(history))):
         rest = [*history[:index], *history[index + 1 :]]
@@ -139,20 +139,20 @@ def shrink_history(history: Sequence[Call]) -> list[Call]:
     return list(history)
 
 
-def _find_origins(call: Call, history: Sequence[Call]) -> tuple[bool, bool]:
+def _find_origins(call: RegisterCall, history: Sequence[RegisterCall]) -> tuple[bool, bool]:
     """Return whether the history writes the state that the call has returned, and whether it gives out its token."""
     is_written = call.result is not None and any(other.state == call.result[0] for other in history)
     return is_written, any(other.result is not None and other.result[1] == call.token for other in history)
 
 
-def _has_order(history: Sequence[Call], tokens: dict[bytes, Any]) -> bool:
+def _has_order(history: Sequence[RegisterCall], tokens: dict[bytes, Any]) -> bool:
     # A failed write whose state nobody has seen can be taken to have had no effect.
     relevant = [call for call in history if call.end is not None or call.state in tokens]
     operations = [Operation(call.start, call.end, partial(_apply, call, tokens=tokens)) for call in relevant]
     return find_unexplained(operations, None) is None
 
 
-def _apply(call: Call, stored: bytes | None, tokens: dict[bytes, Any]) -> list[bytes | None]:
+def _apply(call: RegisterCall, stored: bytes | None, tokens: dict[bytes, Any]) -> list[bytes | None]:
     """Return the register's state after the call, or an empty list if the call would have had another result."""
     current = None if stored is None else (stored, tokens[stored])
     if call.kind == "get":

@@ -12,12 +12,14 @@ import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import call_stories
 import pytest
 from call_machines import (
     BackendMachine,
     DynamicStoreMachine,
     Etcd2StoreMachine,
     Etcd3StoreMachine,
+    RealBackendMachine,
     V2StoreMachine,
     V3StoreMachine,
 )
@@ -102,16 +104,17 @@ def test_rendezvous(run, request, record_property, tell):
     assert find_rules_without_effect(results, devices.members) == []
 
 
-@pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine])
-def test_stores_of_handlers(kind, pytestconfig):
-    kind.run(sized(ci=4, slow=60), pytestconfig.option.hypothesis_seed or 0)
+@pytest.mark.parametrize("kind", [Etcd2StoreMachine, Etcd3StoreMachine, DynamicStoreMachine, RealBackendMachine])
+def test_real_histories(kind, pytestconfig):
+    call_stories.run_examples(kind, sized(ci=3, slow=60), pytestconfig.option.hypothesis_seed or 0)
 
 
 @pytest.mark.covers("S-B")
 @pytest.mark.parametrize("kind", [V2StoreMachine, V3StoreMachine, BackendMachine])
-def test_simulated_histories(kind, pytestconfig):
+def test_simulated_histories(kind, pytestconfig, record_property):
     examples = pytestconfig.option.simulated or sized(ci=100 if IN_CI else 300, slow=1000)
-    kind.run(examples, pytestconfig.option.hypothesis_seed or 0)
+    effects = call_stories.run_examples(kind, examples, pytestconfig.option.hypothesis_seed or 0)
+    record_property("effects", (kind.__name__, dict(effects)))
 
 
 def use_store(state):

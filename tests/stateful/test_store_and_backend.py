@@ -2,8 +2,8 @@
 
 import pytest
 from call_machines import BackendMachine, V2StoreMachine
-from call_promises import calls_are_linearizable
-from call_stories import BrokenPromiseError
+from call_promises import BrokenPromiseError
+from call_stories import run_examples
 from call_testbeds import SimulatedTestbed
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
@@ -14,11 +14,11 @@ def test_a_planted_bug_is_found_and_its_story_is_short(monkeypatch):
     """A deletion leaves no tombstone, so a late creation succeeds."""
     rules = module("rallypoint.model.store.operation").Rules(tombstones=False)
     monkeypatch.setattr(module("rallypoint.impl.store.v2")._Requests, "rules", rules)
-    with pytest.raises(BrokenPromiseError, match=calls_are_linearizable.__name__) as failure:
-        V2StoreMachine.run(200, max_failures=1)
+    with pytest.raises(BrokenPromiseError, match="calls_are_linearizable") as failure:
+        run_examples(V2StoreMachine, 200)
     story = str(failure.value).partition("\n\n")[2]
     assert len(story.splitlines()) < 10
-    with pytest.raises(BrokenPromiseError, match=calls_are_linearizable.__name__):
+    with pytest.raises(BrokenPromiseError, match="calls_are_linearizable"):
         exec(story)
 
 
@@ -33,7 +33,7 @@ def test_a_backend_without_marks_is_found(monkeypatch):
     create_equal_states()
     register = module("rallypoint.model.register.operation")
     monkeypatch.setattr(register, "HARDENED", register.Rules(marks=False))
-    with pytest.raises(BrokenPromiseError, match=calls_are_linearizable.__name__):
+    with pytest.raises(BrokenPromiseError, match="calls_are_linearizable"):
         create_equal_states()
 
 
@@ -71,3 +71,29 @@ def test_the_first_reply_to_a_store_on_a_client_of_python_etcd_is_never_not_foun
     state.set(client="C", key="a", value=b"2", faults=["next: reply lost"])
     state.teardown()
     assert not any(call.error for call in state.calls)
+
+
+@pytest.mark.parametrize(("outage_s", "may_raise"), [(1, False), (45, True)])
+def test_a_silent_watch_leaves_a_write_in_doubt_only_shortly_before_the_timeout(outage_s, may_raise):
+    state = V2StoreMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="silence", timeout=60, seed=0)
+    state.set(client="B", key="a", value=b"1", faults=[])
+    faults = ["write: reply lost", "next: held for 1 step", "watch: lost"]
+    state.add(client="A", key="a", amount=1, faults=faults)
+    state.ask("set", "a", b"7")
+    state.ask("delete_key", "a")
+    state.member_stalls(member=0, how="is down", seconds=outage_s)
+    state.time_passes(seconds=400)
+    state.teardown()
+    assert any("may or may not" in str(call.error) for call in state.calls) == may_raise
+
+
+def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypatch):
+    register = module("rallypoint.model.register.operation")
+    monkeypatch.setattr(register, "HARDENED", register.Rules(read_back=False, settle_first=False))
+    state = BackendMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    state.set_state(client="A", state=b"x", faults=[])
+    state.set_state(client="A", state=b"y", faults=["write: reply lost"])
+    with pytest.raises(BrokenPromiseError, match="calls_are_linearizable"):
+        state.teardown()

@@ -12,6 +12,7 @@ from store_oracles import (
     OLD_KEYS,
     PYTORCH,
     RUN_ID,
+    VANISHINGS,
     BackendOracle,
     StoreOracle,
     awaited_keys,
@@ -23,7 +24,6 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import AgentKeyValue
-from rallypoint.testing.gates.simulated import HttpRequest
 
 CLONE = "C"
 PREFIX = "/store"
@@ -37,8 +37,6 @@ def connect_python_etcd(module, endpoints, **options):
 
 
 class StoreClients(CallMachine):
-    api = ""
-
     def __init__(self):
         super().__init__()
         self.seen = {}
@@ -61,6 +59,7 @@ class StoreClients(CallMachine):
         return self.open_store(client, self.open_http(endpoints))
 
     def connect_and_learn_members(self, client, endpoint):
+        """Like ``connect``, for a client that asks etcd for its other members."""
         if self.api == "v2" and client.startswith(CLONE):
             return self.open_store(client, connect_python_etcd(self.testbed.module, [endpoint], allow_reconnect=True))
         http = self.open_http([endpoint])
@@ -113,6 +112,7 @@ class StoreClients(CallMachine):
             self.queues[key] = self.ask("queue_len", key)
 
     def end_waits(self):
+        """Read everything, and write what the running calls wait for."""
         self.ask("list_keys")
         self.ask("read_many", list(self.seen))
         for key, length in list(self.queues.items()):
@@ -125,7 +125,10 @@ class StoreClients(CallMachine):
                 self.ask("compare_set", key, b"", b"last")
 
     def clean_up(self):
-        """``discard_many`` is only for keys that no late request can write."""
+        """Delete all keys, so that late requests meet the world as it was at first.
+
+        ``discard_many`` is only for keys that no late request can write.
+        """
         method = "delete_many" if any(call.late for call in self.calls) else "discard_many"
         self.ask(method, [key for key, value in self.seen.items() if value is not None])
 
@@ -143,7 +146,6 @@ class RoundClients(StoreClients):
 
     def leave_leftovers(self):
         """Form a round whose store must be empty, although another run and an earlier round have written."""
-        self.testbed.settling_s = 0.03
         for run_id, names in (f"{RUN_ID}1", [OBSERVER]), (RUN_ID, [*CLIENTS, OBSERVER]):
             nodes = [self._start_node(run_id, name, len(names)) for name in names]
             earlier = self._join(nodes)[-1]
@@ -213,13 +215,16 @@ class BackendClients(CallMachine):
     def perform(self, call, backend_and_store):
         backend, store = backend_and_store
         if call.method == "delete_state":
-            return self.testbed.send(HttpRequest("DELETE", f"/v2/keys/torch/elastic/rendezvous/{RUN_ID}"))
-        if call.method == "await_expiry":
+            self.testbed.etcd.delete(f"/torch/elastic/rendezvous/{RUN_ID}")
+        if call.method in VANISHINGS:
             return None
         return super().perform(call, backend if call.method.endswith("_state") else store)
 
     def leave_leftovers(self):
         self.ask("multi_set", [*OLD_KEYS, FOREIGN_KEY], [b""] * 3)
+
+    def end_waits(self):
+        """Do nothing, because no call of a backend waits."""
 
     def clean_up(self):
         if self.testbed.is_simulated:

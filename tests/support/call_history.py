@@ -73,6 +73,7 @@ class History:
     prompt_s: float
     """An undisturbed call takes no longer than this."""
     calls: list[RecordedCall] = field(default_factory=list)
+    strikes: list = field(default_factory=list)
     disturbances: list[Disturbance] = field(default_factory=list)
     events: list[tuple[float, str]] = field(default_factory=list)
     """What else has happened, for the message of a failure."""
@@ -81,6 +82,7 @@ class History:
 
     def note_strike(self, call, request, strike, now):
         call.strikes.append(strike)
+        self.strikes.append(strike)
         if strike.fault.fate is Fate.LATE:
             call.note_doubt(request)
         elif strike.fault.fate in LOSSES:

@@ -4,29 +4,31 @@ A step starts one call with any faults, or changes the world. A subclass adds a 
 judged until the end: then the faults stop, all late requests arrive, and the history must keep call_promises.py.
 """
 
-import gc
 import math
 import sys
-from contextlib import ExitStack, closing, contextmanager
-from unittest import mock
+from contextlib import closing, contextmanager
 
-import hypothesis
 from call_history import OBSERVER, RECOVERY_S, RecordedCall
-from call_promises import MAX_SLACK_S, PROMISES
-from call_stories import BrokenPromiseError, read_story, replay, shorten, write_story
+from call_promises import MAX_SLACK_S, check_promises
 from call_testbeds import RealTestbed, SimulatedTestbed
-from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.internal.conjecture import engine
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from rallypoint.testing.gates.faults import ATTEMPT_S, HISTORY_EVENTS, Fate, Plan, RequestFault, Stall, Symptom, Target
-from rallypoint.testing.mutants.faults import silence_logs
+from rallypoint.testing.gates.faults import (
+    ATTEMPT_S,
+    HISTORY_EVENTS,
+    STALLS,
+    Fate,
+    Plan,
+    RequestFault,
+    Stall,
+    Symptom,
+    Target,
+)
 
 CLIENTS = ("A", "B", "C")
 NEW_CLIENT = "new"
 """Stands for a process that makes only one call."""
-STEPS = 30
 LONGEST_CALL_S = 2400
 """Each call that writes has ended after this time."""
 FAULT_WEIGHTS = {
@@ -67,86 +69,22 @@ SECONDS = st.sampled_from([0.3, 2, 7, 40, 400])
 
 
 class CallMachine(RuleBasedStateMachine):
-    """Clients call etcd. After each step, an observer without faults reads what has changed."""
+    """Clients call etcd. After each step, an observer without faults reads what has changed.
 
+    call_clients.py has the subclasses, which say how a client connects, what the observer reads, and who judges.
+    """
+
+    api = "v2"
+    is_real = False
+    """Whether its random examples run on a real etcd."""
     bounds_delays = False
     """Whether the manual requires that no request is delayed for more than an hour."""
-    shortens_stories = True
 
     def __init__(self):
         super().__init__()
         self.testbed = None
-        self.promises = PROMISES
         self._objects = {}
         self._running = []
-        self._observed_revision = -1
-
-    @classmethod
-    def run(cls, examples, seed=0, *, max_failures=3):
-        """Let Hypothesis run so many examples. An error has a short story for each promise that is broken."""
-        chosen = settings(
-            max_examples=examples,
-            stateful_step_count=STEPS,
-            deadline=None,
-            database=None,
-            derandomize=False,
-            phases=[Phase.generate],
-            print_blob=False,
-            report_multiple_bugs=False,
-            suppress_health_check=list(HealthCheck),
-        )
-        with ExitStack() as patches:
-            # Otherwise six copies that differ in a single choice would follow each example.
-            patches.enter_context(mock.patch.object(engine.ConjectureRunner, "generate_mutations_from"))
-            patches.enter_context(silence_logs())
-            patches.callback(gc.set_threshold, *gc.get_threshold())
-            gc.set_threshold(100_000)
-            reports = {}
-
-            @hypothesis.seed(f"{cls.__name__} {seed}")
-            def create():
-                machine = cls()
-                machine.promises = [promise for promise in PROMISES if promise not in reports]
-                return machine
-
-            while len(reports) < max_failures:
-                try:
-                    run_state_machine_as_test(create, settings=chosen)
-                    break
-                except BrokenPromiseError as error:
-                    if not cls.shortens_stories:
-                        raise
-                    promise, steps = error.promise, read_story(error.__notes__)
-                steps = shorten(cls, steps, promise)  # While an error is being handled, ``teardown`` checks nothing.
-                reports[promise] = f"{replay(cls, steps, promise)}\n\n{write_story(cls, steps)}"
-        if reports:
-            raise BrokenPromiseError(next(iter(reports)), "\n\nAnother failure: ".join(reports.values()))
-
-    # What a subclass defines.
-
-    def create_oracle(self):
-        raise NotImplementedError
-
-    def connect(self, client, endpoints):
-        """Return the object whose methods this client calls."""
-        raise NotImplementedError
-
-    def connect_and_learn_members(self, client, endpoint):
-        """Like ``connect``, for a client that asks etcd for its other members. See ``Testbed.connected``."""
-        raise NotImplementedError
-
-    def leave_leftovers(self):
-        """Write what an earlier run has left in etcd."""
-
-    def observe(self):
-        """Read everything that the calls may have changed, with ``ask``."""
-        raise NotImplementedError
-
-    def end_waits(self):
-        """Write what the running calls wait for, with ``ask``."""
-
-    def clean_up(self):
-        """Delete what the calls have written, with ``ask``. Late requests then meet the world as it was at first."""
 
     # The rules for the world.
 
@@ -169,7 +107,7 @@ class CallMachine(RuleBasedStateMachine):
         Add ``real=True`` to a story to run it on a real etcd.
         """
         self.timeout, self._pause_s, self._losses, self._seed = timeout, pause_s, Symptom(losses), seed
-        self.testbed = RealTestbed(members) if real else SimulatedTestbed(members, seed)
+        self.testbed = RealTestbed(members, self.api) if real else SimulatedTestbed(members, seed)
         self.history, self.calls = self.testbed.history, self.testbed.history.calls
         if one_endpoint and not real:
             for client in CLIENTS:
@@ -184,12 +122,12 @@ class CallMachine(RuleBasedStateMachine):
     def others_use_etcd(self, events):
         """The v2 API remembers its last 1,000 events, and the history of the v3 API is compacted."""
         with self.step(f"others write {events} times"):
-            self.history.foreign_events += events
             self.testbed.add_foreign_events(events)
 
     @rule(member=st.integers(0, 2), how=st.sampled_from([stall.value for stall in Stall]), seconds=SECONDS)
     def member_stalls(self, member, how, seconds):
-        with self.step(f"member {member % self.testbed.members} {how} for {seconds} s"):
+        member %= self.testbed.members
+        with self.step(f"member {member} {how} for {seconds} s"):
             if Stall(how) is Stall.IS_DOWN:
                 self.break_connections()
             self.history.note_stall(self.testbed.now, seconds)
@@ -224,7 +162,9 @@ class CallMachine(RuleBasedStateMachine):
         with self.step():
             plan = Plan(method, [FAULTS[text] for text in faults], self._losses, 100 * self._seed + len(self.calls))
             call = RecordedCall(self.name_caller(client), method, arguments, plan)
-            self.testbed.expect_activity(call, ATTEMPT_S * self.testbed.is_stalled())
+            self.testbed.expect_activity(
+                call, ATTEMPT_S * any(map(self.testbed.is_stalled, range(self.testbed.members)))
+            )
             self.start(call)
 
     def name_caller(self, client):
@@ -308,7 +248,7 @@ class CallMachine(RuleBasedStateMachine):
             with closing(self.testbed):
                 if sys.exc_info()[0] is None:  # Hypothesis also calls this for an example that it has given up.
                     self._finish()
-                    self._check()
+                    check_promises(self.history, self.create_oracle())
 
     def _connect_to_one_member(self, client):
         def connect():
@@ -319,8 +259,7 @@ class CallMachine(RuleBasedStateMachine):
         self.testbed.run_until(lambda: client in self._objects, self.history.prompt_s)
 
     def _observe_changes(self):
-        if (revision := self.testbed.revision()) != self._observed_revision:
-            self._observed_revision = revision
+        if self.testbed.may_have_changed():
             self.observe()
 
     def _finish(self):
@@ -350,8 +289,18 @@ class CallMachine(RuleBasedStateMachine):
         self.testbed.deliver(only_due=True)
         self._observe_changes()
 
-    def _check(self):
-        oracle = self.create_oracle()
-        for promise in self.promises:
-            for problem in promise(self.history, oracle):
-                raise BrokenPromiseError(promise, f"{promise.__name__}: {problem}\n{self.history}")
+
+class OnRealEtcd(CallMachine):
+    """Runs a machine's random examples on a real etcd, without the rules and faults that take seconds there."""
+
+    is_real = True
+    others_use_etcd = member_stalls = time_passes = hours_pass = None
+
+    @initialize(losses=st.sampled_from(["reset", "error"]))
+    def etcd_starts(self, losses):
+        super().etcd_starts(members=1, is_old=False, has_leftovers=True, losses=losses, timeout=60, seed=0, real=True)
+        self.testbed.settling_s = 0.03
+
+    def call(self, client, method, *arguments, faults=()):
+        quick_faults = [text for text in faults if FAULTS[text].fate not in (*STALLS, Fate.HISTORY_FORGOTTEN)]
+        super().call(client, method, *arguments, faults=quick_faults)

@@ -22,17 +22,14 @@ Paste them into a test in tests/stateful/test_store_and_backend.py. Add ``real=T
 on a real etcd, where every stall of a member is a pause.
 """
 
-from types import SimpleNamespace
-
 from call_clients import BackendClients, RoundClients, StoreClients
-from call_machine_base import ANY_CLIENT, ANY_FAULTS, FAULTS, NEW_CLIENT, READ_FAULTS
+from call_machine_base import ANY_CLIENT, ANY_FAULTS, NEW_CLIENT, READ_FAULTS, OnRealEtcd
 from hypothesis import strategies as st
-from hypothesis.stateful import initialize, precondition, rule
+from hypothesis.stateful import precondition, rule
 from store_oracles import PYTORCH
 
 from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
-from rallypoint.testing.gates.faults import STALLS, Fate
 
 # On the v2 API, a key's name is its base64, whose slashes make directories: "ab?" is YWI/, and "ab?c" is YWI/Yw==.
 PLAIN_KEYS = ["a", "b", "c"]
@@ -132,28 +129,16 @@ class V3StoreMachine(StoreMachine):
     api = "v3"
 
 
-class RoundStoreMachine(StoreMachine, RoundClients):
-    """The same calls on a real etcd, and on the store that a handler returns. It leaves out what takes seconds."""
+class RoundStoreMachine(OnRealEtcd, StoreMachine, RoundClients):
+    """The same calls on the store that a handler returns."""
 
-    others_use_etcd = member_stalls = time_passes = hours_pass = None
-    shortens_stories = False
     options = {"keep_alive_ttl": 600}  # noqa: RUF012
-
-    def __init__(self):
-        super().__init__()
-        # Hypothesis would switch off many rules in each example, and a run of a few examples would never call some.
-        self._rules_strategy.enabled_rules_strategy = st.just(SimpleNamespace(is_enabled=lambda _: True))
-
-    @initialize(losses=st.sampled_from(["reset", "error"]))
-    def etcd_starts(self, losses):
-        super().etcd_starts(members=1, is_old=False, has_leftovers=True, losses=losses, timeout=60, seed=0, real=True)
 
     def call(self, client, method, *arguments, faults=()):
         """On a busy machine, a short wait can time out although its keys are there."""
         if method == "wait" and all(self.seen.get(key) is not None for key in arguments[0]):
             arguments = arguments[0], None
-        quick_faults = [text for text in faults if FAULTS[text].fate not in (*STALLS, Fate.HISTORY_FORGOTTEN)]
-        super().call(client, method, *arguments, faults=quick_faults)
+        super().call(client, method, *arguments, faults=faults)
 
 
 class Etcd2StoreMachine(RoundStoreMachine):
@@ -197,10 +182,14 @@ class BackendMachine(BackendClients):
     def state_vanishes(self):
         self.call("operator", "delete_state")
 
-    @rule(beyond_ttl=st.booleans())
+    @rule(beyond_ttl=st.sampled_from([False, True]))
     def hours_pass(self, beyond_ttl):
         with self.step("hours pass"):
             if beyond_ttl:
                 self.let_state_expire()
             else:
                 self.skip_hours(SKIPPED_HOURS)
+
+
+class RealBackendMachine(OnRealEtcd, BackendMachine):
+    pass

@@ -15,6 +15,10 @@ LAST_PAUSE_S = 0.6
 """A call may give up this much before its timeout, because another attempt would not begin in time."""
 
 
+class BrokenPromiseError(AssertionError):
+    """Its message begins with the name of the promise."""
+
+
 def calls_do_not_flood(history, oracle):
     """S-COST, B-OWN: No call sends more than 30 requests a second, after a burst of 100."""
     for call in oracle.our_calls:
@@ -77,6 +81,12 @@ PROMISES = (
     calls_end_promptly,
     calls_are_linearizable,
 )
+
+
+def check_promises(history, oracle):
+    for promise in PROMISES:
+        for problem in promise(history, oracle):
+            raise BrokenPromiseError(f"{promise.__name__}: {problem}\n{history}")
 
 
 def _is_disturbed(history, call):

@@ -4,25 +4,21 @@ A testbed is the injector for all its clients, and records its reports in the hi
 """
 
 import importlib
-import json
 import os
 import signal
 import threading
 import time
-from abc import abstractmethod
 from collections import deque
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import cache
-from http.client import HTTPConnection
 
 from call_history import History
 
-from rallypoint.impl.server.cluster import EtcdCluster
-from rallypoint.testing.gates.faults import ATTEMPT_S, HISTORY_EVENTS, STALLS, Fate, Target
+from rallypoint.testing.gates.faults import ATTEMPT_S, HISTORY_EVENTS, STALLS, Target
 from rallypoint.testing.gates.injector import Injector
 from rallypoint.testing.gates.real import RealGate
-from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, HttpRequest, SimulatedGate
+from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
+from rallypoint.testing.handlers.servers import OwnEtcd, OwnEtcd3
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import OldKeys, is_local_read
@@ -32,18 +28,14 @@ from rallypoint.testing.simulation.network import Network, NetworkProcess
 
 MAX_WRITES_BEHIND = 10
 POLL_S = 0.005
-PATIENCE_S = 60.0
 ELECTION_S = 4.0
 """For this long after a real member has recovered, the cluster may still lose requests."""
-_FORM = {"Content-Type": "application/x-www-form-urlencoded"}
-_ANY_KEY = json.dumps({"key": "Lw=="})
 _load_program = cache(HandlerProgram)
 
 
 class Testbed(Injector):
-    is_simulated: bool
-    """Then waiting costs nothing, and it is known to which of a client's threads a request belongs."""
-    now: float
+    """Its two subclasses have the same methods, which ``SimulatedTestbed`` explains."""
+
     settling_s = 0.7
     """A call that has not gone on within this time is waiting for something."""
 
@@ -57,41 +49,13 @@ class Testbed(Injector):
         self._calls = {}  # the call of each request
         self._busy_until = {}  # Until then, each call may still be reacting to its start or to a fault.
 
-    @abstractmethod
-    def module(self, name):
-        """Import a module for the clients."""
-
-    @abstractmethod
-    def endpoints(self, client, first_member):
-        """Return a client's HOST:PORT of each member, or with None a way to etcd that bypasses the gate."""
-
-    @abstractmethod
-    def start_thread(self, call, body):
-        """Start a thread of the call's client."""
-
-    @abstractmethod
-    def run_until(self, condition, seconds):
-        """Let at most so much time pass. The condition changes only when a call ends or a request is held."""
-
-    @abstractmethod
-    def send(self, request):
-        """Let etcd perform a request at once."""
-
-    @abstractmethod
-    def revision(self):
-        """Return a number that grows with each write to etcd."""
-
-    @abstractmethod
     def add_foreign_events(self, count):
         """Let other users of etcd write so many times, and compact the history of the v3 API."""
+        self.history.foreign_events += count
+        self.etcd.clear_history(count)
 
-    @abstractmethod
-    def stall_member(self, member, how, seconds):
-        """Stall a member from now on, and let any other one recover. Member 0 is the first leader."""
-
-    @abstractmethod
-    def is_stalled(self, request=None):
-        """Return whether the member of this request, or any member, may leave requests without a reply."""
+    def order_members(self, first_member):
+        return [(first_member + turn) % self.members for turn in range(self.members)]
 
     def expect_activity(self, call, after_s=0.0):
         self._busy_until[call] = max(self._busy_until.get(call, 0), self.now + after_s + self.settling_s)
@@ -122,6 +86,13 @@ class Testbed(Injector):
     def overtakes(self, exchange):
         return True
 
+    def disturb_etcd(self, request, fault):
+        if fault.fate in STALLS:
+            self.stall_member(self.member_of(request), STALLS[fault.fate], fault.amount)
+        else:
+            self.add_foreign_events(HISTORY_EVENTS)
+        return True
+
     def let_pass(self, request):
         if request.kind is Target.WRITE and request.is_abandoned:
             self.postpone(request, 0)
@@ -131,11 +102,12 @@ class Testbed(Injector):
         if call := self._calls.setdefault(request, self._senders.get(request.origin)):
             if request in call.requests:
                 self.expect_activity(call)
-            self.history.note_arrival(call, request, self.now, is_member_stalled=self.is_stalled(request))
+            self.history.note_arrival(
+                call, request, self.now, is_member_stalled=self.is_stalled(self.member_of(request))
+            )
 
     def report_strike(self, request, strike):
         self.history.note_strike(self._calls[request], request, strike, self.now)
-        self.history.foreign_events += HISTORY_EVENTS * (strike.fault.fate is Fate.HISTORY_FORGOTTEN)
         self.expect_activity(self._calls[request], ATTEMPT_S * strike.is_slow)
 
     def report_write(self, request, status, reply, *, is_late):
@@ -161,7 +133,7 @@ class _LaggingEtcd(GatedEtcd):
 
 
 class SimulatedTestbed(Testbed):
-    """The same steps with the same ``seed`` give the same run."""
+    """The same steps with the same ``seed`` give the same run, and waiting costs nothing."""
 
     is_simulated = True
 
@@ -171,11 +143,12 @@ class SimulatedTestbed(Testbed):
         self.network = Network(self.world)
         self.network.names["etcd"] = STORE_ADDRESS
         self.network.before_send = self._note_sender
+        self.etcd = _LaggingEtcd(self.network, members)
         self.processes = {}
         self._threads = {}
-        self._etcd = _LaggingEtcd(self.network, members)
-        self._gate = SimulatedGate(self._etcd, self, (*MEMBER_LISTS, "/v2/machines"), PORTS[:members])
-        self.recover_members, self.break_connections, self.close = self._gate.admit, self._gate.cut, self.world.close
+        self._gate = SimulatedGate(self.etcd, self, (*MEMBER_LISTS, "/v2/machines"), PORTS[:members])
+        self._stalls = 0
+        self._revision = None
 
     @property
     def now(self):
@@ -183,17 +156,18 @@ class SimulatedTestbed(Testbed):
 
     @staticmethod
     def module(name):
+        """Import a module for the clients."""
         return _load_program().module(name)
 
     def endpoints(self, client, first_member):
+        """Return a client's HOST:PORT of each member, or with None a way to etcd that bypasses the gate."""
         if client not in self.processes:
             address = self.network.names[client] = f"10.0.1.{len(self.processes) + 1}"
             self.processes[client] = NetworkProcess(self.network, client, address)
             _load_program().prepare(self.processes[client])
             if first_member is not None:
                 self._gate.add_client(self.processes[client])
-        members = [0] if first_member is None else [(first_member + it) % self.members for it in range(self.members)]
-        return [f"{STORE_ADDRESS}:{PORTS[member]}" for member in members]
+        return [f"{STORE_ADDRESS}:{PORTS[member]}" for member in self.order_members(first_member or 0)]
 
     def start_thread(self, call, body):
         def run():
@@ -203,6 +177,7 @@ class SimulatedTestbed(Testbed):
         self._threads[Task(self.processes[call.client], run)] = call
 
     def run_until(self, condition, seconds):
+        """Let at most so much time pass. The condition changes only when a call ends or a fault strikes."""
         end = self.now + seconds
         while not condition():
             self.world.run(end - self.now)
@@ -210,20 +185,33 @@ class SimulatedTestbed(Testbed):
                 break
         assert not self.world.crashes, self.world.crashes[0]
 
-    def send(self, request):
-        self._etcd.perform_now(request)
+    def may_have_changed(self):
+        """Return whether etcd may have had a write since the last question."""
+        before, self._revision = self._revision, (self.etcd.v2.store.index, self.etcd.v3.store.revision)
+        return self._revision != before
 
-    def revision(self):
-        return self._etcd.v2.store.index + self._etcd.v3.store.revision
-
-    def add_foreign_events(self, count):
-        self._etcd.clear_history(count)
+    def member_of(self, request):
+        return PORTS.index(request.origin.port)
 
     def stall_member(self, member, how, seconds):
-        self._gate.stall_for(PORTS[member % self.members], how, seconds)
+        """Stall a member from now on, and let any other one recover. Member 0 is the first leader."""
+        self.recover_members()
+        self._gate.stall([PORTS[member]], how)
+        stalls = self._stalls = self._stalls + 1
+        self.world.call_later(seconds, lambda: self.recover_members() if stalls == self._stalls else None)
 
-    def is_stalled(self, request=None):
-        return any(map(self._gate.is_stalled, [request.origin.port] if request else PORTS))
+    def is_stalled(self, member):
+        """Return whether a request to this member may get no reply."""
+        return PORTS[member] in self._gate.stalled_ports
+
+    def recover_members(self):
+        self._gate.admit()
+
+    def break_connections(self):
+        self._gate.cut()
+
+    def close(self):
+        self.world.close()
 
     def report_strike(self, request, strike):
         super().report_strike(request, strike)
@@ -234,32 +222,21 @@ class SimulatedTestbed(Testbed):
         self._senders[connection.peer] = self._threads[task.parent or task]
 
 
-class _MemberGate(RealGate):
-    def __init__(self, testbed, member):
-        self._member = member
-        super().__init__(testbed.address_of(member), testbed)
-
-    def disturb_etcd(self, fault):
-        if fault.fate in STALLS:
-            self.injector.stall_member(self._member, STALLS[fault.fate], fault.amount)
-        else:
-            self.injector.add_foreign_events(HISTORY_EVENTS)
-        return True
-
-
 class RealTestbed(Testbed):
     """Each client has a gate for each member. Every stall is a SIGSTOP, after which the member lags for a moment."""
 
     is_simulated = False
     module = staticmethod(importlib.import_module)
 
-    def __init__(self, members):
+    def __init__(self, members, api="v2"):
         super().__init__(members, prompt_s=10.0)
         self.resources = ExitStack()
-        self.etcd = self.resources.enter_context(EtcdCluster(members))
-        self._first_leader = self.etcd.leader()
+        self.etcd = self.resources.enter_context(closing((OwnEtcd if api == "v2" else OwnEtcd3)(members)))
+        numbers = self.order_members(self.etcd.cluster.leader())
+        self.addresses = [self.etcd.cluster.endpoints[number] for number in numbers]
+        self._pids = list(map(self.etcd.cluster.pid, numbers))
         self._gates = {}
-        self._paused = None  # the member, and the timer that lets it go on
+        self._recovery = threading.Timer(0, self.recover_members)
         self._began = time.monotonic()
         self._stalled_until = 0.0
 
@@ -267,15 +244,12 @@ class RealTestbed(Testbed):
     def now(self):
         return time.monotonic() - self._began
 
-    def address_of(self, member):
-        return self.etcd.endpoints[(self._first_leader + member) % self.members]
-
     def endpoints(self, client, first_member):
         if first_member is None:
-            return ["{}:{}".format(*self.address_of(member)) for member in reversed(range(self.members))]
+            return [f"{host}:{port}" for host, port in reversed(self.addresses)]
         if client not in self._gates:
-            self._gates[client] = [self.resources.enter_context(_MemberGate(self, it)) for it in range(self.members)]
-        return [self._gates[client][(first_member + turn) % self.members].endpoint for turn in range(self.members)]
+            self._gates[client] = [self.resources.enter_context(RealGate(it, self)) for it in self.addresses]
+        return [self._gates[client][member].endpoint for member in self.order_members(first_member)]
 
     def start_thread(self, call, body):
         self._senders.update(dict.fromkeys(self._gates.get(call.client, ()), call))
@@ -286,40 +260,26 @@ class RealTestbed(Testbed):
         while not condition() and self.now < end:
             time.sleep(POLL_S)
 
-    def send(self, request, member=None, timeout_s=PATIENCE_S):
-        if member is None:
-            member = 0 if (paused := self._paused) is None else paused[0] + 1
-        with closing(HTTPConnection(*self.address_of(member), timeout=timeout_s)) as connection:
-            connection.request(*request, _FORM if request.method == "PUT" else {})
-            reply = connection.getresponse()
-            return reply.status, reply.read()
+    def may_have_changed(self):
+        return True
 
-    def revision(self):
-        return self._v2_index() + self._v3_revision()
-
-    def add_foreign_events(self, count):
-        self._v3_revision()  # This waits for a leader.
-        with ThreadPoolExecutor(16) as pool:
-            list(pool.map(self.send, [HttpRequest("PUT", "/v2/keys/foreign", "value=")] * count))
-        self.send(HttpRequest("POST", "/v3/kv/put", _ANY_KEY))
-        self.send(HttpRequest("POST", "/v3/kv/compaction", json.dumps({"revision": self._v3_revision()})))
+    def member_of(self, request):
+        return self.addresses.index(request.origin.upstream)
 
     def stall_member(self, member, how, seconds):
         self.recover_members()
-        timer = threading.Timer(seconds, self._signal, (member, signal.SIGCONT))
-        self._paused, self._stalled_until = (member, timer), self.now + seconds + ELECTION_S
-        self._signal(member, signal.SIGSTOP)
-        timer.start()
+        os.kill(self._pids[member], signal.SIGSTOP)
+        self._recovery = threading.Timer(seconds, self.recover_members)
+        self._stalled_until = self.now + seconds + ELECTION_S
+        self._recovery.start()
 
-    def is_stalled(self, request=None):
+    def is_stalled(self, member):
         return self.now < self._stalled_until  # While the leader is paused, all members lose requests.
 
     def recover_members(self):
-        if self._paused is not None:
-            (member, timer), self._paused = self._paused, None
-            timer.cancel()
-            self._signal(member, signal.SIGCONT)
-            self._v2_index(member)
+        self._recovery.cancel()
+        for pid in self._pids:
+            os.kill(pid, signal.SIGCONT)
 
     def break_connections(self):
         for gates in self._gates.values():
@@ -330,23 +290,3 @@ class RealTestbed(Testbed):
         self._senders.clear()
         with self.resources:
             self.recover_members()
-
-    def _signal(self, member, number):
-        os.kill(self.etcd.pid((self._first_leader + member) % self.members), number)
-
-    def _v2_index(self, member=None):
-        return int(self._read(HttpRequest("GET", "/v2/keys/absent?quorum=true"), member)["index"])
-
-    def _v3_revision(self):
-        return int(self._read(HttpRequest("POST", "/v3/kv/range", _ANY_KEY))["header"]["revision"])
-
-    def _read(self, request, member=None):
-        """Repeat a read until etcd answers it, as it does after an election."""
-        end = self.now + PATIENCE_S
-        while self.now < end:
-            with suppress(OSError):
-                status, content = self.send(request, member, timeout_s=1)
-                if status < 500:
-                    return json.loads(content)
-            time.sleep(POLL_S)
-        raise TimeoutError(f"etcd has not answered {request} within {PATIENCE_S:g} s")

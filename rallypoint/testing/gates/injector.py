@@ -50,10 +50,6 @@ class InterceptedRequest(HeldRequest, ABC):
     def perform_without_sender(self) -> tuple[int, bytes]:
         """Let etcd perform it, and return the status and the reply."""
 
-    @abstractmethod
-    def disturb_etcd(self, fault: RequestFault) -> bool:
-        """Stall its member, or clear etcd's history. Return whether this gate can do that."""
-
     def fail(self, symptom: Symptom) -> None:
         """Show the symptom to its sender. etcd does not see the request."""
         self.has_failed = symptom is not Symptom.SILENCE
@@ -65,7 +61,7 @@ class InterceptedRequest(HeldRequest, ABC):
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """A fault has taken effect. One whose request never comes, or that a gate cannot inject, is not reported."""
+    """A fault has taken effect. One whose request never comes, or that cannot be injected, is not reported."""
 
     fault: RequestFault
     """Its target is the kind of the request."""
@@ -125,6 +121,10 @@ class Injector(ABC):
     @abstractmethod
     def report_write(self, request: InterceptedRequest, status: int, reply: bytes, *, is_late: bool) -> None:
         """The store has answered a write. One whose sender had given up on it is reported only if it is accepted."""
+
+    def disturb_etcd(self, request: InterceptedRequest, fault: RequestFault) -> bool:
+        """Stall the request's member, or clear etcd's history. Return whether that was possible."""
+        return False
 
     def decide(self, request: InterceptedRequest) -> None:
         if request.exchange.path == "/v2/machines":  # The true answer would let the client go around the gate.
@@ -191,7 +191,7 @@ class Injector(ABC):
         elif fault.fate is Fate.HELD:
             self.overtaken[request] = fault.amount
             self.report_strike(request, Strike(fault))
-        elif fault.fate is not Fate.PASSES and request.disturb_etcd(fault):
+        elif fault.fate is not Fate.PASSES and self.disturb_etcd(request, fault):
             self.report_strike(request, Strike(fault))
             if fault.fate in STALLS:
                 request.arrive()

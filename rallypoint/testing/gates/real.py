@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 from operator import methodcaller
 from urllib.parse import quote, urlencode
 
-from rallypoint.testing.gates.faults import RequestFault, Symptom, Target
+from rallypoint.testing.gates.faults import Symptom, Target
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
 from rallypoint.testing.proxies.gate import Gate
 from rallypoint.testing.proxies.proxy import Exchange, is_gone
@@ -19,26 +19,14 @@ LATE_REPLY_TIMEOUT_S = 20.0
 
 
 class RealGate(Gate):
-    """It leaves the server alone, so it stalls no member and clears no history."""
-
     def __init__(self, server: tuple[str, int], injector: Injector) -> None:
         self.injector = injector
         self._serving = threading.local()  # Each connection has a thread, which serves one request at a time.
         super().__init__(server, methodcaller("arrive"))
 
     def redirect(self, server: tuple[str, int]) -> None:
-        self._upstream = server
+        self.upstream = server
         self.cut()
-
-    def disturb_etcd(self, fault: RequestFault) -> bool:
-        return False
-
-    def perform_without_sender(self, exchange: Exchange) -> tuple[int, bytes]:
-        query = f"?{urlencode(exchange.form)}" if exchange.key else ""  # Only the v2 API has keys in its paths.
-        with closing(HTTPConnection(*self._upstream, timeout=LATE_REPLY_TIMEOUT_S)) as connection:
-            connection.request(exchange.method, quote(exchange.path) + query, None if query else exchange.body)
-            response = connection.getresponse()
-            return response.status, response.read()
 
     def _intercept(self, exchange: Exchange, client: socket.socket) -> _RealRequest:
         self._serving.request = request = _RealRequest(self, exchange, client)
@@ -77,7 +65,9 @@ class _RealRequest(InterceptedRequest):
             self.fail(symptom)
 
     def perform_without_sender(self) -> tuple[int, bytes]:
-        return self._gate.perform_without_sender(self.exchange)
-
-    def disturb_etcd(self, fault: RequestFault) -> bool:
-        return self._gate.disturb_etcd(fault)
+        exchange = self.exchange
+        query = f"?{urlencode(exchange.form)}" if exchange.key else ""  # Only the v2 API has keys in its paths.
+        with closing(HTTPConnection(*self._gate.upstream, timeout=LATE_REPLY_TIMEOUT_S)) as connection:
+            connection.request(exchange.method, quote(exchange.path) + query, None if query else exchange.body)
+            response = connection.getresponse()
+            return response.status, response.read()

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 from rallypoint.impl.transport.etcd3_http import Answer, read_answer
 from rallypoint.impl.transport.etcd_http import Node
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, Fate, RequestFault, Stall, Symptom, Target
+from rallypoint.testing.gates.faults import HISTORY_EVENTS, Stall, Symptom, Target
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Exchange, Order, Predicate, ProxyFault, parse_exchange
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
-from rallypoint.testing.simulation.etcd import CLUSTER_ID, EtcdServer, OldKeys, is_local_read
+from rallypoint.testing.simulation.etcd import CLUSTER_ID, OldKeys, SimulatedEtcd, is_local_read
 from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
 
 PORTS = (2379, 2479, 2579)
@@ -33,7 +33,7 @@ class HttpRequest(NamedTuple):
     body: str = ""
 
 
-class GatedEtcd(EtcdServer):
+class GatedEtcd(SimulatedEtcd):
     """A simulated etcd. A process that has no gate reaches it directly.
 
     ``advance`` lets the job's time pass. The test's own requests take none.
@@ -121,16 +121,15 @@ class SimulatedGate:
         self.injector = injector
         self.can_fail_over = False
         """Whether the clients know another endpoint, because they were given one or have asked for the members."""
+        self.port_in_use = PORTS[0]
+        self.stalled_ports: Collection[int] = ()
         self.silent_connections: set[Socket] = set()
         self._member_lists = member_lists
         self._ports = ports
         self._processes: list[NetworkProcess] = []
         self._orders: list[Order] = []
-        self._port_in_use = PORTS[0]
         self._closed_ports: Collection[int] = ()
-        self._stalled_ports: Collection[int] = ()
         self._old_keys: OldKeys | None = None  # of a member that lags
-        self._recoveries = 0
         self._backlog: list[Callable[[], None]] = []
         self._losses: dict[Socket, Callable[[], None]] = {}  # What happens in place of a connection's next reply.
 
@@ -146,32 +145,23 @@ class SimulatedGate:
             if isinstance(file, Socket):
                 file.reset()
 
-    def refuse(self, ports: Collection[int] = PORTS) -> None:
-        if not self._closed_ports:
-            self.etcd.process.network.add_firewall(self._rejects)
-        self._closed_ports = ports
+    def refuse(self) -> None:
+        self.stall(PORTS, Stall.IS_DOWN)
 
-    def hang(self, *, everywhere: bool, lags: bool = False) -> None:
-        """Stall all members, or the one in use unless another one has stalled already."""
-        if everywhere or not self._stalled_ports:
-            self._stall(PORTS if everywhere else (self._port_in_use,), Stall.LAGS if lags else Stall.HANGS)
-
-    def stall_for(self, port: int, how: Stall, seconds: float) -> None:
-        """Stall one member for so many seconds, and let any other one recover now."""
-        self.admit()
-        self._stall((port,), how)
-        recoveries = self._recoveries
-        self.etcd.world.call_later(seconds, lambda: self.admit() if recoveries == self._recoveries else None)
-
-    def is_stalled(self, port: int) -> bool:
-        return port in self._stalled_ports
+    def stall(self, ports: Collection[int], how: Stall) -> None:
+        """Let these members stall until ``admit``."""
+        if how is Stall.IS_DOWN:
+            if not self._closed_ports:
+                self.etcd.process.network.add_firewall(self._rejects)
+            self._closed_ports = ports
+        else:
+            self.stalled_ports, self._old_keys = ports, OldKeys(self.etcd) if how is Stall.LAGS else None
 
     def admit(self) -> None:
         """End a refusal or a stall. A member that has stalled catches up on its requests and replies."""
         if self._closed_ports:
             self.etcd.process.network.remove_firewall(self._rejects)
-        self._recoveries += 1
-        self._closed_ports = self._stalled_ports = ()
+        self._closed_ports = self.stalled_ports = ()
         backlog, self._backlog, self._old_keys = self._backlog, [], None
         for catch_up in backlog:
             catch_up()
@@ -187,27 +177,21 @@ class SimulatedGate:
         return next((order for order in self._orders if order.picks(exchange)), None)
 
     def pass_on(self, connection: Socket, send: Callable[[], None]) -> None:
-        if self.is_stalled(connection.port):
+        if connection.port in self.stalled_ports:
             self._backlog.append(partial(self.pass_on, connection, send))
         elif connection not in self.silent_connections:
             self._losses.pop(connection, send)()
-
-    def _stall(self, ports: Collection[int], how: Stall) -> None:
-        if how is Stall.IS_DOWN:
-            self.refuse(ports)
-        else:
-            self._stalled_ports, self._old_keys = ports, OldKeys(self.etcd) if how is Stall.LAGS else None
 
     def _rejects(self, client: str, server: str, port: int) -> bool:
         return port in self._closed_ports and any(process.address == client for process in self._processes)
 
     def receive(self, request: _SimulatedRequest) -> None:
-        connection, is_stalled = request.connection, self.is_stalled(request.connection.port)
+        connection, is_stalled = request.connection, request.connection.port in self.stalled_ports
         self.injector.report_arrival(request)
         if is_stalled and not self._old_keys:
             self._backlog.append(partial(self._receive_after_hang, request))
             return
-        self._port_in_use = connection.port
+        self.port_in_use = connection.port
         if is_stalled and self._old_keys and is_local_read(*request.http):
             self._old_keys.serve(connection, *request.http)
         elif request.exchange.path in self._member_lists:
@@ -222,17 +206,6 @@ class SimulatedGate:
             self.receive(request)
         elif request.kind is not Target.WATCH and request.exchange.path not in MEMBER_LISTS:
             self.injector.perform_late(request)
-
-    def disturb_etcd(self, port: int, fault: RequestFault) -> bool:
-        if fault.fate is Fate.HISTORY_FORGOTTEN:
-            self.etcd.clear_history()
-        elif fault.amount:
-            self.stall_for(port, STALLS[fault.fate], fault.amount)
-        elif self.can_fail_over and not self._stalled_ports:
-            self._stall((port,), STALLS[fault.fate])
-        else:
-            return False
-        return True
 
     def follow(self, request: _SimulatedRequest, decision: ProxyFault | bytes | None) -> None:
         connection, order = request.connection, request.order
@@ -285,9 +258,6 @@ class _SimulatedRequest(InterceptedRequest):
 
     def perform_without_sender(self) -> tuple[int, bytes]:
         return self._gate.etcd.perform_now(self.http)
-
-    def disturb_etcd(self, fault: RequestFault) -> bool:
-        return self._gate.disturb_etcd(self.connection.port, fault)
 
     def _decide(self, decision: ProxyFault | bytes | None) -> None:
         if not self._is_decided:

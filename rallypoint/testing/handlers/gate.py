@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from rallypoint.testing.cluster import JobSpec, NodeKind
-from rallypoint.testing.gates.faults import Plan, Target
+from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Stall, Target
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest, Strike
 from rallypoint.testing.gates.real import RealGate
-from rallypoint.testing.gates.simulated import GatedEtcd, SimulatedGate
+from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
 from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
 from rallypoint.testing.proxies.gate import HeldRequest, is_renewal
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, V3_WATCH, Exchange, Predicate, ProxyFault, is_write
@@ -110,6 +110,20 @@ class SimulatedNodeGate(NodeInjector, SimulatedGate):
         SimulatedGate.__init__(self, etcd, self, MEMBER_LISTS if job.store_members > 1 else ())
         self.can_fail_over = job.endpoints > 1 and node.kind is not NodeKind.PYTORCH_HANDLER
         self.add_client(process)
+
+    def hang(self, *, everywhere: bool, lags: bool = False) -> None:
+        """Stall all members, or the one in use unless another one has stalled already."""
+        if everywhere or not self.stalled_ports:
+            self.stall(PORTS if everywhere else [self.port_in_use], Stall.LAGS if lags else Stall.HANGS)
+
+    def disturb_etcd(self, request: InterceptedRequest, fault: RequestFault) -> bool:
+        if fault.fate is Fate.HISTORY_FORGOTTEN:
+            self.etcd.clear_history()
+        elif self.can_fail_over and not self.stalled_ports:
+            self.hang(everywhere=False, lags=fault.fate is Fate.MEMBER_LAGS)
+        else:
+            return False
+        return True
 
     def end_faults(self) -> None:
         super().end_faults()

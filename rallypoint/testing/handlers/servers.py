@@ -9,7 +9,6 @@ from typing import Any
 
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.etcd3.client import put_fields
-from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
@@ -17,11 +16,11 @@ from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node
 from rallypoint.impl.transport.tcpstore import TcpStore, serve
 from rallypoint.model.etcd3.store import Put
 from rallypoint.testing.cluster import ClusterError, FaultKind
+from rallypoint.testing.gates.faults import HISTORY_EVENTS
 from rallypoint.testing.processes.fork_server import ForkServer
 from rallypoint.testing.processes.shared_etcd import SharedEtcd
 
 ANSWER_TIMEOUT_S = 20.0  # That includes the election of a new leader.
-V2_HISTORY_EVENTS = 1000
 SCRATCH_KEY = "/live-harness"
 
 
@@ -60,46 +59,39 @@ class RunningEtcd(_Etcd):
 
 
 class OwnEtcd(_Etcd):
-    _etcd: Any
     client_type: Any = EtcdHttp
     faults: tuple[FaultKind, ...] = (FaultKind.STORE_RESTART, FaultKind.STORE_CLEAR_HISTORY)
 
-    def __init__(self, members: int, fork_server: ForkServer) -> None:
-        v2 = self.client_type is EtcdHttp
-        self._etcd = EtcdServer(enable_v2=v2) if members == 1 else EtcdCluster(members, enable_v2=v2)
-        self._etcd.start()
-        self._endpoints = (("127.0.0.1", self._etcd.get_port()),) if members == 1 else self._etcd.endpoints
-        self._http = self.client_type(Access(endpoints=self._endpoints))
-        self.address = self._endpoints[0]
+    def __init__(self, members: int, fork_server: ForkServer | None = None) -> None:
+        self.cluster = EtcdCluster(members, enable_v2=self.client_type is EtcdHttp)
+        self.cluster.start()
+        self._http = self.client_type(Access(endpoints=self.cluster.endpoints))
+        self.address = self.cluster.endpoints[0]
         if members > 1:
             self.faults += (FaultKind.STORE_KILL_LEADER,)
 
     def close(self) -> None:
         self._http.close()
-        self._etcd.stop()
+        self.cluster.stop()
 
     def restart(self) -> None:
         """Kill each member in turn, and start it with its data."""
         self._write()  # A killed etcd 3.5.1 may lose the very last write.
-        if len(self._endpoints) == 1:
-            self._etcd.kill()
-            self._etcd.start()
-        else:
-            for member in range(len(self._endpoints)):
-                self._etcd.kill(member)
-                self._etcd.restart(member)
+        for member in range(len(self.cluster.endpoints)):
+            self.cluster.kill(member)
+            self.cluster.restart(member)
         self._write()
 
     def kill_leader(self) -> None:
-        leader = self._etcd.leader()
-        self._etcd.kill(leader)
-        self.address = self._endpoints[leader - 1]
-        self._etcd.leader(ANSWER_TIMEOUT_S)
+        leader = self.cluster.leader()
+        self.cluster.kill(leader)
+        self.address = self.cluster.endpoints[leader - 1]
+        self.cluster.leader(ANSWER_TIMEOUT_S)
         self._write()
-        self._etcd.restart(leader)
+        self.cluster.restart(leader)
 
-    def clear_history(self) -> None:
-        for _ in range(V2_HISTORY_EVENTS + 10):
+    def clear_history(self, events: int = HISTORY_EVENTS) -> None:
+        for _ in range(events + 10):
             self._write()
 
     def _write(self) -> Any:
@@ -109,7 +101,7 @@ class OwnEtcd(_Etcd):
 class OwnEtcd3(OwnEtcd):
     client_type = Etcd3Http
 
-    def clear_history(self) -> None:
+    def clear_history(self, events: int = HISTORY_EVENTS) -> None:
         self.call("/kv/compaction", {"revision": self._write().revision})
 
     def _write(self) -> Any:

@@ -112,7 +112,7 @@ class FaultProxy:
     """
 
     def __init__(self, upstream: tuple[str, int], reserved: socket.socket | None = None) -> None:
-        self._upstream = upstream
+        self.upstream = upstream
         self._changed = threading.Condition()
         self._rules: list[Order] = []
         self._seen: list[Exchange] = []
@@ -255,7 +255,7 @@ class FaultProxy:
                 if rule is not None and rule.fault is ProxyFault.DELAY_REQUEST:
                     rule.gate.wait(rule.seconds)
                 if server is None:
-                    server = socket.create_connection(self._upstream, timeout=5)
+                    server = socket.create_connection(self.upstream, timeout=5)
                     server.settimeout(None)
                     self._keep(server)
                 server.sendall(request)

@@ -28,7 +28,7 @@ from rallypoint.testing.cluster import (
     NodeSpec,
     Worker,
 )
-from rallypoint.testing.simulation.etcd import EtcdServer, UnfitServer
+from rallypoint.testing.simulation.etcd import SimulatedEtcd, UnfitServer
 from rallypoint.testing.simulation.kernel import Process, Task, World, current_task
 from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import (
@@ -98,9 +98,9 @@ class SimulatedCluster(Cluster):
         self.key_counts: list[tuple[float, int]] = []
         self.store_port = 29400 if job.backend == C10D else 2379
         self.endpoint = f"{STORE_ADDRESS}:{self.store_port}"
-        self.etcd: EtcdServer | None = None
+        self.etcd: SimulatedEtcd | None = None
         if job.backend != C10D:
-            self.etcd = EtcdServer(NetworkProcess(self.network, "etcd", self._add_machine()), self.store_port)
+            self.etcd = SimulatedEtcd(NetworkProcess(self.network, "etcd", self._add_machine()), self.store_port)
             self.etcd.route = job.route
             if job.route in (EtcdRoute.BAD_ENDPOINT, EtcdRoute.BAD_ADDRESS):
                 self.endpoint = self._add_unfit_address()

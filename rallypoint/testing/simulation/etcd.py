@@ -40,7 +40,7 @@ def _parse_request(buffer: bytes) -> tuple[str, str, str, int] | None:
     return match[1].decode(), match[2].decode(), rest[:length].decode(), len(head) + len(end_of_head) + length
 
 
-class EtcdServer(EtcdProcess):
+class SimulatedEtcd(EtcdProcess):
     """A simulated etcd, which keeps its data when it is stopped and started again."""
 
     def __init__(self, process: NetworkProcess, port: int) -> None:
@@ -101,7 +101,7 @@ def is_local_read(method: str, target: str, body: str) -> bool:
 class OldKeys(EtcdProcess):
     """A member that lags. It answers local reads from the keys that ``etcd`` has now."""
 
-    def __init__(self, etcd: EtcdServer) -> None:
+    def __init__(self, etcd: SimulatedEtcd) -> None:
         self.world, self.cluster_id, self.reply_delay = etcd.world, etcd.cluster_id, 0.0
         self._v2, self._v3 = etcd.v2.snapshot(self), etcd.v3.snapshot(self)
 
@@ -112,7 +112,7 @@ class OldKeys(EtcdProcess):
             self._v3.serve(connection, "kv/range", body)
 
 
-class UnfitServer(EtcdServer):
+class UnfitServer(SimulatedEtcd):
     """Answers every request, and performs none."""
 
     def perform(self, connection: Socket, method: str, target: str, body: str) -> None:

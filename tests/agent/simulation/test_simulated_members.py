@@ -9,7 +9,6 @@ import socket
 import threading
 from contextlib import ExitStack, closing, suppress
 
-import call_testbeds
 import pytest
 from call_history import RecordedCall
 from call_testbeds import RealTestbed, SimulatedTestbed
@@ -18,6 +17,7 @@ from rallypoint.impl.etcd_server import find_free_port
 from rallypoint.impl.server.cluster import EtcdCluster
 from rallypoint.testing.gates.faults import Stall
 from rallypoint.testing.gates.simulated import HttpRequest
+from rallypoint.testing.handlers import servers
 from rallypoint.testing.proxies.proxy import FaultProxy
 
 pytestmark = pytest.mark.ci
@@ -56,7 +56,7 @@ class PeerRelay(FaultProxy):
     def _serve(self, client):
         server = None
         with suppress(OSError):
-            server = socket.create_connection(self._upstream)
+            server = socket.create_connection(self.upstream)
             self._keep(server)
             server.sendall(head := client.recv(1 << 16))
             self._start(lambda source: self._copy(source, server, is_held=False), client)
@@ -73,8 +73,8 @@ class PeerRelay(FaultProxy):
 class RelayedCluster(EtcdCluster):
     """The member ``FOLLOWER`` never calls an election, and hears its peers only while ``hears_peers`` is set."""
 
-    def __init__(self, size):
-        super().__init__(size)
+    def __init__(self, size, enable_v2):
+        super().__init__(size, enable_v2=enable_v2)
         self.hears_peers, self._relays = threading.Event(), ExitStack()
         self.hears_peers.set()
         follower = self._members[FOLLOWER]
@@ -99,22 +99,22 @@ class RelayedCluster(EtcdCluster):
 class LaggingTestbed(RealTestbed):
     def stall_member(self, member, how, seconds):
         if how is Stall.LAGS:
-            self.etcd.hears_peers.clear()
+            self.etcd.cluster.hears_peers.clear()
         else:
             super().stall_member(member, how, seconds)
 
     def recover_members(self):
-        self.etcd.hears_peers.set()
+        self.etcd.cluster.hears_peers.set()
         super().recover_members()
 
 
-def start_request(testbed, name, request, member, seconds=PATIENCE_S):
+def start_request(testbed, name, request, member, seconds=PATIENCE_S, awaited=f"{OLD}|{NEW}"):
     """Send a request straight to a member. The call's result is the first of the two values that comes in time."""
     call = RecordedCall(name, "request")
     if testbed.is_simulated:
         host, port = testbed.endpoints(name, member)[0].split(":")
     else:
-        host, port = testbed.etcd.endpoints[member]
+        host, port = testbed.addresses[member]
     form = "Content-Type: application/x-www-form-urlencoded\r\n" * (request.method == "PUT")
     head = f"{request.method} {request.target} HTTP/1.1\r\nHost: etcd\r\n{form}Content-Length: {len(request.body)}"
 
@@ -122,7 +122,7 @@ def start_request(testbed, name, request, member, seconds=PATIENCE_S):
         connect, reply = testbed.module("socket").create_connection, ""
         with closing(connect((host, int(port)), seconds)) as connection, suppress(TimeoutError):
             connection.sendall(f"{head}\r\n\r\n{request.body}".encode())
-            while not (value := re.search(f"{OLD}|{NEW}", reply)) and (data := connection.recv(1 << 16)):
+            while not (value := re.search(awaited, reply)) and (data := connection.recv(1 << 16)):
                 reply += data.decode()
             call.result = value[0] if value else reply
         call.end = testbed.now
@@ -132,8 +132,12 @@ def start_request(testbed, name, request, member, seconds=PATIENCE_S):
 
 
 def write(testbed, value):
-    testbed.send(HttpRequest("PUT", "/v2/keys/key", f"value={value}"))
-    testbed.send(HttpRequest("POST", "/v3/kv/put", json.dumps({"key": KEY, "value": value})))
+    for request in (
+        HttpRequest("PUT", "/v2/keys/key", f"value={value}"),
+        HttpRequest("POST", "/v3/kv/put", json.dumps({"key": KEY, "value": value})),
+    ):
+        call = start_request(testbed, "writer", request, member=0, awaited="}")
+        testbed.run_until(lambda: call.has_ended, PATIENCE_S)  # noqa: B023
 
 
 def ask_stalled_member(testbed, how, awaited):
@@ -150,7 +154,7 @@ def ask_stalled_member(testbed, how, awaited):
         testbed.run_until(lambda: all(call.has_ended for call in calls), PATIENCE_S)
 
     write(testbed, OLD)
-    next_index = testbed.revision() - 1  # It is the sum of v2's index and v3's revision, which is 2.
+    next_index = testbed.etcd.get("/key").modified + 1
     wait_for([start(f"earlier {name}", READS[name]) for name in ("v2 read", "v3 read")])
     testbed.stall_member(FOLLOWER, how, 10 * PATIENCE_S)
     write(testbed, NEW)
@@ -183,6 +187,6 @@ def uncertain(how):
 )
 @pytest.mark.parametrize("testbed_type", [SimulatedTestbed, LaggingTestbed], ids=["simulated", "real"])
 def test_a_stalled_member(testbed_type, how, during, after, monkeypatch):
-    monkeypatch.setattr(call_testbeds, "EtcdCluster", RelayedCluster)
+    monkeypatch.setattr(servers, "EtcdCluster", RelayedCluster)
     with closing(testbed_type(3)) as testbed:
         assert ask_stalled_member(testbed, how, during) == (during, after)

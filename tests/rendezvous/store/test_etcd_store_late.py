@@ -41,7 +41,7 @@ class Network(FaultProxy):
         return None
 
     def deliver_lost_request(self):
-        connection = HTTPConnection(*self._upstream, timeout=20)
+        connection = HTTPConnection(*self.upstream, timeout=20)
         connection.request(self.lost.method, self.lost.path, self.lost.body, FORM if self.lost.key else {})
         assert json.loads(connection.getresponse().read())
         connection.close()

@@ -63,7 +63,7 @@ def test_the_replacement_of_the_expected_cluster_is_reported_once(etcd_server: E
         (client := etcd.Client(proxy.host, proxy.port)).read("/")
         http = EtcdHttp.of_client(etcd.Client(proxy.host, proxy.port, expected_cluster_id=client.expected_cluster_id))
         http.call("PUT", prefix, {"value": "old"}, time.monotonic() + 10)
-        proxy._upstream = ("127.0.0.1", etcd_server.get_port())
+        proxy.upstream = ("127.0.0.1", etcd_server.get_port())
         http.close()
         with pytest.raises(UnusableError, match="not the expected cluster"):
             http.call("PUT", prefix, {"value": "refused"}, time.monotonic() + 10)

@@ -6,22 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from rallypoint.testing.linearizability import MAX_CALLS, Call, Result, is_linearizable
+from rallypoint.testing.linearizability import MAX_CALLS, RegisterCall, Result, is_linearizable
 
 
-def gets(start: float, end: float, result: Result) -> Call:
-    return Call("get", start, end, result)
+def gets(start: float, end: float, result: Result) -> RegisterCall:
+    return RegisterCall("get", start, end, result)
 
 
-def sets(start: float, end: float | None, state: bytes, token: int | None, result: Result) -> Call:
-    return Call("set", start, end, result, state, token)
+def sets(start: float, end: float | None, state: bytes, token: int | None, result: Result) -> RegisterCall:
+    return RegisterCall("set", start, end, result, state, token)
 
 
 CREATED = sets(0, 1, b"a", None, (b"a", 5, True))
 REPLACED = sets(2, 3, b"b", 5, (b"b", 6, True))
 LOST = sets(2, None, b"b", 5, None)
 
-GOOD: dict[str, list[Call]] = {
+GOOD: dict[str, list[RegisterCall]] = {
     "nothing": [],
     "absent": [gets(0, 1, None), sets(2, 3, b"a", 4, None)],
     "one after the other": [CREATED, gets(1, 2, (b"a", 5)), REPLACED, gets(4, 5, (b"b", 6))],
@@ -34,7 +34,7 @@ GOOD: dict[str, list[Call]] = {
     "failed, with a late effect": [CREATED, LOST, gets(4, 5, (b"a", 5)), gets(6, 7, (b"b", 6))],
     "failed, then built upon": [CREATED, LOST, gets(4, 5, (b"b", 6)), sets(6, 7, b"c", 6, (b"c", 7, True))],
 }
-BAD: dict[str, list[Call]] = {
+BAD: dict[str, list[RegisterCall]] = {
     "lost update": [CREATED, REPLACED, sets(2, 3, b"c", 5, (b"c", 7, True))],
     "stale read": [CREATED, REPLACED, gets(4, 5, (b"a", 5))],
     "reads go backwards": [CREATED, REPLACED, gets(2, 2.3, (b"b", 6)), gets(2.4, 2.9, (b"a", 5))],
@@ -54,12 +54,12 @@ BAD: dict[str, list[Call]] = {
 
 
 @pytest.mark.parametrize("history", GOOD.values(), ids=GOOD)
-def test_histories_of_a_register(history: list[Call]) -> None:
+def test_histories_of_a_register(history: list[RegisterCall]) -> None:
     assert is_linearizable(history)
 
 
 @pytest.mark.parametrize("history", BAD.values(), ids=BAD)
-def test_planted_violations(history: list[Call]) -> None:
+def test_planted_violations(history: list[RegisterCall]) -> None:
     assert not is_linearizable(history)
 
 
