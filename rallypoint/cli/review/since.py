@@ -7,9 +7,9 @@ The checks run in this order, and the first failure ends them:
 3. The generated files must be up to date.
 4. The tests start, and run in the background: the quick ones that execute the changed code, and a few simulated
    examples of the stateful tests.
-5. Today's steps must keep the promises of the base revision.
-6. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
-7. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
+5. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
+6. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
+7. Today's steps must keep the promises of the base revision. All broken ones are reported.
 8. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
    are compared with the model's, and with the old ones. That also explains a search that has failed.
 9. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
@@ -257,9 +257,10 @@ def _run_checks(
         generated.check_generated(results)
         tests.enter_context(testing(batches, results))
         with suppress(_HasFailed):
-            for impact in () if results.has_failed else impacts:  # One review shows all broken promises.
-                promises.check_promises(impact, old_root, results, on_progress)
             _check_models(review, plans, begin)
+            begin("reading the base revision's promises")
+            for impact in impacts:
+                promises.check_promises(impact, old_root, results, on_progress)
         remaining = [_compare_first(plan, results, on_progress) for plan in plans]
         with suppress(_HasFailed):
             for protocol in traces.choose_traces(changes, impacts):
