@@ -89,18 +89,18 @@ def job_with_base(old: Config, steps: Config, names: Sequence[str], beside: Sequ
 
     Args:
         old: The base revision's configuration.
-        steps: A configuration of today's modules. Its own properties are not checked.
+        steps: A configuration of today's modules.
         names: The invariants and properties of ``old`` to check.
-        beside: Safety properties of ``steps`` that TLC evaluates first.
+        beside: The safety properties of ``steps`` that TLC evaluates first.
     """
-    promises = checking(old, names, BASE)
+    promises, first = checking(old, names, BASE), checking(steps, beside)
     job = replace(
         promises,
         spec_dir=steps.spec_dir,
         constants={**old.constants, **steps.constants},
         replaced=steps.replaced,
-        invariants=(*checking(steps, beside).invariants, *promises.invariants),
-        action_properties=(*checking(steps, beside).action_properties, *promises.action_properties),
+        invariants=(*first.invariants, *promises.invariants),
+        action_properties=(*first.action_properties, *promises.action_properties),
     ).job()
     job = replace(job, generated=_with_base_fairness(old, steps) if has_other_fairness(old, steps) else {})
     return add_base(job, old.spec_dir, old.cfg(), names)

@@ -97,11 +97,11 @@ def _check_steps(old: Config, steps: Config, names: Sequence[str]) -> Iterator[W
 
 
 def _check_counterexample(old: Config, new: Config, names: Sequence[str]) -> Iterator[Weakening]:
-    """A protocol that is wrong on purpose reaches the states in which two versions of an invariant can differ."""
+    """A protocol that is wrong on purpose reaches the states in which two versions of a property can differ."""
     today = new.expected.property or ""
     result = tlc.run(formulas.job_with_base(old, new, names, beside=[today]))
     if result.verdict != HOLDS and result.violates != today:
-        yield _weakening(names[0], result, f"today's formula allows a state of `{new.name}` that the old one forbids")
+        yield _weakening(names[0], result, f"today's formula allows a run of `{new.name}` that the old one forbids")
 
 
 def _page_checks(configs: Sequence[Config], impact: Impact) -> Iterator[_Check]:

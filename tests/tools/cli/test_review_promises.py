@@ -167,6 +167,14 @@ def test_an_invariant_that_allows_more_of_a_counterexample_is_weaker(tmp_path):
 
 
 @pytest.mark.ci
+def test_an_action_property_that_allows_more_of_a_counterexample_is_weaker(tmp_path):
+    formula = definitions_in("tla/Rendezvous3.tla")["RoundStays"].text
+    any_write = ("Rendezvous3", formula, formula.replace("]_vars", " \\/ store' # store]_vars"))
+    verdicts, _ = check(tmp_path, select(MANIFEST, ["v3-crash", "v3-late-deletion"]), any_write)
+    assert verdicts == {"RoundStays": "violated"}
+
+
+@pytest.mark.ci
 def test_a_one_page_specification_must_not_allow_more(tmp_path):
     any_set_is_lost = ("AtomicStore", "\\/ i \\in hidden", "\\/ i \\in Clients")
     verdicts, [weakening] = check(tmp_path / "a", select(MANIFEST, ["store-discard"]), any_set_is_lost)
