@@ -27,6 +27,7 @@ from rallypoint.tla.tools.editor import select_in, specifications
 from rallypoint.tla.tools.faults import FaultChoice, Tally, is_weighted, with_budgets
 from rallypoint.tla.tools.instances import INSTANCES, PROTOCOLS, SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
+from rallypoint.tla.tools.modules import read_source
 from rallypoint.tla.tools.output import UNNAMED, Progress, TlcResult
 from rallypoint.tla.tools.tlc import Job, Simulation, run_all
 from rallypoint.tla.tools.toolchain import find_jar, find_java
@@ -177,6 +178,8 @@ def command(
         chosen = [replace(changed(config, changes), time="long", counts=Counts()) for config in chosen]
     if folder is not None:
         return _write(chosen if names else [], spec_dir or SPEC_DIR, folder, mode.choice)
+    if spec_dir is None:
+        _refuse_own_files(names)
     _check_mode(mode, chosen)
     if distributed:
         chosen = [replace(config, refines="", action_properties=()) for config in chosen]
@@ -240,6 +243,13 @@ def _list(names: Sequence[str], spec_dir: Path | None, mode: Mode, console: Cons
     return {"configurations": [_config_json(config) for config in listed], "protocols": protocols}
 
 
+def _refuse_own_files(names: Sequence[str]) -> None:
+    """Raise UnusableError if a name is also that of a file in the current folder, which would not be checked."""
+    for file in (Path(name).with_suffix(".cfg") for name in names):
+        if file.is_file() and file.resolve() != find_file(file.name).resolve():
+            raise UnusableError("rallypoint's copy would be checked, and not yours", str(file), "add --spec-dir .")
+
+
 def _check_mode(mode: Mode, configs: Sequence[Config]) -> None:
     """Raise UnusableError if TLC cannot run these configurations in this way."""
     if not mode.simulation and (weighted := [config.name for config in configs if is_weighted(config)]):
@@ -266,17 +276,18 @@ def _write(configs: Sequence[Config], source: Path, folder: Path, choice: FaultC
     except OSError as error:
         raise UnusableError("no folder", f"{folder}: {error.strerror}", "name another in --write") from error
     for module in specifications(source):
-        if not (folder / module.name).exists():
-            write_text(folder / module.name, module.read_text(encoding="utf-8"), "the specification")
-    place = shlex.quote(str(folder))
+        if not find_file(module.name, folder).exists():
+            write_text(folder / module.name, read_source(module), "the specification")
     for config in configs:
+        place = find_file(f"{config.module}.tla", folder).parent
         for name, text in choice.files(config).items():
-            write_text(folder / name, text, "the configuration")
+            write_text(place / name, text, "the configuration")
         root = choice.module_name(config)
         again = root + " --simulate 1000" * bool(choice.depth) if choice.applies_to(config) else config.name
-        click.echo(f"{config.name}: open {folder / root}.tla in your editor, or run one of")
-        click.echo(f"  rallypoint tlc {again} --spec-dir {place}")
-        click.echo(f"  cd {place} && {_plain_tlc()} {' '.join((*choice.tlc_options(config), root))}.tla")
+        click.echo(f"{config.name}: open {place / root}.tla in your editor, or run one of")
+        click.echo(f"  rallypoint tlc {again} --spec-dir {shlex.quote(str(folder))}")
+        arguments = " ".join((*choice.tlc_options(config), root))
+        click.echo(f"  cd {shlex.quote(str(place))} && {_plain_tlc()} {arguments}.tla")
     return 0
 
 

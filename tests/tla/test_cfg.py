@@ -12,7 +12,7 @@ from toys import SPECS, job
 
 from rallypoint.cli.main import main
 from rallypoint.model.errors import UnusableError
-from rallypoint.tla import SPEC_DIR, find_files
+from rallypoint.tla import SPEC_DIR, find_file, find_files
 from rallypoint.tla.tools.editor import select_in
 from rallypoint.tla.tools.faults import with_budgets
 
@@ -85,3 +85,21 @@ def test_tlc_gets_each_budget_that_the_report_claims(tmp_path: Path) -> None:
     assert {"CONSTANT LostRuns = 2", "CONSTANT Crashes = 2"} <= set(with_budgets(config, 2).job().cfg.splitlines())
     with pytest.raises(UnusableError, match="Others cannot be changed"):
         replace(config, constants={"Others": 2}).job()
+
+
+@pytest.mark.parametrize("name", ["MCCrash", "MCCrash.cfg", "MCCrash.tla"])
+def test_our_copy_is_not_checked_in_place_of_a_file_in_the_current_folder(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(SPEC_DIR / "MCCrash.cfg", tmp_path)
+    assert main(["tlc", name]) == 2
+    assert "add --spec-dir ." in capsys.readouterr().err
+
+
+def test_writing_into_a_copy_of_our_folders_hides_no_edited_module(tmp_path: Path) -> None:
+    (tmp_path / "agent").mkdir()
+    (tmp_path / "agent" / "Job.tla").write_text((SPEC_DIR / "agent" / "Job.tla").read_text() + "edited")
+    assert main(["tlc", "job-crash", "--write", str(tmp_path)]) == 0
+    assert find_file("Job.tla", tmp_path).read_text().endswith("edited")
+    assert (tmp_path / "agent" / "MCJobCrash.cfg").is_file(), "plain TLC needs the files beside their module"
