@@ -23,7 +23,7 @@ from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR, find_file
 from rallypoint.tla.tools import lazy_functions
-from rallypoint.tla.tools.editor import select_in, specifications
+from rallypoint.tla.tools.editor import refuse_state_properties, select_in, specifications
 from rallypoint.tla.tools.faults import FaultChoice, Tally, is_weighted, with_budgets
 from rallypoint.tla.tools.instances import INSTANCES, PROTOCOLS, SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
@@ -180,6 +180,9 @@ def command(
         return _write(chosen if names else [], spec_dir or SPEC_DIR, folder, mode.choice)
     if spec_dir is None:
         _refuse_own_files(names)
+    else:
+        for config in chosen:
+            refuse_state_properties(config)
     _check_mode(mode, chosen)
     if distributed:
         chosen = [replace(config, refines="", action_properties=()) for config in chosen]

@@ -41,6 +41,8 @@ def check(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Check:
         ("INVARIANT NamedRight\N{FULLWIDTH COMMA}", "FULLWIDTH COMMA"),
         ("\N{ZERO WIDTH NO-BREAK SPACE}", "ZERO WIDTH NO-BREAK SPACE"),
         ("```", "GRAVE ACCENT"),
+        ("CONSTANT Other == 1", "EQUALS SIGN"),
+        ("-----", "HYPHEN-MINUS"),
         ("\f", "a control character"),
         ('"', "QUOTATION MARK"),
         ("INVARIANT NamedRight, BelowMax", "',' after INVARIANT"),
@@ -59,6 +61,13 @@ def test_a_line_that_tlc_could_read_differently_is_refused(check: Check, line: s
 def test_a_property_under_symmetry_is_refused(check: Check) -> None:
     code, said = check(f"{HEAD}SYMMETRY Swapped\nPROPERTY ReachesMax\n")
     assert (code, "under SYMMETRY" in said) == (2, True)
+
+
+@pytest.mark.ci
+def test_an_invariant_among_the_properties_is_refused(check: Check) -> None:
+    """It is false in the third state, but TLC would look only at the first."""
+    code, said = check(f"{HEAD}PROPERTY NeverDown\nBelowTwo\n")
+    assert (code, "write INVARIANT BelowTwo" in said) == (2, True)
 
 
 @pytest.mark.ci

@@ -26,7 +26,9 @@ _KEYWORDS = {
     *("SPECIFICATION", "INIT", "NEXT", "SYMMETRY", "VIEW", "CHECK_DEADLOCK"),
     *("TYPE", "TYPE_CONSTRAINT", "ALIAS", "POSTCONDITION", "_PERIODIC", "_RL_REWARD", "_POSSIBLE"),  # In some versions.
 }
-_TOKEN = re.compile(r'(?P<gap>[ \t\n]+|\\\*.*)|\(\*|\w+|"(?:[^"\\\n]|\\["\\tnfr])*"|<-|[-={},()\[\]!]', re.ASCII)
+_TOKEN = re.compile(
+    r'(?P<gap>[ \t\n]+|\\\*.*)|\(\*|\w+|"(?:[^"\\\n]|\\["\\tnfr])*"|<-|(?!==|--)[-={},()\[\]!]', re.ASCII
+)
 _COMMENT_MARK = re.compile(r"\(\*|\*\)")
 
 

@@ -16,9 +16,11 @@ from rallypoint.tla import SPEC_DIR, find_file, find_files
 from rallypoint.tla.tools.cfg import Cfg
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, select
 from rallypoint.tla.tools.modules import read_source, settable
+from rallypoint.tla.tools.prover.syntax import parse
 from rallypoint.tla.tools.tlc import Job
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
+_LEVEL_OF_STATES = "1"
 _LATER_DEFINITIONS = (
     *("StopHasCause", "ResultsOf", "OneTokenPerState", "UnguardedRoundIsBroken"),
     *("RoundStays", "AnswersAreTrue", "LastCallIsKept", "NobodyIsLeftOut", "CloseTakesEffect"),
@@ -103,6 +105,23 @@ def select_in(
         entry = Config(place, name, about, name, "long", {}, Expected("holds"), action_properties=of_steps)
         configs.append(_read(entry, name))
     return configs
+
+
+def refuse_state_properties(config: Config) -> None:
+    """Raise UnusableError if a cfg file lists a formula about one state as a PROPERTY, which TLC checks only once."""
+    if not (isinstance(config, FileConfig) and config.properties):
+        return
+    try:
+        definitions = parse(find_file(f"{config.module}.tla", config.spec_dir)).iterfind(
+            "context/entry/UserDefinedOpKind"
+        )
+    except UnusableError:
+        return  # TLC reports what is wrong with the module.
+    for definition in definitions:
+        name = definition.findtext("uniquename")
+        if name in config.properties and definition.findtext("level") == _LEVEL_OF_STATES:
+            what = f"TLC would check the PROPERTY {name} only in the first state"
+            raise UnusableError(what, config.file.file, f"write INVARIANT {name}")
 
 
 def _in_folder(config: Config, folder: Path) -> Config:

@@ -72,7 +72,7 @@ function showProperties(properties, broken) {
   $("broken").textContent = (broken.length ? `${broken.length} violated` : `${properties.length - unchecked.length} hold so far`)
     + (unchecked.length ? `, ${unchecked.length} not checked here` : "");
   $("properties").replaceChildren(...[...first].map(propertyItem));
-  $("rest").textContent = `${others.length} ${first.size ? "other " : ""}invariants hold so far`;
+  $("rest").textContent = `${others.length} ${first.size ? "other " : ""}properties hold so far`;
   $("invariants").replaceChildren(...others.map(propertyItem));
 }
 
