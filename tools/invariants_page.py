@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from rallypoint.testing.handlers import judge, promises
 from rallypoint.testing.invariants.catalog import PROMISES_BY_TOPIC, REGRESSION_CHECKS_BY_TOPIC
 from rallypoint.testing.invariants.definition import Excuse, Promise, Promises
 from rallypoint.testing.invariants.history import simulated, simulated_to_its_end
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
-from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.invariants.promises.protocol import recorded_to_its_end
 from rallypoint.testing.invariants.regressions.costs import has_budget
 
-PROMISES = {"Every rendezvous": INVARIANTS, **PROMISES_BY_TOPIC, "Bare handlers": HANDLER_INVARIANTS}
+PROMISES = {"Every rendezvous": INVARIANTS, **PROMISES_BY_TOPIC}
 TOPICS = PROMISES | REGRESSION_CHECKS_BY_TOPIC
 SIMULATION_CONDITIONS = (simulated, simulated_to_its_end, has_budget, recorded_to_its_end)
 PAGE = """\
@@ -77,9 +77,22 @@ def _define_topics(topics: Mapping[str, Promises]) -> Iterator[str]:
         yield "\n".join(_define(promise, lists_exceptions=not are_shared) for promise in table.values())
 
 
+def _define_for_handlers() -> Iterator[str]:
+    yield "### Bare handlers"
+    yield (
+        "[promises.py](../handlers/promises.py) checks these. "
+        f"Each has the exceptions {' and '.join(map(_link, judge.EXCUSES))}."
+    )
+    sentences = {
+        name: [it.check.__doc__ or "" for it in promises.PROMISES if it.invariant == name]
+        for name in judge.HANDLER_INVARIANTS
+    }
+    yield "\n".join(f"* `{name}`: {' '.join(texts)}".replace("``", "`") for name, texts in sentences.items())
+
+
 def list_exceptions() -> list[Excuse[Any, Any]]:
     found = {excuse for table in TOPICS.values() for promise in table.values() for excuse in promise.unless}
-    return sorted(found, key=lambda excuse: excuse.name)
+    return sorted(found.union(judge.EXCUSES), key=lambda excuse: excuse.name)
 
 
 def _explain(excuse: Excuse[Any, Any]) -> str:
@@ -89,7 +102,7 @@ def _explain(excuse: Excuse[Any, Any]) -> str:
 
 def as_markdown() -> str:
     return PAGE.format(
-        promises="\n\n".join(_define_topics(PROMISES)),
+        promises="\n\n".join([*_define_topics(PROMISES), *_define_for_handlers()]),
         regression_checks="\n\n".join(_define_topics(REGRESSION_CHECKS_BY_TOPIC)),
         exceptions="\n\n".join(map(_explain, list_exceptions())),
     )

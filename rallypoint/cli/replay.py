@@ -18,9 +18,9 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
+from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.session import replay_handlers
-from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.model_walks import paths, walks
 from rallypoint.testing.model_walks.paths import ModelPath
 from rallypoint.testing.model_walks.walks import Walk
@@ -168,7 +168,7 @@ def _check_handlers_exist(schedule: Schedule) -> None:
         raise ValueError(f"job.backend: {job.backend!r:.40} is unknown (known: {', '.join(PROTOCOLS)})")
     if job.bug and job.bug not in FAULTS:
         raise ValueError(f"job.bug: {job.bug!r:.40} is unknown (known: {', '.join(FAULTS)})")
-    if unknown := set(schedule.only) - HANDLER_INVARIANTS.keys():
+    if unknown := set(schedule.only) - set(HANDLER_INVARIANTS):
         raise ValueError(f"only: {min(unknown)!r:.40} is no invariant of bare handlers")
     kinds = {step.spec.kind for step in schedule.steps if isinstance(step, Start)}
     if NodeKind.PYTORCH_HANDLER in kinds and not PROTOCOLS[job.backend].has_pytorch_handler:

@@ -113,6 +113,17 @@ class AwaitTimeout:
 
 
 @dataclass(frozen=True)
+class AwaitKey:
+    """Let a member's worker wait for a key in the store of its round, while the next steps go on.
+
+    A later ``Ask`` of that node sets the key if the round is still whole.
+    """
+
+    node: str
+    timeout_s: float
+
+
+@dataclass(frozen=True)
 class Idle:
     """Let time pass after ``Settle``, while no member joins again. For ``outage_s``, no node reaches the store."""
 
@@ -252,7 +263,7 @@ class StandStill:
 
 
 TimedStep: TypeAlias = Meet | Absence | Outage | StandStill
-CallingStep: TypeAlias = Call | Ask | Leave | AwaitTimeout | Idle | End | Overtake
+CallingStep: TypeAlias = Call | Ask | Leave | AwaitTimeout | AwaitKey | Idle | End | Overtake
 RacingStep: TypeAlias = Begin | Proceed | Conclude
 HandlerStep: TypeAlias = CallingStep | RacingStep | TimedStep | Advance | Recover | Race | Reuse | Delay | Deliver
 Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep

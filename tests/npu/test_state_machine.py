@@ -7,6 +7,7 @@ from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed,
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.cli.check.stateful import check_machine, validate_machine
+from rallypoint.testing.handlers.events import Gathered
 from rallypoint.testing.handlers.machines import MACHINES, EtcdMachine
 from rallypoint.testing.handlers.session import open_session
 
@@ -31,9 +32,9 @@ def test_nodes_have_several_workers_up_to_the_devices_of_the_machine(cann):
         state = EtcdMachine(session)
         state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round", workers=4)
         state.world_size_agrees()
-        *_, gathered = state.cluster.monitor.views_of_rounds()
+        rows = state.cluster.history.of(Gathered)[-1].results[0].outcome["rows"]
         state.teardown()
-    assert gathered.ranks == list(range(cann.devices))
+    assert [rank for _, rank, _ in rows] == list(range(cann.devices))
 
 
 @pytest.mark.slow

@@ -44,7 +44,7 @@ def test_a_node_joins_after_leaving_and_takes_no_old_address_into_a_new_store():
 
 PLANTED = {
     "rank_always_zero": ("RankUnique", TWO),
-    "ranks_rotated": ("Model", TWO),
+    "ranks_rotated": ("OneAddress", TWO),
     "never_told": ("Told", f"{TWO}, leave 1"),
     "always_closed": ("ClosedIsTold", TWO),
     "never_closed": ("ClosedIsTold", f"{TWO}, close 0"),
@@ -62,7 +62,7 @@ def test_planted_bugs_are_found(backend):
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", [ETCD, *(pytest.param(it, marks=pytest.mark.slow) for it in (ETCD3, C10D))])
 def test_a_job_has_not_recovered_until_all_are_members_and_renew(backend, monkeypatch):
-    monkeypatch.setattr(agents, "RECOVERY_TIMEOUT_S", 6.0)
+    monkeypatch.setattr(agents, "RECOVERY_S", 6.0)
     schedules = {
         "never_renewed": schedule((1, 1), "start ours", backend=backend, fault="never_renewed"),
         "never_told": schedule((1, 2), "start ours, run, start ours", backend=backend, fault="never_told", last_call=1),

@@ -94,16 +94,16 @@ def test_a_schedule_is_replayed_from_its_file(tmp_path, capsys):
     file, report = tmp_path / "schedule.json", tmp_path / "report.json"
     file.write_text(schedule(*DEFECTS["L-L"], "upstream").dumps())
     assert main(["replay", str(file), "--json", str(report)]) == 1
-    assert "worker needs to die. [L-L]" in capsys.readouterr().out
+    assert re.search(r"worker needs to die.* \[L-L\]", capsys.readouterr().out)
     finding = json.loads(report.read_text())["finding"]
-    assert finding.pop("text").endswith("worker needs to die.")
+    assert "worker needs to die." in finding.pop("text")
     assert finding == {"judge": "NoFatalRace", "blame": "upstream", "defect": "L-L"}
 
 
 RACE = "start K, start K, run"
 OVERTAKEN = "start K, advance 0 write, advance 0 write, expire document, start K, advance 1 end, advance 0 end"
 PLANTED = {
-    "ranks_rotated": ("Model", schedule((2, 2), BOTH)),
+    "ranks_rotated": ("Model", replace(schedule((2, 2), BOTH), only=("Model",))),
     "compare_dropped": ("Model", schedule((2, 2), f"{OVERTAKEN}, advance 1 end")),
     "never_left": ("LeavingLeaves", with_ttl(schedule((1, 1), f"{JOIN}, leave 0, wait"), 3)),
     "always_closed": ("ClosedIsTold", schedule((1, 1), JOIN)),
@@ -128,7 +128,7 @@ def test_a_node_leaves_joins_again_and_closes(play):
 
 
 def test_a_job_that_does_not_recover_is_found(play, monkeypatch):
-    monkeypatch.setattr(agents, "RECOVERY_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(agents, "RECOVERY_S", 5.0)
     assert outcome(play(schedule((1, 1), JOIN, fault="confirm_skipped"))) == "EventuallyFinal"
 
 

@@ -141,7 +141,7 @@ def test_a_wrong_rank_or_world_size_is_found(backend, bug, invariant):
 @pytest.mark.parametrize(
     ("machine", "bug", "invariant"),
     [
-        (Etcd3Machine, "ranks_rotated", "Model"),
+        (Etcd3Machine, "ranks_rotated", "OneAddress"),
         pytest.param(EtcdMachine, "last_call_skipped", "WorldBounds", marks=pytest.mark.slow),
         pytest.param(EtcdMachine, "deadline_ignored", "BoundedCalls", marks=pytest.mark.slow),
     ],
@@ -191,16 +191,17 @@ def test_a_failure_of_our_own_node_says_what_was_expected_and_names_no_defect_of
         state.node_is_paused_beyond_its_lease(node, ROUND)
         with pytest.raises(Violation) as raised:
             state.zero_promises_are_broken()
-    assert raised.value.summary.startswith(
-        "Told: expected num_nodes_waiting to return at least 1, but it has returned 0"
-    )
+    assert raised.value.summary.startswith("Told: expected at least 1, as the node's round is over")
+    assert "num_nodes_waiting() of node N0 has returned 0" in raised.value.summary
     assert "the run is final in round" in raised.value.summary
     assert not defect_of(raised.value)
 
 
 def test_a_deviation_from_the_model_names_the_node_and_both_results():
     with closing(with_bug(Etcd3Machine, "ranks_rotated")()) as state:
-        state.run_begins((2, 2), 0, ROUND, "simulated")
+        state.run_begins((2, 2), 0, 0, "simulated")
+        state.run.judge.stop_checking("OneAddress", "Group")
+        state.complete_round()
         first_line = state.run.compare_with_model().splitlines()[0]
     assert re.fullmatch(
         r"expected node N0 to return rank \d of 2 .*, but .* has returned rank \d of 2 in round \d+", first_line

@@ -207,7 +207,7 @@ CASES = {
     "lease too long": (EtcdMachine, away_for_long, scaled_ttl("/alive_", 2), "EventuallyTold"),
     "frozen_ttl too short": (EtcdMachine, stand_still("frozen"), scaled_ttl('"frozen"', 0.7), "BoundedCalls"),
     "setup_ttl too long": (EtcdMachine, stand_still("setup"), scaled_ttl('"setup"', 1.5), "BoundedCalls"),
-    "last call too short": (Etcd3Machine, guests(2), scaled_last_call(0.9), "WorldBounds"),
+    "last call too short": (Etcd3Machine, guests(2), scaled_last_call(0.9), "BoundedCalls"),
     "last call too long": (EtcdV2Machine, guests(2), scaled_last_call(2), "BoundedCalls"),
     "join_timeout too short": (Etcd3Machine, guests(1), moved_deadline(-1), "BoundedCalls"),
     "join_timeout too long": (EtcdMachine, guests(4), moved_deadline(2), "BoundedCalls"),
@@ -282,7 +282,7 @@ def test_a_loss_is_noticed_in_time_after_a_proxy_has_answered_a_watch_with_a_pag
         state.run.perform(Wait(1))
         state.run.perform(Conclude())
         state.run.perform(Absence(other.name, FaultKind.CUT_STORE, is_brief=False))
-        assert watcher.strikes[-1][1].fault.target == "watch"
+        assert state.cluster.counts["faults: lost"] == 2
         assert state.cluster.counts["absences"]
 
     play(Etcd3Machine, example, heartbeat="short", endpoints=2)

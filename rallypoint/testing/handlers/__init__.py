@@ -1,7 +1,12 @@
-"""Bare rendezvous handlers as the nodes of a job, on a real store, with an exact order of requests.
+"""Bare rendezvous handlers as the nodes of a job, on a real or a simulated store, with an exact order of requests.
 
-``machine.py`` is the hypothesis state machine for them, and ``machines.py`` derives one for each handler.
-``cluster.py`` runs them, each in a process of its own behind a gate.
-``invariants/promises/handlers.py`` says what must hold.
-``protocol.py`` says what the harness needs to know of a backend, and ``registry.py`` lists the backends.
+Read ``machine.py`` for what the test does, and ``promises.py`` for what it demands. The other modules serve these::
+
+    choose the steps    machines.py (one for each handler), machine_base.py, machine_runner.py, moves.py, tried.py
+    perform them        run.py, agents.py, interface.py, limits.py, races.py
+    run the nodes       session.py, cluster.py, hosts.py, simulated_hosts.py, process.py, servers.py
+    inject faults       disruptions.py, gate.py
+    record              events.py, history.py, node.py, traces.py
+    judge               judge.py, expectations.py, margins.py, known_defects.py, backend_calls.py
+    know a backend      protocol.py, etcd.py, etcd3.py, dynamic.py, registry.py
 """

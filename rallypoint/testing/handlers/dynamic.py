@@ -20,72 +20,21 @@ from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, RUN_KEYS, heartbeat_k
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
-from rallypoint.testing.cluster import FaultKind, HostKind, JobSpec, NodeKind
+from rallypoint.testing.cluster import FaultKind, HostKind, JobSpec
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
-from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
+from rallypoint.testing.handlers.known_defects import OF_DYNAMIC
+from rallypoint.testing.handlers.margins import CLOSE_TIMEOUT_S, STATE_TTL_S, USUAL_SLACK_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
 from rallypoint.testing.proxies.proxy import Exchange, is_write
 from rallypoint.testing.proxies.tcpstore import StoreProxy
 from rallypoint.testing.schedule import Method
-from rallypoint.testing.traces.record import Met
 
 ROUNDS_PER_STATE = 1000  # Rounds count from 0 again when the state is lost, so each loss adds this offset.
-STATE_TTL_S = 7200  # the manual's default of the option ``ttl``
-CLOSE_TIMEOUT_S = 30  # and of ``close_timeout``
-PYTORCH_POLL_S = 0.1  # in place of 1
-PYTORCH_ADDRESS_TIMEOUT_S = 6  # in place of 60 or 300
-
-
-class DynamicMonitor(Monitor):
-    known_defects = (
-        ("OnlyDocumented", "D-A", lambda facts: facts.address_is_stale and not facts.was_cut),
-        ("Told", "D-A", lambda facts: facts.address_is_stale),  # A node that waits for a TCPStore sends no heartbeat.
-        ("OneAddress", "D-B", lambda facts: not facts.state_was_lost),
-        ("Told", "D-E", lambda facts: facts.state_was_lost),
-        ("Told", "D-K", lambda facts: facts.concerns_dead_node),
-    )
-
-    def __init__(self, job: JobSpec, closed_ttl_s: float) -> None:
-        super().__init__(job, closed_ttl_s)
-        self._unrecorded_sizes: set[tuple[int, int]] = set()
-
-    def note_complete_round(self, number: int, state: Document) -> None:
-        """Note the round's size. PyTorch's node records none, so its round may shrink before anybody takes a rank."""
-        self.stored_sizes.setdefault(number, len(state.participants))
-        if not state.size:
-            self._unrecorded_sizes.add((number, len(state.participants)))
-
-    def circumstances(self, node: HandlerNode) -> Circumstances:
-        current = [join for _, join in self.joins if join.version == self.snapshot.round]
-        earlier = {join.address for _, join in self.joins if join not in current}
-        is_stale = any(join.rank == 0 and join.address in earlier and len(current) < join.world for join in current)
-        return super().circumstances(node)._replace(address_is_stale=is_stale)
-
-    def check_join(self, node: HandlerNode, join: Met) -> None:
-        """Check a join, and note the round as corrupted if a node of PyTorch has too small a world.
-
-        PyTorch's node counts the participants anew, so it gets a smaller world if one has left meanwhile.
-        """
-        if (
-            not node.is_ours
-            and self.job.kind is NodeKind.HANDLER
-            and join.world < self.stored_sizes.get(join.version, 0)
-        ):
-            self.corrupted_rounds.add(join.version)
-        if node.is_ours and (join.version, join.world) in self._unrecorded_sizes and not self.joiners_of(join.version):
-            self.stored_sizes[join.version] = join.world
-        super().check_join(node, join)
-
-    def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
-        """Return the expected answer, or None if either is right.
-
-        A node that has seen its run closed answers accordingly while it is cut off.
-        """
-        if method is Method.COUNT_WAITING and node.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
-            return None  # That handler misses a broken round until a node waits (D-K), whichever backend it has.
-        return None if node.is_cut_off and self.closed_rounds else super().expected_answer(node, method, snapshot)
+PYTORCH_POLL_S = 0.1  # PyTorch polls once a second.
+PYTORCH_ADDRESS_TIMEOUT_S = 6  # PyTorch waits for 60 s or 300 s.
 
 
 @lru_cache(256)
@@ -118,13 +67,11 @@ class Dynamic(Protocol):
     default_heartbeat: ClassVar[dict[str, str]] = {"keep_alive_interval": "3", "keep_alive_max_attempt": "3"}
     standby_times_out = False
     operations_beyond_deadline = 2  # These are a heartbeat that is under way, and the call's own operation.
-    heartbeats_race = True
-    poll_interval_s = 1.0
+    safe_share_of_ttl = 1 / 2  # A heartbeat can lose a race with the writes of other nodes.
+    forming_s = 1 + USUAL_SLACK_S  # A node that has waited for long polls once a second.
     answer_lag_s = closing_lag_s = 2.0  # A handler answers from what it has read a second ago.
-    pytorch_fails_on_rejoin = True
     needs_own_network = True
-    monitor_type = DynamicMonitor
-    monitor: DynamicMonitor
+    known_defects = OF_DYNAMIC
 
     def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
         super().__init__(server, run_id, job, clock)
@@ -141,14 +88,13 @@ class Dynamic(Protocol):
     def closing_limit_s(self, options: Mapping[str, str]) -> float:
         return float(options.get("close_timeout", CLOSE_TIMEOUT_S))
 
-    def names_absent_nodes(self) -> bool:
-        return bool(self._read_state().beating)
+    def must_await_heartbeats(self) -> bool:
+        """A node whose clock is ahead takes even the other new nodes for absent, until their next heartbeats."""
+        return bool(self._read_state().beating) or self.job.hosts is HostKind.SKEWED_CLOCKS
 
-    def takes_others_for_absent(self) -> bool:
-        return self.monitor.job.hosts is HostKind.SKEWED_CLOCKS
-
-    def note_expired_run(self) -> None:
-        self._note_lost_state()
+    def forget_rounds(self) -> None:
+        self._round_offset += ROUNDS_PER_STATE
+        self._last_round_writes.clear()
 
     @classmethod
     def create_pytorch_handler(
@@ -166,7 +112,7 @@ class Dynamic(Protocol):
         if state == NOTHING:
             return Snapshot(ABSENT)
         status = CLOSED if state.closed else FINAL if state.complete else "joinable"
-        waiting = len(state.waiting) if len(state.participants) < self.monitor.job.max_nodes else 0
+        waiting = len(state.waiting) if len(state.participants) < self.job.max_nodes else 0
         number = self._round_offset + state.round
         return Snapshot(status, number, len(state.participants), waiting, str(state), state.size)
 
@@ -179,25 +125,25 @@ class Dynamic(Protocol):
         before = _parse_state(exchange.form["prevValue"]) if "prevValue" in exchange.form else self._read_state()
         return _parse_state(exchange.form["value"]) != before
 
-    def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
+    def note_write(self, node: HandlerNode, write: AppliedWrite) -> dict[str, Any]:
         key, form = write.exchange.key, write.exchange.form
         if key == self._state_key:
-            self.monitor.last_writer, self._offset_at_last_write[node] = node, self._round_offset
-            state = _parse_state(form["value"])
-            if state.complete:
-                self.monitor.note_complete_round(self._round_offset + state.round, state)
-            names = [name for name in state.beating if node.identity in ("", name) and node.join_began_at is not None]
-            node.lease = max((name for name in names if wire.node_of(name).pid == node.pid), default=node.lease)
-            self._last_heartbeats[node.lease] = self._clock()
-        elif key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
+            self._offset_at_last_write[node], state = self._round_offset, _parse_state(form["value"])
+            names = [name for name in state.beating if node.identity in ("", name) and node.join]
+            lease = max((name for name in names if wire.node_of(name).pid == node.host.pid), default=node.lease)
+            self._last_heartbeats[lease] = self._clock()
+            size = (state.size or len(state.participants)) if state.complete else 0  # PyTorch's node records no size.
+            return {"lease": lease, "round": self._round_offset + state.round, "size": size}
+        if key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             if node.lease and key == heartbeat_key(node.lease) and "value" in form:
                 self._last_heartbeats[node.lease] = self._clock()
         elif isinstance(node.request, Confirm | Publish) and not write.is_late:
             self._last_round_writes[node] = node.request
+        return {}
 
-    def is_waiting(self, node: HandlerNode) -> bool:
+    def is_waiting(self, node: HandlerNode, silent_s: float) -> bool:
         if not node.is_ours:  # It does not report its requests.
-            return self._clock() - node.released_at > 3 * PYTORCH_POLL_S
+            return silent_s > 3 * PYTORCH_POLL_S
         request = node.request
         written = [write for writer, write in self._last_round_writes.items() if write != writer.request]
         match request:
@@ -220,12 +166,7 @@ class Dynamic(Protocol):
         return self._offset_at_last_write.get(node, self._round_offset) + number
 
     def can_gather(self, node: HandlerNode) -> bool:
-        return node.member is not None and node.member.version >= self._round_offset
-
-    def _note_lost_state(self) -> None:
-        self._round_offset += ROUNDS_PER_STATE
-        self._last_round_writes.clear()
-        self.monitor.note_lost_state()
+        return node.member is not None and node.member.round >= self._round_offset
 
 
 class TcpStoreGate(NodeGate, StoreProxy):
@@ -236,6 +177,7 @@ class DynamicOnTcpStore(Dynamic):
     key_prefix = "torch.rendezvous."
     pytorch_backend = "c10d_rendezvous_backend"
     default_conf: ClassVar[dict[str, Any]] = {**Dynamic.default_conf, "is_host": False}
+    state_losses = (FaultKind.STORE_RESTART,)
     server_type = OwnTcpStore
     gate_type = TcpStoreGate
 
@@ -255,15 +197,11 @@ class DynamicOnTcpStore(Dynamic):
         """Return whether the node's workers can gather. PyTorch's client never connects again."""
         return super().can_gather(node) and (node.is_ours or not node.cuts)
 
-    def note_restart(self) -> None:
-        super().note_restart()
-        self._note_lost_state()
-
 
 class DynamicOnEtcd(Dynamic):
     key_prefix = STATE_PREFIX + "/"
     pytorch_backend = "etcd_rendezvous_backend"
-    expiries = (FaultKind.STORE_EXPIRE_STATE,)
+    expiries = state_losses = (FaultKind.STORE_EXPIRE_STATE,)
     stretches_ttl = True
     server_type = OwnEtcd
 
@@ -278,5 +216,4 @@ class DynamicOnEtcd(Dynamic):
     def expire(self, kind: FaultKind, lease: str) -> bool:
         if exists := self.server.get(self._state_key) is not None:
             self.server.delete(self._state_key)
-            self._note_lost_state()
         return exists

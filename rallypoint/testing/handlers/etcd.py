@@ -6,8 +6,7 @@ import json
 import math
 import re
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -17,8 +16,9 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import WRITES
 from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite
-from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, FINAL, Circumstances, Monitor, Snapshot
+from rallypoint.testing.handlers.known_defects import OF_ETCD
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd
@@ -56,123 +56,21 @@ def ends_long_poll(watch: Exchange, changed_key: str, index: int) -> bool:
     return watch.form.get("recursive") == "true" and changed_key.startswith(watch.key + "/")
 
 
-class EtcdMonitor(Monitor):
-    """Checks each write, too, because PyTorch's nodes leave no trace for the model."""
-
-    known_defects = (
-        ("NoFatalRace", "L-L", lambda facts: "PUT version_counter" in facts.lost_replies),
-        ("NoFatalRace", "L-A", lambda facts: facts.state_was_lost),
-        ("NoFatalRace", "L-O", lambda facts: facts.was_overtaken),
-        ("FinalAllConfirmed", "L-K", lambda facts: "confirm" in facts.lost_replies),
-        ("JoinOnce", "L-J", lambda facts: bool({"join", "freeze"} & set(facts.lost_replies))),
-        ("JoinOnce", "L-X", lambda facts: facts.was_cut or facts.store_restarted),
-        ("CountMatchesWaiters", "L-B", lambda facts: facts.concerns_dead_node),
-        ("CountMatchesWaiters", "L-M", lambda facts: "announce" in facts.lost_replies),
-        ("CountMatchesWaiters", "L-C", lambda facts: facts.was_cut or facts.store_restarted),
-        ("VersionNeverReused", "L-A", lambda facts: facts.state_was_lost),
-        ("RankUnique", "L-A", lambda facts: facts.state_was_lost),
-        ("Told", "L-A", lambda facts: facts.state_was_lost),
-        ("Told", "R13", lambda facts: facts.concerns_dead_node),
-        ("Told", "L-W", lambda facts: True),
-        ("LeaseKept", "L-V", lambda facts: facts.store_restarted),
-        ("ToldForNothing", "L-V", lambda facts: facts.round_broke_after_cut),
-        ("ClosingCloses", "L-D", lambda facts: facts.state_is_absent),
-        ("ClosedExpires", "L-E", lambda facts: True),
-        ("OnlyDocumented", "L-F", lambda facts: facts.was_cut or facts.store_restarted),
-    )
-
-    def __init__(self, job: JobSpec, closed_ttl_s: float) -> None:
-        super().__init__(job, closed_ttl_s)
-        self._creators: set[HandlerNode] = set()
-        self._is_published = False
-        self._published_rounds: set[int] = set()
-        self._joins_per_call: Counter[tuple[int, HandlerNode, int]] = Counter()
-        self._waiters: dict[int | None, list[HandlerNode]] = {}
-
-    def circumstances(self, node: HandlerNode) -> Circumstances:
-        return super().circumstances(node)._replace(was_overtaken=bool(self._creators - {node}))
-
-    def check_write(self, node: HandlerNode, exchange: Exchange, *, is_reply_lost: bool) -> None:
-        purpose = purpose_of(exchange)
-        if is_reply_lost:
-            node.lost_replies.append(purpose)
-        if not exchange.key.endswith("/active_version") or exchange.form.get("value") == exchange.form.get("prevValue"):
-            return
-        self.last_writer = node
-        state = json.loads(exchange.form.get("value", "{}"))
-        number = int(state.get("version", 0))
-        if purpose == "create":
-            self._creators = {node} if self._is_published else self._creators | {node}
-            self._is_published = False
-        elif purpose == "publish":
-            is_new = number not in self._published_rounds
-            problem = f"expected a new number for each round, but node {node.name} has published round {number} again"
-            self._expect_of_write("VersionNeverReused", is_new, problem, node, number)
-            self._waiters.pop(number, None)
-            self._published_rounds.add(number)
-            self._is_published = True
-        elif purpose == "join" and node.is_ours:  # Our leader admits others, and records whose each place is.
-            is_unique = len(set(state.get("owners", {}).values())) == len(state.get("owners", {}))
-            problem = f"expected one place for each node in round {number}, but node {node.name} has given a node two"
-            self._expect_of_write("JoinOnce", is_unique, problem, node, number)
-        elif purpose == "join":
-            self._joins_per_call[number, node, node.calls] += 1
-            count = self._joins_per_call[number, node, node.calls]
-            problem = f"expected node {node.name} to join round {number} once, but it has joined {count} times"
-            self._expect_of_write("JoinOnce", count == 1, problem, node, number)
-        elif purpose == "announce":
-            self._waiters.setdefault(number, []).append(node)
-
-    def _expect_of_write(self, invariant: str, holds: bool, problem: str, node: HandlerNode, number: int) -> None:
-        if not holds and not node.is_ours:
-            self.corrupted_rounds.add(number)
-        self.expect(invariant, holds, problem, node)
-
-    def check_snapshot(self, snapshot: Snapshot, now: float) -> None:
-        has_changed = snapshot.text != self.snapshot.text
-        super().check_snapshot(snapshot, now)
-        if not has_changed or self.last_writer is None or snapshot.status != FINAL:
-            return
-        state, node = json.loads(snapshot.text), self.last_writer
-        number, confirmed, size = int(state["version"]), len(set(state["keep_alives"])), len(state["participants"])
-        problem = f"expected round {number} to be final only when its {size} participants have confirmed,"
-        problem += f" but node {node.name} has made it final after {confirmed}"
-        self._expect_of_write("FinalAllConfirmed", confirmed == size, problem, node, number)
-        if not node.is_ours:
-            problem = f"expected round {number} to count node {node.name} as waiting once, but it counts it again"
-            waiters = set(self._waiters.get(number, ()))
-            self.expect("CountMatchesWaiters", snapshot.waiting <= len(waiters), problem, node)
-
-    def check_leases(self, nodes: Sequence[HandlerNode], has_lease: Callable[[str], bool]) -> None:
-        snapshot = self.snapshot
-        waiters = self._waiters.get(snapshot.round, []) if snapshot.status == FINAL else []
-        dead = [node for node in waiters if not node.is_alive]
-        if dead and not any(node.is_ours for node in waiters):
-            holds = snapshot.waiting <= len(set(waiters) - set(dead))
-            problem = f"expected the dead node {dead[0].name} not to count as waiting, but the run is {snapshot}"
-            self.expect("CountMatchesWaiters", holds, problem, dead[0], concerns_dead_node=True)
-        for node in self.joiners_of(snapshot.round):
-            if not node.is_ours and node.member and node.can_reach_store and not node.was_away:
-                problem = f"expected node {node.name} to keep its lease while it reaches etcd, but {node.lease} is gone"
-                self.expect("LeaseKept", has_lease(node.lease), problem, node)
-        super().check_leases(nodes, has_lease)
-
-
 class Etcd(Protocol):
     default_conf = TTLS_S
-    has_extra_data = True
+    known_defects = OF_ETCD
+    has_extra_data = has_documents = True
     failure_replaces_outcome = False
     expiries = (FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN)
+    state_losses = (FaultKind.STORE_EXPIRE_RUN,)
     server_type = OwnEtcd
-    monitor_type = EtcdMonitor
-    monitor: EtcdMonitor
 
     def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
         super().__init__(server, run_id, job, clock)
         self.conf["etcd_prefix"] = server.prefix
         self._root = f"{server.prefix}/run_{run_id}"
         self._state_key = f"{self._root}/rdzv/active_version"
-        self._changes: list[tuple[str, int]] = []  # Each key and each unanswered write is listed with etcd's index.
+        self._changes: list[tuple[str, int]] = []  # Both lists give each entry the index of its write in etcd.
         self._unanswered: list[tuple[AppliedWrite, int]] = []
         self._state_written_at = 0.0
 
@@ -212,22 +110,31 @@ class Etcd(Protocol):
             return False
         return bool(key) and not is_renewal(exchange) and "/kv" not in key and not key.endswith("/extra_data")
 
-    def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
+    def note_write(self, node: HandlerNode, write: AppliedWrite) -> dict[str, Any]:
         exchange, index = write.exchange, int(re.findall(rb'"modifiedIndex": ?(\d+)', write.reply)[0])
+        facts: dict[str, Any] = {"purpose": purpose_of(exchange)}
         self._changes.append((exchange.key, index))
-        if exchange.key == self._state_key:
-            self._state_written_at = self._clock()
-        is_lease = exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES)
-        if exchange.method == "PUT" and is_lease and not write.is_late:
-            node.lease = exchange.key
         if write.lost_at:
             self._unanswered.append((write, index))
-        self.monitor.check_write(node, exchange, is_reply_lost=write.lost_at is not None)
+        if exchange.key == self._state_key:
+            self._state_written_at = self._clock()
+            if exchange.form.get("value") == exchange.form.get("prevValue"):
+                return {"purpose": "refresh"}
+            document = json.loads(exchange.form.get("value", "{}"))
+            facts.update(document=document, round=int(document.get("version", 0)))
+            facts["size"] = len(document["participants"]) if document.get("status") == FINAL else 0
+        elif (
+            exchange.method == "PUT"
+            and exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES)
+            and not write.is_late
+        ):
+            facts["lease"] = exchange.key
+        return facts
 
     def forming_round_expiry(self) -> tuple[float, float] | None:
         snapshot = self.read_snapshot()
         state = json.loads(snapshot.text or "{}")
-        is_in_last_call = len(state.get("participants", ())) >= self.monitor.job.min_nodes
+        is_in_last_call = len(state.get("participants", ())) >= self.job.min_nodes
         if snapshot.status in (docs.SETUP, docs.FROZEN) or (snapshot.status == docs.JOINABLE and is_in_last_call):
             return self._state_written_at, float(self.conf[f"{snapshot.status}_ttl"])
         return None
@@ -236,11 +143,8 @@ class Etcd(Protocol):
         entry = self.server.get(f"{self._root}/rdzv/v_{round_number}/extra_data")
         return {} if entry is None else dict(json.loads(entry.value))
 
-    def names_absent_nodes(self) -> bool:
-        return self.forming_round_expiry() is not None
-
-    def is_waiting(self, node: HandlerNode) -> bool:
-        watch = node.long_poll
+    def is_waiting(self, node: HandlerNode, silent_s: float) -> bool:
+        watch = node.turn.long_poll
         if watch is None:
             return False
         since = float(watch.form.get("waitIndex", math.inf))
@@ -254,8 +158,6 @@ class Etcd(Protocol):
         entry = self.server.get(key)
         if entry is None or entry.ttl is None or (key == self._state_key and self.read_snapshot().status == CLOSED):
             return False
-        if key == self._root:
-            self.monitor.note_lost_state()
         self._changes.append((key, self.server.delete(key)))
         return True
 

@@ -11,26 +11,14 @@ from rallypoint.impl.transport.etcd3_http import prefix_range
 from rallypoint.model.etcd3 import worker as model
 from rallypoint.model.etcd3.store import Await, View
 from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite
-from rallypoint.testing.handlers.monitor import ABSENT, CLOSED, Monitor, Snapshot
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import Clock, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
 from rallypoint.testing.proxies.proxy import Exchange, is_write
-from rallypoint.testing.schedule import Method
 
 TTLS_S = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 s.
-
-
-class Etcd3Monitor(Monitor):
-    def expected_answer(self, node: HandlerNode, method: Method, snapshot: Snapshot) -> bool | None:
-        """Return the expected answer, or None if either is right.
-
-        Only rank 0 has to see that a member is lost. The others learn it when the round ends.
-        """
-        expected = super().expected_answer(node, method, snapshot)
-        is_follower = node.member is not None and node.member.rank > 0 and node.member.version == snapshot.round
-        return None if expected and is_follower and method is Method.COUNT_WAITING else expected
 
 
 class Etcd3(Protocol):
@@ -39,7 +27,7 @@ class Etcd3(Protocol):
     expiries = (FaultKind.EXPIRE_LEASE,)
     has_pytorch_handler = False
     server_type = OwnEtcd3
-    monitor_type = Etcd3Monitor
+    only_rank_0_sees_losses = True
 
     def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
         super().__init__(server, run_id, job, clock)
@@ -62,12 +50,11 @@ class Etcd3(Protocol):
             return _requested_ttl_s(exchange) in (self.ttl_s, self.closed_ttl_s)
         return is_write(exchange) and not node.call.startswith("gather") and not exchange.path.endswith("/put")
 
-    def note_write(self, node: HandlerNode, write: AppliedWrite) -> None:
-        self.monitor.last_writer = node
-        if _requested_ttl_s(write.exchange) == self.ttl_s and not write.is_late:
-            node.lease = str(json.loads(write.exchange.body)["ID"])
+    def note_write(self, node: HandlerNode, write: AppliedWrite) -> dict[str, Any]:
+        is_lease = _requested_ttl_s(write.exchange) == self.ttl_s and not write.is_late
+        return {"round": 0, "lease": str(json.loads(write.exchange.body)["ID"]) if is_lease else ""}
 
-    def is_waiting(self, node: HandlerNode) -> bool:
+    def is_waiting(self, node: HandlerNode, silent_s: float) -> bool:
         return isinstance(node.request, Await) and node.request.seen == self._read(node.request.prefix)
 
     def has_lease(self, lease: str) -> bool:

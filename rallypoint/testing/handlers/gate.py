@@ -42,6 +42,9 @@ class NodeInjector(Injector):
         self.plan = Plan()
         """A plan that names no call is for the node's heartbeats, and for what else it sends between its calls."""
         self.is_ordered = is_ordered
+        self.requests = 0
+        """Deletions do not count, because a clean-up rightly sends many at once."""
+        self.dropped_replies = 0
         self._node = node
         self._report = report
 
@@ -50,6 +53,10 @@ class NodeInjector(Injector):
         self.plan = Plan()
         self.release_overtaken(math.inf)
 
+    def end_plan_of(self, call: str) -> None:
+        if self.plan.call == call:
+            self.plan = Plan()
+
     def find_plan(self, request: InterceptedRequest) -> Plan | None:
         running_call = self._node.asked or self._node.call
         renews = is_renewal(request.exchange) or request.exchange.path == "/v3/lease/keepalive"
@@ -57,7 +64,7 @@ class NodeInjector(Injector):
         return self.plan if is_exposed else None
 
     def has_connected(self, request: InterceptedRequest) -> bool:
-        return bool(self._node.rounds)
+        return self._node.has_joined
 
     def overtakes(self, exchange: Exchange) -> bool:
         return is_write(exchange) and not is_renewal(exchange)
@@ -68,19 +75,19 @@ class NodeInjector(Injector):
             self._report(node, exchange)
         elif node.call == Method.JOIN and not (node.asked or is_renewal(exchange)) and self.is_ordered(exchange):
             self._report(node, request)
-            if not node.runs_freely:
+            if not node.turn.runs_freely:
                 return
         request.release()
 
     def report_arrival(self, request: InterceptedRequest) -> None:
-        self._node.requests += request.exchange.method != "DELETE"
+        self.requests += request.exchange.method != "DELETE"
 
     def report_strike(self, request: InterceptedRequest, strike: Strike) -> None:
         self._report(self._node, strike)
 
     def report_write(self, request: InterceptedRequest, status: int, reply: bytes, *, is_late: bool) -> None:
         is_reply_lost = request.exchange.fault is ProxyFault.DROP_REPLY
-        self._node.dropped_replies += is_reply_lost
+        self.dropped_replies += is_reply_lost
         if status < 300 and not is_renewal(request.exchange):
             lost_at = self._node.trace_lengths() if is_reply_lost else None
             self._report(self._node, AppliedWrite(request.exchange, reply, lost_at, is_late))

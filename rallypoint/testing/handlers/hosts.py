@@ -2,27 +2,36 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, TypeAlias
 
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.testing.handlers.gate import GateEvent
-from rallypoint.testing.handlers.node import HandlerNode
+from rallypoint.testing.handlers.node import HandlerNode, NodeHost
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
 from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.processes.fork_server import ForkServer
 from rallypoint.testing.processes.tree import send_signal
 
+LOOPBACK_NETWORK = 127
 EXITED = "exited"
 """The last report of a node."""
+Configure: TypeAlias = Callable[[str, str], HandlerConfig]
+"""It gets the endpoints of a node's gate, and the node's own address."""
+
+
+def address_of(network: int, number: int) -> str:
+    """Return addresses that sort as their numbers do, because the dynamic protocol ranks the nodes by them."""
+    return f"{network}.1.{100 + number // 100}.{100 + number % 100}"
 
 
 class Hosts(ABC):
@@ -40,8 +49,8 @@ class Hosts(ABC):
     def now(self) -> float: ...
 
     @abstractmethod
-    def start(self, node: HandlerNode, protocol: Protocol, configure: Callable[[str], HandlerConfig]) -> None:
-        """Give the node its gate and its process. ``configure`` gets the endpoint of that gate."""
+    def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
+        """Start a gate and a process for the node, on an address of its own."""
 
     @abstractmethod
     def signal(self, node: HandlerNode, number: int) -> None: ...
@@ -74,6 +83,7 @@ class RealHosts(Hosts):
         self.device = device
         self._fork_server = fork_server
         self._created_at = time.monotonic()
+        self._numbers = itertools.count()
         self._pipes: dict[HandlerNode, Connection] = {}
         self._resources = ExitStack()
         self._notifications, self._notifier = (self._resources.enter_context(end) for end in Pipe(duplex=False))
@@ -82,22 +92,23 @@ class RealHosts(Hosts):
     def now(self) -> float:
         return time.monotonic() - self._created_at
 
-    def start(self, node: HandlerNode, protocol: Protocol, configure: Callable[[str], HandlerConfig]) -> None:
+    def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
         folder = self._resources.enter_context(TemporaryDirectory(prefix="rallypoint-live-"))
-        node.read_traces = partial(_read_traces, Path(folder))
         gate = protocol.gate_type(self.server.address, node, self._notify, partial(protocol.is_ordered, node))
-        node.gate = self._resources.enter_context(closing(gate))
-        config = configure(gate.endpoint)
+        self._resources.callback(gate.close)
+        config = configure(gate.endpoint, address_of(LOOPBACK_NETWORK, next(self._numbers)))
         config = config._replace(environment={**config.environment, TRACE_VARIABLE: folder})
-        node.pid, self._pipes[node] = self._fork_server.start(serve_calls, config)
-        node.send = partial(_send, self._pipes[node])
+        pid, self._pipes[node] = self._fork_server.start(serve_calls, config)
+        return NodeHost(
+            config.address, pid, gate, partial(_send, self._pipes[node]), partial(_read_traces, Path(folder))
+        )
 
     def signal(self, node: HandlerNode, number: int) -> None:
-        send_signal([node.pid], number)
+        send_signal([node.host.pid], number)
 
     def reap(self, node: HandlerNode) -> int:
         with self._pipes.pop(node):
-            return self._fork_server.end(node.pid)
+            return self._fork_server.end(node.host.pid)
 
     def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
         wait([self._notifications, *self._pipes.values()], timeout_s)

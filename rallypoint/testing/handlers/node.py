@@ -1,105 +1,205 @@
-"""What the cluster knows of one handler's process."""
+"""What the test knows of one handler's process. Only the node's own methods change that."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
-from rallypoint.testing.cluster import NodeKind
-from rallypoint.testing.gates.faults import Plan
-from rallypoint.testing.gates.injector import Strike
+from rallypoint.testing.cluster import FaultKind, NodeKind
+from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.backend_calls import BackendCall
+from rallypoint.testing.handlers.margins import HANG_LAG_S, JOIN_TIMEOUT_S, MAX_SLACK_S, RETRY_LAG_S, SLACK_PER_REPLY
 from rallypoint.testing.proxies.gate import HeldRequest
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.schedule import Method
-from rallypoint.testing.traces.record import Met
 
 TraceLengths: TypeAlias = dict[Path, int]
 """The number of lines of each trace file. It places an event among the requests of a node."""
+CUTS = (FaultKind.CUT_STORE, FaultKind.HANG_STORE)
+STALLS = (FaultKind.HANG_ENDPOINT, FaultKind.LAG_ENDPOINT)
+RESTARTS = (FaultKind.STORE_RESTART, FaultKind.STORE_KILL_LEADER)
 
 
-class Invocation(NamedTuple):
-    """The message that makes a node call a method of its ``HandlerProcess``."""
+class NodeHost(NamedTuple):
+    """Where a node runs, and how the test reaches it."""
 
-    method: str
-    arguments: tuple[Any, ...] = ()
-    in_other_thread: bool = False
+    address: str
+    pid: int
+    gate: Any
+    send: Callable[[Any], object]
+    read_traces: Callable[[], Mapping[Path, list[str]]]
+
+
+@dataclass(slots=True)
+class Turn:
+    """Where a node's ``next_rendezvous`` stands. Unless it runs freely, each of its requests waits for its turn."""
+
+    runs_freely: bool = False
+    held: HeldRequest | None = None
+    held_since: float = 0.0
+    loses_reply: bool = False
+    long_poll: Exchange | None = None
+
+    def hold(self, request: HeldRequest, now: float) -> None:
+        self.held, self.held_since, self.long_poll = request, now, None
+
+    def watch(self, long_poll: Exchange | None) -> None:
+        self.long_poll = long_poll
+
+    def lose_reply(self) -> None:
+        self.loses_reply = True
+
+    def forget(self) -> None:
+        self.held, self.long_poll, self.loses_reply = None, None, False
+
+    def release(self) -> None:
+        if (held := self.held) is not None:
+            loses_reply = self.loses_reply
+            self.forget()
+            held.release(drop_reply=loses_reply)
+
+    def run_freely(self) -> None:
+        self.runs_freely = True
+        self.release()
+
+    def take_turns(self) -> None:
+        self.runs_freely = False
 
 
 @dataclass(eq=False, slots=True)
 class HandlerNode:
+    """The fields below ``turn`` sum up the node's events so far. The history has the events themselves."""
+
     name: str
     kind: NodeKind
-    gate: Any = field(init=False)  # a ``NodeGate`` or a ``SimulatedNodeGate``
-    pid: int = field(init=False)
-    send: Callable[[Any], object] = field(init=False)
-    read_traces: Callable[[], Mapping[Path, list[str]]] = dict  # the lines of each trace
+    options: Mapping[str, str] = field(default_factory=dict)  # These go before the options of the job.
+    host: NodeHost = field(init=False)
+    turn: Turn = field(default_factory=Turn)
+
+    running: tuple[on.Began, ...] = ()
+    join: on.Began | None = None  # its latest call of ``next_rendezvous``
+    last: on.Ended | None = None  # the latest call that its main thread has completed
+    member: on.Joined | None = None  # It is None again when the node joins anew, leaves or dies.
+    has_joined: bool = False
+    lease: str = ""
+    has_renewed: bool = False  # whether it has renewed its lease since it joined or was last disturbed
     exit_code: int | None = None
-    was_killed: bool = False
-    kill_point: str = ""  # ``Fault.within`` of a kill that waits for a join or a gather
-    kill_countdown: int = 0
-    is_paused: bool = False
-    is_cut_off: bool = False
-    was_away: bool = False  # paused, cut off or held for long, since it last began to join
-    requests: int = 0  # on the simulator, and without deletions, of which a clean-up sends many at once
-    cuts: int = 0
-    cuts_before_call: int = 0
-    dropped_replies: int = 0  # to writes, whether the store has performed or refused them
+    faults: dict[FaultKind, float] = field(default_factory=dict)  # those that last, each with its beginning
+    cuts: int = 0  # how often it has lost a connection or a message
+    slack_s: float = 0.0  # what it may add to its short deadlines, because its store has seemed slow
+    troubled_until: float = 0.0  # Until then, it may still be getting over a fault of a request.
 
-    call: str = ""  # the method that is running
-    calls: int = 0
-    result: Any = None  # what the last call has returned
-    lost_replies: list[str] = field(default_factory=list)  # the purposes of those writes in this call
-    join_began_at: float | None = None  # for its latest call of ``next_rendezvous``
-    join_deadline: float = math.inf  # if that call or this node has a timeout of its own
-    gives_up_at: float = math.inf  # From then on, its call may fail because it has not reached the store.
-    outcome: Any = None  # what the last call has returned or raised
-    asked: str = ""  # the method that is running in its other thread
-    answer: Any = None  # what that method has returned
-
-    runs_freely: bool = False  # whether the gate holds nothing
-    held: HeldRequest | None = None
-    held_since: float = 0.0  # at its gate, or by a pause
-    loses_held_reply: bool = False
-    long_poll: Exchange | None = None
     request: Any = None  # the model's request that has no reply yet
-    released_at: float = 0.0
-
-    member: Met | None = None  # until it joins again or leaves
-    rounds: dict[int, int] = field(default_factory=dict)  # the unique number of each round that it has reported
-    lease: str = ""  # its latest keep-alive, or its place in the queue
-    has_renewed: bool = False  # since it became a member
-    abandoned_lease: str = ""  # from when it leaves until it joins again
-    has_left_for_good: bool = False  # by ``leave``, or by ``shutdown`` in a wait, until it joins with a new handler
-    departures: list[TraceLengths] = field(default_factory=list)  # each time that it has left or died
+    identity: str = ""  # that of its latest attempt to join
     backend_calls: dict[int, BackendCall] = field(default_factory=dict)  # of PyTorch's handler to our backend
 
-    options: Mapping[str, str] = field(default_factory=dict)  # its own, which go before those of the job
-    has_hanging_endpoint: bool = False  # while its other one works
-    slack_s: float = 0.0  # what it may add to its short deadlines, because its store has seemed slow
-    ended_at: float = 0.0  # when its last call has ended
-    identity: str = ""  # in its latest attempt to join
-    strikes: list[tuple[float, Strike]] = field(default_factory=list)  # the faults of its gate's plans, and their times
-    troubled_until: float = 0.0  # Until then, it may still be getting over such a fault.
+    def start_on(self, host: NodeHost) -> None:
+        self.host = host
+
+    def note_progress(self, what: str, value: Any) -> None:
+        """Take a report of the process that concerns no promise, and so is no event."""
+        match what:
+            case "request":
+                self.request = value
+            case "identity":
+                self.identity = value
+            case "backend call":
+                self.backend_calls.update([value])
+
+    def note(self, event: on.Event) -> None:
+        match event:
+            case on.Began():
+                self.running += (event,)
+                self.join = event if event.method == Method.JOIN else self.join
+                self.member = None if event.method in on.DEPARTURES else self.member
+            case on.Ended() if event.call in self.running:
+                self.running = tuple(call for call in self.running if call is not event.call)
+                self.last = event if event.call.thread is on.Thread.MAIN else self.last
+            case on.Joined():
+                self.member, self.has_joined, self.has_renewed = event, True, False
+            case on.Wrote() if event.lease:
+                self.lease = event.lease
+            case on.Renewed():
+                self.has_renewed = True
+            case on.Exited():
+                self.exit_code, self.running, self.member = event.code, (), None
+            case on.Injected() if not (event.fault.kind is FaultKind.KILL and event.fault.at_request):
+                self._note_fault(event.fault.kind, event.time)
+            case on.Recovered():
+                ended = (FaultKind.PAUSE,) if event.kind is FaultKind.PAUSE else (*CUTS, *STALLS)
+                self.faults = {kind: since for kind, since in self.faults.items() if kind not in ended}
+                self.has_renewed = False
+            case on.Struck() if event.is_stall:
+                self._note_fault(FaultKind.HANG_ENDPOINT, event.time)
+                self.troubled_until = max(self.troubled_until, event.time + HANG_LAG_S)
+            case on.Struck() if event.is_lost:
+                self.cuts += 1
+                self.slack_s = MAX_SLACK_S if event.is_slow else self.slack_s
+                lag_s = HANG_LAG_S if event.is_slow else RETRY_LAG_S
+                self.troubled_until = max(self.troubled_until, event.time + lag_s)
+            case on.Delayed() if event.is_overtaken:
+                self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
+            case on.Delayed():
+                self.slack_s = max(self.slack_s, min(MAX_SLACK_S, SLACK_PER_REPLY * event.seconds))
+
+    def _note_fault(self, kind: FaultKind, now: float) -> None:
+        if kind in (FaultKind.KILL, FaultKind.PAUSE, *CUTS, *STALLS):
+            self.faults.setdefault(kind, now)
+        self.cuts += kind in (FaultKind.RESET, FaultKind.LOSE_REQUEST, *CUTS, *STALLS)
+        self.slack_s = MAX_SLACK_S if kind in (FaultKind.HANG_STORE, *STALLS) else self.slack_s
+        self.has_renewed &= kind not in RESTARTS
+
+    def running_in(self, thread: on.Thread) -> on.Began | None:
+        return next((call for call in self.running if call.thread is thread), None) if self.running else None
 
     @property
-    def is_asked(self) -> bool:
-        return bool(self.asked)
+    def call(self) -> str:
+        """The method that runs in the main thread, if any."""
+        return call.method if (call := self.running_in(on.Thread.MAIN)) else ""
+
+    @property
+    def asked(self) -> str:
+        """The method that runs in the second thread, if any."""
+        return call.method if (call := self.running_in(on.Thread.SECOND)) else ""
+
+    @property
+    def is_told_to_join(self) -> bool:
+        last = self.last
+        return last is not None and last.call.method == Method.COUNT_WAITING and not last.error and last.outcome > 0
+
+    @property
+    def gate(self) -> Any:
+        return self.host.gate
 
     @property
     def is_ours(self) -> bool:
         return self.kind is NodeKind.HANDLER
 
     @property
+    def has_own_heartbeat(self) -> bool:
+        return any(name.startswith("keep_alive_") for name in self.options)
+
+    @property
     def is_alive(self) -> bool:
         return self.exit_code is None
 
     @property
+    def is_paused(self) -> bool:
+        return FaultKind.PAUSE in self.faults
+
+    @property
+    def is_cut_off(self) -> bool:
+        return not self.faults.keys().isdisjoint(CUTS)
+
+    @property
+    def has_hanging_endpoint(self) -> bool:
+        return not self.faults.keys().isdisjoint(STALLS)
+
+    @property
     def can_reach_store(self) -> bool:
-        return self.is_alive and not self.is_paused and not self.is_cut_off
+        return self.is_alive and not (self.faults and (self.is_paused or self.is_cut_off))
 
     @property
     def is_ready(self) -> bool:
@@ -107,51 +207,23 @@ class HandlerNode:
 
     @property
     def join_timeout_s(self) -> float:
-        """Its own ``join_timeout``, or infinity, because no rule waits for the default."""
-        return float(self.options.get("join_timeout", math.inf))
+        return float(self.options.get("join_timeout", JOIN_TIMEOUT_S))
+
+    def trouble_s(self, now: float) -> float:
+        """Return by how much faults may still delay what the node learns."""
+        return HANG_LAG_S if self.has_hanging_endpoint or self.gate.overtaken else max(0.0, self.troubled_until - now)
 
     def trace_lengths(self) -> TraceLengths:
-        return {path: len(lines) for path, lines in self.read_traces().items()}
-
-    def forget_request(self) -> None:
-        self.held = self.long_poll = None
-        self.loses_held_reply = False
-
-    def release_request(self) -> None:
-        held, loses_reply = self.held, self.loses_held_reply
-        if held is not None:
-            self.forget_request()
-            held.release(drop_reply=loses_reply)
-
-    def begin_call(self, method: str, *arguments: Any) -> None:
-        assert not self.call
-        self.call = method.value if isinstance(method, Method) else method
-        self.calls += 1
-        self.result, self.gives_up_at, self.cuts_before_call = None, math.inf, self.cuts
-        self.lost_replies = []
-        self.has_left_for_good &= method != Method.JOIN
-        if method in (Method.JOIN, Method.LEAVE, Method.SHUTDOWN):
-            self.member = None
-            self.abandoned_lease = "" if method == Method.JOIN else self.lease
-        self.send(Invocation(self.call, arguments))
-
-    def end_plan_of(self, call: str) -> None:
-        if self.gate.plan.call == call:
-            self.gate.plan = Plan()
-
-    def count_down_to_kill(self, point: str) -> bool:
-        """Note that the node has passed this point, and return whether it is to be killed now."""
-        if point != self.kill_point:
-            return False
-        self.kill_countdown -= 1
-        return self.kill_countdown == 0
+        return {path: len(lines) for path, lines in self.host.read_traces().items()}
 
     def __str__(self) -> str:
         if not self.is_alive:
-            state = "was killed" if self.was_killed else "has exited"
+            state = "was killed" if FaultKind.KILL in self.faults else "has exited"
         elif self.member is not None:
-            state = f"is rank {self.member.rank} of {self.member.world} in round {self.member.version}"
+            state = f"is rank {self.member.rank} of {self.member.world_size} in round {self.member.round}"
         else:
-            request = self.request or self.held or (self.long_poll and f"a watch of {self.long_poll.key}")
+            request = (
+                self.request or self.turn.held or (self.turn.long_poll and f"a watch of {self.turn.long_poll.key}")
+            )
             state = f"is in {self.call}, at {request or 'no request'!s:.60}" if self.call else "is idle"
         return f"node {self.name} ({self.kind.value}) {state}"

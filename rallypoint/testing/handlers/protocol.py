@@ -5,14 +5,15 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, TypeAlias
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.handlers.events import Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
-from rallypoint.testing.handlers.monitor import Monitor, Snapshot
+from rallypoint.testing.handlers.margins import CLOSING_LIMIT_S, FORMING_S, JUST_BEFORE_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.traces.files import Source
@@ -22,7 +23,6 @@ Clock: TypeAlias = Callable[[], float]
 Importer: TypeAlias = Callable[[str], Any]
 """Returns a module by its name. A simulated node gets the simulation's copy."""
 PYTORCH_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
-CLOSING_LIMIT_S = 10.0
 
 
 class Protocol(ABC):
@@ -31,15 +31,20 @@ class Protocol(ABC):
     default_conf: ClassVar[Mapping[str, Any]]
     default_heartbeat: ClassVar[Mapping[str, str]] = {"keep_alive_ttl": "10"}
     """The options that give a job the manual's heartbeat timeout."""
+    known_defects: ClassVar[Sequence[tuple[str, str, str]]] = ()
     has_extra_data: ClassVar[bool] = False
+    has_documents: ClassVar[bool] = False
+    """Whether this is the protocol of PyTorch's ``EtcdRendezvousHandler``."""
+    only_rank_0_sees_losses: ClassVar[bool] = False
+    """Whether the other members learn of a lost one only when their round ends."""
     failure_replaces_outcome: ClassVar[bool] = True
     """Whether a member's failure still becomes the outcome of a run that is closed."""
     standby_times_out: ClassVar[bool] = True
     operations_beyond_deadline: ClassVar[int] = 0
     """How many unanswered operations a call can still wait for when its deadline has passed."""
-    heartbeats_race: ClassVar[bool] = False
-    """Whether a heartbeat can be late because it loses a race with the other nodes' writes."""
-    poll_interval_s: ClassVar[float] = 0.0
+    safe_share_of_ttl: ClassVar[float] = 2 / 3
+    """A round outlasts an interruption of this part of the heartbeat timeout."""
+    forming_s: ClassVar[float] = FORMING_S
     """How late a node that has waited for long learns that its round is complete."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
@@ -47,29 +52,32 @@ class Protocol(ABC):
     """The same for ``is_closed``, if etcd answers."""
     expiries: ClassVar[tuple[FaultKind, ...]] = ()
     """The faults that ``expire`` accepts."""
+    state_losses: ClassVar[tuple[FaultKind, ...]] = ()
+    """The faults after which the store counts its rounds anew."""
     stretches_ttl: ClassVar[bool] = False
     """Whether the nodes themselves decide who is lost, and wait longer for that on a slow store."""
     has_pytorch_handler: ClassVar[bool] = True
-    pytorch_fails_on_rejoin: ClassVar[bool] = False
-    """Whether PyTorch's defects show only in a later round, and not in the order of requests."""
     needs_own_network: ClassVar[bool] = False
     """Whether something listens on every address."""
     server_type: ClassVar[Any]
     gate_type: ClassVar[type[NodeGate]] = NodeGate
-    monitor_type: ClassVar[type[Monitor]] = Monitor
 
     def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
         self._clock = clock
+        self.job = job
         self.server = server
         self.run_id = run_id
         self.conf = {"last_call_timeout": 0, **self.default_conf, **job.conf}
         self.closed_ttl_s = float(self.conf.get("closed_ttl", math.inf))
-        self.monitor = self.monitor_type(job, self.closed_for_s)
 
     @property
     def ttl_s(self) -> float:
         """After this time, a silent node is lost."""
         return float(self.conf["keep_alive_ttl"])
+
+    @property
+    def safe_absence_s(self) -> float:
+        return self.ttl_s * self.safe_share_of_ttl - JUST_BEFORE_S
 
     @property
     def closed_for_s(self) -> float:
@@ -84,19 +92,15 @@ class Protocol(ABC):
         """Return when the state of the round that is forming was written and its TTL, or None if it has none."""
         return None
 
-    def names_absent_nodes(self) -> bool:
-        """Return whether new nodes must first find out that earlier ones are gone. Ask this while no node joins."""
-        return False
-
-    def takes_others_for_absent(self) -> bool:
-        """Return whether a new node may do so until their next heartbeats, because its clock is ahead."""
-        return False
+    def must_await_heartbeats(self) -> bool:
+        """Return whether new nodes may first wait to see who else lives. Ask this while no node joins."""
+        return self.forming_round_expiry() is not None
 
     def read_extra_data(self, round_number: int) -> Mapping[str, str]:
         return {}
 
-    def note_expired_run(self) -> None:  # noqa: B027
-        """Note that the store has forgotten the run."""
+    def forget_rounds(self) -> None:  # noqa: B027
+        """Note that the store has lost the run, or that it has expired."""
 
     @classmethod
     def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:
@@ -117,11 +121,12 @@ class Protocol(ABC):
         """Does the place of this request among those of other nodes matter? The threads of the gates call this."""
 
     @abstractmethod
-    def note_write(self, node: HandlerNode, write: AppliedWrite) -> None: ...
+    def note_write(self, node: HandlerNode, write: AppliedWrite) -> dict[str, Any]:
+        """Return what the write means, as further fields of the event ``Wrote``."""
 
     @abstractmethod
-    def is_waiting(self, node: HandlerNode) -> bool:
-        """Does the node wait for something that has not happened yet?"""
+    def is_waiting(self, node: HandlerNode, silent_s: float) -> bool:
+        """Does the node wait for something that has not happened? It has had no request held for ``silent_s``."""
 
     @abstractmethod
     def has_lease(self, lease: str) -> bool: ...
@@ -137,9 +142,6 @@ class Protocol(ABC):
     def can_gather(self, node: HandlerNode) -> bool:
         """Is the store that this member has got still of use?"""
         return True
-
-    def note_restart(self) -> None:
-        self.monitor.store_restarted = True
 
     def complete_trace(self, source: Source) -> History:
         """Return what a node has recorded, together with what only its gate has seen."""

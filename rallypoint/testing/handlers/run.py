@@ -7,51 +7,27 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from random import Random
 
+from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Target
+from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import Agents
-from rallypoint.testing.handlers.backend_calls import find_deviation
+from rallypoint.testing.handlers.backend_calls import BackendCall, find_deviation
 from rallypoint.testing.handlers.cluster import HandlerCluster
+from rallypoint.testing.handlers.events import CLOSED, FINAL
 from rallypoint.testing.handlers.interface import Interface
-from rallypoint.testing.handlers.limits import LATE_EXPIRY_S, Limits
-from rallypoint.testing.handlers.monitor import CLOSED, FINAL
+from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS, Judge
+from rallypoint.testing.handlers.limits import Limits
+from rallypoint.testing.handlers.margins import LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.races import Races
-from rallypoint.testing.handlers.traces import describe_rejection
-from rallypoint.testing.invariants.history import History, Incident, Node
+from rallypoint.testing.handlers.traces import describe_rejection, read_at_one_moment
+from rallypoint.testing.invariants.history import History, Node
 from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
-from rallypoint.testing.invariants.promises.handlers import HANDLER_INVARIANTS
 from rallypoint.testing.proxies.proxy import is_write
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
-from rallypoint.testing.schedule import (
-    Absence,
-    Advance,
-    Ask,
-    AwaitTimeout,
-    Begin,
-    Call,
-    Conclude,
-    Delay,
-    Deliver,
-    End,
-    Idle,
-    Leave,
-    Meet,
-    Method,
-    Outage,
-    Overtake,
-    Proceed,
-    Race,
-    Recover,
-    Reuse,
-    Settle,
-    StandStill,
-    Step,
-    Until,
-    Wait,
-    describe_step,
-)
+from rallypoint.testing.schedule import Call, Method, Step, Until, Wait
 from rallypoint.testing.schedule_reader import MAX_NODES
 from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.testing.traces.replay import RejectedError, replay, replay_each_worker
@@ -70,23 +46,27 @@ COUNTED = (
 class HandlerRun(JobRun):
     cluster: HandlerCluster
 
-    def __init__(self, cluster: HandlerCluster, *, only: Collection[str] = ()) -> None:
-        self.monitor = cluster.monitor
+    def __init__(
+        self, cluster: HandlerCluster, *, only: Collection[str] = (), known_defects: Collection[str] = ()
+    ) -> None:
         super().__init__(cluster, policies=False, only=only)
-        self._interface = Interface(cluster)
-        self._limits = Limits(cluster)
-        self._agents = Agents(cluster, self._observe, self._start_replacement)
-        self._races = Races(cluster, self._interface.check_addition, partial(self._agents.call, method=Method.JOIN))
+        self.judge = Judge(cluster.history, only, known_defects)
+        self.history.ledger = self.judge.ledger
         self.outsiders: list[str] = []
         """The nodes that do not join when it is their turn."""
+        self._agents = Agents(cluster, self.judge, self._start_replacement)
+        self._interface = Interface(cluster, self._agents)
+        self._limits = Limits(cluster, self._agents)
+        self._races = Races(cluster, self._agents)
         self._in_turn: Callable[[list[HandlerNode]], Iterable[HandlerNode]] = list
-        self.monitor.invariants = only or HANDLER_INVARIANTS
-        self.history.ledger = self.monitor.observations.ledger
+        self._backend_calls: list[BackendCall] = []
+        self._expired_nodes: set[HandlerNode] = set()
 
     @property
     def invariants(self) -> Mapping[str, Invariant]:
-        def find_violations(name: str, history: History) -> Iterator[str]:
-            return HANDLER_INVARIANTS[name](self.monitor.observations)
+        def find_violations(name: str, _: History) -> Iterator[str]:
+            if self.judge.violation and self.judge.violation.invariant == name:
+                yield self.judge.violation.problem
 
         return {name: partial(find_violations, name) for name in HANDLER_INVARIANTS}
 
@@ -109,11 +89,11 @@ class HandlerRun(JobRun):
         A real step that changes nothing is left out of the schedule, which saves most of the shrinking. A simulated one
         stays, because the time that it takes is part of the run.
         """
-        if self.monitor.violation:
+        if self.judge.violation:
             return
         before = None if self.cluster.is_simulated or isinstance(step, Wait) else self._fingerprint()
         position = self.cluster.recording.trace_lengths() if (label := _event_label(step)) else {}
-        self.cluster.log("", describe_step(step))
+        self.cluster.log("", steps.describe_step(step))
         super().perform(step)
         if before is not None and self._fingerprint() == before:
             self._steps.pop()
@@ -122,8 +102,8 @@ class HandlerRun(JobRun):
         self.cluster.counts["steps"] += 1
 
     def play_to_end(self) -> None:
-        self._perform(Settle())
-        self.cluster.read_backend_calls()  # They are not in files, as the traces are.
+        self._perform(steps.Settle())
+        self._read_backend_calls()  # They are not in files, as the traces are.
         self.cluster.close()
         self.compare_with_model()
         self.check_all()
@@ -135,20 +115,33 @@ class HandlerRun(JobRun):
         each of our nodes is compared alone, without the model of the store.
         """
         cluster, deviation = self.cluster, ""
-        kinds = set() if self.monitor.violation else {node.kind for node in cluster.nodes.values()}
+        kinds = set() if self.judge.violation else {node.kind for node in cluster.nodes.values()}
         if kinds == {NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND}:
-            calls = cluster.read_backend_calls()
+            calls = self._read_backend_calls()
             cluster.counts["requests replayed"] = len(calls)
             deviation = find_deviation(calls)
         elif NodeKind.HANDLER in kinds and (recorded := cluster.recording.read_traces()):
             try:
-                self._replay(recorded, is_mixed=len(kinds) > 1)
+                lacks_traces = len(kinds) > 1 or any(node.has_own_heartbeat for node in cluster.nodes.values())
+                self._replay(recorded, is_mixed=lacks_traces)
             except RejectedError as error:
                 deviation = describe_rejection(error, recorded)
         else:
             return ""
-        self.monitor.expect("Model", not deviation, deviation, None)
+        cluster.history.record(on.Compared(cluster.now, deviation))
         return deviation
+
+    def _read_backend_calls(self) -> list[BackendCall]:
+        """Return the calls that PyTorch's handlers have made to our backend, up to the last moment at which any ran."""
+
+        def read() -> list[BackendCall]:
+            self.cluster.wait_until(bool, 0)
+            nodes = [node for node in self.cluster.nodes.values() if node not in self._expired_nodes]
+            return [call for node in nodes for call in node.backend_calls.values()]
+
+        if self.cluster.living:
+            self._backend_calls = read_at_one_moment(read)
+        return self._backend_calls
 
     def _replay(self, recorded: RecordedRun, *, is_mixed: bool) -> None:
         if is_mixed:
@@ -159,12 +152,12 @@ class HandlerRun(JobRun):
 
     def leave(self, name: str) -> None:
         """Let a node leave, and then end it. One that cannot leave counts as killed."""
-        if self.monitor.violation:
+        if self.judge.violation:
             return
         cluster, node = self.cluster, self.cluster.nodes[name]
-        self.perform(Leave(name))
+        self.perform(steps.Leave(name))
         has_left = node.is_ready
-        if node.is_ours and node.abandoned_lease and cluster.protocol.has_lease(node.abandoned_lease):
+        if node.is_ours and has_left and node.lease and cluster.protocol.has_lease(node.lease):
             self.perform(Wait(cluster.protocol.ttl_s + LATE_EXPIRY_S))  # This checks that it no longer renews.
         self.perform(Fault(FaultKind.KILL, name))
         cluster.counts["kills"] -= has_left and not node.is_alive
@@ -183,16 +176,17 @@ class HandlerRun(JobRun):
         for node in self._in_turn(self.cluster.living):
             if node.is_ready and node.member:
                 self.perform(Call(node.name, Method.COUNT_WAITING))
-            has_reason_to_join = (node.member is None or node.result) and self.monitor.snapshot.status != CLOSED
-            if node.is_ready and (has_reason_to_join or not node.calls) and node.name not in self.outsiders:
+            is_open = self.cluster.history.store.status != CLOSED
+            has_reason_to_join = is_open and (node.member is None or node.is_told_to_join)
+            if node.is_ready and (has_reason_to_join or not node.join) and node.name not in self.outsiders:
                 self.perform(Call(node.name, Method.JOIN))
-            if node.held:
-                self.perform(Advance(node.name, Until.WRITE))
-        return any(node.held and node.can_reach_store for node in self.cluster.living)
+            if node.turn.held:
+                self.perform(steps.Advance(node.name, Until.WRITE))
+        return any(node.turn.held and node.can_reach_store for node in self.cluster.living)
 
     def take_turns_until(self, status: str) -> None:
         """Let the nodes take turns until the run has this status, or until they have nothing more to do."""
-        self.take_turns_while(lambda: self.monitor.snapshot.status != status)
+        self.take_turns_while(lambda: self.cluster.history.store.status != status)
 
     def take_turns_while(self, condition: Callable[[], bool]) -> None:
         for _ in range(MAX_TURNS):
@@ -211,87 +205,80 @@ class HandlerRun(JobRun):
         cluster = self.cluster
         awake = [node for node in cluster.living if node.can_reach_store]
         must_recover = len(awake) >= cluster.job.min_nodes
-        earlier_groups = len(cluster.gathered_rounds)
+        earlier_groups = len(cluster.history.gathered_rounds)
         for _ in range(MAX_TURNS):
-            if must_recover and len(cluster.gathered_rounds) > earlier_groups:
+            if must_recover and len(cluster.history.gathered_rounds) > earlier_groups:
                 break
             if self.take_turns():
                 continue
-            if not must_recover or self._size_of_group() or self.monitor.violation or self.monitor.closed_rounds:
+            if not must_recover or self._size_of_group() or self.judge.violation or cluster.history.closed_rounds:
                 break
             self.perform(Wait(IDLE_TURN_S))
         if must_recover and cluster.job.kind is not NodeKind.PYTORCH_HANDLER:
-            self.perform(Settle() if awake == cluster.living else Race())
+            self.perform(steps.Settle() if awake == cluster.living else steps.Race())
         return self._size_of_group()
 
     def complete_mixed_round(self) -> None:
         """Let all nodes run. On a busy machine, PyTorch's node can miss the short last call several times."""
         cluster, earlier = self.cluster, self.cluster.counts["mixed groups"]
         for _ in range(1 if cluster.is_simulated else MIXED_RACES):
-            self.perform(Race())
+            self.perform(steps.Race())
             if cluster.counts["mixed groups"] > earlier or self._size_of_group() == cluster.job.max_nodes:
                 break
 
     def _size_of_group(self) -> int:
         """Return the size of the current round if its workers have formed a group and none of its nodes is missing."""
-        number, status = self.monitor.snapshot.round, self.monitor.snapshot.status
-        size = sum(node.can_reach_store for node in self.cluster.members_of(number))
-        is_whole = status == FINAL and size == len(self.monitor.joiners_of(number))
-        return size if is_whole and number in self.cluster.gathered_rounds else 0
+        history, number = self.cluster.history, self.cluster.history.store.round
+        size = sum(node.can_reach_store for node in history.members_of(number))
+        is_whole = history.store.status == FINAL and size == len(history.joins_of(number))
+        return size if is_whole and number in history.gathered_rounds else 0
 
     def _fingerprint(self) -> object:
-        nodes = [
-            (node.calls, node.call, node.held, node.long_poll, node.is_paused, node.is_cut_off)
-            for node in self.cluster.living
-        ]
-        return nodes, +self.cluster.counts, self.monitor.violation, self.monitor.snapshot
+        nodes = [(it.last, it.running, it.turn.held, it.turn.long_poll, dict(it.faults)) for it in self.cluster.living]
+        return nodes, +self.cluster.counts, self.judge.violation, self.cluster.history.store
 
     def _control(self, step: Step) -> None:
         nodes = {node.name: node for node in self.cluster.living}
         match step:
             case Call(name, method, timeout_s) if name in nodes:
                 self._agents.call(nodes[name], method, timeout_s)
-            case Ask(name) | Leave(name) | AwaitTimeout(name) | End(name) if name in nodes:
-                self._interface.perform(step, nodes[name])
-            case Idle():
+            case steps.Ask() | steps.Leave() | steps.AwaitTimeout() | steps.AwaitKey() | steps.End() if (
+                step.node in nodes
+            ):
+                self._interface.perform(step, nodes[step.node])
+            case steps.Idle():
                 self._interface.idle(step)
-            case Advance(name, until) if name in nodes and nodes[name].can_reach_store:
+            case steps.Advance(name, until) if name in nodes and nodes[name].can_reach_store:
                 self._advance(nodes[name], until)
-                self._deliver(only_due=True)
-            case Recover(name, kind) if name in nodes:
-                self.cluster.recover(nodes[name], kind)
-            case Race():
+                self.cluster.disruptions.deliver_late_requests(only_due=True)
+            case steps.Recover(name, kind) if name in nodes:
+                self.cluster.disruptions.recover(nodes[name], kind)
+            case steps.Race():
                 self._agents.race()
-            case Reuse():
+            case steps.Reuse():
                 self._reuse_run_id()
-            case Delay(name, writes, lag, attempts) if name in nodes and "etcd" in self.cluster.job.backend:
+            case steps.Delay(name, writes, lag, attempts) if name in nodes and "etcd" in self.cluster.job.backend:
                 late = [RequestFault(Target.WRITE, Fate.LATE, lag + attempt) for attempt in range(attempts)]
                 nodes[name].gate.plan = Plan(Method.JOIN, [*late, RequestFault(Target.WRITE, Fate.PASSES)] * writes)
                 self.cluster.counts["delays"] += 1
-            case Deliver():
-                self._deliver(only_due=False)
-            case Begin(name) if name in nodes:
+            case steps.Deliver():
+                self.cluster.disruptions.deliver_late_requests(only_due=False)
+            case steps.Begin(name) if name in nodes:
                 self._races.begin(step, nodes[name])
-            case Proceed():
+            case steps.Proceed():
                 self._races.proceed()
-                self._deliver(only_due=True)
-            case Conclude():
+                self.cluster.disruptions.deliver_late_requests(only_due=True)
+            case steps.Conclude():
                 self._races.conclude()
-            case Overtake(name, call, request, rival, rival_call):
-                held = Begin(name, call, "next: held for 1 step", max(0, request - 1))
-                for part in (held, Begin(rival, rival_call), Conclude()):
+            case steps.Overtake(name, call, request, rival, rival_call):
+                held = steps.Begin(name, call, "next: held for 1 step", max(0, request - 1))
+                for part in (held, steps.Begin(rival, rival_call), steps.Conclude()):
                     self._control(part)
-            case Meet() | Absence() | Outage() | StandStill() if self.cluster.is_simulated:
+            case steps.Meet() | steps.Absence() | steps.Outage() | steps.StandStill() if self.cluster.is_simulated:
                 self._limits.perform(step)
 
-    def _deliver(self, *, only_due: bool) -> None:
-        for node in self.cluster.nodes.values():
-            self.cluster.deliver_late_requests(node, only_due=only_due)
-
     def _observe(self) -> None:
-        self.cluster.catch_up()
-        self._races.collect_results()
-        self.cluster.gather_in_new_rounds()
+        self._agents.observe()
 
     def _start(self, name: str, spec: NodeSpec) -> None:
         if name not in self.history.nodes and len(self.cluster.living) < MAX_NODES:
@@ -301,8 +288,6 @@ class HandlerRun(JobRun):
     def _inject(self, fault: Fault) -> None:
         has_target = fault.kind.is_of_store or any(node.name == fault.node for node in self.cluster.living)
         if has_target and fault.kind in self.cluster.supported_faults:
-            self.history.incidents.append(Incident(self.cluster.now, fault))
-            self._races.note_fault(fault)
             self.cluster.inject(fault)
 
     def _wait(self, seconds: float) -> None:
@@ -310,30 +295,28 @@ class HandlerRun(JobRun):
         in_race = [node for node in cluster.living if node.gate.overtaken]
         cluster.advance(seconds)
         cluster.hold_all()
-        cluster.check_store()
+        cluster.read_store()
         if seconds >= cluster.protocol.ttl_s + LATE_EXPIRY_S:
-            nodes = [node for node in cluster.nodes.values() if node not in in_race]
-            self.monitor.check_leases(nodes, cluster.protocol.has_lease)
+            for node in (it for it in cluster.nodes.values() if it not in in_race):
+                has_lease = node.is_alive and bool(node.lease) and cluster.protocol.has_lease(node.lease)
+                cluster.history.record(on.LeaseRead(cluster.now, node, has_lease))
 
     def _reuse_run_id(self) -> None:
-        cluster, reuses = self.cluster, self.cluster.counts["reuses"]
-        if cluster.job.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
+        if self.cluster.job.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
             self.compare_with_model()
-        self._limits.let_closed_run_expire()
-        if cluster.counts["reuses"] > reuses:  # In the model of the backend, no state expires.
-            for node in cluster.nodes.values():
-                node.backend_calls.clear()
+        if self._limits.let_closed_run_expire():  # In the model of the backend, no state expires.
+            self._expired_nodes.update(self.cluster.nodes.values())
 
     def _advance(self, node: HandlerNode, until: Until) -> None:
         self.cluster.wait_until_blocked(node)
         for released in range(1 if until is Until.REQUEST else MAX_REQUESTS_PER_STEP):
-            if node.held is None or (until is Until.WRITE and released and is_write(node.held.exchange)):
+            if node.turn.held is None or (until is Until.WRITE and released and is_write(node.turn.held.exchange)):
                 return
             began_at = self.cluster.now
-            node.release_request()
+            node.turn.release()
             self.cluster.wait_until_blocked(node)
             self.cluster.catch_up()
-            if self.cluster.now - began_at > SLOW_REQUEST_S or self.monitor.violation:
+            if self.cluster.now - began_at > SLOW_REQUEST_S or self.judge.violation:
                 return
 
     def _start_replacement(self) -> None:
@@ -352,6 +335,6 @@ def _event_label(step: Step) -> str:
             return kind.value
         case Call(_, Method.LEAVE | Method.CLOSE | Method.SHUTDOWN):
             return step.method.value
-        case Wait() | Recover() | Reuse() | Leave() | Idle() | End():
+        case Wait() | steps.Recover() | steps.Reuse() | steps.Leave() | steps.Idle() | steps.End():
             return type(step).__name__.lower()
     return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from functools import cache, partial
 from pathlib import Path
@@ -15,9 +15,9 @@ from rallypoint.impl.core.trace import TraceFormat
 from rallypoint.testing.cluster import HostKind, JobSpec, NodeKind
 from rallypoint.testing.gates.simulated import PORTS, GatedEtcd
 from rallypoint.testing.handlers.gate import GateEvent, SimulatedNodeGate
-from rallypoint.testing.handlers.hosts import EXITED, Hosts
-from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, gather_timeout, observe_handlers
+from rallypoint.testing.handlers.hosts import EXITED, Configure, Hosts, address_of
+from rallypoint.testing.handlers.node import HandlerNode, NodeHost
+from rallypoint.testing.handlers.process import HandlerProcess, observe_handlers
 from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
@@ -31,20 +31,11 @@ MAX_SKEW_S = 3600
 
 
 class _SimulatedHandler(HandlerProcess):
-    def gather(self, idle_s: float = 0.0) -> dict[str, Any]:
-        return self._exchange_ranks(gather_timeout("cpu"))
-
-    def _run_workers(self, seconds: float, idle_s: float = 0.0) -> list[list[int]]:
-        return list(self._exchange_ranks(seconds)["rows"])
-
     def _reconnect_store(self) -> None:
         """Do nothing, because only the client of a TCPStore needs this."""
 
-    def _exchange_ranks(self, seconds: float) -> dict[str, Any]:
-        """Stand in for the workers' collectives.
-
-        gloo cannot run on the virtual clock, so the members exchange the same numbers through the round's store.
-        """
+    def _run_collectives(self, seconds: float, idle_s: float) -> dict[str, Any]:
+        """Stand in for gloo, which cannot run on the virtual clock. The members use the round's store instead."""
         store, rank, size = self._info.store, self._info.rank, self._info.world_size
         store.add("sum", rank + 1)
         store.set(f"row/{rank}", f"{self._round} {rank} {size}")
@@ -55,6 +46,9 @@ class _SimulatedHandler(HandlerProcess):
             return {"rows": rows, "sum": int(store.get("sum"))}
         finally:
             store.set_timeout(usual_timeout)
+
+    def _run_workers(self, seconds: float, idle_s: float = 0.0) -> list[list[int]]:
+        return list(self._run_collectives(seconds, idle_s)["rows"])
 
 
 class _NodeProcess(NetworkProcess):
@@ -107,24 +101,27 @@ class SimulatedHosts(Hosts):
     def now(self) -> float:
         return self._world.now
 
-    def start(self, node: HandlerNode, protocol: Protocol, configure: Callable[[str], HandlerConfig]) -> None:
-        number = len(self._network.names)
-        address = self._network.names[f"host{number}"] = f"10.0.{number // 256}.{number % 256}"
+    def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
+        number = len(self._processes)
+        place = HIGHEST_PID - number if self._job.hosts is HostKind.FALLING_PIDS else number
+        address = self._network.names[f"host{number + 2}"] = address_of(10, place)
         process = self._processes[node] = _NodeProcess(self._network, node.name, address)
         self._set_up_host(process, node)
         gate = SimulatedNodeGate(
             self.server, self._job, process, node, self._notify, partial(protocol.is_ordered, node)
         )
         ports = PORTS[: 1 if node.kind is NodeKind.PYTORCH_HANDLER else self._job.endpoints]
-        config = configure(",".join(f"{STORE_ADDRESS}:{port}" for port in ports))
+        config = configure(",".join(f"{STORE_ADDRESS}:{port}" for port in ports), address)
         process.environment, process.traces = dict(config.environment), {}
         process.handler = _SimulatedHandler(config, partial(self._report, node), self._program.module)
         process.on_death.append(partial(self._report, node, EXITED, None))
         self._program.prepare(process)
         Task(process, process.handler.serve)
-        node.gate = self.server.gates[process] = gate
-        node.pid, node.read_traces = process.pid, lambda: process.traces
-        node.send = lambda message: Task(process, partial(process.handler.receive, message), "receiver")
+
+        def send(message: Any) -> None:
+            Task(process, partial(process.handler.receive, message), "receiver")
+
+        return NodeHost(address, process.pid, gate, send, lambda: process.traces)
 
     def signal(self, node: HandlerNode, number: int) -> None:
         process = self._processes[node]

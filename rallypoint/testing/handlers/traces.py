@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
 from rallypoint.testing.cluster import ClusterError
+from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers.history import HandlerHistory
 from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
-from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.traces.files import Source, parse
 from rallypoint.testing.traces.protocol import RejectedError
 from rallypoint.testing.traces.record import History, Killed, Record
@@ -38,12 +40,23 @@ def describe_rejection(error: RejectedError, run: RecordedRun) -> str:
 
 
 class Recording:
-    def __init__(self, protocol: Protocol, nodes: Mapping[str, HandlerNode]) -> None:
-        self._protocol = protocol
-        self._nodes = nodes
+    def __init__(self, history: HandlerHistory) -> None:
+        self._protocol = history.protocol
+        self._nodes = history.nodes
+        self._departures: defaultdict[HandlerNode, list[TraceLengths]] = defaultdict(list)
         self._events: list[tuple[str, str, TraceLengths]] = []
         self._size: object = None
+        self._has_ended = False
         self.run: RecordedRun | None = None
+        history.listeners.append(self._note_departure)
+
+    def end(self) -> None:
+        """The nodes are about to be ended, which is no part of their run."""
+        self._has_ended = True
+
+    def _note_departure(self, event: on.Event) -> None:
+        if isinstance(event, on.Exited) or (isinstance(event, on.Ended) and event.is_departure):
+            self._departures[event.node] += [] if self._has_ended else [event.node.trace_lengths()]
 
     def trace_lengths(self) -> TraceLengths:
         return {path: length for node in self._nodes.values() for path, length in node.trace_lengths().items()}
@@ -54,7 +67,7 @@ class Recording:
     def read_traces(self) -> RecordedRun | None:
         """Set ``run`` to what has happened up to now, and return it. PyTorch's nodes leave no trace."""
         files = read_at_one_moment(self._read_files)
-        size = [(len(lines), len(node.departures)) for node, _, lines in files], len(self._events)
+        size = [(len(lines), len(self._departures[node])) for node, _, lines in files], len(self._events)
         if size == self._size:
             return self.run
         self._size = size
@@ -71,7 +84,9 @@ class Recording:
         return self.run
 
     def _read_files(self) -> list[tuple[HandlerNode, Path, list[str]]]:
-        return [(node, path, lines) for node in self._nodes.values() for path, lines in node.read_traces().items()]
+        """The model has one heartbeat timeout for all nodes, so it cannot replay a node that has another one."""
+        nodes = [node for node in self._nodes.values() if not node.has_own_heartbeat]
+        return [(node, path, lines) for node in nodes for path, lines in node.host.read_traces().items()]
 
     def _history(self, node: HandlerNode, source: Source) -> History:
         """Return a node's trace, with a kill at each of its departures.
@@ -79,7 +94,7 @@ class Recording:
         For the model, a node dies when it leaves, and is a new one when it joins again.
         """
         history = self._protocol.complete_trace(source)
-        for line in sorted({lengths.get(source.path, 0) for lengths in node.departures} - {0}):
+        for line in sorted({lengths.get(source.path, 0) for lengths in self._departures[node]} - {0}):
             position = bisect_right(source.lines, line)
             history.insert(position, Killed(sum(isinstance(item, Record) for item in history[:position])))
             source.lines.insert(position, line)

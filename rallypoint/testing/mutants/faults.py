@@ -105,7 +105,7 @@ def _renewed_once(renew: Any, *lease: Any) -> float:
 
 _ALWAYS = etcd3_client._compare(Created("/no such key", 0))
 FAULTS: dict[str, Fault] = {
-    # These ranks are consistent with each other, so only the model can tell that they are wrong.
+    # These ranks are consistent with each other, but not with the model or the master address.
     "ranks_rotated": _returning(lambda version, rank, world: (version, (rank + 1) % world, world)),
     "rank_always_zero": _returning(lambda version, rank, world: (version, 0, world)),
     "never_renewed": _around(leases.LeaseKeeper, "_renew", lambda *_: 60.0),

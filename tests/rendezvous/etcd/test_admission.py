@@ -32,7 +32,7 @@ def lose_keep_alive_at_admission():
             Advance(guest, Until.WAIT),  # It finds itself admitted, and writes its keep-alive again.
         ):
             state.run.perform(step)
-        begun = state.cluster.check_store().round
+        begun = state.cluster.read_store().round
         state.teardown()
         assert [(rank.round, rank.world_size) for rank in state.assigned_ranks()] == [(begun, 2)] * 2
         return state.cluster.recording.run

@@ -1,0 +1,154 @@
+"""Injects the faults of whole nodes and of the store. Those of single requests are in ``testing/gates``."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from rallypoint.testing.cluster import Fault, FaultKind, KillPoint
+from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers.margins import CALL_S
+from rallypoint.testing.handlers.node import CUTS, RESTARTS, STALLS, HandlerNode
+from rallypoint.testing.proxies.proxy import Exchange, ProxyFault, is_write
+
+if TYPE_CHECKING:
+    from rallypoint.testing.handlers.cluster import HandlerCluster
+
+NODE_FAULTS = (
+    *(FaultKind.KILL, FaultKind.PAUSE, FaultKind.CUT_STORE, FaultKind.RESET),
+    *(FaultKind.LOSE_REPLY, FaultKind.LOSE_REQUEST, FaultKind.DELAY_REPLY),
+)
+
+
+class Disruptions:
+    """Each fault that takes effect becomes an event. A pause, a cut and a hang last until ``recover``."""
+
+    def __init__(self, cluster: HandlerCluster) -> None:
+        self._cluster = cluster
+        self._history = cluster.history
+        self._server = cluster.hosts.server
+        hangs = (*STALLS, FaultKind.HANG_STORE) if cluster.is_simulated else ()
+        self.kinds = frozenset((*NODE_FAULTS, *hangs, *cluster.protocol.expiries, *self._server.faults))
+        cluster.history.listeners.append(self._kill_after_join)
+
+    def inject(self, fault: Fault) -> None:
+        if fault.kind is FaultKind.STORE_CLEAR_HISTORY:
+            self._server.clear_history()
+            self.note_forgotten_history()
+        elif fault.kind in RESTARTS:
+            self._restart_store(fault)
+        elif not fault.kind.is_of_store:
+            self._strike(self._cluster.nodes[fault.node], fault)
+        elif self._cluster.protocol.expire(fault.kind, ""):
+            self._note(fault, "expiries")
+
+    def recover(self, node: HandlerNode, kind: FaultKind) -> None:
+        same_kinds = next((kinds for kinds in (CUTS, STALLS) if kind in kinds), (FaultKind.PAUSE,))
+        if kind in same_kinds and not node.faults.keys().isdisjoint(same_kinds):
+            self._history.record(on.Recovered(self._cluster.now, node, kind))
+            if kind is FaultKind.PAUSE:
+                self._cluster.hosts.signal(node, signal.SIGCONT)
+            else:
+                node.gate.admit()
+            self._cluster.wait_until_blocked(node)
+
+    def kill(self, node: HandlerNode) -> None:
+        if node.is_alive:
+            self._note(Fault(FaultKind.KILL, node.name))
+            self._cluster.hosts.signal(node, signal.SIGKILL)
+            self._cluster.wait_until(lambda: not node.is_alive, CALL_S)
+
+    def deliver_late_requests(self, *, only_due: bool) -> None:
+        for node in self._cluster.nodes.values():
+            if arrived := node.gate.deliver(only_due=only_due):
+                self._cluster.counts["late requests"] += arrived
+                self._cluster.catch_up()
+
+    def note_kill(self, node: HandlerNode) -> None:
+        self._note(Fault(FaultKind.KILL, node.name), "kills")
+
+    def note_forgotten_history(self) -> None:
+        self._cluster.counts["cleared"] += 1
+        self._history.record(on.HistoryForgotten(self._cluster.now))
+
+    def is_kill_due(self, node: HandlerNode, point: KillPoint) -> bool:
+        """Return whether a kill was ordered for this point, and the node has passed it as often as the order says."""
+        orders = [it for it in self._history.of(on.Injected) if it.fault.node == node.name and it.fault.within == point]
+        if not orders:
+            return False
+        joins = self._history.of(on.Joined, node, orders[-1].time)
+        gathers = self._history.calls("gather", node=node, since=orders[-1].time)
+        return len(joins if point is KillPoint.JOINED else gathers) == orders[-1].fault.at_request
+
+    def _kill_after_join(self, event: on.Event) -> None:
+        if isinstance(event, on.Joined) and self.is_kill_due(event.node, KillPoint.JOINED):
+            self.note_kill(event.node)
+            self._cluster.reap(event.node)
+
+    def _note(self, fault: Fault, *counts: str) -> None:
+        cluster = self._cluster
+        cluster.counts.update(counts)
+        self._history.record(on.Injected(cluster.now, fault))
+        if fault.kind in cluster.protocol.state_losses:
+            cluster.protocol.forget_rounds()
+            self._history.record(on.StateLost(cluster.now))
+
+    def _strike(self, node: HandlerNode, fault: Fault) -> None:
+        match fault.kind:
+            case FaultKind.KILL if fault.at_request:
+                self._note(fault, "kills ordered")
+                node.host.send(fault)
+            case FaultKind.KILL:
+                self._cluster.counts["kills"] += 1
+                self.kill(node)
+            case FaultKind.PAUSE if not node.is_paused:
+                self._note(fault, "stops")
+                self._cluster.hosts.signal(node, signal.SIGSTOP)
+            case FaultKind.HANG_STORE:
+                self._note(fault, "hangs", "cuts")
+                node.gate.hang(everywhere=True)
+            case FaultKind.HANG_ENDPOINT | FaultKind.LAG_ENDPOINT if node.gate.can_fail_over and not node.is_cut_off:
+                self._note(fault, "hangs")
+                node.gate.hang(everywhere=False, lags=fault.kind is FaultKind.LAG_ENDPOINT)
+            case FaultKind.CUT_STORE:
+                self._disconnect(node, fault, node.gate.refuse, "cuts")
+            case FaultKind.RESET:
+                self._disconnect(node, fault, node.gate.cut, "cuts")
+            case FaultKind.LOSE_REQUEST if node.turn.held is not None:
+                self._disconnect(node, fault, node.turn.held.refuse, "requests lost")
+            case FaultKind.LOSE_REPLY:
+                self._note(fault, "losses ordered")
+                self._lose_reply(node, fault.at_request or 1)
+            case FaultKind.DELAY_REPLY:
+                self._note(fault, "delays")
+                node.gate.order(ProxyFault.DELAY_REPLY, node.gate.is_ordered, seconds=fault.seconds)
+            case FaultKind.EXPIRE_LEASE if node.lease and self._cluster.protocol.expire(fault.kind, node.lease):
+                self._note(fault, "expiries")
+
+    def _disconnect(self, node: HandlerNode, fault: Fault, close_connection: Callable[[], object], count: str) -> None:
+        self._note(fault, count)
+        node.turn.forget()
+        close_connection()
+        self._cluster.wait_until_blocked(node)
+
+    def _lose_reply(self, node: HandlerNode, nth_write: int) -> None:
+        def counts(exchange: Exchange) -> bool:
+            return is_write(exchange) and node.gate.is_ordered(exchange)
+
+        if nth_write := nth_write - (node.turn.held is not None and counts(node.turn.held.exchange)):
+            node.gate.order(ProxyFault.DROP_REPLY, counts, nth=nth_write)
+        else:
+            node.turn.lose_reply()
+
+    def _restart_store(self, fault: Fault) -> None:
+        if fault.kind is FaultKind.STORE_RESTART:
+            self._server.restart()
+        else:
+            self._server.kill_leader()
+            for node in self._cluster.living:
+                node.gate.redirect(self._server.address)
+        self._note(fault, "restarts")
+        for node in self._cluster.living:
+            node.turn.watch(None)
+        self._cluster.hold_all()

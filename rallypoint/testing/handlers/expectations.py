@@ -1,0 +1,120 @@
+"""Works out what the manual lets a call do in a given situation. ``promises.py`` compares the calls with that."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from rallypoint.testing.cluster import NodeKind
+from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
+from rallypoint.testing.handlers.history import HandlerHistory
+from rallypoint.testing.handlers.margins import OLD_STORE_LASTS_S, QUICK_S, RETRY_S
+from rallypoint.testing.linearizability import Operation, find_unexplained
+from rallypoint.testing.schedule import Ending, Method
+
+GIVING_UP = ("RendezvousConnectionError", "RendezvousTimeoutError", "DistStoreError")
+JUDGED_APART = ("gather", "gather_with_dead_peer", "await_key")
+
+
+def may_give_up(history: HandlerHistory, end: on.Ended) -> bool:
+    """Return whether the call's limit is over. An ``add`` without a reply may also fail if etcd forgets its history."""
+    call = end.call
+    if call.method == "count_in_store":
+        is_unanswered = any(it.is_lost or it.is_held for it in history.of(on.Struck, end.node, call.time))
+        return is_unanswered and bool(history.of(on.HistoryForgotten, since=call.time))
+    is_exact = call.method == Method.JOIN or (call.method in QUESTIONS and end.node.is_ours)
+    return end.time >= call.deadline - (0 if is_exact else RETRY_S)
+
+
+def has_failed(history: HandlerHistory, end: on.Ended) -> bool:
+    """Return whether a call has raised, or ``shutdown`` has returned False, other than by giving up at its limit."""
+    is_refusal = end.call.method == Method.SHUTDOWN and end.outcome is False
+    if end.call.method in JUDGED_APART or not (end.error or is_refusal):
+        return False
+    return not ((is_refusal or end.error in GIVING_UP) and may_give_up(history, end))
+
+
+def must_rejoin(history: HandlerHistory, end: on.Ended) -> bool | None:
+    """Return whether a member's ``num_nodes_waiting`` must be positive or must be 0, or None if both are right."""
+    member, store = end.call.member, end.call.store
+    if end.call.method != Method.COUNT_WAITING or member is None or end.error:
+        return None
+    if end.node.is_cut_off:  # A node that has seen its run closed goes on saying so.
+        return None if history.closed_rounds else False
+    if store.status == CLOSED or member.round in history.closed_rounds:
+        return None
+    is_current, is_pytorchs = store.round == member.round, end.node.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND
+    if not is_current or (store.status == FINAL and store.live_members < member.world_size):
+        is_told_by_rank_0 = is_current and member.rank > 0 and history.protocol.only_rank_0_sees_losses
+        return None if is_told_by_rank_0 or is_pytorchs else True  # PyTorch's handler misses a broken round (D-K).
+    if is_pytorchs and member.world_size == history.job.max_nodes:  # It also counts the standbys of a full one (C-M).
+        return None
+    return False if store.status == FINAL and store.live_members == member.world_size and not store.waiting else None
+
+
+def must_close(history: HandlerHistory, call: on.Began) -> bool | None:
+    """Return whether a closing call must close the run or must leave it open, or None if both are right."""
+    node = call.node
+    if call.ending is Ending.SHUTDOWN_ON_ERROR and node.is_ours:
+        return False
+    if call.ending is Ending.SET_CLOSED or not node.is_ours:
+        return True
+    if call.member:  # A member decides, unless the job has gone on without it.
+        return node in call.whole.members if history.must_last(call.whole, despite=call) else None
+    last = history.last_departure(node, before=call)
+    may_come_back = last is not None and last.method == Method.LEAVE and not last.arguments
+    return None if call.method == "end_job" or may_come_back else last is None
+
+
+def possible_totals(history: HandlerHistory, end: on.Ended) -> list[int]:
+    """Return what an ``add`` of 1 may return. One that has raised or not ended may have taken effect, or not."""
+
+    def round_of(add: on.Ended) -> int:
+        joins = [it for it in history.of(on.Joined, add.node) if it.number == add.outcome[0] and it.time <= add.time]
+        return joins[-1].round if joins else int(add.outcome[0])
+
+    ends = [history.end_of(call) for call in history.calls("count_in_store")]
+    in_doubt, number = sum(add is None or bool(add.error) for add in ends), round_of(end)
+    adds = [add for add in ends if add and add.outcome and not add.error and round_of(add) == number]
+    gaps = (later.time - earlier.time for earlier, later in itertools.pairwise(adds))
+    if history.of(on.StateLost):  # Two rounds with one number share their keys.
+        return list(range(1, len(ends) + 1))
+    if number != end.store.round and max(gaps, default=0) > OLD_STORE_LASTS_S:
+        return list(range(1, len(adds) + in_doubt + 1))
+    taken = {add.outcome[1] for add in adds if add is not end}
+    least = 1 + max((add.outcome[1] for add in adds if add.time <= end.call.time), default=0)
+    return [total for total in range(least, len(adds) + in_doubt + 1) if total not in taken]
+
+
+def find_unexplained_extra_data(history: HandlerHistory) -> str:
+    """Return the first result that no order of the calls on the extra data explains, or an empty text."""
+    calls = history.calls("store_extra_data", "load_extra_data")
+    operations = [operation for call in calls for operation in _as_operations(call, history.end_of(call))]
+    for read, key in itertools.product(history.of(on.ExtraDataRead), {call.arguments[0] for call in calls}):
+        value, time = read.stored.get(key), read.time
+        operations.append(_read(key, value, time - 1e-9, time + 1e-9, f"etcd has had {value!r} for {key!r}"))
+    unexplained = find_unexplained(operations, None)
+    return unexplained.text if unexplained else ""
+
+
+def _as_operations(call: on.Began, end: on.Ended | None) -> Iterator[Operation]:
+    """A write that has not returned may take effect at any time. A load that times out has just found no value."""
+    key, ended_at = call.arguments[0], end.time if end and not end.error else None
+    if call.method == "store_extra_data":
+        yield Operation(call.time, ended_at, lambda state: [_with(state, *call.arguments)], text=str(end), key=key)
+    elif end and ended_at is not None and end.outcome is not None:
+        yield _read(key, end.outcome, call.time, ended_at, str(end))
+    elif end and ended_at is not None and not end.was_troubled:
+        yield _read(key, None, ended_at - QUICK_S, ended_at, str(end))
+
+
+def _with(state: frozenset[tuple[str, str]] | None, key: str, value: str) -> frozenset[tuple[str, str]]:
+    return frozenset({**dict(state or ()), key: value}.items())
+
+
+def _read(key: str, value: str | None, start: float, end: float, text: str) -> Operation:
+    def apply(state: frozenset[tuple[str, str]] | None) -> list[frozenset[tuple[str, str]] | None]:
+        return [state] if dict(state or ()).get(key) == value else []
+
+    return Operation(start, end, apply, is_read=True, text=text, key=key)

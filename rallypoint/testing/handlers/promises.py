@@ -1,0 +1,517 @@
+"""Everything that the property test demands of bare handlers.
+
+A promise is a function of the history and of its latest event. It is called for each event of the type that its second
+argument names, and yields its demands: whether each is met, and what was expected. Its decorator gives the invariant
+under which a violation is reported, and its clauses in spec/clauses.toml. No promise calls the model, except through
+``Compared``, so they also find a bug that the model and the live code share.
+
+``events.py`` explains the events, and ``margins.py`` the margins of the time limits. ``judge.py`` has the only two
+exceptions, which both concern nodes that run PyTorch's handler.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeAlias, get_type_hints
+
+from rallypoint.testing.cluster import FaultKind, NodeKind
+from rallypoint.testing.gates.faults import MAX_BURST, MAX_REQUESTS_PER_S
+from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, QUESTIONS
+from rallypoint.testing.handlers.expectations import (
+    find_unexplained_extra_data,
+    has_failed,
+    may_give_up,
+    must_close,
+    must_rejoin,
+    possible_totals,
+)
+from rallypoint.testing.handlers.history import HandlerHistory as History
+from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, JOIN_TIMEOUT_S, QUICK_S, RETRY_S
+from rallypoint.testing.schedule import Ending, Method
+
+Demands: TypeAlias = Iterator[tuple[object, str]]
+Check: TypeAlias = Callable[[History, Any], Demands]
+
+
+class HandlerPromise(NamedTuple):
+    invariant: str
+    clauses: list[str]
+    about: type[on.Event]
+    check: Check
+    corrupts: bool
+    """Whether a node of PyTorch that breaks it spoils its round for the other nodes."""
+
+
+PROMISES: list[HandlerPromise] = []
+
+
+def promise(invariant: str, clauses: str, *, corrupts: bool = False) -> Callable[[Check], Check]:
+    def add(check: Check) -> Check:
+        _, about, _ = get_type_hints(check).values()
+        PROMISES.append(HandlerPromise(invariant, clauses.split(), about, check, corrupts))
+        return check
+
+    return add
+
+
+# --- ranks, world sizes and addresses -----------------------------------------------------------------------------
+
+
+@promise("WorldBounds", "H-WORLD V-RANKS D-ROUND", corrupts=True)
+def the_world_size_is_the_size_of_the_round(history: History, join: on.Joined) -> Demands:
+    """A world size is the number of the round's nodes in the store."""
+    if sizes := history.sizes_of(join.round):  # A round that PyTorch's node completes may shrink before ours reads it.
+        yield join.world_size in (sizes if join.node.is_ours else sizes[:1]), f"the world size {sizes[0]}"
+
+
+@promise("WorldBounds", "H-BOUNDS V-BOUNDS D-ROUND")
+def a_round_has_between_min_and_max_nodes(history: History, join: on.Joined) -> Demands:
+    """It lies between MIN and MAX, and a first round that is not full waits for its last call."""
+    job, last_call_s = history.job, float(history.job.conf.get("last_call_timeout", 0))
+    yield job.min_nodes <= join.world_size <= job.max_nodes, f"a world size of {job.min_nodes} to {job.max_nodes}"
+    if len(history.of(on.Joined)) == 1 and join.world_size < job.max_nodes:
+        waited_s = join.time - history.calls(Method.JOIN)[: job.min_nodes][-1].time
+        yield waited_s >= last_call_s, f"a last call of {last_call_s:g} s, but {join} after {waited_s:.2f} s"
+
+
+@promise("RanksDense", "H-RANKS V-RANKS D-ROUND")
+def a_rank_is_below_the_world_size(history: History, join: on.Joined) -> Demands:
+    """Every rank lies below the world size."""
+    yield 0 <= join.rank < join.world_size, f"a rank from 0 to {join.world_size - 1}"
+
+
+@promise("RankUnique", "H-RANKS V-RANKS D-ROUND")
+def no_rank_is_given_twice(history: History, join: on.Joined) -> Demands:
+    """No two members of a round have the same rank."""
+    for other in history.joins_of(join.round)[:-1]:
+        yield other.rank != join.rank, f"unique ranks, but {join}, and so has node {other.node.name}"
+
+
+@promise("WorldAgree", "H-WORLD V-RANKS D-ROUND")
+def a_round_has_one_world_size(history: History, join: on.Joined) -> Demands:
+    """The members of a round have the same world size."""
+    for other in history.joins_of(join.round)[:-1]:
+        yield other.world_size == join.world_size, f"one world size, but {join}, and {other}"
+
+
+@promise("OneAddress", "H-ADDRESS V-ADDRESS D-ADDRESS")
+def all_members_get_the_address_of_rank_0(history: History, join: on.Joined) -> Demands:
+    """The members of a round get the same master address, which is that of their rank 0."""
+    joins = history.joins_of(join.round)
+    for other in joins[:-1]:
+        yield (other.host, other.port) == (join.host, join.port), f"one address, but {join}, and {other}"
+    for first in (it for it in joins if it.rank == 0 and len(joins) == join.world_size):
+        yield first.host == first.node.host.address, f"the address {first.node.host.address} of rank 0, but {first}"
+
+
+@promise("VersionNeverReused", "H-NEW-NUMBER V-ONE-LIVE")
+def rounds_count_up(history: History, join: on.Joined) -> Demands:
+    """A node's rounds count up, until the run is closed or the store loses it."""
+    *earlier, _ = history.of(on.Joined, join.node)
+    if earlier and join.node.is_ours and not (history.of(on.StateLost) or history.closed_rounds):
+        yield join.round > earlier[-1].round, f"a later round than {earlier[-1].round}"
+
+
+# --- the workers, and the store of a round ------------------------------------------------------------------------
+
+
+@promise("Group", "H-MEET N-GROUP")
+def the_workers_form_one_group(history: History, group: on.Gathered) -> Demands:
+    """The workers of a complete round reach rank 0 at the master address, and gather each of their ranks once."""
+    nodes, workers = len(group.results), len(group.results) * history.job.workers
+    for end in group.results:
+        rows = [[end.call.member and end.call.member.number, rank, workers] for rank in range(workers)]
+        expected = {"rows": rows, "sum": nodes * (nodes + 1) // 2}
+        yield end.outcome == expected, f"each [round, rank, world size] and the sum of rank + 1, {expected}, but {end}"
+
+
+@promise("Group", "H-STORE S-ONCE S-WAKE")
+def a_round_has_a_store_of_its_own(history: History, end: on.Ended) -> Demands:
+    """Its nodes share one store, also when the round is over, and no other round sees its keys."""
+    if end.call.method in ("count_in_store", "set_key"):
+        yield not has_failed(history, end), "the store to work"
+    if end.call.method == "count_in_store" and end.outcome and not end.error:
+        totals = possible_totals(history, end)
+        yield end.outcome[1] in totals, f"a total of {' or '.join(map(str, totals))} beside the round's number"
+    if end.call.method == "await_key" and not end.error:
+        yield (
+            any(it.arguments == end.call.arguments[:1] for it in history.calls("set_key")),
+            "a key that nobody has set",
+        )
+
+
+@promise("Group", "H-EXTRA")
+def extra_data_is_linearizable(history: History, read: on.ExtraDataRead) -> Demands:
+    """Some order of the calls explains what ``load_extra_data`` has returned."""
+    unexplained = find_unexplained_extra_data(history)
+    yield not unexplained, f"some order of the calls on the extra data, but none explains that {unexplained}"
+
+
+# --- what members are told ----------------------------------------------------------------------------------------
+
+
+@promise("Told", "H-TOLD H-ONE-LIVE V-TOLD V-ONE-LIVE D-LOSS")
+def a_member_is_told_that_its_round_is_over(history: History, poll: on.Polled) -> Demands:
+    """``num_nodes_waiting`` is positive once the member's round is broken or replaced."""
+    if must_rejoin(history, poll):
+        yield poll.outcome > 0, "at least 1, as the node's round is over or has lost a member"
+
+
+@promise("Told", "H-WAITING")
+def each_question_reads_etcd(history: History, end: on.Ended) -> Demands:
+    """On ``rallypoint-etcd``, the very next call says so."""
+    if end.node.is_ours and end.is_quick and not history.protocol.answer_lag_s and end.store == end.call.store:
+        yield from a_member_is_told_that_its_round_is_over(history, end)
+
+
+@promise("EventuallyTold", "H-TOLD V-TOLD D-HEARTBEATS")
+def a_loss_is_noticed_in_time(history: History, poll: on.PolledAfterLoss) -> Demands:
+    """Members learn of a silent member when the heartbeat timeout is over."""
+    yield not poll.error and poll.outcome > 0, "the node to know by now that a member is lost"
+
+
+@promise("EventuallyTold", "H-TOLD V-TOLD")
+def a_waiting_node_is_noticed(history: History, poll: on.PolledWhileIdle) -> Demands:
+    """They learn of each waiting node that their round has room for."""
+    waiting = sum(node.call == Method.JOIN for node in history.living)
+    if (least := min(waiting, history.job.max_nodes - len(poll.call.whole.members))) and not poll.error:
+        yield poll.outcome >= least, f"at least {least}"
+
+
+@promise("CountMatchesWaiters", "H-WAITING V-TOLD D-RESTARTS")
+def only_waiting_nodes_are_counted(history: History, poll: on.PolledWhileIdle) -> Demands:
+    """Each waiting node is counted once, while it lives. Our members of a full round count none."""
+    most = sum(node.call == Method.JOIN for node in history.living)
+    if any(node.kind is not poll.node.kind for node in history.nodes.values()):  # PyTorch's dead nodes stay (L-B).
+        most = max(most, poll.store.waiting)
+    if poll.node.is_ours and poll.call.member and len(poll.call.whole.members) == history.job.max_nodes:
+        most = 0
+    yield poll.error or poll.outcome <= most, f"at most {most}"
+
+
+@promise("ToldForNothing", "H-WAITING V-TOLD D-RESTARTS")
+def no_member_is_told_without_a_reason(history: History, poll: on.Polled) -> Demands:
+    """``num_nodes_waiting`` is 0 while nothing has changed, or without a store."""
+    if must_rejoin(history, poll) is False:
+        yield poll.outcome == 0, "0, as the node is cut off" if poll.node.is_cut_off else "0"
+    elif poll.call.method == Method.COUNT_WAITING and not poll.error:
+        yield 0 <= poll.outcome <= len(history.calls(Method.JOIN)), "no more nodes than have ever joined"
+
+
+@promise("ToldForNothing", "H-LASTS H-LEASES V-LEASES D-HEARTBEATS")
+def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
+    """A whole round outlasts any idle time, and any interruption that the heartbeat timeout allows."""
+    store, members = history.store, watch.members
+    is_same = (
+        store.status == FINAL and history.members_of(store.round) == members and store.live_members == len(members)
+    )
+    yield is_same, f"a round of {len(members)} nodes to outlast {watch.trial}, but the run is {store}"
+    for node in watch.waiting:
+        yield node.call, f"node {node.name} to go on waiting, but {node.last}"
+
+
+@promise("ToldForNothing", "S-TIME D-WAITS")
+def a_wait_for_a_key_lasts_while_its_round_does(history: History, end: on.Ended) -> Demands:
+    """So does a worker's wait for a key, up to its timeout."""
+    if end.call.method == "await_key" and end.error and end.node in end.call.whole.members:
+        stores = {change.store[:3] for change in history.of(on.Changed, since=end.call.time)}
+        if stores <= {end.call.store[:3]} and history.whole_round().members == end.call.whole.members:
+            yield end.time >= end.call.deadline - RETRY_S / 2, "the wait to last until its timeout"
+
+
+# --- closing a run ------------------------------------------------------------------------------------------------
+
+
+@promise("ClosingCloses", "H-CLOSED H-SHUTDOWN V-CLOSE D-CLOSE")
+def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> Demands:
+    """``set_closed``, ``shutdown`` and ``end_job`` close the run if their node may do so, and say whether they have."""
+    how, is_closed = end.call.ending, end.store.status == CLOSED
+    if how and not (end.node.is_cut_off and end.error):
+        yield not has_failed(history, end), "the call to succeed"
+    if not how or end.error or end.call.store.status == CLOSED:
+        return
+    must, is_alone = must_close(history, end.call), history.closers() == [end.call]
+    if end.outcome is False:
+        yield (end.was_troubled and not end.is_quick) or not (must or (is_closed and is_alone)), "True"
+    elif must or end.call.method == "end_job":
+        yield is_closed, "the run to be closed"
+        has_failure = how in (Ending.FAILED, Ending.SHUTDOWN_ON_FAILURE) and end.node.is_ours and end.call.member
+        if has_failure and must and (is_alone or history.protocol.failure_replaces_outcome):
+            yield end.store.outcome == "failed", f"the outcome 'failed', and not {end.store.outcome!r}"
+
+
+@promise("ClosingCloses", "H-SHUTDOWN V-CLOSE D-CLOSE")
+def nothing_else_closes_the_run(history: History, change: on.Changed) -> Demands:
+    """Nothing else closes it: no ``leave``, no timeout, and no node that the job has gone on without."""
+    if change.store.status == CLOSED != change.before.status:
+        closers = history.closers()
+        callers = " and ".join(map(str, closers)) or "no call that may close it"
+        yield any(must_close(history, it) is not False for it in closers), f"the run to stay open after {callers}"
+
+
+@promise("ClosedIsFinal", "H-CLOSED V-CLOSE D-CLOSE")
+def a_closed_run_stays_as_it_is(history: History, change: on.Changed) -> Demands:
+    """A run stays closed for ``closed_ttl``, with an outcome that a node has declared. Only a failure replaces it."""
+    before, store, protocol = change.before, change.store, history.protocol
+    if CLOSED not in (before.status, store.status) or not (closers := history.closers()):
+        return
+    if store.status == CLOSED:
+        declared = {"failed" if it.ending is Ending.SHUTDOWN_ON_FAILURE else it.ending for it in closers}
+        has_plain_closer = any(call.method != "end_job" for call in closers)
+        yield store.outcome in [*declared] if store.outcome else has_plain_closer, f"no outcome {store.outcome!r}"
+    if store.status == CLOSED == before.status and not (
+        protocol.failure_replaces_outcome and store.outcome == "failed"
+    ):
+        yield store.outcome == before.outcome, f"the outcome to stay {before.outcome!r}, but it is {store.outcome!r}"
+    if store.status != CLOSED and not history.of(on.StateLost, since=closers[0].time):
+        yield change.time >= closers[0].time + protocol.closed_for_s - EARLY_EXPIRY_S, "the run to stay closed"
+
+
+@promise("ClosedIsFinal", "H-CLOSED V-CLOSE D-CLOSE")
+def a_join_is_refused_exactly_if_the_run_is_closed(history: History, end: on.Ended) -> Demands:
+    """``next_rendezvous`` admits nobody to a closed run, and refuses nobody from an open one."""
+    if end.call.method == Method.JOIN and not end.error:
+        yield end.call.time <= history.closed_at, "the closed run to admit nobody"
+    if end.error == "JobSucceededError":
+        yield any(it.ending is Ending.SUCCEEDED for it in history.closers()), "no success that no node has declared"
+    if end.error == "RendezvousClosedError" and not history.has_left_for_good(end.node):
+        yield history.closers(), "the run to be open, as nobody has closed it"
+
+
+@promise("ClosedIsTold", "H-IS-CLOSED H-SHUTDOWN")
+def no_call_hides_that_the_run_is_closed(history: History, end: on.Ended) -> Demands:
+    """``is_closed`` is true once the run is closed, and a join after a success raises ``JobSucceededError``."""
+    if end.call.method == Method.IS_CLOSED and end.outcome is True:
+        yield history.closed_rounds, "False"
+    elif end.call.method == Method.IS_CLOSED and end.node.is_ours and end.is_quick and not end.node.is_cut_off:
+        yield end.call.time < history.closed_at + history.protocol.closing_lag_s, "True"
+    elif end.error == "RendezvousClosedError" and end.node.is_ours and not history.has_left_for_good(end.node):
+        has_succeeded = end.store.status == CLOSED and {it.ending for it in history.closers()} == {Ending.SUCCEEDED}
+        yield not has_succeeded, "JobSucceededError after the job's success"
+
+
+@promise("ClosedIsTold", "H-IS-CLOSED H-SHUTDOWN V-CLOSE D-CLOSE")
+def members_learn_how_the_run_has_ended(history: History, poll: on.Polled) -> Demands:
+    """The members of a closed run must stop if the job has failed, and may otherwise finish their work."""
+    is_closed, member = poll.store.status == CLOSED, poll.call.member
+    if poll.call.method == Method.IS_CLOSED and not poll.error:
+        yield poll.outcome == is_closed, str(is_closed)
+    elif is_closed and member and member.round == poll.store.round and poll.node.is_ours and not poll.error:
+        for closer in history.closers()[:1]:
+            if poll.node in closer.whole.members and history.must_last(closer.whole, despite=closer):
+                yield poll.outcome == (poll.store.outcome == "failed"), "1 exactly if the job has failed"
+
+
+@promise("ClosedExpires", "H-CLOSED V-CLOSE")
+def the_id_of_a_closed_run_gets_free(history: History, aged: on.Aged) -> Demands:
+    """After ``closed_ttl``, the run id is free again."""
+    if aged.before.status == CLOSED:
+        yield aged.store.status != CLOSED, f"the run id to be free after {aged.ttl_s:g} s, but it is still closed"
+
+
+# --- errors and time limits ---------------------------------------------------------------------------------------
+
+
+@promise("BoundedCalls", "H-TIME-LIMIT H-ERRORS")
+def no_call_gives_up_early(history: History, end: on.Ended) -> Demands:
+    """No call times out, or gives up during an outage, before its limit. The error names that limit."""
+    limit_s = end.call.deadline - end.call.time
+    is_in_outage = end.node.is_cut_off and end.node.kind is not NodeKind.PYTORCH_HANDLER
+    if end.error == "RendezvousTimeoutError" or (end.error == "RendezvousConnectionError" and is_in_outage):
+        yield not has_failed(history, end), "the call not to give up yet"
+    stated = end.error and end.call.method == Method.JOIN and re.search(r"timed out after ([\d.]+) s", end.outcome.text)
+    if stated and may_give_up(history, end) and limit_s < JOIN_TIMEOUT_S - 1:
+        yield math.isclose(float(stated[1]), limit_s, abs_tol=0.01), f"an error that names {limit_s:g} s"
+
+
+@promise("BoundedCalls", "H-TIME-LIMIT S-WAKE D-WAITS")
+def every_call_ends_in_time(history: History, wait: on.Awaited) -> Demands:
+    """Every call ends by its limit and a margin. A wait for a key ends when the key is set or its round is replaced."""
+    end, limit_s = history.end_of(wait.call), wait.due_at - wait.call.time
+    is_in_time = end.time <= wait.due_at if end else not wait.node.is_alive
+    yield is_in_time, f"{wait.call} to end within {limit_s:.1f} s, but {end or wait.node}"
+
+
+@promise("BoundedCalls", "H-IS-CLOSED H-ERRORS B-ERRORS")
+def only_a_long_outage_is_an_error(history: History, poll: on.PolledDuringOutage) -> Demands:
+    """A call outlasts an outage that is shorter than its limit, and raises at the limit of a longer one."""
+    expected = "RendezvousConnectionError" if poll.node.is_cut_off else ""
+    yield poll.error == expected, expected or "the call to outlast a brief outage"
+
+
+@promise("BoundedCalls", "H-NO-GHOSTS")
+def a_forming_round_lasts_for_its_ttl(history: History, aged: on.Aged) -> Demands:
+    """A forming round outlasts a pause of all nodes until ``setup_ttl``, ``joinable_ttl`` or ``frozen_ttl``."""
+    if aged.before.status != CLOSED:
+        is_right = aged.store.status == ABSENT if aged.is_due else aged.store.text == aged.before.text
+        yield is_right, f"a run that is {aged.before} to expire after {aged.ttl_s:g} s, but it is {aged.store}"
+
+
+@promise("BoundedCalls", "S-COST")
+def no_node_floods_the_store(history: History, passed: on.TimePassed) -> Demands:
+    """No node sends more than 30 requests a second, after a burst of 100."""
+    sent = f"{passed.node}, and has sent {passed.requests} within {passed.seconds:.1f} s"
+    yield passed.requests <= MAX_BURST + MAX_REQUESTS_PER_S * passed.seconds, f"pauses between requests, but {sent}"
+
+
+@promise("OnlyDocumented", "H-ERRORS H-NAMES")
+def a_call_raises_only_what_is_documented(history: History, end: on.Ended) -> Demands:
+    """A call raises only a ``RendezvousError``, a question raises nothing, and a getter is right."""
+    if has_failed(history, end):
+        is_question = end.call.method in QUESTIONS and end.node.is_ours
+        yield end.outcome.is_documented and not is_question, "an answer" if is_question else "a RendezvousError at most"
+    elif end.call.method == "describe" and not end.error:
+        backend = history.job.backend if end.node.is_ours else history.job.backend.removeprefix("rallypoint-")
+        expected = backend, history.protocol.run_id, False
+        yield end.outcome == expected, f"{expected} from get_backend, get_run_id and use_agent_store"
+
+
+@promise("OnlyDocumented", "H-ERRORS")
+def no_call_ends_its_process(history: History, death: on.Exited) -> Demands:
+    """No process ends unless the test kills it."""
+    yield (
+        FaultKind.KILL in death.node.faults,
+        f"the process to live on, but {death.node} with code {death.code}\n{death.output}",
+    )
+
+
+@promise("NoFatalRace", "H-RACES V-ONCE B-ERRORS")
+def a_call_survives_races_and_passing_faults(history: History, end: on.Ended) -> Demands:
+    """No order of requests, and no fault that passes, makes a call fail."""
+    fatal = ["RendezvousError", "RendezvousStateError"]
+    if end.node.is_ours or (end.node.kind is not NodeKind.PYTORCH_HANDLER and history.has_handler(end.node)):
+        fatal.append("RendezvousConnectionError")  # PyTorch's handler retries nothing, and neither does create_backend.
+    yield end.error not in fatal or not has_failed(history, end), "the call to survive races and passing faults"
+
+
+# --- progress -----------------------------------------------------------------------------------------------------
+
+
+@promise("EventuallyFinal", "H-MEETS V-PROGRESS H-LEASES")
+def the_job_recovers(history: History, settled: on.Settled) -> Demands:
+    """After the faults, the living nodes complete a round and renew their leases. In a closed run, all calls end."""
+    store, nodes = history.store, settled.nodes
+    members, goal = history.members_of(store.round), "the job to recover, but"
+    if store.status == CLOSED:  # PyTorch's handler cannot notice that while it awaits the address of rank 0.
+        yield not any(it.call and (it.is_ours or not it.turn.long_poll) for it in nodes), f"{goal} a call has not ended"
+        return
+    yield store.status == FINAL and members, f"{goal} no round is final and has members"
+    yield store.round in history.gathered_rounds, f"{goal} the members have not formed a group"
+    is_whole = len(members) == store.live_members == len(history.joins_of(store.round))
+    yield is_whole, f"{goal} {len(members)} members live, and {store.live_members} have their leases"
+    if float(history.protocol.conf["last_call_timeout"]):  # Without one, MIN nodes can leave the others out forever.
+        yield len(members) >= min(len(nodes), history.job.max_nodes), f"{goal} only {len(members)} nodes are members"
+    if settled.had_time_to_renew:
+        yield all(node.has_renewed for node in members if node.is_ours), f"{goal} a lease is not renewed"
+
+
+@promise("EventuallyFinal", "H-REJOIN V-PROGRESS")
+def nodes_that_arrive_together_meet(history: History, meeting: on.MeetingEnded) -> Demands:
+    """Nodes that arrive within one last call join the same round, as far as it has room."""
+    job, arrived, members = history.job, len(meeting.nodes), sum(bool(node.member) for node in meeting.nodes)
+    size = min(arrived, job.max_nodes) if arrived >= job.min_nodes else 0
+    yield members == size, f"{size} of {arrived} nodes to become members, but {members} have"
+
+
+@promise("BoundedCalls", "H-REJOIN D-RESTARTS")
+def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.MeetingEnded) -> Demands:
+    """A round begins when MAX nodes have joined, or ``last_call_timeout`` after MIN have, and not before."""
+    job, protocol, arrivals = history.job, history.protocol, [node.join.time for node in meeting.nodes if node.join]
+    last_call_s = float({**protocol.conf, **meeting.node.options}["last_call_timeout"])
+    for join in (node.member for node in meeting.nodes if node.member):
+        late_s = join.time - min([arrivals[job.min_nodes - 1] + last_call_s, *arrivals[job.max_nodes - 1 :]])
+        yield 0 <= late_s <= protocol.forming_s, f"a last call of {last_call_s:g} s, but {join}, {late_s:+.1f} s off"
+    if any(node.member for node in meeting.nodes) and not protocol.standby_times_out:
+        for node in meeting.nodes:
+            yield node.member or node.call, f"a standby to wait beyond its join_timeout, but {node.last}"
+
+
+# --- leases -------------------------------------------------------------------------------------------------------
+
+
+@promise("LeavingLeaves", "H-CLEAN H-SHUTDOWN V-PROGRESS")
+def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> Demands:
+    """A node that leaves gets no rank, and removes its lease, unless it has had to give up on the store."""
+    node, writes = left.node, history.of(on.Wrote, left.node, left.since)
+    yield not (node.member or node.call == Method.JOIN), f"the node to have left, but {node}"
+    if left.time - left.since < QUICK_S and not any(write.is_late for write in writes):
+        yield not left.has_lease, f"node {node.name} to remove its lease, but the store still has {node.lease}"
+
+
+@promise("LeavingLeaves", "H-CLEAN V-PROGRESS")
+def a_node_that_has_left_renews_nothing(history: History, read: on.LeaseRead) -> Demands:
+    """Even then, the lease ends with its TTL."""
+    if read.node.is_ours and read.node.is_alive and not (read.node.member or read.node.call):
+        yield (
+            not read.has_lease,
+            f"the lease of node {read.node.name} to end after it left, but {read.node.lease} lives",
+        )
+
+
+# --- PyTorch's handler on etcd's v2 API leaves no trace for the model, so these check the writes themselves -------
+
+
+@promise("LeaseKept", "H-LEASES")
+def a_member_of_pytorch_keeps_its_lease(history: History, read: on.LeaseRead) -> Demands:
+    """A PyTorch member that reaches etcd keeps its lease."""
+    node, is_member = read.node, read.node in history.members_of(history.store.round)
+    if history.protocol.has_documents and is_member and not (node.is_ours or history.was_away(node)):
+        yield read.has_lease, f"node {node.name} to keep its lease while it reaches etcd, but {node.lease} is gone"
+
+
+@promise("VersionNeverReused", "H-NEW-NUMBER", corrupts=True)
+def no_number_is_published_twice(history: History, write: on.Wrote) -> Demands:
+    """No round's number is published twice."""
+    if write.purpose == "publish":
+        yield all(it.round != write.round for it in history.state_writes("publish")[:-1]), "a new number for each round"
+
+
+@promise("JoinOnce", "H-ONCE", corrupts=True)
+def no_node_has_two_places(history: History, write: on.Wrote) -> Demands:
+    """No node has two places in a round."""
+    if write.purpose == "join" and write.node.is_ours:  # Our leader admits others, and records whose each place is.
+        owners = write.document.get("owners", {}).values()
+        yield len(set(owners)) == len(owners), "one place for each node"
+    elif write.purpose == "join" and write.node.join:
+        joins = [it for it in history.of(on.Wrote, write.node, write.node.join.time) if it.purpose == "join"]
+        yield sum(it.round == write.round for it in joins) == 1, f"the node to join round {write.round} once"
+
+
+@promise("FinalAllConfirmed", "H-CONFIRMED", corrupts=True)
+def a_final_round_is_confirmed_by_all(history: History, write: on.Wrote) -> Demands:
+    """A round is final only when all participants have confirmed."""
+    if write.document.get("status") == FINAL and write.purpose != "announce":
+        size = len(write.document["participants"])
+        yield len(set(write.document["keep_alives"])) == size, f"{size} different nodes to confirm a final round"
+
+
+@promise("CountMatchesWaiters", "H-ONCE")
+def a_node_announces_itself_once(history: History, write: on.Wrote) -> Demands:
+    """A PyTorch node adds itself to the count once."""
+    if write.purpose == "announce" and write.round is not None and not write.node.is_ours:
+        waiters = {it.node for it in history.state_writes("announce", write.round)}
+        expected = f"node {write.node.name} to be counted as waiting once, but round {write.round} counts it again"
+        yield int(write.document["num_workers_waiting"]) <= len(waiters), expected
+
+
+@promise("CountMatchesWaiters", "H-NO-GHOSTS")
+def a_dead_node_does_not_wait(history: History, read: on.LeaseRead) -> Demands:
+    """It leaves the count when it dies."""
+    store = history.store
+    if store.status == FINAL and not read.node.is_alive and not read.node.is_ours:
+        waiters = {write.node for write in history.state_writes("announce", store.round)}
+        if read.node in waiters and not any(node.is_ours for node in waiters):
+            is_right = store.waiting <= sum(node.is_alive for node in waiters)
+            yield is_right, f"the dead node {read.node.name} not to count as waiting, but the run is {store}"
+
+
+# --- the model ----------------------------------------------------------------------------------------------------
+
+
+@promise("Model", "T-MODEL V-STORE B-SET")
+def the_live_code_follows_the_model(history: History, compared: on.Compared) -> Demands:
+    """The model accepts every request and reply, and returns the same ranks."""
+    yield not compared.deviation, compared.deviation.removeprefix("expected ")
