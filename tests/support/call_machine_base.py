@@ -7,6 +7,8 @@ judged until the end: then the faults stop, all late requests arrive, and the hi
 import math
 import sys
 from contextlib import closing, contextmanager
+from functools import partial
+from random import Random
 
 from call_history import OBSERVER, RECOVERY_S, RecordedCall
 from call_promises import MAX_SLACK_S, check_promises
@@ -31,40 +33,40 @@ NEW_CLIENT = "new"
 """Stands for a process that makes only one call."""
 LONGEST_CALL_S = 2400
 """Each call that writes has ended after this time."""
-FAULT_WEIGHTS = {
-    (Fate.PASSES, 0): (4, 12, 0),
-    **{(fate, 0): (4, 6, 2) for fate in (Fate.LOST, Fate.REPLY_LOST)},
-    (Fate.HISTORY_FORGOTTEN, 0): (1, 1, 1),
-    **{(Fate.HELD, steps): (4 // steps, 6 // steps, 8 // steps) for steps in (1, 2, 4)},
-    **{(Fate.LATE, requests): (0, 3, 0) for requests in (1, 2, 3, 5, 10, 30)},
-    **{(Fate.MEMBER_HANGS, seconds): (1, 1, 1) for seconds in (7, 40)},
-    (Fate.MEMBER_LAGS, 7): (1, 1, 1),
-}
-"""How often each is drawn for any request, a write and a watch. Most can go wrong at a write, and before a watch."""
 WEIGHTS = {
-    RequestFault(target, *fate_and_amount): weight
-    for fate_and_amount, weights in FAULT_WEIGHTS.items()
+    RequestFault(target, fate, amount): weight
+    for (fate, amount), weights in {
+        (Fate.PASSES, 0): (4, 8, 0),
+        (Fate.LOST, 0): (4, 6, 2),
+        (Fate.REPLY_LOST, 0): (6, 16, 2),
+        (Fate.HISTORY_FORGOTTEN, 0): (1, 1, 1),
+        **{(Fate.HELD, steps): (4 // steps, 6 // steps, 8 // steps) for steps in (1, 2, 4)},
+        **{(Fate.LATE, requests): (0, 3, 0) for requests in (1, 2, 3, 5, 10, 30)},
+        **dict.fromkeys([(Fate.MEMBER_HANGS, 7), (Fate.MEMBER_HANGS, 40), (Fate.MEMBER_LAGS, 7)], (0.5, 0.5, 1)),
+    }.items()
     for target, weight in zip((Target.NEXT, Target.WRITE, Target.WATCH), weights, strict=True)
 }
+"""How often each fault is drawn for any request, a write and a watch. Most can go wrong at a write."""
 FAULTS = {str(fault): fault for fault in WEIGHTS}
 """The faults that a story can name, by their texts."""
+TURNS = [[]] * 5 + [[f"next: held for {steps}"] for steps in ("1 step", "1 step", "2 steps", "4 steps")]
+TURNS.append(["next: held for 1 step", "next: history forgotten"])
+"""What follows a fault. Half of them give other calls a turn before the caller can react."""
 
 
-def _faults_at(*targets):
-    """Draw up to four faults, from any request on. Half of them give other calls a turn before the caller can react."""
-    texts = [str(fault) for fault, weight in WEIGHTS.items() if fault.target in targets for _ in range(weight)]
-    holds = [(str(RequestFault(Target.NEXT, Fate.HELD, steps)),) for steps in (1, 1, 2, 4)]
-    turns = st.sampled_from([()] * 5 + holds + [(*holds[0], "next: history forgotten")])
-    pairs = st.lists(st.tuples(st.sampled_from(texts), turns), max_size=4)
-    faults = pairs.map(lambda drawn: [text for first, turn in drawn for text in (first, *turn)])
-    passes = st.sampled_from([0, 0, 0, 0, 1, 1, 2, 3]).map(lambda count: ["next: passes"] * count)
-    return st.builds(lambda before, drawn: before + drawn if drawn else [], passes, faults)
+def _draw_faults(first_targets, later_targets, seed):
+    """Return up to four faults, from any request on. One whose request never comes keeps the later ones waiting."""
+    random, texts = Random(seed), []
+    for index in range(random.choice([0, 0, 0, 1, 1, 1, 2, 3, 4])):
+        faults = [fault for fault in WEIGHTS if fault.target in (later_targets if index else first_targets)]
+        texts += [*map(str, random.choices(faults, [WEIGHTS[fault] for fault in faults])), *random.choice(TURNS)]
+    return ["next: passes"] * random.choice([0, 0, 0, 0, 0, 1, 1, 2, 3]) + texts if texts else []
 
 
+SEEDS = st.binary(min_size=4, max_size=4)  # Hypothesis needs longer to draw each fault than the simulator to inject it.
+ANY_FAULTS = SEEDS.map(partial(_draw_faults, {Target.NEXT, Target.WRITE}, set(Target)))
+READ_FAULTS = SEEDS.map(partial(_draw_faults, *[{Target.NEXT, Target.WATCH}] * 2))
 ANY_CLIENT = st.sampled_from([*CLIENTS, NEW_CLIENT, NEW_CLIENT])
-ANY_FAULTS = _faults_at(Target.NEXT, Target.WRITE, Target.WATCH)
-READ_FAULTS = _faults_at(Target.NEXT, Target.WATCH)
-"""For a call that does not write. A fault that waits for a write would keep the later ones from striking."""
 SECONDS = st.sampled_from([0.3, 2, 7, 40, 400])
 
 
@@ -92,7 +94,7 @@ class CallMachine(RuleBasedStateMachine):
         members=st.sampled_from([1, 3]),
         is_old=st.booleans(),
         has_leftovers=st.booleans(),
-        losses=st.sampled_from(["reset", "any", "any", "any", "silence"]),
+        losses=st.sampled_from(["reset", "error", "any", "any", "any", "silence"]),
         timeout=st.sampled_from([60, 300]),
         seed=st.integers(0, 9),
         pause_s=st.sampled_from([0, 0, 1.5]),

@@ -40,7 +40,7 @@ KEYS = st.builds(
 )
 KEY_LISTS = st.lists(KEYS, max_size=3, unique=True) | st.permutations(ALL_KEYS)  # Many keys can share one request.
 VALUES = st.sampled_from([b"1", b"2", b"1", b"2", b"-7", b"", b"\x00\xfb,\n"])
-WAIT_SECONDS = st.sampled_from([None, 0.1, 10, 1000] * 3 + [8000])
+WAIT_SECONDS = st.sampled_from([None, 0.1, 10, 10, 1000] * 6 + [8000])
 SKIPPED_HOURS = 2.1
 """Then each tombstone has expired."""
 STATES = st.sampled_from([b"x", b"y", b"z", b"", b"\x00\xfb\xff\n"])
