@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rallypoint.testing.handlers import judge, promises
+from rallypoint.testing.handlers import judge
 from rallypoint.testing.invariants.catalog import PROMISES_BY_TOPIC, REGRESSION_CHECKS_BY_TOPIC
 from rallypoint.testing.invariants.definition import Excuse, Promise, Promises
 from rallypoint.testing.invariants.history import simulated, simulated_to_its_end
@@ -84,7 +84,7 @@ def _define_for_handlers() -> Iterator[str]:
         f"Each has the exceptions {' and '.join(map(_link, judge.EXCUSES))}."
     )
     sentences = {
-        name: [it.check.__doc__ or "" for it in promises.PROMISES if it.invariant == name]
+        name: [it.check.__doc__ or "" for it in judge.PROMISES if it.invariant == name]
         for name in judge.HANDLER_INVARIANTS
     }
     yield "\n".join(f"* `{name}`: {' '.join(texts)}".replace("``", "`") for name, texts in sentences.items())

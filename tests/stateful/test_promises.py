@@ -17,10 +17,9 @@ from rallypoint.testing.handlers.etcd import Etcd
 from rallypoint.testing.handlers.events import CallError
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.history import HandlerHistory
-from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS, Judge
+from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS, PROMISES, Judge
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.promises import PROMISES
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.proxies.proxy import Exchange
 
@@ -339,8 +338,15 @@ class GivesUpWaitsEarly(EtcdRendezvousHandler):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("cluster", ["simulated", "real"])
-@pytest.mark.parametrize(("unchecked", "invariant"), [("", "OneAddress"), ("OneAddress", "Group.*ConnectionRefused")])
+@pytest.mark.parametrize(
+    ("cluster", "unchecked", "invariant"),
+    [
+        ("simulated", "", "OneAddress"),
+        ("simulated", "OneAddress", "Group.*ConnectionRefused"),
+        pytest.param("real", "", "OneAddress", marks=pytest.mark.slow),
+        ("real", "OneAddress", "Group.*ConnectionRefused"),
+    ],
+)
 def test_a_new_rank_0_that_publishes_the_address_of_the_old_one_is_found(cluster, unchecked, invariant):
     with closing(type("Planted", (EtcdMachine,), {"handler_class": KeepsTheMasterAddress})()) as state:
         state.run_begins((1, 2), 1, ROUND, cluster)

@@ -67,6 +67,13 @@ def must_close(history: HandlerHistory, call: on.Began) -> bool | None:
     return None if call.method == "end_job" or may_come_back else last is None
 
 
+def outcomes_of(call: on.Began) -> tuple[str, ...]:
+    """Return the outcomes with which a call may close the run. An empty text stands for none."""
+    if call.method == "end_job":
+        return call.arguments
+    return ("", "failed") if call.ending is Ending.SHUTDOWN_ON_FAILURE else ("",)
+
+
 def possible_totals(history: HandlerHistory, end: on.Ended) -> list[int]:
     """Return what an ``add`` of 1 may return. One that has raised or not ended may have taken effect, or not."""
 

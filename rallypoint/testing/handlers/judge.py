@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers import promises
+from rallypoint.testing.handlers.demands import HandlerPromise
 from rallypoint.testing.handlers.history import HandlerHistory
 from rallypoint.testing.handlers.known_defects import find_defects
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.promises import PROMISES, HandlerPromise
 from rallypoint.testing.invariants.definition import CHECKED, Ledger, Tally, excuse
 
+PROMISES = [each for each in vars(promises).values() if isinstance(each, HandlerPromise)]
 HANDLER_INVARIANTS = list(dict.fromkeys(promise.invariant for promise in PROMISES))
 AGREEMENTS = ("WorldBounds", "RanksDense", "RankUnique", "WorldAgree", "OneAddress")
 """If the members of a round break one of these, a member of ours is responsible, whoever has joined last."""
@@ -74,8 +76,8 @@ class Judge:
         return all(is_met for _, is_met, _ in self._demands(event))
 
     def stop_checking(self, *invariants: str) -> None:
-        for kind, promises in self._promises.items():
-            self._promises[kind] = [each for each in promises if each.invariant not in invariants]
+        for kind, checked in self._promises.items():
+            self._promises[kind] = [each for each in checked if each.invariant not in invariants]
 
     def _demands(self, event: on.Event) -> Iterator[tuple[HandlerPromise, object, str]]:
         for promise in self._promises[type(event)]:

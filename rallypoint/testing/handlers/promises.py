@@ -5,57 +5,25 @@ argument names, and yields its demands: whether each is met, and what was expect
 under which a violation is reported, and its clauses in spec/clauses.toml. No promise calls the model, except through
 ``Compared``, so they also find a bug that the model and the live code share.
 
-``events.py`` explains the events, and ``margins.py`` the margins of the time limits. ``judge.py`` has the only two
-exceptions, which both concern nodes that run PyTorch's handler.
+``events.py`` explains the events, ``expectations.py`` the cases of the manual, and ``margins.py`` its time limits.
+``judge.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
+are in tests/support/call_promises.py.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeAlias, get_type_hints
 
 from rallypoint.testing.cluster import FaultKind, NodeKind
 from rallypoint.testing.gates.faults import MAX_BURST, MAX_REQUESTS_PER_S
 from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers import expectations as manual
+from rallypoint.testing.handlers.demands import Demands, promise
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, QUESTIONS
-from rallypoint.testing.handlers.expectations import (
-    find_unexplained_extra_data,
-    has_failed,
-    may_give_up,
-    must_close,
-    must_rejoin,
-    possible_totals,
-)
 from rallypoint.testing.handlers.history import HandlerHistory as History
 from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, JOIN_TIMEOUT_S, QUICK_S, RETRY_S
 from rallypoint.testing.schedule import Ending, Method
-
-Demands: TypeAlias = Iterator[tuple[object, str]]
-Check: TypeAlias = Callable[[History, Any], Demands]
-
-
-class HandlerPromise(NamedTuple):
-    invariant: str
-    clauses: list[str]
-    about: type[on.Event]
-    check: Check
-    corrupts: bool
-    """Whether a node of PyTorch that breaks it spoils its round for the other nodes."""
-
-
-PROMISES: list[HandlerPromise] = []
-
-
-def promise(invariant: str, clauses: str, *, corrupts: bool = False) -> Callable[[Check], Check]:
-    def add(check: Check) -> Check:
-        _, about, _ = get_type_hints(check).values()
-        PROMISES.append(HandlerPromise(invariant, clauses.split(), about, check, corrupts))
-        return check
-
-    return add
-
 
 # --- ranks, world sizes and addresses -----------------------------------------------------------------------------
 
@@ -115,6 +83,12 @@ def rounds_count_up(history: History, join: on.Joined) -> Demands:
         yield join.round > earlier[-1].round, f"a later round than {earlier[-1].round}"
 
 
+@promise("Model", "T-MODEL V-STORE B-SET")
+def the_live_code_follows_the_model(history: History, compared: on.Compared) -> Demands:
+    """The model accepts every request and reply, and returns the same ranks."""
+    yield not compared.deviation, compared.deviation.removeprefix("expected ")
+
+
 # --- the workers, and the store of a round ------------------------------------------------------------------------
 
 
@@ -132,21 +106,19 @@ def the_workers_form_one_group(history: History, group: on.Gathered) -> Demands:
 def a_round_has_a_store_of_its_own(history: History, end: on.Ended) -> Demands:
     """Its nodes share one store, also when the round is over, and no other round sees its keys."""
     if end.call.method in ("count_in_store", "set_key"):
-        yield not has_failed(history, end), "the store to work"
+        yield not manual.has_failed(history, end), "the store to work"
     if end.call.method == "count_in_store" and end.outcome and not end.error:
-        totals = possible_totals(history, end)
+        totals = manual.possible_totals(history, end)
         yield end.outcome[1] in totals, f"a total of {' or '.join(map(str, totals))} beside the round's number"
     if end.call.method == "await_key" and not end.error:
-        yield (
-            any(it.arguments == end.call.arguments[:1] for it in history.calls("set_key")),
-            "a key that nobody has set",
-        )
+        keys = [call.arguments for call in history.calls("set_key")]
+        yield end.call.arguments[:1] in keys, "a wait for a key that nobody has set to fail"
 
 
 @promise("Group", "H-EXTRA")
 def extra_data_is_linearizable(history: History, read: on.ExtraDataRead) -> Demands:
     """Some order of the calls explains what ``load_extra_data`` has returned."""
-    unexplained = find_unexplained_extra_data(history)
+    unexplained = manual.find_unexplained_extra_data(history)
     yield not unexplained, f"some order of the calls on the extra data, but none explains that {unexplained}"
 
 
@@ -156,7 +128,7 @@ def extra_data_is_linearizable(history: History, read: on.ExtraDataRead) -> Dema
 @promise("Told", "H-TOLD H-ONE-LIVE V-TOLD V-ONE-LIVE D-LOSS")
 def a_member_is_told_that_its_round_is_over(history: History, poll: on.Polled) -> Demands:
     """``num_nodes_waiting`` is positive once the member's round is broken or replaced."""
-    if must_rejoin(history, poll):
+    if manual.must_rejoin(history, poll):
         yield poll.outcome > 0, "at least 1, as the node's round is over or has lost a member"
 
 
@@ -164,7 +136,7 @@ def a_member_is_told_that_its_round_is_over(history: History, poll: on.Polled) -
 def each_question_reads_etcd(history: History, end: on.Ended) -> Demands:
     """On ``rallypoint-etcd``, the very next call says so."""
     if end.node.is_ours and end.is_quick and not history.protocol.answer_lag_s and end.store == end.call.store:
-        yield from a_member_is_told_that_its_round_is_over(history, end)
+        yield from a_member_is_told_that_its_round_is_over.check(history, end)
 
 
 @promise("EventuallyTold", "H-TOLD V-TOLD D-HEARTBEATS")
@@ -195,7 +167,7 @@ def only_waiting_nodes_are_counted(history: History, poll: on.PolledWhileIdle) -
 @promise("ToldForNothing", "H-WAITING V-TOLD D-RESTARTS")
 def no_member_is_told_without_a_reason(history: History, poll: on.Polled) -> Demands:
     """``num_nodes_waiting`` is 0 while nothing has changed, or without a store."""
-    if must_rejoin(history, poll) is False:
+    if manual.must_rejoin(history, poll) is False:
         yield poll.outcome == 0, "0, as the node is cut off" if poll.node.is_cut_off else "0"
     elif poll.call.method == Method.COUNT_WAITING and not poll.error:
         yield 0 <= poll.outcome <= len(history.calls(Method.JOIN)), "no more nodes than have ever joined"
@@ -205,10 +177,8 @@ def no_member_is_told_without_a_reason(history: History, poll: on.Polled) -> Dem
 def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
     """A whole round outlasts any idle time, and any interruption that the heartbeat timeout allows."""
     store, members = history.store, watch.members
-    is_same = (
-        store.status == FINAL and history.members_of(store.round) == members and store.live_members == len(members)
-    )
-    yield is_same, f"a round of {len(members)} nodes to outlast {watch.trial}, but the run is {store}"
+    is_same = store.status == FINAL and history.members_of(store.round) == members
+    yield is_same and store.live_members == len(members), f"the round to outlast {watch.trial}, but the run is {store}"
     for node in watch.waiting:
         yield node.call, f"node {node.name} to go on waiting, but {node.last}"
 
@@ -230,10 +200,10 @@ def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> 
     """``set_closed``, ``shutdown`` and ``end_job`` close the run if their node may do so, and say whether they have."""
     how, is_closed = end.call.ending, end.store.status == CLOSED
     if how and not (end.node.is_cut_off and end.error):
-        yield not has_failed(history, end), "the call to succeed"
+        yield not manual.has_failed(history, end), "the call to succeed"
     if not how or end.error or end.call.store.status == CLOSED:
         return
-    must, is_alone = must_close(history, end.call), history.closers() == [end.call]
+    must, is_alone = manual.must_close(history, end.call), history.closers() == [end.call]
     if end.outcome is False:
         yield (end.was_troubled and not end.is_quick) or not (must or (is_closed and is_alone)), "True"
     elif must or end.call.method == "end_job":
@@ -247,9 +217,8 @@ def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> 
 def nothing_else_closes_the_run(history: History, change: on.Changed) -> Demands:
     """Nothing else closes it: no ``leave``, no timeout, and no node that the job has gone on without."""
     if change.store.status == CLOSED != change.before.status:
-        closers = history.closers()
-        callers = " and ".join(map(str, closers)) or "no call that may close it"
-        yield any(must_close(history, it) is not False for it in closers), f"the run to stay open after {callers}"
+        rights = {str(call): manual.must_close(history, call) is not False for call in history.closers()}
+        yield any(rights.values()), f"the run to stay open after {' and '.join(rights) or 'no closing call'}"
 
 
 @promise("ClosedIsFinal", "H-CLOSED V-CLOSE D-CLOSE")
@@ -259,12 +228,9 @@ def a_closed_run_stays_as_it_is(history: History, change: on.Changed) -> Demands
     if CLOSED not in (before.status, store.status) or not (closers := history.closers()):
         return
     if store.status == CLOSED:
-        declared = {"failed" if it.ending is Ending.SHUTDOWN_ON_FAILURE else it.ending for it in closers}
-        has_plain_closer = any(call.method != "end_job" for call in closers)
-        yield store.outcome in [*declared] if store.outcome else has_plain_closer, f"no outcome {store.outcome!r}"
-    if store.status == CLOSED == before.status and not (
-        protocol.failure_replaces_outcome and store.outcome == "failed"
-    ):
+        yield any(store.outcome in manual.outcomes_of(it) for it in closers), f"another outcome than {store.outcome!r}"
+    may_replace = protocol.failure_replaces_outcome and store.outcome == "failed"
+    if store.status == CLOSED == before.status and not may_replace:
         yield store.outcome == before.outcome, f"the outcome to stay {before.outcome!r}, but it is {store.outcome!r}"
     if store.status != CLOSED and not history.of(on.StateLost, since=closers[0].time):
         yield change.time >= closers[0].time + protocol.closed_for_s - EARLY_EXPIRY_S, "the run to stay closed"
@@ -321,9 +287,9 @@ def no_call_gives_up_early(history: History, end: on.Ended) -> Demands:
     limit_s = end.call.deadline - end.call.time
     is_in_outage = end.node.is_cut_off and end.node.kind is not NodeKind.PYTORCH_HANDLER
     if end.error == "RendezvousTimeoutError" or (end.error == "RendezvousConnectionError" and is_in_outage):
-        yield not has_failed(history, end), "the call not to give up yet"
+        yield not manual.has_failed(history, end), "the call not to give up yet"
     stated = end.error and end.call.method == Method.JOIN and re.search(r"timed out after ([\d.]+) s", end.outcome.text)
-    if stated and may_give_up(history, end) and limit_s < JOIN_TIMEOUT_S - 1:
+    if stated and manual.may_give_up(history, end) and limit_s < JOIN_TIMEOUT_S - 1:
         yield math.isclose(float(stated[1]), limit_s, abs_tol=0.01), f"an error that names {limit_s:g} s"
 
 
@@ -360,7 +326,7 @@ def no_node_floods_the_store(history: History, passed: on.TimePassed) -> Demands
 @promise("OnlyDocumented", "H-ERRORS H-NAMES")
 def a_call_raises_only_what_is_documented(history: History, end: on.Ended) -> Demands:
     """A call raises only a ``RendezvousError``, a question raises nothing, and a getter is right."""
-    if has_failed(history, end):
+    if manual.has_failed(history, end):
         is_question = end.call.method in QUESTIONS and end.node.is_ours
         yield end.outcome.is_documented and not is_question, "an answer" if is_question else "a RendezvousError at most"
     elif end.call.method == "describe" and not end.error:
@@ -372,10 +338,8 @@ def a_call_raises_only_what_is_documented(history: History, end: on.Ended) -> De
 @promise("OnlyDocumented", "H-ERRORS")
 def no_call_ends_its_process(history: History, death: on.Exited) -> Demands:
     """No process ends unless the test kills it."""
-    yield (
-        FaultKind.KILL in death.node.faults,
-        f"the process to live on, but {death.node} with code {death.code}\n{death.output}",
-    )
+    if FaultKind.KILL not in death.node.faults:
+        yield False, f"the process to live on, but {death.node} with code {death.code}\n{death.output}"
 
 
 @promise("NoFatalRace", "H-RACES V-ONCE B-ERRORS")
@@ -384,10 +348,10 @@ def a_call_survives_races_and_passing_faults(history: History, end: on.Ended) ->
     fatal = ["RendezvousError", "RendezvousStateError"]
     if end.node.is_ours or (end.node.kind is not NodeKind.PYTORCH_HANDLER and history.has_handler(end.node)):
         fatal.append("RendezvousConnectionError")  # PyTorch's handler retries nothing, and neither does create_backend.
-    yield end.error not in fatal or not has_failed(history, end), "the call to survive races and passing faults"
+    yield end.error not in fatal or not manual.has_failed(history, end), "the call to survive races and passing faults"
 
 
-# --- progress -----------------------------------------------------------------------------------------------------
+# --- progress and leases ------------------------------------------------------------------------------------------
 
 
 @promise("EventuallyFinal", "H-MEETS V-PROGRESS H-LEASES")
@@ -429,9 +393,6 @@ def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.Meet
             yield node.member or node.call, f"a standby to wait beyond its join_timeout, but {node.last}"
 
 
-# --- leases -------------------------------------------------------------------------------------------------------
-
-
 @promise("LeavingLeaves", "H-CLEAN H-SHUTDOWN V-PROGRESS")
 def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> Demands:
     """A node that leaves gets no rank, and removes its lease, unless it has had to give up on the store."""
@@ -445,10 +406,7 @@ def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> De
 def a_node_that_has_left_renews_nothing(history: History, read: on.LeaseRead) -> Demands:
     """Even then, the lease ends with its TTL."""
     if read.node.is_ours and read.node.is_alive and not (read.node.member or read.node.call):
-        yield (
-            not read.has_lease,
-            f"the lease of node {read.node.name} to end after it left, but {read.node.lease} lives",
-        )
+        yield not read.has_lease, f"the lease of a node that has left to end, but {read.node} with {read.node.lease}"
 
 
 # --- PyTorch's handler on etcd's v2 API leaves no trace for the model, so these check the writes themselves -------
@@ -506,12 +464,3 @@ def a_dead_node_does_not_wait(history: History, read: on.LeaseRead) -> Demands:
         if read.node in waiters and not any(node.is_ours for node in waiters):
             is_right = store.waiting <= sum(node.is_alive for node in waiters)
             yield is_right, f"the dead node {read.node.name} not to count as waiting, but the run is {store}"
-
-
-# --- the model ----------------------------------------------------------------------------------------------------
-
-
-@promise("Model", "T-MODEL V-STORE B-SET")
-def the_live_code_follows_the_model(history: History, compared: on.Compared) -> Demands:
-    """The model accepts every request and reply, and returns the same ranks."""
-    yield not compared.deviation, compared.deviation.removeprefix("expected ")

@@ -74,6 +74,10 @@ class HandlerRun(JobRun):
     def counts(self) -> Counter[str]:
         return Counter({**dict.fromkeys(COUNTED, 0), **+self.cluster.counts, "examples": 1})
 
+    @property
+    def waiting_for_keys(self) -> list[str]:
+        return [node.name for node in self.cluster.living if node.running_in(on.Thread.WORKER)]
+
     def result(self) -> Result:
         result = super().result()
         if (recorded := self.cluster.recording.run) is not None:
