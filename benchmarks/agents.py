@@ -11,7 +11,7 @@ from launchers import Launcher
 from machine import idle_traffic, process_tree
 from results import Values
 
-from rallypoint.testing.jobs.cluster import Cluster
+from rallypoint.testing.jobs.torchrun_job import TorchrunJob
 
 START_TIMEOUT_S = 90
 RECOVERY_TIMEOUT_S = 60
@@ -19,7 +19,7 @@ POLL_INTERVAL_S = 0.1
 SETTLE_S = 1.0  # The last requests of the start are no idle traffic.
 
 
-class Job(Cluster):
+class Job(TorchrunJob):
     """A cluster of one launcher's agents."""
 
     def __init__(self, launcher: Launcher, nodes: str, max_restarts: int = 3) -> None:

@@ -55,7 +55,7 @@ class Launcher:
             importlib.import_module(f"rallypoint.impl.{module}")
 
     def prepare_agent(self) -> None:
-        """Call this in the fork of a ``Cluster``'s agent."""
+        """Call this in the fork of a ``TorchrunJob``'s agent."""
         from torch.distributed import run as torchrun
 
         os.environ.update(self.environment)

@@ -12,7 +12,7 @@ from surviving_jobs import SurvivingJob
 
 from rallypoint.cli.main import main
 from rallypoint.npu.pool import LOCKS, VISIBLE
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

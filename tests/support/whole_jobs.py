@@ -1,10 +1,10 @@
-"""Steps that tests with a ``Cluster`` share."""
+"""Steps that tests with a ``TorchrunJob`` share."""
 
 import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
 from worker_events import find_violations
 
-from rallypoint.testing.jobs.cluster import Cluster
+from rallypoint.testing.jobs.torchrun_job import TorchrunJob
 from rallypoint.testing.processes.child import wait_until
 
 PATIENCE_S = 90
@@ -23,7 +23,7 @@ EACH_API_IN_CI = (
 )
 
 
-class Job(Cluster):
+class Job(TorchrunJob):
     def __enter__(self):
         """Outside ``network.isolated``, the ``with`` statement ends the job's processes."""
         return self

@@ -9,7 +9,7 @@ from typing import Any
 
 from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.etcd3.client import put_fields
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node

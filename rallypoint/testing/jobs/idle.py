@@ -11,12 +11,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import NamedTuple
 
-from rallypoint.testing.jobs import cluster
-from rallypoint.testing.jobs.cluster import STORE, TORCHRUN, Cluster
+from rallypoint.testing.jobs import torchrun_job
+from rallypoint.testing.jobs.torchrun_job import STORE, TORCHRUN, TorchrunJob
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import ENDPOINT
 
-WORKER = (cluster.WORKER,)
+WORKER = (torchrun_job.WORKER,)
 
 
 class WorkerStart(NamedTuple):
@@ -31,7 +31,7 @@ class WorkerStart(NamedTuple):
     total: int
 
 
-class Agents(Cluster):
+class Agents(TorchrunJob):
     """A job with one idle worker on each node.
 
     Args:

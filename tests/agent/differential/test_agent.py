@@ -12,7 +12,7 @@ import torch
 from scripts import ScriptJob
 from torch.distributed.elastic import events, metrics
 
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

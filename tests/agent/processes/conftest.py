@@ -2,7 +2,7 @@
 
 import pytest
 
-from rallypoint.testing.jobs.cluster import BACKENDS
+from rallypoint.testing.jobs.torchrun_job import BACKENDS
 
 
 @pytest.fixture(params=BACKENDS)

@@ -22,7 +22,7 @@ from rallypoint.impl.agent.workers import guard
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 

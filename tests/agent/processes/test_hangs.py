@@ -13,7 +13,7 @@ from warm_and_hung import check_warm_workers_and_a_hang
 from rallypoint.impl.agent.workers.procfs import read_sample
 from rallypoint.model.agent.workers import hangs
 from rallypoint.model.agent.workers.status import Sample, WorkerStatus, follow
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 WAITS = WorkerStatus(collectives={"0": 50}, is_in_collective=True)

@@ -8,7 +8,7 @@ import pytest
 from scripts import ScriptJob
 
 from rallypoint.impl.agent.workers.startup.rallypoint_environment import LIGHTNING_STATEMENT
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 IS_SPARE = "(b'RANK' not in os.environ._data)"

@@ -14,7 +14,7 @@ from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 

@@ -14,7 +14,7 @@ from call_history import RecordedCall
 from call_testbeds import RealTestbed, SimulatedTestbed
 
 from rallypoint.impl.etcd_server import find_free_port
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.testing.gates.faults import Stall
 from rallypoint.testing.gates.simulated import HttpRequest
 from rallypoint.testing.handlers import servers

@@ -16,7 +16,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.defects.stage import Attempt, wait_until
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp

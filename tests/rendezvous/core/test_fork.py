@@ -19,7 +19,7 @@ from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.server.process import is_healthy
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.impl.transport.etcd_keys import joined_key

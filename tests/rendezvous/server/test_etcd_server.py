@@ -30,7 +30,7 @@ from rallypoint.impl.etcd_server import (
     stop_etcd,
 )
 from rallypoint.impl.server import process as etcd_process
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Answer, Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import EtcdHttp

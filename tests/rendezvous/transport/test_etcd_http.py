@@ -15,7 +15,7 @@ import pytest
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.transport import connections
 from rallypoint.impl.transport.etcd_access import access_to
 from rallypoint.impl.transport.etcd_address import Access, parse_endpoints

@@ -18,7 +18,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_rendezvous_backend import create_backend
-from rallypoint.impl.server.cluster import EtcdCluster
+from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable

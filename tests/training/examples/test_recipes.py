@@ -16,7 +16,7 @@ from samples import slow_except
 from scripts import ScriptJob
 
 from rallypoint.checkpoints import newest_checkpoint
-from rallypoint.testing.jobs.cluster import C10D
+from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = [pytest.mark.ci, needs_frameworks]

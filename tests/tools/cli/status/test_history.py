@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from whole_jobs import Job
 
 from rallypoint.cli.status.command import command
-from rallypoint.testing.jobs.cluster import BACKENDS
+from rallypoint.testing.jobs.torchrun_job import BACKENDS
 from rallypoint.testing.processes.network import isolated
 
 

@@ -66,7 +66,7 @@ class WorkerEvent(NamedTuple):
         return int(self.environment[variable])
 
 
-class Cluster:
+class TorchrunJob:
     """A job whose workers run ``worker.py``. It gets an etcd if its backend needs one, or else host A has the TCPStore.
 
     ``options`` are for every torchrun, and ``conf`` for its --rdzv-conf. With a ``device``, workers use torch.
