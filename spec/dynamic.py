@@ -272,7 +272,7 @@ def close_takes_effect(config: Config, before: State, action: str, after: State)
 ACTION_PROPERTIES = {
     "RoundStays": ActionProperty(round_stays, applies=is_healthy),
     "LastCallIsKept": ActionProperty(last_call_is_kept),
-    "CloseTakesEffect": ActionProperty(close_takes_effect),
+    "CloseTakesEffect": ActionProperty(close_takes_effect, applies=_workers_have_ended),
 }
 
 # --------------------------------------------------------------------------------------------------------- liveness

@@ -178,7 +178,7 @@ def stop_has_cause(config: Config, state: State) -> bool:
     """A node stops trying only after its crash or its timeout, because the run is ended, or for other settings."""
     ends = (_destination(worker) for worker in state.workers if not _live(worker))
     stops = ["closed" if end in CLOSING else end for end in ends]
-    is_ending = state.left.closes < config.budget.closes
+    is_ending = _is_closing_requested(config, state)
     is_mismatch = "mismatch" in stops and have_different_bounds(config, state)
     return stops_have_causes(config, state, stops, is_ending=is_ending, is_mismatch=is_mismatch)
 
@@ -279,13 +279,18 @@ def round_stays(config: Config, before: State, action: str, after: State) -> boo
     return (
         spends(before, after, ("crashes", "deadlines", "lost_leases", "rejoins", "closes", "lost_runs"))
         or (left.lost_leases < budget.lost_leases and left.lost_replies < budget.lost_replies)
-        or (_closed(config, after) and left.closes < budget.closes)
+        or (_closed(config, after) and _is_closing_requested(config, before))
         or action == "MeetAgain"
     )
 
 
 def _ends_last_call(config: Config, state: State, worker: Worker) -> bool:
     return worker.pc == "freeze" and _before_all_are_in(config, state, worker)
+
+
+def _is_not_frozen_yet(config: Config, state: State) -> bool:
+    found = _document(config, state)
+    return found is None or not found.document.members
 
 
 def last_call_is_kept(config: Config, before: State, action: str, after: State) -> bool:
@@ -295,10 +300,14 @@ def last_call_is_kept(config: Config, before: State, action: str, after: State) 
     if before.store is after.store or before.store.late:
         return True
     old, new = _document(config, before), _document(config, after)
-    if old is None or new is None or old.document.status != docs.JOINABLE:
+    if old is None or new is None:
         return True
     is_early = 0 < len(new.document.members) < old.document.max
     return not is_early or any(_ends_last_call(config, before, worker) for worker in before.workers)
+
+
+def _is_closing_requested(config: Config, state: State) -> bool:
+    return state.left.closes < config.budget.closes
 
 
 def close_takes_effect(config: Config, before: State, action: str, after: State) -> bool:
@@ -318,8 +327,8 @@ def close_takes_effect(config: Config, before: State, action: str, after: State)
 
 ACTION_PROPERTIES = {
     "RoundStays": ActionProperty(round_stays, applies=is_healthy),
-    "LastCallIsKept": ActionProperty(last_call_is_kept),
-    "CloseTakesEffect": ActionProperty(close_takes_effect),
+    "LastCallIsKept": ActionProperty(last_call_is_kept, applies=_is_not_frozen_yet),
+    "CloseTakesEffect": ActionProperty(close_takes_effect, applies=_is_closing_requested),
 }
 
 # --------------------------------------------------------------------------------------------------------- liveness

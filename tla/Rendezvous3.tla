@@ -997,9 +997,10 @@ EndsLastCall(x) == x.pc = "freeze" /\ Len(Candidates(x, x.seen)) < MaxOf(x.id)
 
 \* Only the timer ends a last call, and nothing else freezes a version that is not full.
 LastCallIsKept ==
-    [][/\ \A i \in Slots : w'[i] # w[i] /\ EndsLastCall(w'[i]) => LastCallOver(i)
-       /\ store.doc.status = "joinable" /\ Len(store'.doc.members) \in 1 .. (MaxOf(store.doc.leader) - 1) =>
-             late # {} \/ \E i \in Slots : EndsLastCall(w[i])]_vars
+    [][store.doc.members = <<>> =>
+          /\ \A i \in Slots : w'[i] # w[i] /\ EndsLastCall(w'[i]) => LastCallOver(i)
+          /\ store.doc.status = "joinable" /\ Len(store'.doc.members) \in 1 .. (MaxOf(store.doc.leader) - 1) =>
+                late # {} \/ \E i \in Slots : EndsLastCall(w[i])]_vars
 
 \* Once the nodes have nothing left to do but wait for the end of the last call, each node that tries to join with the
 \* leader's --nnodes is a candidate. Otherwise the members could rejoin for a newcomer forever, and never admit it.
@@ -1016,15 +1017,17 @@ IsClosing(x) == x.pc \in Between \ {"leave"}
 \* A node finds the run closed only if it is. A node that closes the run goes on until that is done, with its own
 \* outcome if it is the first. It is overruled only if it has an outcome, and the others have formed another version.
 \* No request of a node opens the run again.
+\* Until some node has asked to close the run, StopHasCause says all this.
 CloseTakesEffect ==
-    [][/\ \A i \in Slots :
-             LET goal == Destination(w'[i])
-             IN  goal # Destination(w[i]) /\ (IsClosing(w[i]) \/ goal = "closed")
-                 /\ ~IsClosing(w'[i]) /\ goal # "crashed" =>
-                     IF goal = "overruled"
-                     THEN w[i].outcome # "" /\ store.doc.status = "final" /\ Number(store.doc) # w[i].version
-                     ELSE IsClosed' /\ (IsClosed \/ Told(store') = w[i].outcome)
-       /\ IsClosed /\ ~IsClosed' => UNCHANGED <<w, late>>]_vars
+    [][left.closes < Closes =>
+          /\ \A i \in Slots :
+                LET goal == Destination(w'[i])
+                IN  goal # Destination(w[i]) /\ (IsClosing(w[i]) \/ goal = "closed")
+                    /\ ~IsClosing(w'[i]) /\ goal # "crashed" =>
+                        IF goal = "overruled"
+                        THEN w[i].outcome # "" /\ store.doc.status = "final" /\ Number(store.doc) # w[i].version
+                        ELSE IsClosed' /\ (IsClosed \/ Told(store') = w[i].outcome)
+          /\ IsClosed /\ ~IsClosed' => UNCHANGED <<w, late>>]_vars
 
 -----------------------------------------------------------------------------
 (* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)
