@@ -54,6 +54,10 @@ class Violation(AssertionError):  # noqa: N818
         return f"{self.summary}\nschedule: {self.schedule.dumps()}"
 
 
+def _add_keeping_zeros(first: Counter[str], second: Counter[str]) -> Counter[str]:
+    return Counter({name: first[name] + second[name] for name in (*first, *second)})
+
+
 @dataclass
 class Result:
     counts: Counter[str] = field(default_factory=Counter)
@@ -73,10 +77,12 @@ class Result:
     """The requests of each job of bare handlers."""
     replayed_runs: list[RecordedRun] = field(default_factory=list)
     """Those of ``runs`` that the model has accepted."""
+    effects: Counter[str] = field(default_factory=Counter)
+    """How often each rule of a ``RendezvousMachine``, each value of an argument and each fault has taken effect."""
 
     def __add__(self, other: Result) -> Result:
         return Result(
-            counts=Counter({name: self.counts[name] + other.counts[name] for name in (*self.counts, *other.counts)}),
+            counts=_add_keeping_zeros(self.counts, other.counts),
             violations=self.violations + other.violations,
             seconds=self.seconds + other.seconds,
             tally=self.tally + other.tally,
@@ -87,6 +93,7 @@ class Result:
             traces=self.traces + other.traces,
             runs=self.runs + other.runs,
             replayed_runs=self.replayed_runs + other.replayed_runs,
+            effects=_add_keeping_zeros(self.effects, other.effects),
         )
 
     def of_kind(self, kind: Kind) -> Result:

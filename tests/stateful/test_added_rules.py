@@ -11,7 +11,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.testing import Etcd3Machine, run_machine
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.session import SimulatedSession
-from rallypoint.testing.handlers.tried import EFFECT, find_rules_without_effect
+from rallypoint.testing.handlers.tried import find_rules_without_effect
 
 pytestmark = pytest.mark.ci
 OUR_RULES = Etcd3Machine.rules_with_effect(SimulatedSession())
@@ -73,7 +73,7 @@ def test_a_run_passes_with_a_warning_that_names_the_rules_without_effect():
 
     with pytest.warns(UserWarning, match="have had no effect: never, node_is_killed"):
         [result] = run_machine(Mine, 1, cluster="simulated")
-    assert not result.counts["node_is_killed" + EFFECT]
+    assert not result.effects["node_is_killed"]
 
 
 @pytest.mark.filterwarnings("error")

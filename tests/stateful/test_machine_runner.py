@@ -12,7 +12,8 @@ from planted_machines import find_failure, with_bug
 
 from rallypoint.testing import Etcd3Machine, run_machine
 from rallypoint.testing.handlers.machine_base import has_effect
-from rallypoint.testing.handlers.tried import Choice, count_effects, describe_untried
+from rallypoint.testing.handlers.tried import Choice, describe_untried
+from rallypoint.testing.results import Result
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:Mine has passed")]
 WITHOUT_RULES = dict.fromkeys(Etcd3Machine.rules_on("simulated"))
@@ -51,7 +52,7 @@ def test_a_rare_value_is_preferred_and_one_without_effect_is_named():
         def somebody_asks(self, who):
             self.cluster.counts["questions"] += who != "nobody"
 
-    effects = count_effects(run_machine(Mine, 9, 0, cluster="simulated"))
+    effects = sum(run_machine(Mine, 9, 0, cluster="simulated"), Result()).effects
     assert effects["somebody_asks who=rare"]
     assert "somebody_asks(who=nobody)" in describe_untried(effects)
 

@@ -32,7 +32,8 @@ from rallypoint.npu.pool import VISIBLE
 from rallypoint.testing import PyTorchEtcdMachine, run_machine
 from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
 from rallypoint.testing.handlers.machines import MACHINES
-from rallypoint.testing.handlers.tried import count_effects, find_rules_without_effect
+from rallypoint.testing.handlers.tried import find_rules_without_effect
+from rallypoint.testing.results import Result
 
 # The user chooses how long it runs, and each wait within an example has a deadline of its own.
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
@@ -68,7 +69,7 @@ def run(machine, pytestconfig, record_property, tell):
         seed = pytestconfig.option.hypothesis_seed or 0
         results = run_machine(machine, examples, seed, *where, cluster=cluster, on_example=show_progress, **callbacks)
         record_property(f"{cluster} examples", len(results))
-        record_property("effects", (machine.__name__, count_effects(results)))
+        record_property("effects", (machine.__name__, dict(sum(results, Result()).effects)))
         return results
 
     return run_examples

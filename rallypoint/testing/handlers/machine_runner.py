@@ -22,7 +22,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.machine import RendezvousMachine
-from rallypoint.testing.handlers.machine_steps import LimitedRules, count_steps
+from rallypoint.testing.handlers.machine_steps import count_steps
 from rallypoint.testing.handlers.session import SESSION_TIMEOUT_S, Session, SimulatedSession, open_session
 from rallypoint.testing.handlers.tried import MAX_NODES, find_rules_without_effect
 from rallypoint.testing.mutants.faults import silence_logs
@@ -31,6 +31,8 @@ from rallypoint.testing.results import Result
 
 SHRINKING_S = {"simulated": 45, "real": 300}
 MAX_DEVICES = 8
+HYPOTHESIS_STEPS = 50
+"""hypothesis's default of ``stateful_step_count``. Any other value is the user's choice."""
 
 
 def run_machine(
@@ -102,11 +104,12 @@ def _choose_settings(
     machine: type[RendezvousMachine], session: Session, examples: int | None, shrinks: bool
 ) -> settings:
     given: settings = machine.TestCase.settings
+    steps = given.stateful_step_count
     too_slow = (Phase.explain,) if shrinks else (Phase.explain, Phase.shrink)
     return settings(
         given,
         max_examples=examples or given.max_examples,
-        stateful_step_count=count_steps(machine, session, given.stateful_step_count),
+        stateful_step_count=count_steps(machine, session) if steps == HYPOTHESIS_STEPS else steps,
         phases=[phase for phase in given.phases if phase not in too_slow],
         deadline=None,
         suppress_health_check=list(HealthCheck),
@@ -147,9 +150,7 @@ def _search(
         if isinstance(session.failure, UnusableError):  # hypothesis is not to repeat and shrink the example.
             raise session.failure
         on_example(next(numbers))
-        state = machine(session)
-        state._rules_strategy = LimitedRules(state)
-        return state
+        return machine(session)
 
     if seed is not None:
         hypothesis.seed(f"{machine.__name__} {seed}")(create_machine)

@@ -1,78 +1,69 @@
-"""Shares the steps of an example between the rules of ``RendezvousMachine`` and those that a subclass adds.
+"""Chooses the rule for each step of an example.
 
-hypothesis prefers the rules with the fewest arguments, and its first example repeats the first rule that it may use.
-So every added rule gets a limited number of uses, as ours have, and the example gets that many more steps. Half of
-the steps of a simulated example are races.
+hypothesis alone would switch off some rules in each example, prefer those with the fewest arguments, and repeat a
+single rule in its first example. Here each rule has a few uses, and half of the simulated steps are races.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from hypothesis.stateful import Rule, RuleStrategy
 
-from rallypoint.testing.handlers.machine import RendezvousMachine
-from rallypoint.testing.handlers.machine_base import LAST_REAL_RULES, RACE, USES
-from rallypoint.testing.handlers.session import Session
 from rallypoint.testing.handlers.tried import draw_index
 
+USES = {"simulated": 3, "real": 1}
+"""How often an example may use each rule. A real one is expensive, so it has as many steps as there are rules."""
 SIMULATED_STEPS = 30
-HYPOTHESIS_STEPS = 50
-"""hypothesis's default of ``stateful_step_count``. Any other value is the user's choice."""
-FILLER = RendezvousMachine.example_is_over.__name__
+RACE = "calls_race_under_faults"
+"""A simulated example may use this rule any number of times."""
+FILLER = "example_is_over"
+LAST_RULES = {"simulated": (FILLER,), "real": ("pytorch_node_joins", "run_is_closed", FILLER)}
+"""Each of these waits until no earlier rule is left. After it, the model can check less, or little can happen."""
 
 
-def find_added_rules(machine: type[RendezvousMachine]) -> list[Rule]:
-    """Return the rules that do not count their own uses with ``has_effect``."""
-    rules: list[Rule] = machine.setup_state().rules  # type: ignore[no-untyped-call]
-    return [rule for rule in rules if not hasattr(rule.function, "effect") and rule.function.__name__ != FILLER]
+def find_added_rules(machine: Any) -> list[str]:
+    """Return the rules that do not count their effect with ``has_effect``."""
+    functions = (rule.function for rule in machine.setup_state().rules)
+    return [each.__name__ for each in functions if not hasattr(each, "only_simulated") and each.__name__ != FILLER]
 
 
-def count_steps(machine: type[RendezvousMachine], session: Session, setting: int) -> int:
-    """Return the number of steps of an example."""
-    if setting != HYPOTHESIS_STEPS:
-        return setting
-    first_steps = len(machine.setup_state().initializers)  # type: ignore[no-untyped-call]
+def count_steps(machine: Any, session: Any) -> int:
+    """Return the number of steps of an example. An added rule gets steps of its own, so it displaces no fault."""
     our_steps = len(machine.rules_with_effect(session)) if session.kind == "real" else SIMULATED_STEPS
-    return first_steps + our_steps + USES[session.kind] * len(find_added_rules(machine))
+    return len(machine.setup_state().initializers) + our_steps + USES[session.kind] * len(find_added_rules(machine))
 
 
 class LimitedRules(RuleStrategy):
-    """Chooses the rules of one example, and counts each use of an added rule as an effect."""
+    """Draws among the machine's ``usable_rules`` and the added ones, and prefers those that have untried values."""
 
-    def __init__(self, machine: RendezvousMachine) -> None:
+    machine: Any
+
+    def __init__(self, machine: Any) -> None:
         super().__init__(machine)
-        self._is_real = machine.session.kind == "real"
-        self._added = find_added_rules(type(machine))
-        self._uses_left = {id(rule): USES[machine.session.kind] for rule in self._added}
-        machine.effects.offer(rule.function.__name__ for rule in self._added)
-        self._machine = machine
-        self._must_race = False
+        self._added = find_added_rules(machine)
+        self._uses: Counter[str] = Counter()
+        machine.effects.offer(self._added)
 
-    def is_valid(self, rule: Rule) -> bool:
-        if self._must_race:
-            return bool(rule.function.__name__ == RACE)
-        if id(rule) in self._uses_left:
-            must_fill_steps = getattr(self._machine, FILLER) is None and not self._machine.uses_left
-            if self._uses_left[id(rule)] <= 0 and not must_fill_steps:
-                return False
-        elif rule.function.__name__ == FILLER:
-            return not any(self.is_valid(other) for other in self.rules if other is not rule)
-        elif self._is_real and rule.function.__name__ in LAST_REAL_RULES and any(map(self.is_valid, self._added)):
-            return False
-        return bool(super().is_valid(rule))  # type: ignore[no-untyped-call]
+    def do_draw(self, data: Any) -> tuple[Rule, dict[str, Any]]:
+        machine, names = self.machine, [rule.function.__name__ for rule in self.rules]
+        must_race = machine.session.kind != "real" and RACE in machine.usable_rules and data.draw_boolean()
+        if not (possible := [names.index(RACE)] if must_race else self._find_possible(names)):
+            return super().do_draw(data)  # type: ignore[no-untyped-call,no-any-return]
+        drawn = draw_index(data, len(names), possible, [it for it in possible if machine.effects.wants_rule(names[it])])
+        index = next((index for index in possible if index >= drawn), possible[0])  # Shrinking can lead to any index.
+        machine.effects.drawn_rule = name = names[index]
+        self._uses[name] += name != RACE or machine.session.kind == "real"
+        if name in self._added:
+            machine.effects.note(name)
+        return self.rules[index], {key: data.draw(it) for key, it in self.rules[index].arguments_strategies.items()}
 
-    def do_draw(self, data: Any) -> Any:
-        self._must_race = not self._is_real and RACE in self._machine.uses_left and data.draw_boolean()
-        effects = self._machine.effects
-        if not (valid := [index for index, rule in enumerate(self.rules) if self.is_valid(rule)]):
-            return super().do_draw(data)  # type: ignore[no-untyped-call]  # It raises the usual error.
-        wanted = [index for index in valid if effects.wants_rule(self.rules[index].function.__name__)]
-        drawn = draw_index(data, len(self.rules), valid, wanted)
-        rule = self.rules[next((index for index in valid if index >= drawn), valid[0])]
-        effects.drawn_rule = rule.function.__name__
-        arguments = {name: data.draw(strategy) for name, strategy in rule.arguments_strategies.items()}
-        if id(rule) in self._uses_left:
-            self._uses_left[id(rule)] -= 1
-            effects.note(effects.drawn_rule)
-        return rule, arguments
+    def _find_possible(self, names: list[str]) -> list[int]:
+        kind, usable = self.machine.session.kind, {*self.machine.usable_rules, *self._added}
+        left = {name for name in usable if self._uses[name] < USES[kind]}
+        left.update([FILLER] if FILLER in names else self._added)
+        valid = [index for index, name in enumerate(names) if name in left and self.is_valid(self.rules[index])]  # type: ignore[no-untyped-call]
+        turns = {name: turn for turn, name in enumerate(LAST_RULES[kind], 1)}
+        first_turn = min((turns.get(names[index], 0) for index in valid), default=0)
+        return [index for index in valid if turns.get(names[index], 0) == first_turn]

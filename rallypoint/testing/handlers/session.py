@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -20,7 +21,7 @@ from rallypoint.testing.handlers.run import HandlerRun
 from rallypoint.testing.handlers.servers import RunningEtcd
 from rallypoint.testing.handlers.simulated_hosts import SimulatedHosts
 from rallypoint.testing.handlers.subclasses import Subclass
-from rallypoint.testing.handlers.tried import MAX_NODES, Tried
+from rallypoint.testing.handlers.tried import MAX_NODES
 from rallypoint.testing.processes.fork_server import ForkServer
 from rallypoint.testing.processes.network import isolated
 from rallypoint.testing.results import Result
@@ -41,7 +42,8 @@ class Session:
         self.owns_store = not isinstance(server, RunningEtcd)
         self.results: list[Result] = []
         """The state machine adds one for each example that has passed."""
-        self.tried = Tried()
+        self.attempts: Counter[str] = Counter()
+        """How often the examples have drawn each value of an argument."""
         self.failure: AssertionError | UnusableError | None = None
         """That of the last example that has failed."""
         self._server = server

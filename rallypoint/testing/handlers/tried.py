@@ -1,14 +1,13 @@
 """Which rules, values of their arguments and faults have taken effect in a run, and which have not.
 
-An example counts each of them under a name such as "node_joins", "node_joins then=3" or "race fault=late", followed by
-``EFFECT``. A count of 0 means that the example could have drawn it.
+``Result.effects`` counts them under names such as "node_joins", "node_joins then=3" and "race fault=late". A count of 0
+means that an example could have drawn it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -21,9 +20,8 @@ if TYPE_CHECKING:
 
 MAX_NODES = 4
 """Some rules need so many nodes to take effect, and no round is larger."""
-EFFECT = " has taken effect"
 MAX_ATTEMPTS = 8
-"""A value that has been drawn so often in vain is no longer preferred."""
+"""A value is preferred until it has taken effect, or has been drawn so often in vain."""
 
 
 class Choice(st.SearchStrategy[Any]):
@@ -39,9 +37,6 @@ class Choice(st.SearchStrategy[Any]):
         super().__init__()
         self.values, self._real, self._suits = values, real or values, suits
 
-    def __repr__(self) -> str:
-        return f"Choice{self.values}"
-
     def values_for(self, machine: Any) -> list[Any]:
         values = self._real if machine.session.kind == "real" else self.values
         return [value for value in values if self._suits(machine, value)]
@@ -51,9 +46,9 @@ class Choice(st.SearchStrategy[Any]):
         effects, values = machine.effects, self.values_for(machine)
         arguments = [name for name, it in effects.choices.get(effects.drawn_rule, {}).items() if it is self]
         names = [[f"{effects.drawn_rule} {argument}={value}" for argument in arguments] for value in values]
-        untried = [index for index, each in enumerate(names) if any(map(effects.is_wanted, each))]
+        untried = [index for index, each in enumerate(names) if any(map(effects.wants, each))]
         index = draw_index(data, len(values), range(len(values)), untried)
-        effects.tried.attempts.update(names[index])
+        effects.attempts.update(names[index])
         return values[index]
 
 
@@ -72,29 +67,21 @@ def draw_index(data: Any, count: int, usual: Sequence[int], preferred: Sequence[
         return int(data.draw_integer(0, count - 1))
 
 
-@dataclass
-class Tried:
-    """What the examples of one run have drawn so far, and what of it has taken effect."""
-
-    attempts: Counter[str] = field(default_factory=Counter)
-    effects: set[str] = field(default_factory=set)
-
-
 class Effects:
-    """The counts of one example."""
+    """The counts of one example. It shares the ``attempts`` of each value with the earlier examples."""
 
-    def __init__(self, rules: Iterable[Rule], tried: Tried) -> None:
+    def __init__(self, rules: Iterable[Rule], attempts: Counter[str]) -> None:
         self.choices = {
             rule.function.__name__: {name: it for name, it in rule.arguments.items() if isinstance(it, Choice)}
             for rule in rules
         }
         self.drawn_rule = "run_begins"
-        self.tried = tried
-        self._counts: Counter[str] = Counter()
+        self.attempts = attempts
+        self.counts: Counter[str] = Counter()
 
     def offer(self, names: Iterable[str]) -> None:
         """Note that the example could draw these."""
-        self._counts.update({name + EFFECT: 0 for name in names})
+        self.counts.update(dict.fromkeys(names, 0))
 
     def offer_values(self, rules: Iterable[str], machine: Any) -> None:
         for rule in rules:
@@ -102,48 +89,32 @@ class Effects:
                 self.offer(f"{rule} {name}={value}" for value in choice.values_for(machine))
 
     def note(self, name: str) -> None:
-        self._counts[name + EFFECT] += 1
+        self.counts[name] += 1
+        self.attempts[name] = MAX_ATTEMPTS
         if "=" not in name and currently_in_test_context():
-            event(name + EFFECT)
+            event(f"{name} has taken effect")
 
     def note_values(self, rule: str, arguments: Mapping[str, Any]) -> None:
         for name in self.choices.get(rule, {}).keys() & arguments.keys():
             self.note(f"{rule} {name}={arguments[name]}")
 
-    def is_wanted(self, name: str) -> bool:
-        is_untried = not (self._counts[name + EFFECT] or name + EFFECT in self.tried.effects)
-        return is_untried and self.tried.attempts[name] < MAX_ATTEMPTS
+    def wants(self, name: str) -> bool:
+        return self.attempts[name] < MAX_ATTEMPTS
 
     def wants_rule(self, rule: str) -> bool:
-        return any(
-            self.is_wanted(name.removesuffix(EFFECT))
-            for name in self._counts
-            if name.startswith(f"{rule} ") and "=" in name
-        )
-
-    def conclude(self) -> Counter[str]:
-        self.tried.effects.update(+self._counts)
-        return self._counts
+        return any(self.wants(name) for name in self.counts if name.startswith(f"{rule} "))
 
 
-def count_effects(results: Iterable[Result]) -> dict[str, int]:
-    """Return how often each rule, value and fault has taken effect."""
-    counts: Counter[str] = Counter()
-    for result in results:
-        counts.update(result.counts)
-    return {name.removesuffix(EFFECT): count for name, count in counts.items() if name.endswith(EFFECT)}
-
-
-def find_rules_without_effect(results: Iterable[Result], devices: int = MAX_NODES) -> list[str]:
+def find_rules_without_effect(results: Sequence[Result], devices: int = MAX_NODES) -> list[str]:
     """Return the rules that have never taken effect in an open run of at least two nodes.
 
     With fewer than ``MAX_NODES`` devices, the rounds are too small for that, and nothing is demanded.
     """
-    idle = sorted(name for name, count in count_effects(results).items() if not count and "=" not in name)
-    return idle if devices >= MAX_NODES else []
+    rules = {name for result in results for name in result.effects if "=" not in name and devices >= MAX_NODES}
+    return sorted(rule for rule in rules if not any(result.effects[rule] for result in results))
 
 
-def describe_untried(effects: dict[str, int], most_rules: int = 8) -> str:
+def describe_untried(effects: Mapping[str, int], most_rules: int = 8) -> str:
     """Say how much has taken effect, and name the rest, as in "node_joins(then=3|5)"."""
     untried: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for name in (name for name, count in effects.items() if not count):
