@@ -282,7 +282,7 @@ def test_a_loss_is_noticed_in_time_after_a_proxy_has_answered_a_watch_with_a_pag
         state.run.perform(Wait(1))
         state.run.perform(Conclude())
         state.run.perform(Absence(other.name, FaultKind.CUT_STORE, is_brief=False))
-        assert state.cluster.counts["faults: lost"] == 2
+        assert state.cluster.counts["race fault=lost"] == 2
         assert state.cluster.counts["absences"]
 
     play(Etcd3Machine, example, heartbeat="short", endpoints=2)

@@ -42,6 +42,7 @@ class Races:
             cluster.read_store()
             self._whole = self._history.whole_round()
         self._acts.append(act)
+        cluster.counts[f"race call={act.value}"] += 1
         if not (node.is_ours or node.call):  # As PyTorch's does, ``create_backend`` asks each endpoint only once.
             cluster.call(node, "describe")
         is_interruption = act is Act.LEAVE and node.call == Method.JOIN
