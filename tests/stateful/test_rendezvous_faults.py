@@ -288,6 +288,22 @@ def test_a_loss_is_noticed_in_time_after_a_proxy_has_answered_a_watch_with_a_pag
     play(Etcd3Machine, example, heartbeat="short", endpoints=2)
 
 
+def test_what_is_left_of_a_race_ends_before_the_workers_gather():
+    def example(state):
+        gate, groups = state.cluster.nodes["N0"].gate, state.cluster.counts["groups"]
+        state.run.perform(Begin("N0", Act.RENEW, faults="watch: lost, and so on", skipped=1000))
+        state.run.perform(Fault(FaultKind.HANG_ENDPOINT, "N0"))
+        assert gate.plan.faults
+        assert gate.stalled_ports
+        state.run.perform(Begin("N1", Act.JOIN))
+        state.run.take_turns_while(lambda: state.cluster.counts["groups"] == groups)
+        assert state.cluster.counts["groups"] > groups
+        assert not gate.plan.faults
+        assert not gate.stalled_ports
+
+    play(EtcdMachine, example, endpoints=2, heartbeat="default")
+
+
 def test_a_standby_does_not_flood_a_proxy_that_refuses_watches(monkeypatch):
     def play_standby():
         play(EtcdV2Machine, race((0, "12 s pass")), (1, 1), late_nodes=1, route="no watches")

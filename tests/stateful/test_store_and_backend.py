@@ -2,9 +2,11 @@
 
 import pytest
 from call_machines import BackendMachine, V2StoreMachine
-from call_promises import BrokenPromiseError
+from call_promises import PROMISES, BrokenPromiseError
 from call_stories import run_examples
 from call_testbeds import SimulatedTestbed
+
+from rallypoint.testing.handlers import promises
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(0)]
 module = SimulatedTestbed.module
@@ -97,3 +99,7 @@ def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypat
     state.set_state(client="A", state=b"y", faults=["write: reply lost"])
     with pytest.raises(BrokenPromiseError, match="calls_are_linearizable"):
         state.teardown()
+
+
+def test_the_list_of_promises_names_those_of_the_store_and_the_backend():
+    assert [promise for promise in PROMISES if promise.__name__ not in promises.__doc__] == []

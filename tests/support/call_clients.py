@@ -26,6 +26,7 @@ from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import AgentKeyValue
 
 CLONE = "C"
+"""This client has a clone of a store, and passes its arguments in the other types that a store takes."""
 PREFIX = "/store"
 TTL_HOURS = 250
 """The backend's state lives for longer than all the shorter skips of one example together."""
@@ -34,6 +35,15 @@ TTL_HOURS = 250
 def connect_python_etcd(module, endpoints, **options):
     host, port = endpoints[0].split(":")
     return module("etcd").Client(host, int(port), **options)
+
+
+def _respell(argument):
+    """Turn text into bytes, and bytes into text or a bytearray."""
+    if isinstance(argument, list):
+        return list(map(_respell, argument))
+    if isinstance(argument, bytes):
+        return argument.decode() if argument.isascii() else bytearray(argument)
+    return argument.encode() if isinstance(argument, str) else argument
 
 
 class StoreClients(CallMachine):
@@ -80,15 +90,21 @@ class StoreClients(CallMachine):
         if self.api == "v2" and client.startswith(AGENT):
             http = module("rallypoint.impl.etcd.rendezvous").AgentKeyValue(http, PREFIX)
         store = module("rallypoint.impl.etcd_store").EtcdStore(http, PREFIX, timedelta(seconds=self.timeout))
-        return store.clone() if client.startswith(CLONE) else store
+        if not client.startswith(CLONE):
+            return store
+        clone = store.clone()
+        store.set_timeout(timedelta(seconds=1))  # The clone must keep its own.
+        return clone
 
     def perform(self, call, store):
         """Make a call. The two errors that only tell what the store holds count as results."""
+        is_clone = call.client.startswith(CLONE) and not self.is_real
+        arguments = map(_respell, call.arguments) if is_clone else call.arguments
         if call.method == "wait":
-            keys, seconds = call.arguments
+            keys, seconds = arguments
             return store.wait(keys, seconds and timedelta(seconds=seconds))
         try:
-            result = super().perform(call, store)
+            result = getattr(store, call.method)(*arguments)
         except ValueError:
             if call.method != "add" or call.client.startswith(PYTORCH):
                 raise
@@ -236,7 +252,7 @@ class BackendClients(CallMachine):
         self.observe()
 
     def observe(self):
-        """Read the state. The first round of a new one reuses a key of an earlier run's first round."""
+        """Read the state. If it is new, write a key that an earlier run has also written, as a first round would."""
         current = self.ask("get_state")
         if current and self.seen[-1] is None:
             self.ask("set", OLD_KEYS[0], b"new")

@@ -4,7 +4,8 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from rallypoint.testing.gates.faults import ATTEMPT_S, LOSSES, STALLS, Fate, Plan, Symptom, Target
+from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Plan, Symptom, Target
+from rallypoint.testing.handlers.margins import ATTEMPT_S
 from rallypoint.testing.linearizability import Operation
 
 OBSERVER = "observer"

@@ -16,17 +16,8 @@ from call_testbeds import RealTestbed, SimulatedTestbed
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from rallypoint.testing.gates.faults import (
-    ATTEMPT_S,
-    HISTORY_EVENTS,
-    STALLS,
-    Fate,
-    Plan,
-    RequestFault,
-    Stall,
-    Symptom,
-    Target,
-)
+from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, Fate, Plan, RequestFault, Stall, Symptom, Target
+from rallypoint.testing.handlers.margins import ATTEMPT_S
 
 CLIENTS = ("A", "B", "C")
 NEW_CLIENT = "new"

@@ -19,7 +19,7 @@ A failure prints the calls with their times and results, and then steps like the
     state.teardown()
 
 Paste them into a test in tests/stateful/test_store_and_backend.py. Add ``real=True`` to ``etcd_starts``, and they run
-on a real etcd, where every stall of a member is a pause.
+on a real etcd, where every stall of a member is a pause. ``OnRealEtcd`` runs random examples there.
 """
 
 from call_clients import BackendClients, RoundClients, StoreClients
@@ -33,13 +33,14 @@ from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_ha
 
 # On the v2 API, a key's name is its base64, whose slashes make directories: "ab?" is YWI/, and "ab?c" is YWI/Yw==.
 PLAIN_KEYS = ["a", "b", "c"]
-ALL_KEYS = [*PLAIN_KEYS, "ab?", "ab?c", "", "é %2F\n", "../a"]
+ALL_KEYS = [*PLAIN_KEYS, "ab?", "ab?c", "", "é %2F\n", "../\uffff"]
 BUSY_KEY = st.shared(st.sampled_from(["a"] * 10 + ALL_KEYS[3:]), key="the key that most calls of an example use")
 KEYS = st.builds(
     lambda busy, other: busy if other is None else other, BUSY_KEY, st.sampled_from([None] * 40 + ALL_KEYS)
 )
-KEY_LISTS = st.lists(KEYS, max_size=3, unique=True) | st.permutations(ALL_KEYS)  # Many keys can share one request.
+KEY_LISTS = st.lists(KEYS, max_size=3) | st.permutations(ALL_KEYS)  # Many keys can share one request.
 VALUES = st.sampled_from([b"1", b"2", b"1", b"2", b"-7", b"", b"\x00\xfb,\n"])
+QUEUE_ACTIONS = st.sampled_from([b"1", b"\xfb,", b"", "pop", "pop or wait", "len"])
 WAIT_SECONDS = st.sampled_from([None, 0.1, 10, 10, 1000] * 6 + [8000])
 SKIPPED_HOURS = 2.1
 """Then each tombstone has expired."""
@@ -100,12 +101,12 @@ class StoreMachine(StoreClients):
     def read_many(self, client, method, keys, faults):
         self.call(client, method, *([] if method.endswith("_keys") else [keys]), faults=faults)
 
-    @rule(client=ANY_CLIENT, action=st.sampled_from([b"1", b"2", b"", "pop", "pop or wait", "len"]), faults=ANY_FAULTS)
-    def use_queue(self, client, action, faults):
+    @rule(client=ANY_CLIENT, action=QUEUE_ACTIONS, key=BUSY_KEY, faults=ANY_FAULTS)
+    def use_queue(self, client, action, key, faults):
         """An ``action`` of bytes is pushed. The queue has the name of a key, with which it must not be confused."""
         calls = {"pop": ("queue_pop", False), "pop or wait": ("queue_pop", True), "len": ("queue_len",)}
         method, *arguments = calls.get(action, ("queue_push", action))
-        self.call(client, method, "a", *arguments, faults=faults)
+        self.call(client, method, key, *arguments, faults=faults)
 
     @precondition(lambda self: self.testbed.now < 3600)
     @rule()

@@ -6,7 +6,7 @@ store_oracles.py, says what the calls mean, and has the exceptions that the manu
 
 import hypothesis
 
-from rallypoint.testing.gates.faults import MAX_BURST, MAX_REQUESTS_PER_S
+from rallypoint.testing.handlers.margins import is_flood
 from rallypoint.testing.linearizability import SearchTooLongError, find_unexplained
 
 MAX_SLACK_S = 20.5
@@ -22,7 +22,7 @@ class BrokenPromiseError(AssertionError):
 def calls_do_not_flood(history, oracle):
     """S-COST, B-OWN: No call sends more than 30 requests a second, after a burst of 100."""
     for call in oracle.our_calls:
-        if len(call.requests) > MAX_BURST + MAX_REQUESTS_PER_S * (call.end - call.start):
+        if is_flood(len(call.requests), call.end - call.start):
             yield f"{call} has sent {len(call.requests)} requests"
 
 

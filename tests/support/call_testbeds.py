@@ -14,10 +14,11 @@ from functools import cache
 
 from call_history import History
 
-from rallypoint.testing.gates.faults import ATTEMPT_S, HISTORY_EVENTS, STALLS, Target
+from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, Target
 from rallypoint.testing.gates.injector import Injector
 from rallypoint.testing.gates.real import RealGate
 from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
+from rallypoint.testing.handlers.margins import ATTEMPT_S
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnEtcd3
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS

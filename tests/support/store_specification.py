@@ -21,11 +21,13 @@ class DictStore:
     def set(self, key, value):
         self.values[key] = value
 
-    def add(self, key, amount):
+    def add(self, key, amount, wraps=True):
+        """The total has 64 bits, as in ``TCPStore``. In PyTorch's ``EtcdStore``, it has any size."""
         try:
-            total = (int(self.values.get(key) or 0) + amount + 2**63) % 2**64 - 2**63
+            total = int(self.values.get(key) or 0) + amount
         except ValueError:
             return NO_NUMBER
+        total = (total + 2**63) % 2**64 - 2**63 if wraps else total
         self.values[key] = b"%d" % total
         return total
 

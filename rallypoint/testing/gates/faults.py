@@ -19,10 +19,6 @@ from rallypoint.testing.proxies.proxy import V3_WATCH, Exchange, is_write
 
 HISTORY_EVENTS = 1000
 """The v2 API remembers so many events."""
-ATTEMPT_S = 5.0
-"""After this time a client gives up a request that has met silence."""
-MAX_BURST, MAX_REQUESTS_PER_S = 100, 30
-"""A client that sends more floods etcd. One that must poll does so five times a second, with a few requests each."""
 
 
 class Target(str, Enum):

@@ -27,6 +27,8 @@ QUESTION_S = 2.0  # If the store is silent, num_nodes_waiting and is_closed retu
 WITHDRAWAL_S = 2.0  # A join that has timed out tries for so long to give up its place (H-TIME-LIMIT).
 RETRY_LAG_S = 1.0  # A node has got over a failed request after this time.
 HANG_LAG_S = 15.0  # A node gives up a silent watch after 10 s, and then a silent request after 5 s.
+ATTEMPT_S = 5.0  # A client gives up a silent request after this time.
+MAX_BURST, MAX_REQUESTS_PER_S = 100, 30  # More is a flood. A client that must poll does so five times a second.
 
 # --- rounds ---
 FORMING_S = 1.0  # Nodes that run freely complete a round within this time, once they may.
@@ -39,3 +41,7 @@ OLD_STORE_LASTS_S = 400.0  # A round's store lasts for 600 s from its last renew
 EARLY_EXPIRY_S = 0.5  # A key may vanish so much before its TTL is over.
 LATE_EXPIRY_S = 0.8  # It may also stay for so much longer.
 ELECTION_S = 1.0  # A new leader adds this to each lease.
+
+
+def is_flood(requests: int, seconds: float) -> bool:
+    return requests > MAX_BURST + MAX_REQUESTS_PER_S * seconds

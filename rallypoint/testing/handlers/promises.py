@@ -7,7 +7,8 @@ under which a violation is reported, and its clauses in spec/clauses.toml. No pr
 
 ``events.py`` explains the events, ``expectations.py`` the cases of the manual, and ``margins.py`` its time limits.
 ``judge.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
-are in tests/support/call_promises.py.
+are in tests/support/call_promises.py: ``calls_are_linearizable``, ``calls_survive_their_faults``,
+``calls_keep_their_timeouts``, ``calls_end_promptly``, ``timeouts_raise_the_documented_error``, ``calls_do_not_flood``.
 """
 
 from __future__ import annotations
@@ -16,13 +17,12 @@ import math
 import re
 
 from rallypoint.testing.cluster import FaultKind, NodeKind
-from rallypoint.testing.gates.faults import MAX_BURST, MAX_REQUESTS_PER_S
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers import expectations as manual
 from rallypoint.testing.handlers.demands import Demands, promise
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory as History
-from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, JOIN_TIMEOUT_S, QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, JOIN_TIMEOUT_S, QUICK_S, RETRY_S, is_flood
 from rallypoint.testing.schedule import Ending, Method
 
 # --- ranks, world sizes and addresses -----------------------------------------------------------------------------
@@ -320,7 +320,7 @@ def a_forming_round_lasts_for_its_ttl(history: History, aged: on.Aged) -> Demand
 def no_node_floods_the_store(history: History, passed: on.TimePassed) -> Demands:
     """No node sends more than 30 requests a second, after a burst of 100."""
     sent = f"{passed.node}, and has sent {passed.requests} within {passed.seconds:.1f} s"
-    yield passed.requests <= MAX_BURST + MAX_REQUESTS_PER_S * passed.seconds, f"pauses between requests, but {sent}"
+    yield not is_flood(passed.requests, passed.seconds), f"pauses between requests, but {sent}"
 
 
 @promise("OnlyDocumented", "H-ERRORS H-NAMES")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 
-from rallypoint.testing.gates.faults import ATTEMPT_S, Plan, Symptom, parse_faults
+from rallypoint.testing.gates.faults import Plan, Symptom, parse_faults
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import Agents
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.interface import watch_round
-from rallypoint.testing.handlers.margins import CALL_S, LATE_EXPIRY_S
+from rallypoint.testing.handlers.margins import ATTEMPT_S, CALL_S, LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import EXTRA_DATA_ROUND
 from rallypoint.testing.schedule import Act, Begin, Method

@@ -17,7 +17,7 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.testing.gates.faults import MAX_REQUESTS_PER_S
+from rallypoint.testing.handlers.margins import MAX_REQUESTS_PER_S
 from rallypoint.testing.proxies.proxy import ProxyFault, is_write
 
 TIMEOUT_S = 4
