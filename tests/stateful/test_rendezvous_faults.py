@@ -168,7 +168,8 @@ def outages(call):
 
 
 def long_outage(state):
-    state.nothing_happens(3, outage=12)
+    for _ in range(8):  # The bug shows only if one member reads the state before the other has written again.
+        state.nothing_happens(3, outage=12)
 
 
 def closed(state):
