@@ -38,6 +38,9 @@ OursAreCounted ==
         CountWaiting(store.doc) >= Cardinality({i \in WaitingWorkers(store.doc.version) \ Theirs :
                                                     w[i].id \in Elements(store.doc.waiters) /\ w[i].lease \in store.keys})
 
+\* OneSlotEach breaks because PyTorch's node can join twice (L-J). Ours has only one place.
+OursHaveOneSlot == Cardinality(Elements(Owned(store.doc))) = Len(Owned(store.doc))
+
 \* LeaseKept breaks because PyTorch's member stops renewing after an outage (L-V). Ours goes on.
 OursKeepLeases == NoKeyWasLost => \A i \in Promised : KeepAliveKey(w[i], w[i].version) \in store.keys
 

@@ -187,6 +187,7 @@ BROKEN_BY_PYTORCH = {
     "OneLiveVersion": "LostLeases=1",
     "FinalAllConfirmed": "LostReplies=1",
     "CountMatchesWaiters": "Crashes=1",
+    "OneSlotEach": "LostReplies=1",
     "LeaseKept": "Outages=1",
     "OnlyMembersDecide": "Deadlines=1",
     "ClosedIsFinal": "Closes=1 LostRuns=1",

@@ -47,6 +47,7 @@ INSTANCES: Mapping[str, Instance] = {
             "OneLiveVersion": "OursAreTold",
             "FinalAllConfirmed": "OursJoinConfirmed",
             "CountMatchesWaiters": "OursAreCounted",
+            "OneSlotEach": "OursHaveOneSlot",
             "LeaseKept": "OursKeepLeases",
             "OnlyMembersDecide": "OursCloseByDecision",
             "ClosedIsFinal": "ClosedUnlessLost",
