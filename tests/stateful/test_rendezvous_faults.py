@@ -243,6 +243,13 @@ def test_an_outage_gets_its_whole_limit_if_the_node_has_joined_a_round_since_the
     play(machine, lambda state: state.guest_calls_during_an_outage("is_closed", "cut store", True, ["brief", "long"]))
 
 
+def test_a_store_that_nobody_keeps_alive_is_missed_after_hours(plant):
+    plant(*UNKEPT_STORE)
+    play(Etcd3Machine, lambda _: None)
+    with pytest.raises(Violation, match="Group"):
+        play(Etcd3Machine, lambda _: None, hours=3)
+
+
 def test_closing_a_run_does_not_wait_until_a_dead_node_counts_as_lost():
     def example(state):
         state.pytorch_node_joins(ROUND)

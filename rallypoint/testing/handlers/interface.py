@@ -24,8 +24,8 @@ class Interface:
         self._history = cluster.history
         self._poll = agents.poll
 
-    def perform(self, step: Ask | Leave | AwaitTimeout | AwaitKey | End, node: HandlerNode) -> None:
-        if not node.can_reach_store:
+    def perform(self, step: Ask | Leave | AwaitTimeout | AwaitKey | End) -> None:
+        if (node := self._cluster.nodes.get(step.node)) is None or not node.can_reach_store:
             return
         match step:
             case Ask():

@@ -37,7 +37,7 @@ def the_world_size_is_the_size_of_the_round(history: History, join: on.Joined) -
 
 @promise("WorldBounds", "H-BOUNDS V-BOUNDS D-ROUND")
 def a_round_has_between_min_and_max_nodes(history: History, join: on.Joined) -> Demands:
-    """It lies between MIN and MAX, and a first round that is not full waits for its last call."""
+    """A round has between MIN and MAX nodes, and a first round that is not full waits for its last call."""
     job, last_call_s = history.job, float(history.job.conf.get("last_call_timeout", 0))
     yield job.min_nodes <= join.world_size <= job.max_nodes, f"a world size of {job.min_nodes} to {job.max_nodes}"
     if len(history.of(on.Joined)) == 1 and join.world_size < job.max_nodes:
@@ -104,7 +104,7 @@ def the_workers_form_one_group(history: History, group: on.Gathered) -> Demands:
 
 @promise("Group", "H-STORE S-ONCE S-WAKE")
 def a_round_has_a_store_of_its_own(history: History, end: on.Ended) -> Demands:
-    """Its nodes share one store, also when the round is over, and no other round sees its keys."""
+    """The nodes of a round share one store, also when the round is over, and no other round sees its keys."""
     if end.call.method in ("count_in_store", "set_key"):
         yield not manual.has_failed(history, end), "the store to work"
     if end.call.method == "count_in_store" and end.outcome and not end.error:
@@ -134,7 +134,7 @@ def a_member_is_told_that_its_round_is_over(history: History, poll: on.Polled) -
 
 @promise("Told", "H-WAITING")
 def each_question_reads_etcd(history: History, end: on.Ended) -> Demands:
-    """On ``rallypoint-etcd``, the very next call says so."""
+    """On ``rallypoint-etcd``, the very next call tells a member that its round is over."""
     if end.node.is_ours and end.is_quick and not history.protocol.answer_lag_s and end.store == end.call.store:
         yield from a_member_is_told_that_its_round_is_over.check(history, end)
 
@@ -147,7 +147,7 @@ def a_loss_is_noticed_in_time(history: History, poll: on.PolledAfterLoss) -> Dem
 
 @promise("EventuallyTold", "H-TOLD V-TOLD")
 def a_waiting_node_is_noticed(history: History, poll: on.PolledWhileIdle) -> Demands:
-    """They learn of each waiting node that their round has room for."""
+    """Members learn of each waiting node that their round has room for."""
     waiting = sum(node.call == Method.JOIN for node in history.living)
     if (least := min(waiting, history.job.max_nodes - len(poll.call.whole.members))) and not poll.error:
         yield poll.outcome >= least, f"at least {least}"
@@ -185,7 +185,7 @@ def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
 
 @promise("ToldForNothing", "S-TIME D-WAITS")
 def a_wait_for_a_key_lasts_while_its_round_does(history: History, end: on.Ended) -> Demands:
-    """So does a worker's wait for a key, up to its timeout."""
+    """While its round is whole, a worker's wait for a key lasts until its timeout."""
     if end.call.method == "await_key" and end.error and end.node in end.call.whole.members:
         stores = {change.store[:3] for change in history.of(on.Changed, since=end.call.time)}
         if stores <= {end.call.store[:3]} and history.whole_round().members == end.call.whole.members:
@@ -215,7 +215,7 @@ def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> 
 
 @promise("ClosingCloses", "H-SHUTDOWN V-CLOSE D-CLOSE")
 def nothing_else_closes_the_run(history: History, change: on.Changed) -> Demands:
-    """Nothing else closes it: no ``leave``, no timeout, and no node that the job has gone on without."""
+    """No ``leave``, no timeout, and no node that the job has gone on without closes the run."""
     if change.store.status == CLOSED != change.before.status:
         rights = {str(call): manual.must_close(history, call) is not False for call in history.closers()}
         yield any(rights.values()), f"the run to stay open after {' and '.join(rights) or 'no closing call'}"
@@ -404,7 +404,7 @@ def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> De
 
 @promise("LeavingLeaves", "H-CLEAN V-PROGRESS")
 def a_node_that_has_left_renews_nothing(history: History, read: on.LeaseRead) -> Demands:
-    """Even then, the lease ends with its TTL."""
+    """The lease of a node that has left ends with its TTL at the latest."""
     if read.node.is_ours and read.node.is_alive and not (read.node.member or read.node.call):
         yield not read.has_lease, f"the lease of a node that has left to end, but {read.node} with {read.node.lease}"
 
@@ -457,7 +457,7 @@ def a_node_announces_itself_once(history: History, write: on.Wrote) -> Demands:
 
 @promise("CountMatchesWaiters", "H-NO-GHOSTS")
 def a_dead_node_does_not_wait(history: History, read: on.LeaseRead) -> Demands:
-    """It leaves the count when it dies."""
+    """A PyTorch node that has died is no longer counted."""
     store = history.store
     if store.status == FINAL and not read.node.is_alive and not read.node.is_ours:
         waiters = {write.node for write in history.state_writes("announce", store.round)}

@@ -139,7 +139,7 @@ class HandlerRun(JobRun):
         """Return the calls that PyTorch's handlers have made to our backend, up to the last moment at which any ran."""
 
         def read() -> list[BackendCall]:
-            self.cluster.wait_until(bool, 0)
+            self.cluster.wait_until(lambda: True, 0)  # This takes in the reports that have arrived.
             nodes = [node for node in self.cluster.nodes.values() if node not in self._expired_nodes]
             return [call for node in nodes for call in node.backend_calls.values()]
 
@@ -246,10 +246,8 @@ class HandlerRun(JobRun):
         match step:
             case Call(name, method, timeout_s) if name in nodes:
                 self._agents.call(nodes[name], method, timeout_s)
-            case steps.Ask() | steps.Leave() | steps.AwaitTimeout() | steps.AwaitKey() | steps.End() if (
-                step.node in nodes
-            ):
-                self._interface.perform(step, nodes[step.node])
+            case steps.Ask() | steps.Leave() | steps.AwaitTimeout() | steps.AwaitKey() | steps.End():
+                self._interface.perform(step)
             case steps.Idle():
                 self._interface.idle(step)
             case steps.Advance(name, until) if name in nodes and nodes[name].can_reach_store:

@@ -55,8 +55,10 @@ class Recording:
         self._has_ended = True
 
     def _note_departure(self, event: on.Event) -> None:
-        if isinstance(event, on.Exited) or (isinstance(event, on.Ended) and event.is_departure):
-            self._departures[event.node] += [] if self._has_ended else [event.node.trace_lengths()]
+        if (isinstance(event, on.Exited) and not self._has_ended) or (
+            isinstance(event, on.Ended) and event.is_departure
+        ):
+            self._departures[event.node].append(event.node.trace_lengths())
 
     def trace_lengths(self) -> TraceLengths:
         return {path: length for node in self._nodes.values() for path, length in node.trace_lengths().items()}
