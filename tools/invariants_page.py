@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rallypoint.testing.handlers import judge
+from rallypoint.testing.handlers import checker
 from rallypoint.testing.invariants.catalog import PROMISES_BY_TOPIC, REGRESSION_CHECKS_BY_TOPIC
 from rallypoint.testing.invariants.definition import Excuse, Promise, Promises
 from rallypoint.testing.invariants.history import simulated, simulated_to_its_end
@@ -81,18 +81,18 @@ def _define_for_handlers() -> Iterator[str]:
     yield "### Bare handlers"
     yield (
         "[promises.py](../handlers/promises.py) checks these. "
-        f"Each has the exceptions {' and '.join(map(_link, judge.EXCUSES))}."
+        f"Each has the exceptions {' and '.join(map(_link, checker.EXCUSES))}."
     )
     sentences = {
-        name: [it.check.__doc__ or "" for it in judge.PROMISES if it.invariant == name]
-        for name in judge.HANDLER_INVARIANTS
+        name: [it.check.__doc__ or "" for it in checker.PROMISES if it.invariant == name]
+        for name in checker.HANDLER_INVARIANTS
     }
     yield "\n".join(f"* `{name}`: {' '.join(texts)}".replace("``", "`") for name, texts in sentences.items())
 
 
 def list_exceptions() -> list[Excuse[Any, Any]]:
     found = {excuse for table in TOPICS.values() for promise in table.values() for excuse in promise.unless}
-    return sorted(found.union(judge.EXCUSES), key=lambda excuse: excuse.name)
+    return sorted(found.union(checker.EXCUSES), key=lambda excuse: excuse.name)
 
 
 def _explain(excuse: Excuse[Any, Any]) -> str:

@@ -18,7 +18,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
-from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS
+from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.session import replay_handlers
 from rallypoint.testing.model_walks import paths, walks

@@ -108,9 +108,9 @@ def test_a_group_that_fails_because_of_its_ranks_is_a_violation(emulated, monkey
         closing(machine(session)) as state,
     ):
         state.run_begins((2, 2), 0, 0)
-        state.run.judge.stop_checking("RankUnique", "OneAddress", "Model")
+        state.run.checker.stop_checking("RankUnique", "OneAddress", "Model")
         state.node_joins(ROUND)
-        assert state.run.judge.violation.invariant == "Group"
+        assert state.run.checker.violation.invariant == "Group"
 
 
 @pytest.mark.slow

@@ -200,7 +200,7 @@ def test_a_failure_of_our_own_node_says_what_was_expected_and_names_no_defect_of
 def test_a_deviation_from_the_model_names_the_node_and_both_results():
     with closing(with_bug(Etcd3Machine, "ranks_rotated")()) as state:
         state.run_begins((2, 2), 0, 0, "simulated")
-        state.run.judge.stop_checking("OneAddress", "Group")
+        state.run.checker.stop_checking("OneAddress", "Group")
         state.complete_round()
         first_line = state.run.compare_with_model().splitlines()[0]
     assert re.fullmatch(

@@ -4,9 +4,9 @@ Read ``machine.py`` for what the test does, and ``promises.py`` for what it dema
 
     choose the steps    machines.py (one for each handler), machine_base.py, machine_runner.py, moves.py, tried.py
     perform them        run.py, agents.py, interface.py, limits.py, races.py
-    run the nodes       session.py, cluster.py, hosts.py, simulated_hosts.py, process.py, servers.py
-    inject faults       disruptions.py, gate.py, and ../gates
+    run the nodes       session.py, recorder.py, hosts.py, simulated_hosts.py, process.py, servers.py
+    inject faults       cluster.py, gate.py, and ../gates
     record              events.py, history.py, node.py, traces.py
-    judge               judge.py, expectations.py, margins.py, known_defects.py, backend_calls.py
+    check               checker.py, demands.py, expectations.py, margins.py, known_defects.py, backend_calls.py
     know a backend      protocol.py, etcd.py, etcd3.py, dynamic.py, registry.py
 """

@@ -8,9 +8,9 @@ from rallypoint.npu.worker import DeviceError
 from rallypoint.testing.cluster import Fault, FaultKind, KillPoint, NodeKind
 from rallypoint.testing.gates.faults import Plan
 from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers.checker import PromiseChecker
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED
-from rallypoint.testing.handlers.judge import Judge
 from rallypoint.testing.handlers.margins import CALL_S, HANG_LAG_S, NEWS_S, RECOVERY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import gather_timeout
@@ -22,12 +22,14 @@ POLL_S = 0.25
 
 
 class Agents:
-    """``start_replacement`` starts one more node. The ``judge`` only says when to stop trying."""
+    """``start_replacement`` starts one more node. The ``checker`` only says when to stop trying."""
 
-    def __init__(self, cluster: HandlerCluster, judge: Judge, start_replacement: Callable[[], object]) -> None:
+    def __init__(
+        self, cluster: HandlerCluster, checker: PromiseChecker, start_replacement: Callable[[], object]
+    ) -> None:
         self._cluster = cluster
         self._history = cluster.history
-        self._judge = judge
+        self._checker = checker
         self._start_replacement = start_replacement
         self._gathering_s = 0.0  # No node acts while workers gather, which takes seconds on NPUs.
         self._devices_used_at = 0.0
@@ -56,9 +58,9 @@ class Agents:
         if kind is on.Polled and node.kind is cluster.job.kind:
             lag_s = cluster.protocol.answer_lag_s + cluster.trouble_s(node)
         deadline = cluster.now + lag_s
-        while not self._judge.violation and (end := cluster.call(node, method)):
+        while not self._checker.violation and (end := cluster.call(node, method)):
             answer, first = kind(**vars(end)), first or end.call.store
-            is_right = self._judge.accepts(answer)
+            is_right = self._checker.accepts(answer)
             if not is_right and kind is on.Polled and end.store != first:
                 return
             if is_right or end.error or end.call.time >= deadline:
@@ -72,17 +74,17 @@ class Agents:
         cluster.catch_up()
         for number in {node.member.round for node in cluster.living if node.member} - history.gathered_rounds:
             members, joins = history.members_of(number), history.joins_of(number)
-            dead = [it for it in joins if cluster.disruptions.is_kill_due(it.node, KillPoint.JOINED)]
+            dead = [it for it in joins if cluster.is_kill_due(it.node, KillPoint.JOINED)]
             is_complete = {join.world_size for join in joins} == {len(members) + len(dead)}
             are_ready = all(node.is_ready and cluster.protocol.can_gather(node) for node in members)
-            if is_complete and are_ready and not self._judge.violation:
+            if is_complete and are_ready and not self._checker.violation:
                 self._gather(members, has_dead_peer=bool(dead))
 
     def _gather(self, members: Sequence[HandlerNode], *, has_dead_peer: bool) -> None:
         cluster = self._cluster
         for node in members:  # Real collectives do not pass the gate, so no fault may strike their stand-in.
             node.gate.end_faults()
-            cluster.disruptions.recover(node, FaultKind.HANG_ENDPOINT)
+            cluster.recover(node, FaultKind.HANG_ENDPOINT)
         began_at = cluster.now
         gather = ["gather_with_dead_peer"] if has_dead_peer else ["gather", began_at - self._devices_used_at]
         due_at = began_at + CALL_S + cluster.most_slack_s + 2 * gather_timeout(cluster.hosts.device)
@@ -91,23 +93,23 @@ class Agents:
         self._devices_used_at = cluster.now
         self._gathering_s += cluster.now - began_at
         for end in ends:
-            if isinstance(end.outcome, DeviceError) and not self._judge.violation:
+            if isinstance(end.outcome, DeviceError) and not self._checker.violation:
                 raise end.outcome.explain("an NPU has failed in a round whose ranks and store work with gloo")
         if not has_dead_peer and len(ends) == len(members):
             self._history.record(on.Gathered(cluster.now, next((it for it in members if it.is_ours), members[0]), ends))
-            cluster.counts["groups"] += not self._judge.violation
+            cluster.counts["groups"] += not self._checker.violation
             cluster.counts["mixed groups"] += len({node.kind for node in members}) > 1
             for node in members:
-                if cluster.disruptions.is_kill_due(node, KillPoint.GATHERED):
+                if cluster.is_kill_due(node, KillPoint.GATHERED):
                     cluster.inject(Fault(FaultKind.KILL, node.name))
 
     def race(self) -> None:
         """Let the nodes run until the job has recovered, for a limited time."""
         cluster = self._cluster
         deadline = cluster.now + RACE_TIMEOUT_S
-        while cluster.now < deadline and not self._judge.violation:
+        while cluster.now < deadline and not self._checker.violation:
             has_enough_nodes = sum(node.can_reach_store for node in cluster.living) >= cluster.job.min_nodes
-            if not has_enough_nodes or self._judge.accepts(self._act()):
+            if not has_enough_nodes or self._checker.accepts(self._act()):
                 break
         cluster.hold_all()
 
@@ -122,20 +124,20 @@ class Agents:
         self._ask_whether_closed()
         for node in cluster.living:
             if node.kind is NodeKind.PYTORCH_HANDLER:
-                cluster.disruptions.kill(node)
+                cluster.kill(node)
             else:
                 node.turn.run_freely()
-                cluster.disruptions.recover(node, FaultKind.PAUSE)
-                cluster.disruptions.recover(node, FaultKind.CUT_STORE)
+                cluster.recover(node, FaultKind.PAUSE)
+                cluster.recover(node, FaultKind.CUT_STORE)
         limit_s = RECOVERY_S + cluster.loss_s - cluster.protocol.ttl_s  # Slow replies delay each eviction.
         deadline = cluster.now - self._gathering_s + limit_s + float(cluster.protocol.conf["last_call_timeout"])
         began_at = cluster.now
-        while not self._judge.violation:
+        while not self._checker.violation:
             self._replace_lost_nodes()
             is_last_try = cluster.now - self._gathering_s > deadline
             settled = self._act()
             self._note_unnoticed_deaths(began_at)
-            if is_last_try or self._judge.accepts(settled):
+            if is_last_try or self._checker.accepts(settled):
                 self._history.record(settled)
                 break
         cluster.hold_all()
@@ -152,7 +154,7 @@ class Agents:
         for node in idle:
             self.call(node, Method.COUNT_WAITING)
         nodes = [node for node in nodes if node.is_alive]
-        if not self._judge.accepts(on.Settled(cluster.now, nodes, had_time_to_renew=False)):
+        if not self._checker.accepts(on.Settled(cluster.now, nodes, had_time_to_renew=False)):
             for node in idle:
                 if node.is_ready and (node.member is None or node.is_told_to_join) and self._may_join(node):
                     cluster.begin(node, Method.JOIN)
@@ -178,7 +180,7 @@ class Agents:
         if cluster.read_store().status != CLOSED:
             for number in self._history.closed_rounds:
                 for node in self._history.members_of(number):
-                    cluster.disruptions.kill(node)
+                    cluster.kill(node)
             for _ in range(cluster.job.min_nodes - len(cluster.living)):
                 self._start_replacement()
 

@@ -1,4 +1,4 @@
-"""Everything that the test records of a job of bare handlers. An event says what has happened, and judges nothing."""
+"""Everything that the test records of a job of bare handlers. An event says what has happened, and checks nothing."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers.margins import QUICK_S
 from rallypoint.testing.schedule import Ending, Method
 
-if TYPE_CHECKING:
-    from rallypoint.testing.handlers.node import HandlerNode
-
+AnyNode: TypeAlias = Any
+"""A ``HandlerNode``. That class sums up these events, so this module cannot import it."""
 ABSENT, FINAL, CLOSED = "absent", "final", "closed"
 QUESTIONS = (Method.IS_CLOSED, Method.COUNT_WAITING)
 CLOSINGS = (Method.CLOSE, Method.SHUTDOWN, "end_job")
@@ -48,7 +47,7 @@ class Snapshot(NamedTuple):
 class WholeRound(NamedTuple):
     """The members of the final round at one moment. There are none unless all are there and have their leases."""
 
-    members: Sequence[HandlerNode]
+    members: Sequence[AnyNode]
     since: float
     is_calm: bool
     """Whether all of them had got over their earlier faults."""
@@ -78,7 +77,7 @@ class Event:
 
 @dataclass(frozen=True, eq=False)
 class NodeEvent(Event):
-    node: HandlerNode
+    node: AnyNode
 
 
 # --- what the nodes do --------------------------------------------------------------------------------------------
@@ -294,16 +293,16 @@ class LeaseRead(NodeEvent):
 class RoundWatched(NodeEvent):
     """A whole round has been through a ``trial`` that it must outlast, with these nodes waiting behind it."""
 
-    members: Sequence[HandlerNode]
+    members: Sequence[AnyNode]
     trial: str
-    waiting: Sequence[HandlerNode] = ()
+    waiting: Sequence[AnyNode] = ()
 
 
 @dataclass(frozen=True, eq=False)
 class MeetingEnded(NodeEvent):
     """New nodes have joined a run that had no others, and have had the time to meet or to time out."""
 
-    nodes: Sequence[HandlerNode]
+    nodes: Sequence[AnyNode]
 
 
 @dataclass(frozen=True, eq=False)
@@ -327,7 +326,7 @@ class TimePassed(NodeEvent):
 class Settled(Event):
     """These nodes have acted as their agents would, for as long as a job may take to recover."""
 
-    nodes: Sequence[HandlerNode]
+    nodes: Sequence[AnyNode]
     had_time_to_renew: bool
 
 

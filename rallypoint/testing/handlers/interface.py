@@ -56,7 +56,7 @@ class Interface:
                 cluster.inject(Fault(FaultKind.CUT_STORE, node.name))
             cluster.advance(step.outage_s)
             for node in cluster.living:
-                cluster.disruptions.recover(node, FaultKind.CUT_STORE)
+                cluster.recover(node, FaultKind.CUT_STORE)
         ends_at = cluster.now + step.seconds
         if step.seconds >= SHORT_WAIT_S and members[-1].is_ours:
             cluster.call(members[-1], "await_key", "missing", SHORT_WAIT_S)

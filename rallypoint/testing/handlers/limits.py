@@ -51,7 +51,7 @@ class Limits:
         if (before := cluster.read_store()).status != CLOSED or ttl_s == math.inf:
             return False
         for node in cluster.living:
-            cluster.disruptions.kill(node)
+            cluster.kill(node)
         gone_at = cluster.now + ttl_s + LATE_EXPIRY_S + margins.ELECTION_S * history.has_store_restarted
         for closer in history.closers()[:1]:
             self._read_store_at(closer.time + ttl_s - margins.EARLY_EXPIRY_S - JUST_BEFORE_S)
@@ -187,4 +187,4 @@ class Limits:
     def _recover(self, nodes: Sequence[HandlerNode], fault: FaultKind) -> None:
         self._cluster.catch_up()
         for node in nodes:
-            self._cluster.disruptions.recover(node, fault)
+            self._cluster.recover(node, fault)

@@ -1,7 +1,7 @@
 """How much later than its time limit something may happen, and how much earlier.
 
 These numbers come from the manual, from the clauses and from etcd. None is imported from the code under test, so a
-change of that code cannot move the limits by which it is judged.
+change of that code cannot move the limits against which it is checked.
 """
 
 # --- the manual's defaults, from docs/reference/options.md ---

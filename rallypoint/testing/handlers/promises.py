@@ -6,7 +6,7 @@ under which a violation is reported, and its clauses in spec/clauses.toml. No pr
 ``Compared``, so they also find a bug that the model and the live code share.
 
 ``events.py`` explains the events, ``expectations.py`` the cases of the manual, and ``margins.py`` its time limits.
-``judge.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
+``checker.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
 are in tests/support/call_promises.py: ``calls_are_linearizable``, ``calls_survive_their_faults``,
 ``calls_keep_their_timeouts``, ``calls_end_promptly``, ``timeouts_raise_the_documented_error``, ``calls_do_not_flood``.
 """

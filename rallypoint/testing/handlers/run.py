@@ -13,10 +13,10 @@ from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Target
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import Agents
 from rallypoint.testing.handlers.backend_calls import BackendCall, find_deviation
+from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PromiseChecker
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, FINAL
 from rallypoint.testing.handlers.interface import Interface
-from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS, Judge
 from rallypoint.testing.handlers.limits import Limits
 from rallypoint.testing.handlers.margins import LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
@@ -50,11 +50,11 @@ class HandlerRun(JobRun):
         self, cluster: HandlerCluster, *, only: Collection[str] = (), known_defects: Collection[str] = ()
     ) -> None:
         super().__init__(cluster, policies=False, only=only)
-        self.judge = Judge(cluster.history, only, known_defects)
-        self.history.ledger = self.judge.ledger
+        self.checker = PromiseChecker(cluster.history, only, known_defects)
+        self.history.ledger = self.checker.ledger
         self.outsiders: list[str] = []
         """The nodes that do not join when it is their turn."""
-        self._agents = Agents(cluster, self.judge, self._start_replacement)
+        self._agents = Agents(cluster, self.checker, self._start_replacement)
         self._interface = Interface(cluster, self._agents)
         self._limits = Limits(cluster, self._agents)
         self._races = Races(cluster, self._agents)
@@ -65,8 +65,8 @@ class HandlerRun(JobRun):
     @property
     def invariants(self) -> Mapping[str, Invariant]:
         def find_violations(name: str, _: History) -> Iterator[str]:
-            if self.judge.violation and self.judge.violation.invariant == name:
-                yield self.judge.violation.problem
+            if self.checker.violation and self.checker.violation.invariant == name:
+                yield self.checker.violation.problem
 
         return {name: partial(find_violations, name) for name in HANDLER_INVARIANTS}
 
@@ -93,7 +93,7 @@ class HandlerRun(JobRun):
         A real step that changes nothing is left out of the schedule, which saves most of the shrinking. A simulated one
         stays, because the time that it takes is part of the run.
         """
-        if self.judge.violation:
+        if self.checker.violation:
             return
         before = None if self.cluster.is_simulated or isinstance(step, Wait) else self._fingerprint()
         position = self.cluster.recording.trace_lengths() if (label := _event_label(step)) else {}
@@ -119,7 +119,7 @@ class HandlerRun(JobRun):
         each of our nodes is compared alone, without the model of the store.
         """
         cluster, deviation = self.cluster, ""
-        kinds = set() if self.judge.violation else {node.kind for node in cluster.nodes.values()}
+        kinds = set() if self.checker.violation else {node.kind for node in cluster.nodes.values()}
         if kinds == {NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND}:
             calls = self._read_backend_calls()
             cluster.counts["requests replayed"] = len(calls)
@@ -156,7 +156,7 @@ class HandlerRun(JobRun):
 
     def leave(self, name: str) -> None:
         """Let a node leave, and then end it. One that cannot leave counts as killed."""
-        if self.judge.violation:
+        if self.checker.violation:
             return
         cluster, node = self.cluster, self.cluster.nodes[name]
         self.perform(steps.Leave(name))
@@ -215,7 +215,7 @@ class HandlerRun(JobRun):
                 break
             if self.take_turns():
                 continue
-            if not must_recover or self._size_of_group() or self.judge.violation or cluster.history.closed_rounds:
+            if not must_recover or self._size_of_group() or self.checker.violation or cluster.history.closed_rounds:
                 break
             self.perform(Wait(IDLE_TURN_S))
         if must_recover and cluster.job.kind is not NodeKind.PYTORCH_HANDLER:
@@ -239,7 +239,7 @@ class HandlerRun(JobRun):
 
     def _fingerprint(self) -> object:
         nodes = [(it.last, it.running, it.turn.held, it.turn.long_poll, dict(it.faults)) for it in self.cluster.living]
-        return nodes, +self.cluster.counts, self.judge.violation, self.cluster.history.store
+        return nodes, +self.cluster.counts, self.checker.violation, self.cluster.history.store
 
     def _control(self, step: Step) -> None:
         nodes = {node.name: node for node in self.cluster.living}
@@ -252,9 +252,9 @@ class HandlerRun(JobRun):
                 self._interface.idle(step)
             case steps.Advance(name, until) if name in nodes and nodes[name].can_reach_store:
                 self._advance(nodes[name], until)
-                self.cluster.disruptions.deliver_late_requests(only_due=True)
+                self.cluster.deliver_late_requests(only_due=True)
             case steps.Recover(name, kind) if name in nodes:
-                self.cluster.disruptions.recover(nodes[name], kind)
+                self.cluster.recover(nodes[name], kind)
             case steps.Race():
                 self._agents.race()
             case steps.Reuse():
@@ -264,12 +264,12 @@ class HandlerRun(JobRun):
                 nodes[name].gate.plan = Plan(Method.JOIN, [*late, RequestFault(Target.WRITE, Fate.PASSES)] * writes)
                 self.cluster.counts["delays"] += 1
             case steps.Deliver():
-                self.cluster.disruptions.deliver_late_requests(only_due=False)
+                self.cluster.deliver_late_requests(only_due=False)
             case steps.Begin(name) if name in nodes:
                 self._races.begin(step, nodes[name])
             case steps.Proceed():
                 self._races.proceed()
-                self.cluster.disruptions.deliver_late_requests(only_due=True)
+                self.cluster.deliver_late_requests(only_due=True)
             case steps.Conclude():
                 self._races.conclude()
             case steps.Overtake(name, call, request, rival, rival_call):
@@ -318,7 +318,7 @@ class HandlerRun(JobRun):
             node.turn.release()
             self.cluster.wait_until_blocked(node)
             self.cluster.catch_up()
-            if self.cluster.now - began_at > SLOW_REQUEST_S or self.judge.violation:
+            if self.cluster.now - began_at > SLOW_REQUEST_S or self.checker.violation:
                 return
 
     def _start_replacement(self) -> None:

@@ -13,11 +13,11 @@ from rallypoint.spec.clauses import load_clauses
 from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, JobSpec, Violation
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
+from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PROMISES, PromiseChecker
 from rallypoint.testing.handlers.etcd import Etcd
 from rallypoint.testing.handlers.events import CallError
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.history import HandlerHistory
-from rallypoint.testing.handlers.judge import HANDLER_INVARIANTS, PROMISES, Judge
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.registry import PROTOCOLS
@@ -42,11 +42,15 @@ class Story:
         job = JobSpec("rallypoint-etcd", 1, 3, kind=kind)
         self.protocol = Etcd(SimpleNamespace(prefix="/p", get=self._get), "x", job)
         self.history = HandlerHistory(job, self.protocol, lambda: self.now)
-        self.judge = Judge(self.history, (), tolerated)
+        self.checker = PromiseChecker(self.history, (), tolerated)
 
     @property
     def verdict(self):
-        return f"{self.judge.violation.invariant} {self.judge.violation.defect}".strip() if self.judge.violation else ""
+        return (
+            f"{self.checker.violation.invariant} {self.checker.violation.defect}".strip()
+            if self.checker.violation
+            else ""
+        )
 
     def _get(self, key):
         children = [SimpleNamespace(key=lease) for lease in self.leases]
@@ -119,7 +123,7 @@ def test_a_correct_run_violates_nothing():
     ends = [story.end(story.begin(it, "gather"), {"rows": [[4, 0, 2], [4, 1, 2]], "sum": 3}) for it in (first, second)]
     story.record(on.Gathered, first, ends)
     assert story.verdict == ""
-    assert [story.judge.ledger.tally.checked(name) for name in ("JoinOnce", "Group", "ClosedExpires")] == [2, 2, 0]
+    assert [story.checker.ledger.tally.checked(name) for name in ("JoinOnce", "Group", "ClosedExpires")] == [2, 2, 0]
 
 
 @pytest.mark.parametrize("kind", [OURS, PYTORCH])
@@ -152,7 +156,7 @@ def test_a_round_that_pytorch_has_corrupted_is_not_held_against_ours():
     story.write(theirs := story.node(PYTORCH), FROZEN, {**FINAL, "keep_alives": ["/a", "/a"]})
     story.join(theirs), story.join(story.node())
     assert story.verdict == ""
-    assert story.judge.ledger.tally.excused("RankUnique")["pytorch_node_corrupted_the_round"] == 1
+    assert story.checker.ledger.tally.excused("RankUnique")["pytorch_node_corrupted_the_round"] == 1
 
 
 @pytest.mark.parametrize(
@@ -350,7 +354,7 @@ class GivesUpWaitsEarly(EtcdRendezvousHandler):
 def test_a_new_rank_0_that_publishes_the_address_of_the_old_one_is_found(cluster, unchecked, invariant):
     with closing(type("Planted", (EtcdMachine,), {"handler_class": KeepsTheMasterAddress})()) as state:
         state.run_begins((1, 2), 1, ROUND, cluster)
-        state.run.judge.stop_checking(unchecked)
+        state.run.checker.stop_checking(unchecked)
         state.zero_promises_are_broken()
         state.node_leaves(next(node.name for node in state.cluster.living if node.member.rank == 0), ROUND)
         with pytest.raises(Violation, match=invariant):

@@ -39,15 +39,15 @@ class Demand(NamedTuple):
 
 
 @excuse("docs/guides/migration.md#mixed-jobs")
-def pytorch_node_is_responsible(judge: Judge, demand: Demand) -> bool:
+def pytorch_node_is_responsible(checker: PromiseChecker, demand: Demand) -> bool:
     """In a test of rallypoint's handlers, a call or a write of a PyTorch node may break an invariant, because those
     nodes keep their defects.
     """
-    return demand.blames_pytorch and judge.history.job.kind is NodeKind.HANDLER
+    return demand.blames_pytorch and checker.history.job.kind is NodeKind.HANDLER
 
 
 @excuse("docs/guides/migration.md#mixed-jobs")
-def pytorch_node_corrupted_the_round(judge: Judge, demand: Demand) -> bool:
+def pytorch_node_corrupted_the_round(checker: PromiseChecker, demand: Demand) -> bool:
     """A handler of rallypoint may show a wrong result in a round that a PyTorch node has corrupted, because it cannot
     undo that node's write.
     """
@@ -57,8 +57,8 @@ def pytorch_node_corrupted_the_round(judge: Judge, demand: Demand) -> bool:
 EXCUSES = (pytorch_node_is_responsible, pytorch_node_corrupted_the_round)
 
 
-class Judge:
-    """Keeps the first violation. What follows it is not judged, because it may be a consequence."""
+class PromiseChecker:
+    """Keeps the first violation. What follows it is not checked, because it may be a consequence."""
 
     def __init__(self, history: HandlerHistory, only: Collection[str], tolerated_defects: Collection[str]) -> None:
         self.violation: Demand | None = None
@@ -69,7 +69,7 @@ class Judge:
         self._promises: defaultdict[type, list[HandlerPromise]] = defaultdict(list)
         for promise in (each for each in PROMISES if each.invariant in self.ledger.tally.counts):
             self._promises[promise.about].append(promise)
-        history.listeners.append(self._judge)
+        history.listeners.append(self._check)
 
     def accepts(self, event: on.Event) -> bool:
         """Return whether an event would meet all demands, without recording it."""
@@ -84,7 +84,7 @@ class Judge:
             for is_met, expected in promise.check(self.history, event):
                 yield promise, is_met, expected
 
-    def _judge(self, event: on.Event) -> None:
+    def _check(self, event: on.Event) -> None:
         for promise, is_met, expected in () if self.violation else self._demands(event):
             number = event.store.round if isinstance(event, on.Polled) else getattr(event, "round", None)
             is_corrupted = promise.invariant in (*AGREEMENTS, "ToldForNothing") and number in self.corrupted_rounds
