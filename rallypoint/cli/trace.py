@@ -94,9 +94,9 @@ def _describe_run(judged: Judged) -> list[str]:
     if judged.verdict != HOLDS and (other := judged.run.other_etcd) is not None:
         lines.append(f"  {other.path}: begun on another etcd, or on one that has lost its data; validate it separately")
     for name, judge in (("model", judged.model), ("TLC", judged.tlc)):
-        lines.append(f"  {name}: {checker.verdict}{f' ({checker.reason})' if checker.reason else ''}")
-        if checker.rejection is not None:
-            lines += [f"    {text}" for text in _describe_rejection(judged, checker.rejection)]
+        lines.append(f"  {name}: {judge.verdict}{f' ({judge.reason})' if judge.reason else ''}")
+        if judge.rejection is not None:
+            lines += [f"    {text}" for text in _describe_rejection(judged, judge.rejection)]
     return lines
 
 
@@ -143,8 +143,8 @@ def _run_json(judged: Judged) -> dict[str, Any]:
         "untraced": judged.untraced,
     }
     for name, judge in (("model", judged.model), ("tlc", judged.tlc)):
-        record[name] = {"verdict": checker.verdict, "reason": checker.reason, "rejection": None}
-        if (rejection := checker.rejection) is not None:
+        record[name] = {"verdict": judge.verdict, "reason": judge.reason, "rejection": None}
+        if (rejection := judge.rejection) is not None:
             source, line = _find_line(judged, rejection)
             record[name]["reason"] = f"{source.path}, line {line}: {rejection.found}"
             record[name]["rejection"] = {

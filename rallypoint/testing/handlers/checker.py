@@ -99,7 +99,7 @@ class PromiseChecker:
                 self.violation = demand
                 return
 
-    def _find_responsible(self, promise: HandlerPromise, event: on.Event) -> HandlerNode | None:
+    def _find_responsible(self, promise: HandlerPromise, event: on.Event) -> on.AnyNode:
         if isinstance(event, on.Joined) and promise.invariant in AGREEMENTS and not promise.corrupts:
             return next((it.node for it in self.history.joins_of(event.round) if it.node.is_ours), event.node)
         if isinstance(event, on.NodeEvent):
