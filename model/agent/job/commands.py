@@ -112,7 +112,7 @@ def step(command: Command, progress: Progress, seen: Observation, token: str) ->
     if not answers or len(answers) < len(seen.living):
         return inquire(progress, seen, token)
     progress = progress._replace(silent_since={}, asked_because="")
-    order = _checker(command, progress, first, seen, answers, token)
+    order = _judge(command, progress, first, seen, answers, token)
     if _ends_round(order, record) and has_time(command, first, seen):
         progress = progress._replace(targets=order.progress.targets)
         if savers := [answer for answer in answers if answer.is_saving]:
@@ -153,7 +153,7 @@ def _ends_round(order: Step, record: Record) -> bool:
     return order.record is not None and order.record.signal_time != record.signal_time
 
 
-def _checker(
+def _judge(
     command: Command, progress: Progress, first: Observation, seen: Observation, answers: list[Answer], token: str
 ) -> Step:
     """Decide whether to give the order, to wait or to fail, once all living nodes have answered."""
