@@ -52,9 +52,10 @@ def closure(folder: Path, module: str, *names: str) -> frozenset[Definition]:
 
 def meaning(config: Config, name: str) -> frozenset[str]:
     """Return a value that changes with a formula and with what it uses in this configuration, but not with its name."""
-    used = closure(config.spec_dir, config.module, name)
-    if any(it.name in config.replaced for it in used):
-        used |= closure(config.spec_dir, config.module, *config.replaced.values())
+    roots, used = [name], set[Definition]()
+    for root in roots:  # The list grows while it is read.
+        used |= closure(config.spec_dir, config.module, root)
+        roots += {config.replaced[it.name] for it in used if it.name in config.replaced}.difference(roots)
     return frozenset(it.meaning.removeprefix(name) if it.name == name else it.meaning for it in used)
 
 
