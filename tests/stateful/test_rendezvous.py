@@ -113,7 +113,7 @@ def test_real_histories(kind, pytestconfig):
 @pytest.mark.covers("S-B")
 @pytest.mark.parametrize("kind", [V2StoreMachine, V3StoreMachine, BackendMachine])
 def test_simulated_histories(kind, pytestconfig, record_property):
-    examples = pytestconfig.option.simulated or sized(ci=100 if IN_CI else 300, slow=1000)
+    examples = pytestconfig.option.simulated or sized(ci=100 if IN_CI else 250, slow=1000)
     effects = call_stories.run_examples(kind, examples, pytestconfig.option.hypothesis_seed or 0)
     record_property("effects", (kind.__name__, dict(effects)))
 

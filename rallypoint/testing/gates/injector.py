@@ -10,12 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
-from rallypoint.testing.gates.faults import LOSSES, STALLS, SYMPTOMS, Fate, Plan, RequestFault, Symptom, Target
+from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Plan, RequestFault, Symptom, Target
 from rallypoint.testing.proxies.gate import HeldRequest
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Exchange
 
-STRIKE_KINDS: tuple[Fate | Symptom, ...] = (*(fate for fate in Fate if fate is not Fate.PASSES), *SYMPTOMS)
-"""All that ``Strike.kinds`` can hold, so that a run can name the kinds that it has not reached."""
 _SUCCEEDED = re.compile(rb'"succeeded": ?true')
 
 
