@@ -67,25 +67,25 @@ class PromiseChecker:
         self.history = history
         self._tolerated = tolerated_defects
         self._promises: defaultdict[type, list[HandlerPromise]] = defaultdict(list)
-        for promise in (each for each in PROMISES if each.invariant in self.ledger.tally.counts):
+        for promise in PROMISES:
             self._promises[promise.about].append(promise)
         history.listeners.append(self._check)
 
     def accepts(self, event: on.Event) -> bool:
-        """Return whether an event would meet all demands, without recording it."""
-        return all(is_met for _, is_met, _ in self._demands(event))
+        """Return whether an event would meet all demands. ``only`` does not count here, so it changes no step."""
+        return all(is_met for _, is_met, _ in self._demands(event, HANDLER_INVARIANTS))
 
     def stop_checking(self, *invariants: str) -> None:
         for kind, checked in self._promises.items():
             self._promises[kind] = [each for each in checked if each.invariant not in invariants]
 
-    def _demands(self, event: on.Event) -> Iterator[tuple[HandlerPromise, object, str]]:
+    def _demands(self, event: on.Event, invariants: Collection[str]) -> Iterator[tuple[HandlerPromise, object, str]]:
         for promise in self._promises[type(event)]:
-            for is_met, expected in promise.check(self.history, event):
+            for is_met, expected in promise.check(self.history, event) if promise.invariant in invariants else ():
                 yield promise, is_met, expected
 
     def _check(self, event: on.Event) -> None:
-        for promise, is_met, expected in () if self.violation else self._demands(event):
+        for promise, is_met, expected in () if self.violation else self._demands(event, self.ledger.tally.counts):
             number = event.store.round if isinstance(event, on.Polled) else getattr(event, "round", None)
             is_corrupted = promise.invariant in (*AGREEMENTS, "ToldForNothing") and number in self.corrupted_rounds
             demand = Demand(promise.invariant, self._find_responsible(promise, event), is_corrupted)
