@@ -20,10 +20,10 @@ ROOT = Path(__file__).resolve().parents[1]
 
 def concerned(revision: str) -> dict[Path, list[str]]:
     """Return, by manifest, the configurations whose numbers can differ from those at a revision."""
-    from rallypoint.cli.review.changes import changed_files, find_base
     from rallypoint.spec.protocols import MODELLED, of_module
     from rallypoint.spec.sources import protocol_files
     from rallypoint.tla.tools.manifest import load_manifest
+    from tools.review.changes import changed_files, find_base
 
     manifests = sorted(ROOT.glob("tla/**/manifest*.toml"))
     try:

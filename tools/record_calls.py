@@ -118,7 +118,7 @@ def main() -> None:
         for test in tests:
             for number in _record(root, test, probes):
                 callers[functions[number]].add(test)
-        from rallypoint.cli.review import call_map
+        from tools.review import call_map
 
         (ROOT / call_map.FILE).write_text(call_map.to_text(root, tests, sources, callers), encoding="utf-8")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,13 +12,13 @@ import click
 
 from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.check.stateful import check_examples
+from rallypoint.cli.shared.clone import put_clone_on_path
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, number_option
 from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
-from rallypoint.spec.sources import IS_CLONE, ROOT
 from rallypoint.testing.campaign import search, summarize
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machines import MACHINES_FOR_TLC, C10dMachine, EtcdMachine
@@ -101,9 +100,7 @@ def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) ->
 
 def _run_mutants(*_: object) -> str:
     """Run the project's test of its own checks, which only a clone has."""
-    if not IS_CLONE:
-        raise UnusableError("the mutants are not installed", "tools/mutants", "run this part in a clone of rallypoint")
-    sys.path.append(str(ROOT))
+    put_clone_on_path("rallypoint live mutants")
     from tools.mutants.kills import play_faults
 
     return play_faults(list(FAULTS), wide_console())

@@ -6,19 +6,19 @@ import difflib
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING
+from types import ModuleType
 
 import click
 from rich.console import Console
 
-from rallypoint.cli.review import document
 from rallypoint.cli.review.broken_code import explain
 from rallypoint.cli.review.clause_text import detail_lines, terminal_table, to_json, to_markdown
 from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
+from rallypoint.cli.shared.clone import put_clone_on_path
 from rallypoint.cli.shared.console import coloured, wide_console
 from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
-from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
@@ -26,9 +26,6 @@ from rallypoint.spec.clauses import Clause
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import IS_CLONE, ROOT
 from rallypoint.tla.tools.manifest import load_manifest
-
-if TYPE_CHECKING:
-    from rallypoint.cli.check.rows import Row
 
 LAST = ROOT / ".venv"
 """The folder in which `make test CI=1` leaves its result files."""
@@ -102,7 +99,8 @@ def command(
             raise click.UsageError(
                 "--since chooses its own clauses and checks: it takes only --all, --accept, --markdown, --json"
             )
-        return _review_change(revision, markdown, json_file, accepted, everything=everything)
+        review_change = _import_review_of_changes().review_change
+        return int(review_change(revision, markdown, json_file, accepted, everything=everything))
     if everything or accepted:
         raise click.UsageError(f"{'--all' if everything else '--accept'} needs --since")
     chosen = _chosen(clauses.load_clauses(), ids, code)
@@ -134,29 +132,14 @@ def command(
     return 1 if lost or (fail_on_gaps and gaps) else 0
 
 
-def _review_change(
-    revision: str, markdown: Path | None, json_file: Path | None, accepted: Sequence[str], *, everything: bool
-) -> int:
+def _import_review_of_changes() -> ModuleType:
+    put_clone_on_path("rallypoint review --since main")
     try:  # The change may have broken any of these modules.
         for protocol in MODELLED:
             protocol.load()
-        from rallypoint.cli.review import report, since
+        return import_module("tools.review.command")
     except Exception as error:
         raise explain(error, "the models cannot be loaded") from error
-    console = wide_console()
-
-    def print_failure(row: Row) -> None:
-        console.print(coloured(row.verdict, report.describe_failure(row)), soft_wrap=True)
-
-    with activity("reading the changes") as show:
-        reviewed = since.review_since(revision, show, print_failure, everything=everything, accepted=accepted)
-    blocks = list(report.to_blocks(reviewed))
-    document.print_blocks(console, blocks)
-    console.print(report.summary(reviewed), style="bold green" if reviewed.holds else "bold red")
-    if markdown:
-        write_text(markdown, document.to_markdown(blocks), "the review")
-    write_json(json_file, report.to_json(reviewed))
-    return 0 if reviewed.holds else 1
 
 
 def _print_gaps(console: Console, reviewed: Sequence[Reviewed]) -> None:

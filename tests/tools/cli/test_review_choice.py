@@ -7,10 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from rallypoint.cli.review import beyond, call_map, cautions, changes, chosen_tests, requirements, traces
-from rallypoint.cli.review.drivers import live_protocols
-from rallypoint.cli.review.impact import find_impacts
-from rallypoint.cli.review.results import Results
 from rallypoint.model.etcd import system
 from rallypoint.spec.clauses import definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
@@ -18,6 +14,10 @@ from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest, select
 from tools import record_calls
+from tools.review import beyond, call_map, cautions, changes, chosen_tests, requirements, traces
+from tools.review.drivers import live_protocols
+from tools.review.impact import find_impacts
+from tools.review.results import Results
 
 FILES = {
     "impl/a/one.py": "LIMIT = 1\nTWICE = 2 * LIMIT\ndef first(): pass\ndef second(): pass\n",

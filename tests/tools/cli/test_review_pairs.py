@@ -8,17 +8,17 @@ from functools import cache
 
 import pytest
 
-from rallypoint.cli.review import pairs
-from rallypoint.cli.review.beside import change_blocks
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.document import Listing, SideBySide
-from rallypoint.cli.review.pairs import Pairing, declared_names, pairing, twins_of
 from rallypoint.model.relation import Event, Move, Step, steps
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import load_manifest
+from tools.review import pairs
+from tools.review.beside import change_blocks
+from tools.review.changes import Change
+from tools.review.document import Listing, SideBySide
+from tools.review.pairs import Pairing, declared_names, pairing, twins_of
 
 PROTOCOLS = {protocol.name: protocol for protocol in MODELLED}
 each_etcd_model = pytest.mark.parametrize("name", ["etcd", "etcd3", "register", "store"])

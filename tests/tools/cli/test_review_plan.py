@@ -5,16 +5,16 @@ from dataclasses import replace
 import pytest
 
 from rallypoint.cli.check import formal, parts
-from rallypoint.cli.review import changes, generated, graphs, proofs, quick_tests, traces
-from rallypoint.cli.review.impact import find_impacts
-from rallypoint.cli.review.plan import make_plan
-from rallypoint.cli.review.results import Results
 from rallypoint.cli.shared import spaces
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.protocols import JOB, PROTOCOLS, REGISTER
 from rallypoint.tla.tools.manifest import load_manifest, select
 from tools import tla_configurations
+from tools.review import changes, generated, graphs, proofs, quick_tests, traces
+from tools.review.impact import find_impacts
+from tools.review.plan import make_plan
+from tools.review.results import Results
 
 MANIFEST = load_manifest()
 

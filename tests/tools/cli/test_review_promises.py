@@ -5,17 +5,17 @@ from dataclasses import replace
 
 import pytest
 
-from rallypoint.cli.review import formulas, promises, withdrawn
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.impact import Impact, checked_by, find_impacts
-from rallypoint.cli.review.plan import size
-from rallypoint.cli.review.results import Results, Weakening
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import Counts, Expected, load_manifest, select
+from tools.review import formulas, promises, withdrawn
+from tools.review.changes import Change
+from tools.review.impact import Impact, checked_by, find_impacts
+from tools.review.plan import size
+from tools.review.results import Results, Weakening
 
 MANIFEST = load_manifest()
 [DELAYED] = select(MANIFEST, ["register-delayed"])

@@ -13,14 +13,14 @@ import pytest
 from samples import slow_except
 
 from rallypoint.cli.main import main
-from rallypoint.cli.review import call_map, changes, document, execution, graphs, impact, pairs, plan, since, traces
-from rallypoint.cli.review.report import to_blocks
-from rallypoint.cli.review.results import Results
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.protocols import JOB, MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
+from tools.review import call_map, changes, document, execution, graphs, impact, pairs, plan, since, traces
+from tools.review.report import to_blocks
+from tools.review.results import Results
 
 FORGET_TOKEN_IN_PYTHON = ("model/register/operation.py", "UNKNOWN, client.token)", "UNKNOWN, None)")
 FORGET_TOKEN_IN_TLA = ("tla/Register.tla", '"unknown", c[i].token)', '"unknown", NoToken)')
@@ -421,7 +421,7 @@ def test_each_changed_number_of_states_is_on_the_first_screen_however_large():
 
 
 def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):
-    monkeypatch.setattr(changes, "IS_CLONE", False)
+    monkeypatch.setattr("rallypoint.cli.shared.clone.IS_CLONE", False)
     assert main(["review", "--since", "main"]) == 2
     assert "run `make setup`" in capsys.readouterr().err
 

@@ -59,7 +59,7 @@ def test_the_list_of_defects_has_the_standard_terms() -> None:
 
 SOURCES = (
     *("model/**/*.py", "impl/agent/*.py", "impl/agent/*/*.py"),
-    "rallypoint/cli/check/*.py",
+    *("rallypoint/cli/check/*.py", "tools/review/*.py"),
     "rallypoint/npu/*.py",
     *("tla/tools/**/*.py",),
     *("spec/etcd*.py", "spec/dynamic.py", "spec/members.py", "spec/liveness.py"),

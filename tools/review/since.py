@@ -30,10 +30,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review import beyond, call_map, generated, graphs, promises, proofs, requirements, traces, withdrawn
-from rallypoint.cli.review.call_map import CallMap
-from rallypoint.cli.review.cautions import check_warnings, value_warnings
-from rallypoint.cli.review.changes import (
+from rallypoint.model.errors import UnusableError
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec import clauses
+from rallypoint.spec.clauses import Clause, load_clauses
+from rallypoint.spec.declarations import find_obstacles
+from rallypoint.spec.protocols import MODELLED
+from rallypoint.spec.sources import ROOT
+from rallypoint.tla import find_files
+from rallypoint.tla.tools.manifest import Config, load_manifest
+from tools.review import beyond, call_map, generated, graphs, promises, proofs, requirements, traces, withdrawn
+from tools.review.call_map import CallMap
+from tools.review.cautions import check_warnings, value_warnings
+from tools.review.changes import (
     REVIEWED_FOLDERS,
     Change,
     changed_definitions,
@@ -44,10 +53,10 @@ from rallypoint.cli.review.changes import (
     find_base,
     unpack,
 )
-from rallypoint.cli.review.chosen_tests import choose_tests, divide, executing_files, spare_batches
-from rallypoint.cli.review.drivers import live_protocols
-from rallypoint.cli.review.execution import Execution
-from rallypoint.cli.review.impact import (
+from tools.review.chosen_tests import choose_tests, divide, executing_files, spare_batches
+from tools.review.drivers import live_protocols
+from tools.review.execution import Execution
+from tools.review.impact import (
     Impact,
     clause_warnings,
     clauses_of,
@@ -57,20 +66,11 @@ from rallypoint.cli.review.impact import (
     is_used_by_trace,
     protocol_warnings,
 )
-from rallypoint.cli.review.lines import format_ranges
-from rallypoint.cli.review.pairs import pairing
-from rallypoint.cli.review.plan import Plan, make_plan
-from rallypoint.cli.review.quick_tests import AS_IN_CI, QUICK, Batch, measure_subprocesses, testing
-from rallypoint.cli.review.results import Results
-from rallypoint.model.errors import UnusableError
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.spec import clauses
-from rallypoint.spec.clauses import Clause, load_clauses
-from rallypoint.spec.declarations import find_obstacles
-from rallypoint.spec.protocols import MODELLED
-from rallypoint.spec.sources import ROOT
-from rallypoint.tla import find_files
-from rallypoint.tla.tools.manifest import Config, load_manifest
+from tools.review.lines import format_ranges
+from tools.review.pairs import pairing
+from tools.review.plan import Plan, make_plan
+from tools.review.quick_tests import AS_IN_CI, QUICK, Batch, measure_subprocesses, testing
+from tools.review.results import Results
 
 MAX_OUTDATED_SHARE = 0.2
 READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "manifest*.toml", "spec/clauses.toml")

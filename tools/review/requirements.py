@@ -12,14 +12,14 @@ from dataclasses import dataclass, replace
 
 from rallypoint.cli.check.rows import Row, checking
 from rallypoint.cli.review import evidence
-from rallypoint.cli.review.impact import Impact
-from rallypoint.cli.review.plan import size
-from rallypoint.cli.review.results import Results
 from rallypoint.cli.shared import spaces
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.clauses import Clause
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import Config
+from tools.review.impact import Impact
+from tools.review.plan import size
+from tools.review.results import Results
 
 KIND, VACUITY = "edited clauses", "premises"
 VACUITY_TIMEOUT_S = 900.0

@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.drivers import live_protocols
-from rallypoint.cli.review.impact import Impact
-from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 from rallypoint.spec.protocols import JOB, PROTOCOLS, Protocol
 from rallypoint.spec.sources import ROOT, module_files, tla_modules
+from tools.review.changes import Change
+from tools.review.drivers import live_protocols
+from tools.review.impact import Impact
+from tools.review.results import Results
 
 TIMEOUT_S = 600.0
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition, parse_definitions
-from rallypoint.spec.sources import IS_CLONE, ROOT
+from rallypoint.spec.sources import ROOT
 
 GIT_TIMEOUT_S = 60
 CONTEXT_LINES = 8
@@ -83,9 +83,8 @@ def _git(*arguments: str, failure: str = "git has failed") -> bytes:
 
 def find_base(revision: str) -> str:
     """Return the last commit that HEAD shares with the revision, as a pull request does. Raises UnusableError."""
-    if not IS_CLONE or not (ROOT / ".git").exists():
-        todo = "in a git clone, run `make setup`, and then `.venv/bin/rallypoint review --since main`"
-        raise UnusableError("--since needs a clone of rallypoint", f"this one runs from {ROOT}", todo)
+    if not (ROOT / ".git").exists():
+        raise UnusableError("--since needs git's history", str(ROOT), "get rallypoint with `git clone`")
     failure = f"no revision {revision!r} that shares a commit with HEAD"
     return _git("merge-base", "--end-of-options", revision, "HEAD", failure=failure).decode().strip()
 

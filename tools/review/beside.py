@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from rallypoint.cli.review.cautions import list_some
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.document import Block, Listing, SideBySide
-from rallypoint.cli.review.pairs import pairing, twins_of
 from rallypoint.spec.definitions import Definition
 from rallypoint.spec.protocols import Protocol
+from tools.review.cautions import list_some
+from tools.review.changes import Change
+from tools.review.document import Block, Listing, SideBySide
+from tools.review.pairs import pairing, twins_of
 
 MAX_ACTIONS_SHOWN = 4
 """If more actions use a helper, only a few of their names are shown."""

@@ -1,4 +1,4 @@
-"""``python -m rallypoint.cli.review.traced_run PROTOCOL`` records a run, validates it, and prints its row as JSON."""
+"""``python -m tools.review.traced_run PROTOCOL`` records a run, validates it, and prints its row as JSON."""
 
 from __future__ import annotations
 

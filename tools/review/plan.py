@@ -14,13 +14,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from rallypoint.cli.check.formal import is_refinement
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.impact import Impact, evaluates
 from rallypoint.spec.definitions import REST
 from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sources import module_files
 from rallypoint.tla.tools.manifest import Config, Counts, changed
 from rallypoint.tla.tools.modules import settable
+from tools.review.changes import Change
+from tools.review.impact import Impact, evaluates
 
 MAX_GRAPH_STATES = 50_000
 """An edited ``long`` configuration of up to this size runs unasked. Of larger graphs, only the sizes are compared."""

@@ -8,10 +8,6 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
 
-from rallypoint.cli.review.cautions import list_some
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.formulas import closure, has_other_fairness, module_of
-from rallypoint.cli.review.pairs import pairing, twins_of
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
@@ -20,6 +16,10 @@ from rallypoint.spec.sources import ROOT, module_files, protocol_files
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import Config
+from tools.review.cautions import list_some
+from tools.review.changes import Change
+from tools.review.formulas import closure, has_other_fairness, module_of
+from tools.review.pairs import pairing, twins_of
 
 PROOF_ROOTS = (
     "Given",

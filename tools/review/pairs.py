@@ -22,12 +22,12 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from rallypoint.cli.review.calls import called_names, calls, is_function, resolve
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.spec.protocols import MODELLED, Protocol
 from rallypoint.spec.sources import ROOT, protocol_files, tla_modules
+from tools.review.calls import called_names, calls, is_function, resolve
 
 _DECLARATION = re.compile(r"\s*# TLA\+:(.*)")
 _PYTORCH_PREFIXES = ("Their", "Either", "Mixed")

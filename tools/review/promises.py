@@ -17,19 +17,19 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review import formulas
-from rallypoint.cli.review.changes import module_name
-from rallypoint.cli.review.formulas import BASE, closure, meaning, module_of
-from rallypoint.cli.review.impact import Impact, checked_by
-from rallypoint.cli.review.plan import size
-from rallypoint.cli.review.results import PROMISES, Results, Weakening
-from rallypoint.cli.review.withdrawn import has_all_runs, revived, successor
 from rallypoint.cli.shared import spaces
 from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.spec.protocols import Protocol
 from rallypoint.tla.tools import tlc, values
 from rallypoint.tla.tools.manifest import TIMEOUT_S, Config
 from rallypoint.tla.tools.output import TlcResult
+from tools.review import formulas
+from tools.review.changes import module_name
+from tools.review.formulas import BASE, closure, meaning, module_of
+from tools.review.impact import Impact, checked_by
+from tools.review.plan import size
+from tools.review.results import PROMISES, Results, Weakening
+from tools.review.withdrawn import has_all_runs, revived, successor
 
 
 class _Check(NamedTuple):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterable, Iterator, Sequence
 
-from rallypoint.cli.review.changes import Change
 from rallypoint.spec.definitions import Definition
+from tools.review.changes import Change
 
 MAX_VALUE_LENGTH = 60
 MAX_NAMES_SHOWN = 5
-CHECKERS = ("rallypoint/testing/", "rallypoint/cli/review/", "rallypoint/testing/traces/", "tla/tools/", "tools/")
+CHECKERS = ("rallypoint/testing/", "rallypoint/cli/review/", "tla/tools/", "tools/")
 
 
 def list_some(names: Sequence[str]) -> str:

@@ -12,12 +12,12 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from pathlib import Path
 
-from rallypoint.cli.review.calls import is_function
-from rallypoint.cli.review.changes import REVIEWED_FOLDERS, Change, module_name, shipped_python
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.spec.sources import ROOT
+from tools.review.calls import is_function
+from tools.review.changes import REVIEWED_FOLDERS, Change, module_name, shipped_python
 
 FILE = "tests/calls.json"
 RECORD = "python -m tools.record_calls"

@@ -11,15 +11,15 @@ from multiprocessing.connection import Connection
 
 from rallypoint.cli.check.proof_cache import prove_unless_unchanged
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.impact import Impact
-from rallypoint.cli.review.results import Results
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, NOT_CHECKED
 from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.spec.sources import module_files
 from rallypoint.testing.processes.child import Child, ChildError, spawn
 from rallypoint.testing.processes.tree import end_with_parent
+from tools.review.changes import Change
+from tools.review.impact import Impact
+from tools.review.results import Results
 
 PROOF_TIMEOUT_S = 3600.0
 

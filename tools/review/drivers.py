@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.impact import Impact
 from rallypoint.spec.protocols import MODELLED, Protocol
+from tools.review.changes import Change
+from tools.review.impact import Impact
 
 _ON_ETCD = ("etcd", "etcd3", "dynamic", "register", "store")
 _PROTOCOLS = {

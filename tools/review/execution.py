@@ -19,10 +19,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from rallypoint.cli.review.changes import Change, module_name, shipped_python
-from rallypoint.cli.review.lines import Arc, Source
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sources import ROOT
+from tools.review.changes import Change, module_name, shipped_python
+from tools.review.lines import Arc, Source
 
 if TYPE_CHECKING:
     from coverage import CoverageData

@@ -9,16 +9,16 @@ from typing import Any
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.check.summary import headline
-from rallypoint.cli.review import beyond, generated, graphs, requirements
-from rallypoint.cli.review.beside import change_blocks
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.decisions import decision_blocks
-from rallypoint.cli.review.document import Block, Bullets, Heading, Listing, Table, run_table
-from rallypoint.cli.review.results import GraphChange, Results
-from rallypoint.cli.review.since import COVERAGE, ChangeReview
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.definitions import REST
+from tools.review import beyond, generated, graphs, requirements
+from tools.review.beside import change_blocks
+from tools.review.changes import Change
+from tools.review.decisions import decision_blocks
+from tools.review.document import Block, Bullets, Heading, Listing, Table, run_table
+from tools.review.results import GraphChange, Results
+from tools.review.since import COVERAGE, ChangeReview
 
 MAX_FAILURES_SHOWN = 5
 MAX_FAILURES_AT_THE_TOP = 3

@@ -7,12 +7,12 @@ import sys
 from collections.abc import Iterable, Sequence
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools import editor
 from rallypoint.tla.tools.manifest import Config
+from tools.review.results import Results
 
 KIND, SUBJECT = "generated", "generated files"
 GENERATE = "python -m tools.generate"

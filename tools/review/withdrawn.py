@@ -6,13 +6,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from rallypoint.cli.review.cautions import list_some
-from rallypoint.cli.review.changes import Change
-from rallypoint.cli.review.formulas import meaning
-from rallypoint.cli.review.impact import Impact, checked_by
-from rallypoint.cli.review.results import Weakening
 from rallypoint.spec import clauses
 from rallypoint.tla.tools.manifest import Config, Counts
+from tools.review.cautions import list_some
+from tools.review.changes import Change
+from tools.review.formulas import meaning
+from tools.review.impact import Impact, checked_by
+from tools.review.results import Weakening
 
 
 def find_withdrawn(impact: Impact) -> Iterator[Weakening]:

@@ -13,9 +13,6 @@ from dataclasses import replace
 
 from rallypoint.cli.check.formal import MAX_GROWTH, is_refinement, why_not_modelled
 from rallypoint.cli.check.rows import Row, checking
-from rallypoint.cli.review.impact import evaluates, has_same_size
-from rallypoint.cli.review.plan import MAX_GRAPH_STATES, Plan, size
-from rallypoint.cli.review.results import GraphChange, Results
 from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.errors import UnusableError
@@ -25,6 +22,9 @@ from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import state_graphs
+from tools.review.impact import evaluates, has_same_size
+from tools.review.plan import MAX_GRAPH_STATES, Plan, size
+from tools.review.results import GraphChange, Results
 
 COMPARISON = "TLC = model"
 MAX_TINY_STATES = 500  # Searches of this size together take about as long as a start of pytest.

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review.execution import Execution
 from rallypoint.cli.shared.sampling import Sample
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import Protocol
 from rallypoint.tla.tools.manifest import Config
+from tools.review.execution import Execution
 
 PROMISES = "promises of the base"
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rallypoint.cli.check.rows import Row, checking
-from rallypoint.cli.review.impact import Impact
-from rallypoint.cli.review.plan import Plan, size
-from rallypoint.cli.review.results import Results
 from rallypoint.cli.shared import sampling, spaces
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.tla.tools.manifest import Config, Counts
+from tools.review.impact import Impact
+from tools.review.plan import Plan, size
+from tools.review.results import Results
 
 WALKS, LIVENESS, CONSTANTS = "random walks", "liveness", "new constants"
 MAX_LIVENESS_STATES = 20_000

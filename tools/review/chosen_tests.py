@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from rallypoint.cli.review.call_map import CallMap
-from rallypoint.cli.review.changes import Change, module_name
-from rallypoint.cli.review.quick_tests import AS_IN_CI, QUICK, WITH_SLOW, Batch
 from rallypoint.spec.protocols import Protocol
 from rallypoint.spec.sources import ROOT
+from tools.review.call_map import CallMap
+from tools.review.changes import Change, module_name
+from tools.review.quick_tests import AS_IN_CI, QUICK, WITH_SLOW, Batch
 
 MODEL_TESTS = "tests/model/"
 BATCH_S = 60

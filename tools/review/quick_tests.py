@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review import pytest_plugin
-from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
 from rallypoint.spec.sources import ROOT
+from tools.review import pytest_plugin
+from tools.review.results import Results
 
 NO_TESTS_COLLECTED = 5  # This is pytest's exit code.
 MAX_PARALLEL_RUNS = 4

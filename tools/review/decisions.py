@@ -6,16 +6,16 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from rallypoint.cli.check.rows import Row
-from rallypoint.cli.review import beyond, requirements
-from rallypoint.cli.review.cautions import MAX_NAMES_SHOWN, list_some
-from rallypoint.cli.review.document import Block, Bullets, Heading, run_table
-from rallypoint.cli.review.lines import format_ranges
-from rallypoint.cli.review.results import Results
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.tla.tools.manifest import Config
+from tools.review import beyond, requirements
+from tools.review.cautions import MAX_NAMES_SHOWN, list_some
+from tools.review.document import Block, Bullets, Heading, run_table
+from tools.review.lines import format_ranges
+from tools.review.results import Results
 
 if TYPE_CHECKING:
-    from rallypoint.cli.review.since import ChangeReview
+    from tools.review.since import ChangeReview
 
 
 def decision_blocks(review: ChangeReview) -> Iterator[Block]:

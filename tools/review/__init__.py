@@ -1,0 +1,1 @@
+"""``rallypoint review --since``: reviews the changes of a clone. ``command.py`` is where it begins."""
