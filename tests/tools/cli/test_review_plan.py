@@ -136,6 +136,7 @@ def test_only_files_with_their_generated_text_count_as_generated():
 
 @pytest.mark.ci
 def test_a_changed_test_runs_or_is_not_checked(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(quick_tests.ROOT))  # The plugin is in tools/.
     monkeypatch.setattr(quick_tests, "ROOT", tmp_path)
     (tmp_path / "test_a.py").write_text(
         "import pytest\n"
