@@ -18,15 +18,23 @@ from rallypoint.cli.shared.options import file_option, number_option
 from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.testing.campaign import search, summarize
 from rallypoint.testing.handlers.machine import RendezvousMachine
-from rallypoint.testing.handlers.machines import MACHINES_FOR_TLC, C10dMachine, EtcdMachine
+from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
+from rallypoint.testing.handlers.machines import (
+    MACHINES_FOR_TLC,
+    C10dMachine,
+    EtcdMachine,
+    PyTorchDynamicMachine,
+    PyTorchEtcdMachine,
+)
 from rallypoint.testing.model_walks import walks
 from rallypoint.testing.model_walks.coverage import Coverage
 from rallypoint.testing.model_walks.paths import UNPLAYABLE
 from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.processes import network
+from rallypoint.testing.results import Violation, defect_of
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.target import Target
 from rallypoint.testing.validation import model_coverage
@@ -89,6 +97,22 @@ def _run_machine(
     return row.verdict
 
 
+def _pytorch_part(machine: type[RendezvousMachine]) -> Part:
+    def find_defect(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
+        try:
+            run_machine(machine, examples, choices.seed, shrinks=False)
+        except Exception as error:
+            if not isinstance(violation := find_violation(error), Violation):
+                raise
+            tell(str(violation))
+            return HOLDS if defect_of(violation) else VIOLATED
+        tell("no defect has appeared")
+        return VIOLATED
+
+    about = f"PyTorch's {machine.backend.removeprefix('rallypoint-')} alone: a known defect must appear"
+    return Part(about, dict.fromkeys(LONGER_PROFILES, 15), find_defect)
+
+
 def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
     """Jobs whose workers import torch are slower, so by default they are fewer and run on one backend."""
     device, environment = (choices.devices.kind, choices.devices.environment) if choices.devices else ("", None)
@@ -130,6 +154,8 @@ PARTS: Mapping[str, Part] = {
         type(ETCD.__name__, (ETCD,), {"real_members": 3}),
         LONGER_PROFILES,
     ),
+    "upstream": _pytorch_part(PyTorchEtcdMachine),
+    "upstream-dynamic": _pytorch_part(PyTorchDynamicMachine),
     "walks": Part(
         "the model's own runs, step by step", {name: name for name in PROFILES}, _with_seed(walks.play_profile)
     ),

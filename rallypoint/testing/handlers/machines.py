@@ -67,6 +67,13 @@ class PyTorchEtcdMachine(RendezvousMachine):
     worker_waits_for_a_key = None  # type: ignore[assignment]
 
 
+class PyTorchDynamicMachine(PyTorchEtcdMachine):
+    """PyTorch's own dynamic handler on its own ``etcd-v2``, which fails this test, too."""
+
+    backend = "rallypoint-etcd-v2"
+    conf = EtcdV2Machine.conf
+
+
 MACHINES: dict[str, type[RendezvousMachine]] = {
     "rallypoint-etcd": EtcdMachine,
     "rallypoint-etcd3": Etcd3Machine,
