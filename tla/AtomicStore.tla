@@ -103,8 +103,15 @@ Spec == Init /\ [][Next]_vars
 \* No call stays pending, unless it waits for a key that is absent again and again.
 NoCallStays == \A i \in Clients : []<>(calls[i].status # "pending" \/ IsBlocked(calls[i].call, value))
 
-\* The instance of AtomicStore.cfg: a few calls, and a bound for the value, which add would raise forever.
-SomeCalls == {Call("get", 0, 0, 1), Call("set", Empty, 0, 1), Call("add", 1, 0, 1), Call("delete_key", 0, 0, 1)}
-IsSmall == value <= 2
+\* The instance of AtomicStore.cfg. It has each kind of call, because a review compares versions of this module on it.
+SomeCalls ==
+    {Call(name, 0, 0, 1) : name \in {"get", "wait", "check", "set", "delete_key", "discard_many"}} \cup
+    {Call(name, 1, 0, 1) : name \in {"add", "append", "compare_set"}}
+
+\* Its bounds: add would raise the value forever, one call is late at a time, and client 1 is only a rival that writes.
+IsSmall ==
+    /\ value <= 2
+    /\ \A a, b \in late : a = b
+    /\ calls[1].status = "none" \/ calls[1].call.name \in {"set", "add", "delete_key"}
 TypeOK == value >= Absent /\ \A i \in Clients : calls[i].status \in {"none", "pending", "done", "raised"}
 =============================================================================

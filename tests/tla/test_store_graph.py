@@ -1,13 +1,16 @@
 """The store: TLA+ and the model have the same labelled graph, with the counts and verdicts of the manifest."""
 
 from dataclasses import replace
+from typing import get_args
 
 import pytest
 from samples import slow_except
 
 from rallypoint.model.explorer import Explorer
+from rallypoint.model.store.calls import Name
 from rallypoint.model.store.operation import TABLE, Rules
 from rallypoint.model.store.system import Budget, Config
+from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.declarations import switches
 from rallypoint.spec.protocols import STORE
 from rallypoint.tla import SPEC_DIR
@@ -65,6 +68,12 @@ def test_every_action_happens():
     actions = Explorer(Config(Rules(), 2, budget, ("add", "wait", "delete_key"))).explore().actions
     faults = {"LoseReply", "Delay", "GiveUp", "Arrive", "Forget", "Expire"}
     assert set(actions) == {"Start", *(row.action for row in TABLE.values()), *faults}
+
+
+def test_the_atomic_store_runs_alone_with_each_kind_of_call():
+    """A review would not notice a weaker promise for a call that is missing there."""
+    calls = definitions_in("tla/AtomicStore.tla")["SomeCalls"].meaning
+    assert [name for name in get_args(Name) if f'"{name}"' not in calls] == ["update"]
 
 
 def test_tlc_runs_the_atomic_store_alone():

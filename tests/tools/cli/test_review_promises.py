@@ -176,8 +176,8 @@ def test_an_action_property_that_allows_more_of_a_counterexample_is_weaker(tmp_p
 
 @pytest.mark.ci
 def test_a_one_page_specification_must_not_allow_more(tmp_path):
-    any_set_is_lost = ("AtomicStore", "\\/ i \\in hidden", "\\/ i \\in Clients")
-    verdicts, [weakening] = check(tmp_path / "a", select(MANIFEST, ["store-discard"]), any_set_is_lost)
+    may_be_lost = ("AtomicStore", 'calls[i].call.name = "set"', 'calls[i].call.name \\in {"set", "compare_set"}')
+    verdicts, [weakening] = check(tmp_path / "a", select(MANIFEST, ["store-discard"]), may_be_lost)
     assert (verdicts, weakening.run[-1]["action"]) == ({"AtomicStore": "violated"}, "TakeEffectUnseen")
     verdicts, _ = check(tmp_path / "b", [VANISHED], ("AtomicRegister", "last' > last", "last' >= last"))
     assert verdicts == {"AtomicRegister": "not checked"}
