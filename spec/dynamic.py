@@ -265,7 +265,8 @@ def close_takes_effect(config: Config, before: State, action: str, after: State)
             rest = without_lost(system.rules_of(config, old), old, system.full_view(before.store, old))
             return bool(old.outcome) and machine.is_broken(old, rest)
         document = after.store.document
-        return document.closed and (before.store.document.closed or document.outcome == old.outcome)
+        may_yield = before.store.document.closed and old.outcome != FAILED
+        return document.closed and (may_yield or document.outcome == old.outcome)
     return True
 
 

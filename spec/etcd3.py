@@ -321,7 +321,8 @@ def close_takes_effect(config: Config, before: State, action: str, after: State)
             continue
         if goal == "overruled":
             return bool(old.outcome) and _final_round(config, before) not in (None, old.version)
-        return _closed(config, after) and (_closed(config, before) or _outcome(config, after) == old.outcome)
+        may_yield = _closed(config, before) and old.outcome != FAILED
+        return _closed(config, after) and (may_yield or _outcome(config, after) == old.outcome)
     return True
 
 

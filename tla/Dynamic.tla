@@ -1163,15 +1163,16 @@ LastCallIsKept ==
              \E i \in Slots : w[i].pc = "complete"]_vars
 
 \* One of our nodes finds the run closed only if it is. A node that closes the run goes on until that is done, with its
-\* own outcome if it is the first, unless it dies or times out. It is overruled only if its round is broken.
-\* Until some node has asked to close the run, StopHasCause says all this.
+\* own outcome if it is the first or has failed, unless it dies or times out. It is overruled only if its round is
+\* broken. Until some node has asked to close the run, StopHasCause says all this.
 CloseTakesEffect ==
     [][WorkersHaveEnded =>
           \A i \in Slots \ Theirs :
              w'[i].pc # w[i].pc /\ (w[i].pc = "close" \/ w'[i].pc = "closed") /\ ~Spends({"crashes", "deadlines"}) =>
                  IF Destination(w'[i]) = "overruled"
                  THEN w[i].outcome # "" /\ IsBroken(w[i], WithoutLost(w[i], FullView(w[i]))) = TRUE
-                 ELSE store'.document.closed /\ (store.document.closed \/ store'.document.outcome = w[i].outcome)]_vars
+                 ELSE /\ store'.document.closed
+                      /\ (store.document.closed /\ w[i].outcome # "failed") \/ store'.document.outcome = w[i].outcome]_vars
 
 -----------------------------------------------------------------------------
 (* Each of these must be violated. Its counterexample shows that the properties above are checked in such a state. *)

@@ -1015,8 +1015,8 @@ NobodyIsLeftOut ==
 IsClosing(x) == x.pc \in Between \ {"leave"}
 
 \* A node finds the run closed only if it is. A node that closes the run goes on until that is done, with its own
-\* outcome if it is the first. It is overruled only if it has an outcome, and the others have formed another version.
-\* No request of a node opens the run again.
+\* outcome if it is the first or has failed. It is overruled only if it has an outcome, and the others have formed
+\* another version. No request of a node opens the run again.
 \* Until some node has asked to close the run, StopHasCause says all this.
 CloseTakesEffect ==
     [][left.closes < Closes =>
@@ -1026,7 +1026,7 @@ CloseTakesEffect ==
                     /\ ~IsClosing(w'[i]) /\ goal # "crashed" =>
                         IF goal = "overruled"
                         THEN w[i].outcome # "" /\ store.doc.status = "final" /\ Number(store.doc) # w[i].version
-                        ELSE IsClosed' /\ (IsClosed \/ Told(store') = w[i].outcome)
+                        ELSE IsClosed' /\ ((IsClosed /\ w[i].outcome # "failed") \/ Told(store') = w[i].outcome)
           /\ IsClosed /\ ~IsClosed' => UNCHANGED <<w, late>>]_vars
 
 -----------------------------------------------------------------------------

@@ -41,6 +41,17 @@ def goes_to(machine, pc, when):
     return machine, "step", wrong_step
 
 
+def keeps_the_first_outcome(machine):
+    """End a node that wants to close the run as soon as it reads a closed marker."""
+    step = machine.step
+
+    def wrong_step(rules, old, reply):
+        is_late = old.pc == "close_read" and machine.is_closed(rules, reply.view)
+        return step(rules, replace(old, outcome="") if is_late else old, reply)
+
+    return machine, "step", wrong_step
+
+
 def reports_a_waiter(machine):
     return machine, "membership_status", lambda *_: MembershipStatus(waiting=1, stale=False, reason="")
 
@@ -117,6 +128,18 @@ MISTAKES = {
         "CloseTakesEffect",
         ('IF d.closed /\\ (x.outcome = "failed" => d.outcome = "failed") THEN', "IF TRUE THEN"),
         goes_to(dynamic, "closed", lambda old, new: old.pc == "close"),
+    ),
+    "v3: a failure does not replace a success": Mistake(
+        "v3-closed-twice",
+        "CloseTakesEffect",
+        ('s.closed # None /\\ (x.outcome # "failed" \\/ s.closed[2] = "failed")', "s.closed # None"),
+        keeps_the_first_outcome(etcd3),
+    ),
+    "dynamic: a failure does not replace a success": Mistake(
+        "dynamic-pause-closing",
+        "CloseTakesEffect",
+        ('IF d.closed /\\ (x.outcome = "failed" => d.outcome = "failed") THEN', "IF d.closed THEN"),
+        goes_to(dynamic, "closed", lambda old, new: new.pc == old.pc == "close" and new.seen.document.closed),
     ),
 }
 
