@@ -196,7 +196,7 @@ class Act(str, Enum):
 class Begin:
     """Let a bare handler begin a call, and go on until that ends, waits, or has a request that is held.
 
-    ``faults`` has texts of ``handlers/faults.py``, joined by commas. The first one lets ``skipped`` requests of its
+    ``faults`` has texts of ``gates/faults.py``, joined by commas. The first one lets ``skipped`` requests of its
     kind pass, and each other one strikes the next request of its kind.
     """
 
@@ -205,7 +205,7 @@ class Begin:
     faults: str = ""
     skipped: int = 0
     losses: str = "reset"
-    """What a simulated node sees of a lost message: "reset", "error", "bad gateway" or "silence"."""
+    """What a simulated node sees of a lost message: a value of ``Symptom`` in ``gates/faults.py``."""
     entry: str = "a=1"
     """The key and the value of the extra data that the call is about."""
 

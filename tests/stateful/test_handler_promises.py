@@ -40,8 +40,8 @@ class Story:
     def __init__(self, kind=OURS, tolerated=()):
         self.now, self.state, self.leases = 0.0, None, ("/a", "/b")
         job = JobSpec("rallypoint-etcd", 1, 3, kind=kind)
-        self.protocol = Etcd(SimpleNamespace(prefix="/p", get=self._get), "x", job)
-        self.history = HandlerHistory(job, self.protocol, lambda: self.now)
+        self.protocol = Etcd(SimpleNamespace(prefix="/p", get=self._get), "x", job, lambda: self.now)
+        self.history = HandlerHistory(self.protocol)
         self.checker = PromiseChecker(self.history, (), tolerated)
 
     @property
@@ -383,3 +383,10 @@ def test_a_wait_that_gives_up_during_a_later_rule_is_found():
         state.nothing_happens(7, 0)
         with pytest.raises(Violation, match="the wait to last until its timeout"):
             state.zero_promises_are_broken()
+
+
+@pytest.mark.parametrize(("kind", "verdict"), [(OURS, "ClosingCloses"), (PYTORCH, "")])
+def test_a_shutdown_that_returns_false_too_early_is_a_violation_only_for_our_nodes(kind, verdict):
+    story = Story()
+    story.end(story.begin(story.node(kind), "shutdown"), False)
+    assert story.verdict == verdict

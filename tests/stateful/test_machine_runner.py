@@ -9,10 +9,11 @@ from hypothesis import core, seed, settings
 from hypothesis.reporting import with_reporter
 from hypothesis.stateful import rule
 from planted_machines import find_failure, with_bug
+from untried import describe_untried
 
 from rallypoint.testing import Etcd3Machine, run_machine
 from rallypoint.testing.handlers.machine_base import has_effect
-from rallypoint.testing.handlers.tried import Choice, describe_untried
+from rallypoint.testing.handlers.tried import Choice
 from rallypoint.testing.results import Result
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:Mine has passed")]

@@ -17,7 +17,7 @@ from rallypoint.impl.transport.etcd_http import Node
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.gates.faults import HISTORY_EVENTS, Stall, Symptom, Target
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
-from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Exchange, Order, Predicate, ProxyFault, parse_exchange
+from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Order, Predicate, ProxyFault, parse_exchange
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import CLUSTER_ID, OldKeys, SimulatedEtcd, is_local_read
 from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
@@ -124,21 +124,22 @@ class SimulatedGate:
         self.port_in_use = PORTS[0]
         self.stalled_ports: Collection[int] = ()
         self.silent_connections: set[Socket] = set()
+        self.reply_losses: dict[Socket, Callable[[], None]] = {}
+        """What happens in place of a connection's next reply."""
+        self.orders: list[Order] = []
         self._member_lists = member_lists
         self._ports = ports
         self._processes: list[NetworkProcess] = []
-        self._orders: list[Order] = []
         self._closed_ports: Collection[int] = ()
         self._old_keys: OldKeys | None = None  # of a member that lags
         self._backlog: list[Callable[[], None]] = []
-        self._losses: dict[Socket, Callable[[], None]] = {}  # What happens in place of a connection's next reply.
 
     def add_client(self, process: NetworkProcess) -> None:
         self._processes.append(process)
         self.etcd.gates[process] = self
 
     def order(self, fault: ProxyFault, when: Predicate, *, nth: int = 1, seconds: float = 0.0) -> None:
-        self._orders.append(Order(fault, when, range(nth, nth + 1), seconds))
+        self.orders.append(Order(fault, when, range(nth, nth + 1), seconds))
 
     def cut(self) -> None:
         for file in [file for process in self._processes for file in process.files]:
@@ -166,21 +167,11 @@ class SimulatedGate:
         for catch_up in backlog:
             catch_up()
 
-    def keep_replies(self) -> None:
-        """Lose no more replies to the requests so far, such as the next event of a watch."""
-        self._losses.clear()
-
-    def lose_next_reply(self, connection: Socket, instead: Callable[[], None]) -> None:
-        self._losses[connection] = instead
-
-    def find_order(self, exchange: Exchange) -> Order | None:
-        return next((order for order in self._orders if order.picks(exchange)), None)
-
     def pass_on(self, connection: Socket, send: Callable[[], None]) -> None:
         if connection.port in self.stalled_ports:
             self._backlog.append(partial(self.pass_on, connection, send))
         elif connection not in self.silent_connections:
-            self._losses.pop(connection, send)()
+            self.reply_losses.pop(connection, send)()
 
     def _rejects(self, client: str, server: str, port: int) -> bool:
         return port in self._closed_ports and any(process.address == client for process in self._processes)
@@ -216,7 +207,7 @@ class SimulatedGate:
             connection.reset()
         else:
             if decision is ProxyFault.DROP_REPLY:
-                self._losses.setdefault(connection, connection.reset)
+                self.reply_losses.setdefault(connection, connection.reset)
                 request.exchange = replace(request.exchange, fault=decision)
             connection.next_delay += order.seconds if order else 0
             self.injector.note_performed(request, *self.etcd.perform_now(request.http, connection))
@@ -230,7 +221,7 @@ class _SimulatedRequest(InterceptedRequest):
         self.exchange = _parse_exchange(http.method, http.target, http.body.encode())
         self.origin = self.connection = connection
         self.endpoint = f"{STORE_ADDRESS}:{connection.port}"
-        self.order = gate.find_order(self.exchange)
+        self.order = next((order for order in gate.orders if order.picks(self.exchange)), None)
         self._gate = gate
         self._is_decided = False
 
@@ -251,7 +242,7 @@ class _SimulatedRequest(InterceptedRequest):
                 self._is_decided = False
                 self.fail(symptom)
 
-        self._gate.lose_next_reply(self.connection, lose)
+        self._gate.reply_losses[self.connection] = lose
         if self.kind is Target.WATCH:
             self._gate.injector.let_pass(self)
         self.release(drop_reply=True)

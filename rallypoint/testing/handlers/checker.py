@@ -19,7 +19,7 @@ PROMISES = [each for each in vars(promises).values() if isinstance(each, Handler
 HANDLER_INVARIANTS = list(dict.fromkeys(promise.invariant for promise in PROMISES))
 AGREEMENTS = ("WorldBounds", "RanksDense", "RankUnique", "WorldAgree", "OneAddress")
 """If the members of a round break one of these, a member of ours is responsible, whoever has joined last."""
-HARMLESS = ("Told", "CountMatchesWaiters")
+LEAVE_RUN_INTACT = ("Told", "CountMatchesWaiters")
 """If a tolerated defect breaks one of these, the run is still intact, and the test goes on."""
 
 
@@ -118,7 +118,7 @@ class PromiseChecker:
 
     def _tolerates(self, demand: Demand) -> bool:
         """A wrong count stays, and would look like another defect later. So counts are not checked after one."""
-        is_tolerated = demand.defect in self._tolerated and demand.invariant in HARMLESS
+        is_tolerated = demand.defect in self._tolerated and demand.invariant in LEAVE_RUN_INTACT
         if is_tolerated and demand.invariant == "CountMatchesWaiters":
             self.stop_checking(demand.invariant)
         return is_tolerated

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from abc import abstractmethod
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, ClassVar
@@ -20,13 +19,13 @@ from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, RUN_KEYS, heartbeat_k
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
-from rallypoint.testing.cluster import FaultKind, HostKind, JobSpec
+from rallypoint.testing.cluster import FaultKind, HostKind
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
 from rallypoint.testing.handlers.known_defects import OF_DYNAMIC
 from rallypoint.testing.handlers.margins import CLOSE_TIMEOUT_S, STATE_TTL_S, USUAL_SLACK_S
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Importer, OnRound, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
 from rallypoint.testing.proxies.proxy import Exchange, is_write
 from rallypoint.testing.proxies.tcpstore import StoreProxy
@@ -45,7 +44,7 @@ def _parse_state(text: str) -> Document:
 
 
 def create_dynamic_handler(
-    backend: Any, store: Any, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
+    backend: Any, store: Any, parameters: RendezvousParameters, module: Importer, on_round: OnRound
 ) -> Any:
     """Return PyTorch's dynamic handler on this backend. It polls faster, and reports the number of each round."""
     dynamic_rendezvous = module(f"{PYTORCH_RENDEZVOUS}.dynamic_rendezvous")
@@ -73,9 +72,9 @@ class Dynamic(Protocol):
     needs_own_network = True
     known_defects = OF_DYNAMIC
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
-        super().__init__(server, run_id, job, clock)
-        self._state_key = self.key_prefix + run_id
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._state_key = self.key_prefix + self.run_id
         self._round_offset = 0
         self._offset_at_last_write: dict[HandlerNode, int] = {}
         self._last_heartbeats: dict[str, float] = {}
@@ -97,9 +96,7 @@ class Dynamic(Protocol):
         self._last_round_writes.clear()
 
     @classmethod
-    def create_pytorch_handler(
-        cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
-    ) -> Any:
+    def create_pytorch_handler(cls, parameters: RendezvousParameters, module: Importer, on_round: OnRound) -> Any:
         backend, store = module(f"{PYTORCH_RENDEZVOUS}.{cls.pytorch_backend}").create_backend(parameters)
         store.set_timeout(timedelta(seconds=PYTORCH_ADDRESS_TIMEOUT_S))
         return create_dynamic_handler(backend, store, parameters, module, on_round)
@@ -131,12 +128,12 @@ class Dynamic(Protocol):
             self._offset_at_last_write[node], state = self._round_offset, _parse_state(form["value"])
             names = [name for name in state.beating if node.identity in ("", name) and node.join]
             lease = max((name for name in names if wire.node_of(name).pid == node.host.pid), default=node.lease)
-            self._last_heartbeats[lease] = self._clock()
+            self._last_heartbeats[lease] = self.clock()
             size = (state.size or len(state.participants)) if state.complete else 0  # PyTorch's node records no size.
             return {"lease": lease, "round": self._round_offset + state.round, "size": size}
         if key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             if node.lease and key == heartbeat_key(node.lease) and "value" in form:
-                self._last_heartbeats[node.lease] = self._clock()
+                self._last_heartbeats[node.lease] = self.clock()
         elif isinstance(node.request, Confirm | Publish) and not write.is_late:
             self._last_round_writes[node] = node.request
         return {}
@@ -160,7 +157,7 @@ class Dynamic(Protocol):
 
         A silent node stays in the state until another node writes.
         """
-        return lease in self._read_state().beating and self._clock() - self._last_heartbeats[lease] < self.ttl_s
+        return lease in self._read_state().beating and self.clock() - self._last_heartbeats[lease] < self.ttl_s
 
     def unique_round(self, node: HandlerNode, number: int) -> int:
         return self._offset_at_last_write.get(node, self._round_offset) + number

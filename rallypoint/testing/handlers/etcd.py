@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -15,12 +14,12 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import WRITES
-from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.known_defects import OF_ETCD
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Clock, Importer, Protocol
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Importer, OnRound, Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd
 from rallypoint.testing.proxies.gate import is_renewal
 from rallypoint.testing.proxies.proxy import Exchange
@@ -59,25 +58,23 @@ def ends_long_poll(watch: Exchange, changed_key: str, index: int) -> bool:
 class Etcd(Protocol):
     default_conf = TTLS_S
     known_defects = OF_ETCD
-    has_extra_data = has_documents = True
+    is_etcd_rendezvous = True
     failure_replaces_outcome = False
     expiries = (FaultKind.EXPIRE_LEASE, FaultKind.STORE_EXPIRE_STATE, FaultKind.STORE_EXPIRE_RUN)
     state_losses = (FaultKind.STORE_EXPIRE_RUN,)
     server_type = OwnEtcd
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
-        super().__init__(server, run_id, job, clock)
-        self.conf["etcd_prefix"] = server.prefix
-        self._root = f"{server.prefix}/run_{run_id}"
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.conf["etcd_prefix"] = self.server.prefix
+        self._root = f"{self.server.prefix}/run_{self.run_id}"
         self._state_key = f"{self._root}/rdzv/active_version"
         self._changes: list[tuple[str, int]] = []  # Both lists give each entry the index of its write in etcd.
         self._unanswered: list[tuple[AppliedWrite, int]] = []
         self._state_written_at = 0.0
 
     @classmethod
-    def create_pytorch_handler(
-        cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
-    ) -> Any:
+    def create_pytorch_handler(cls, parameters: RendezvousParameters, module: Importer, on_round: OnRound) -> Any:
         pytorch = module(f"{PYTORCH_RENDEZVOUS}.etcd_rendezvous")
         pytorch.CONST_ETCD_SETUP_TTL = int(parameters.get("setup_ttl"))
         pytorch.CONST_ETCD_JOINABLE_EPHEMERAL_TTL = int(parameters.get("joinable_ttl"))
@@ -113,21 +110,18 @@ class Etcd(Protocol):
     def note_write(self, node: HandlerNode, write: AppliedWrite) -> dict[str, Any]:
         exchange, index = write.exchange, int(re.findall(rb'"modifiedIndex": ?(\d+)', write.reply)[0])
         facts: dict[str, Any] = {"purpose": purpose_of(exchange)}
+        is_lease = exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES)
         self._changes.append((exchange.key, index))
         if write.lost_at:
             self._unanswered.append((write, index))
         if exchange.key == self._state_key:
-            self._state_written_at = self._clock()
+            self._state_written_at = self.clock()
             if exchange.form.get("value") == exchange.form.get("prevValue"):
                 return {"purpose": "refresh"}
             document = json.loads(exchange.form.get("value", "{}"))
             facts.update(document=document, round=int(document.get("version", 0)))
             facts["size"] = len(document["participants"]) if document.get("status") == FINAL else 0
-        elif (
-            exchange.method == "PUT"
-            and exchange.key.rpartition("/")[2].startswith(LEASE_PREFIXES)
-            and not write.is_late
-        ):
+        elif exchange.method == "PUT" and is_lease and not write.is_late:
             facts["lease"] = exchange.key
         return facts
 

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-import time
 from typing import Any
 
 from rallypoint.impl.etcd3.client import view_of
 from rallypoint.impl.transport.etcd3_http import prefix_range
 from rallypoint.model.etcd3 import worker as model
 from rallypoint.model.etcd3.store import Await, View
-from rallypoint.testing.cluster import FaultKind, JobSpec
+from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, Snapshot
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.protocol import Clock, Protocol
+from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
 from rallypoint.testing.proxies.proxy import Exchange, is_write
 
@@ -29,10 +28,10 @@ class Etcd3(Protocol):
     server_type = OwnEtcd3
     only_rank_0_sees_losses = True
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
-        super().__init__(server, run_id, job, clock)
-        self.conf["etcd_prefix"] = server.prefix
-        self._rules = model.Rules(1, 1, root=f"{server.prefix}/run_{run_id}/rdzv3")
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.conf["etcd_prefix"] = self.server.prefix
+        self._rules = model.Rules(1, 1, root=f"{self.server.prefix}/run_{self.run_id}/rdzv3")
 
     def read_snapshot(self) -> Snapshot:
         view = self._read(model.root_prefix(self._rules))

@@ -168,7 +168,6 @@ class Wrote(NodeEvent):
         return f"node {self.node.name} has broken that with its write {self.purpose!r} in round {self.round}"
 
 
-@dataclass(frozen=True, eq=False)
 class Renewed(NodeEvent):
     """A node of ours has renewed its lease."""
 
@@ -226,12 +225,10 @@ class Delayed(NodeEvent):
     """Whether a race has held the request, which may then have been a heartbeat or a watch."""
 
 
-@dataclass(frozen=True, eq=False)
 class HistoryForgotten(Event):
     """etcd has forgotten its past events."""
 
 
-@dataclass(frozen=True, eq=False)
 class StateLost(Event):
     """The store has lost the run's state, and with it the numbers of the rounds."""
 
@@ -247,22 +244,18 @@ class Awaited(NodeEvent):
     due_at: float
 
 
-@dataclass(frozen=True, eq=False)
 class Polled(Ended):
     """The last answer to a question that was repeated for as long as answers may lag behind the store."""
 
 
-@dataclass(frozen=True, eq=False)
 class PolledWhileIdle(Polled):
     """The same, in a whole round whose members do not react to the nodes that wait."""
 
 
-@dataclass(frozen=True, eq=False)
 class PolledAfterLoss(Polled):
     """The same, when another member has been silent for the heartbeat timeout and its margin."""
 
 
-@dataclass(frozen=True, eq=False)
 class PolledDuringOutage(Polled):
     """The same, after an outage that is shorter than the call's limit, or during one that is longer."""
 

@@ -14,7 +14,7 @@ from rallypoint.testing.linearizability import Operation, find_unexplained
 from rallypoint.testing.schedule import Ending, Method
 
 GIVING_UP = ("RendezvousConnectionError", "RendezvousTimeoutError", "DistStoreError")
-JUDGED_APART = ("gather", "gather_with_dead_peer", "await_key")
+HAVE_OWN_PROMISES = ("gather", "gather_with_dead_peer", "await_key")
 
 
 def may_give_up(history: HandlerHistory, end: on.Ended) -> bool:
@@ -30,7 +30,7 @@ def may_give_up(history: HandlerHistory, end: on.Ended) -> bool:
 def has_failed(history: HandlerHistory, end: on.Ended) -> bool:
     """Return whether a call has raised, or ``shutdown`` has returned False, other than by giving up at its limit."""
     is_refusal = end.call.method == Method.SHUTDOWN and end.outcome is False
-    if end.call.method in JUDGED_APART or not (end.error or is_refusal):
+    if end.call.method in HAVE_OWN_PROMISES or not (end.error or is_refusal):
         return False
     return not ((is_refusal or end.error in GIVING_UP) and may_give_up(history, end))
 

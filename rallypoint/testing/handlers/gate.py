@@ -15,7 +15,6 @@ from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
 from rallypoint.testing.proxies.gate import HeldRequest, is_renewal
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, V3_WATCH, Exchange, Predicate, ProxyFault, is_write
 from rallypoint.testing.schedule import Method
-from rallypoint.testing.simulation.network import NetworkProcess
 
 
 class AppliedWrite(NamedTuple):
@@ -104,19 +103,10 @@ class NodeGate(NodeInjector, RealGate):
 class SimulatedNodeGate(NodeInjector, SimulatedGate):
     """It keeps each write that our node has given up while it was held, so that ``deliver`` can let it arrive late."""
 
-    def __init__(
-        self,
-        etcd: GatedEtcd,
-        job: JobSpec,
-        process: NetworkProcess,
-        node: HandlerNode,
-        report: Report,
-        is_ordered: Predicate,
-    ) -> None:
+    def __init__(self, etcd: GatedEtcd, job: JobSpec, node: HandlerNode, report: Report, is_ordered: Predicate) -> None:
         NodeInjector.__init__(self, node, report, is_ordered)
         SimulatedGate.__init__(self, etcd, self, MEMBER_LISTS if job.store_members > 1 else ())
         self.can_fail_over = job.endpoints > 1 and node.kind is not NodeKind.PYTORCH_HANDLER
-        self.add_client(process)
 
     def hang(self, *, everywhere: bool, lags: bool = False) -> None:
         """Stall all members, or the one in use unless another one has stalled already."""
@@ -134,7 +124,7 @@ class SimulatedNodeGate(NodeInjector, SimulatedGate):
 
     def end_faults(self) -> None:
         super().end_faults()
-        self.keep_replies()
+        self.reply_losses.clear()  # Otherwise the next event of a watch could still be lost.
 
     def decide(self, request: InterceptedRequest) -> None:
         is_change = request.kind is Target.WRITE and not is_renewal(request.exchange)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, CLOSINGS, DEPARTURES, FINAL, Snapshot, WholeRound
 from rallypoint.testing.handlers.margins import QUICK_S, RETRY_S
@@ -26,12 +25,11 @@ _TIME = attrgetter("time")
 class HandlerHistory:
     """Events are only ever added. Each goes to the node that it concerns, and then to the ``listeners``."""
 
-    def __init__(self, job: JobSpec, protocol: Protocol, clock: Callable[[], float]) -> None:
-        self.job = job
+    def __init__(self, protocol: Protocol) -> None:
+        self.job = protocol.job
         self.protocol = protocol
         self.nodes: dict[str, HandlerNode] = {}
         self.listeners: list[Callable[[on.Event], object]] = []
-        self._clock = clock
         self._events: defaultdict[type, list[Any]] = defaultdict(list)
         self._calls: defaultdict[str, list[on.Began]] = defaultdict(list)
         self._ends: dict[on.Began, on.Ended] = {}
@@ -66,7 +64,7 @@ class HandlerHistory:
 
     @property
     def now(self) -> float:
-        return self._clock()
+        return self.protocol.clock()
 
     @property
     def living(self) -> list[HandlerNode]:

@@ -53,13 +53,6 @@ class Hosts(ABC):
         """Start a gate and a process for the node, on an address of its own."""
 
     @abstractmethod
-    def signal(self, node: HandlerNode, number: int) -> None: ...
-
-    @abstractmethod
-    def reap(self, node: HandlerNode) -> int:
-        """End the node's process if it still runs, and return its exit code."""
-
-    @abstractmethod
     def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
         """Wait until a node or a gate has news, and yield the event and the value of each report of a node."""
 
@@ -83,7 +76,7 @@ class RealHosts(Hosts):
         self.device = device
         self._fork_server = fork_server
         self._created_at = time.monotonic()
-        self._numbers = itertools.count()
+        self._addresses = (address_of(LOOPBACK_NETWORK, number) for number in itertools.count())
         self._pipes: dict[HandlerNode, Connection] = {}
         self._resources = ExitStack()
         self._notifications, self._notifier = (self._resources.enter_context(end) for end in Pipe(duplex=False))
@@ -96,19 +89,24 @@ class RealHosts(Hosts):
         folder = self._resources.enter_context(TemporaryDirectory(prefix="rallypoint-live-"))
         gate = protocol.gate_type(self.server.address, node, self._notify, partial(protocol.is_ordered, node))
         self._resources.callback(gate.close)
-        config = configure(gate.endpoint, address_of(LOOPBACK_NETWORK, next(self._numbers)))
+        config = configure(gate.endpoint, next(self._addresses))
         config = config._replace(environment={**config.environment, TRACE_VARIABLE: folder})
-        pid, self._pipes[node] = self._fork_server.start(serve_calls, config)
-        return NodeHost(
-            config.address, pid, gate, partial(_send, self._pipes[node]), partial(_read_traces, Path(folder))
-        )
+        pid, pipe = self._fork_server.start(serve_calls, config)
+        self._pipes[node] = pipe
 
-    def signal(self, node: HandlerNode, number: int) -> None:
-        send_signal([node.host.pid], number)
+        def send(message: object) -> None:
+            with suppress(OSError):  # The cluster notices the end of the process when it reads.
+                pipe.send(message)
 
-    def reap(self, node: HandlerNode) -> int:
-        with self._pipes.pop(node):
-            return self._fork_server.end(node.host.pid)
+        def reap() -> int:
+            with self._pipes.pop(node):
+                return self._fork_server.end(pid)
+
+        def read_traces() -> dict[Path, list[str]]:
+            """A line that the node is still writing is left out."""
+            return {path: path.read_text().split("\n")[:-1] for path in sorted(Path(folder).glob("*.jsonl"))}
+
+        return NodeHost(config.address, pid, gate, send, partial(send_signal, [pid]), reap, read_traces)
 
     def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
         wait([self._notifications, *self._pipes.values()], timeout_s)
@@ -135,13 +133,3 @@ class RealHosts(Hosts):
         """Queue a gate's event, and wake the cluster. The threads of the gates call this."""
         self._gate_events.append((node, event))
         self._notifier.send_bytes(b"")
-
-
-def _send(pipe: Connection, message: object) -> None:
-    with suppress(OSError):  # The cluster notices the end of the process when it reads.
-        pipe.send(message)
-
-
-def _read_traces(folder: Path) -> dict[Path, list[str]]:
-    """Return the lines of each trace. A line that a node is still writing is left out."""
-    return {path: path.read_text().split("\n")[:-1] for path in sorted(folder.glob("*.jsonl"))}

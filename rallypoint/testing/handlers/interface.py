@@ -102,7 +102,7 @@ class Interface:
                 if (end := cluster.call(node, "interrupt")) and end.outcome:
                     break
                 cluster.wait_until(lambda: node.request or not node.call, POLL_S)  # It is still creating its handler.
-            cluster.await_end(node.join, cluster.now + CALL_S + cluster.most_slack_s)
+            cluster.await_end(node.join)
             cluster.counts["departures"] += node.member is None
         if node.is_ready and node.member:
             cluster.call(node, Method.LEAVE)
@@ -147,7 +147,7 @@ class Interface:
         call = cluster.begin(node, "end_wait", how)
         cluster.advance(HEAD_START_S)
         node.turn.release()
-        end = cluster.await_end(call, cluster.now + CALL_S + cluster.most_slack_s)
+        end = cluster.await_end(call)
         if end is None or end.outcome is None:
             return False
         node.turn.run_freely()

@@ -18,7 +18,7 @@ from rallypoint.testing.schedule import Method
 TraceLengths: TypeAlias = dict[Path, int]
 """The number of lines of each trace file. It places an event among the requests of a node."""
 CUTS = (FaultKind.CUT_STORE, FaultKind.HANG_STORE)
-STALLS = (FaultKind.HANG_ENDPOINT, FaultKind.LAG_ENDPOINT)
+ENDPOINT_FAULTS = (FaultKind.HANG_ENDPOINT, FaultKind.LAG_ENDPOINT)
 RESTARTS = (FaultKind.STORE_RESTART, FaultKind.STORE_KILL_LEADER)
 
 
@@ -29,6 +29,8 @@ class NodeHost(NamedTuple):
     pid: int
     gate: Any
     send: Callable[[Any], object]
+    signal: Callable[[int], object]
+    reap: Callable[[], int]  # It ends the process if that still runs, and returns its exit code.
     read_traces: Callable[[], Mapping[Path, list[str]]]
 
 
@@ -128,7 +130,7 @@ class HandlerNode:
             case on.Injected() if not (event.fault.kind is FaultKind.KILL and event.fault.at_request):
                 self._note_fault(event.fault.kind, event.time)
             case on.Recovered():
-                ended = (FaultKind.PAUSE,) if event.kind is FaultKind.PAUSE else (*CUTS, *STALLS)
+                ended = (FaultKind.PAUSE,) if event.kind is FaultKind.PAUSE else (*CUTS, *ENDPOINT_FAULTS)
                 self.faults = {kind: since for kind, since in self.faults.items() if kind not in ended}
                 self.has_renewed = False
             case on.Struck() if event.is_stall:
@@ -145,10 +147,10 @@ class HandlerNode:
                 self.slack_s = max(self.slack_s, min(MAX_SLACK_S, SLACK_PER_REPLY * event.seconds))
 
     def _note_fault(self, kind: FaultKind, now: float) -> None:
-        if kind in (FaultKind.KILL, FaultKind.PAUSE, *CUTS, *STALLS):
+        if kind in (FaultKind.KILL, FaultKind.PAUSE, *CUTS, *ENDPOINT_FAULTS):
             self.faults.setdefault(kind, now)
-        self.cuts += kind in (FaultKind.RESET, FaultKind.LOSE_REQUEST, *CUTS, *STALLS)
-        self.slack_s = MAX_SLACK_S if kind in (FaultKind.HANG_STORE, *STALLS) else self.slack_s
+        self.cuts += kind in (FaultKind.RESET, FaultKind.LOSE_REQUEST, *CUTS, *ENDPOINT_FAULTS)
+        self.slack_s = MAX_SLACK_S if kind in (FaultKind.HANG_STORE, *ENDPOINT_FAULTS) else self.slack_s
         self.has_renewed &= kind not in RESTARTS
 
     def running_in(self, thread: on.Thread) -> on.Began | None:
@@ -195,7 +197,7 @@ class HandlerNode:
 
     @property
     def has_hanging_endpoint(self) -> bool:
-        return not self.faults.keys().isdisjoint(STALLS)
+        return not self.faults.keys().isdisjoint(ENDPOINT_FAULTS)
 
     @property
     def can_reach_store(self) -> bool:

@@ -187,7 +187,7 @@ def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
 def a_wait_for_a_key_lasts_while_its_round_does(history: History, end: on.Ended) -> Demands:
     """While its round is whole, a worker's wait for a key lasts until its timeout."""
     if end.call.method == "await_key" and end.error and end.node in end.call.whole.members:
-        stores = {change.store[:3] for change in history.of(on.Changed, since=end.call.time)}
+        stores = {change.store[:3] for change in history.of(on.Changed, since=end.call.time)}  # without waiters
         if stores <= {end.call.store[:3]} and history.whole_round().members == end.call.whole.members:
             yield end.time >= end.call.deadline - RETRY_S / 2, "the wait to last until its timeout"
 
@@ -326,7 +326,7 @@ def no_node_floods_the_store(history: History, passed: on.TimePassed) -> Demands
 @promise("OnlyDocumented", "H-ERRORS H-NAMES")
 def a_call_raises_only_what_is_documented(history: History, end: on.Ended) -> Demands:
     """A call raises only a ``RendezvousError``, a question raises nothing, and a getter is right."""
-    if manual.has_failed(history, end):
+    if end.error and manual.has_failed(history, end):
         is_question = end.call.method in QUESTIONS and end.node.is_ours
         yield end.outcome.is_documented and not is_question, "an answer" if is_question else "a RendezvousError at most"
     elif end.call.method == "describe" and not end.error:
@@ -416,7 +416,7 @@ def a_node_that_has_left_renews_nothing(history: History, read: on.LeaseRead) ->
 def a_member_of_pytorch_keeps_its_lease(history: History, read: on.LeaseRead) -> Demands:
     """A PyTorch member that reaches etcd keeps its lease."""
     node, is_member = read.node, read.node in history.members_of(history.store.round)
-    if history.protocol.has_documents and is_member and not (node.is_ours or history.was_away(node)):
+    if history.protocol.is_etcd_rendezvous and is_member and not (node.is_ours or history.was_away(node)):
         yield read.has_lease, f"node {node.name} to keep its lease while it reaches etcd, but {node.lease} is gone"
 
 

@@ -6,6 +6,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, ClassVar, TypeAlias
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
@@ -19,22 +20,28 @@ from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.traces.files import Source
 from rallypoint.testing.traces.record import History
 
-Clock: TypeAlias = Callable[[], float]
 Importer: TypeAlias = Callable[[str], Any]
 """Returns a module by its name. A simulated node gets the simulation's copy."""
+OnRound: TypeAlias = Callable[[Any], Any]
+"""A handler of PyTorch calls it with the number of each round that it joins."""
 PYTORCH_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
 
 
+@dataclass(eq=False)
 class Protocol(ABC):
     """One run, as it looks from outside its nodes."""
+
+    server: Any
+    run_id: str
+    job: JobSpec
+    clock: Callable[[], float] = time.monotonic
 
     default_conf: ClassVar[Mapping[str, Any]]
     default_heartbeat: ClassVar[Mapping[str, str]] = {"keep_alive_ttl": "10"}
     """The options that give a job the manual's heartbeat timeout."""
     known_defects: ClassVar[Sequence[tuple[str, str, str]]] = ()
-    has_extra_data: ClassVar[bool] = False
-    has_documents: ClassVar[bool] = False
-    """Whether this is the protocol of PyTorch's ``EtcdRendezvousHandler``."""
+    is_etcd_rendezvous: ClassVar[bool] = False
+    """Whether this is the protocol of PyTorch's ``EtcdRendezvousHandler``, which alone has extra data."""
     only_rank_0_sees_losses: ClassVar[bool] = False
     """Whether the other members learn of a lost one only when their round ends."""
     failure_replaces_outcome: ClassVar[bool] = True
@@ -62,12 +69,8 @@ class Protocol(ABC):
     server_type: ClassVar[Any]
     gate_type: ClassVar[type[NodeGate]] = NodeGate
 
-    def __init__(self, server: Any, run_id: str, job: JobSpec, clock: Clock = time.monotonic) -> None:
-        self._clock = clock
-        self.job = job
-        self.server = server
-        self.run_id = run_id
-        self.conf = {"last_call_timeout": 0, **self.default_conf, **job.conf}
+    def __post_init__(self) -> None:
+        self.conf = {"last_call_timeout": 0, **self.default_conf, **self.job.conf}
         self.closed_ttl_s = float(self.conf.get("closed_ttl", math.inf))
 
     @property
@@ -107,10 +110,7 @@ class Protocol(ABC):
         return getattr(module("rallypoint.impl.agent.torchrun"), parameters.backend.replace("-", "_"))()(parameters)
 
     @classmethod
-    def create_pytorch_handler(
-        cls, parameters: RendezvousParameters, module: Importer, on_round: Callable[[Any], Any]
-    ) -> Any:
-        """Create PyTorch's handler, which calls ``on_round`` with the number of each round that it joins."""
+    def create_pytorch_handler(cls, parameters: RendezvousParameters, module: Importer, on_round: OnRound) -> Any:
         raise NotImplementedError
 
     @abstractmethod

@@ -14,14 +14,14 @@ from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import EXTRA_DATA_ROUND
 from rallypoint.testing.schedule import Act, Begin, Method
 
-WAIT_S = 0.5
+BRIEF_WAIT_S = 0.5
 """A call that waits for other nodes goes on for so long before the next step."""
 LOAD_TIMEOUT_S = 3.0
 HEARTBEAT_WAIT_S = 4.0
 """A node that sends heartbeats has sent one within this time."""
 OUTCOMES = (Act.SUCCEEDED, Act.FAILED)
-EXTRA_DATA = (Act.PUBLISH, Act.LOAD)
-HARMLESS = (Act.RENEW, Act.ADD, *on.QUESTIONS, *EXTRA_DATA)
+EXTRA_DATA_ACTS = (Act.PUBLISH, Act.LOAD)
+HARMLESS_CALLS = (Act.RENEW, Act.ADD, *on.QUESTIONS, *EXTRA_DATA_ACTS)
 """These give a round no reason to end."""
 
 
@@ -96,13 +96,13 @@ class Races:
                 if node.gate.plan.call != Method.JOIN:
                     node.gate.end_faults()
             self._acts, self._calls = [], []
-        if self._history.calls(*EXTRA_DATA):
+        if self._history.calls(*EXTRA_DATA_ACTS):
             self._history.record(on.ExtraDataRead(cluster.now, cluster.protocol.read_extra_data(EXTRA_DATA_ROUND)))
 
     def _possible_call(self, node: HandlerNode, act: Act) -> Act | None:
         """Return the call, or a question in its place if the node has no such method or is busy, or else None."""
-        lacks_method = not node.is_ours and act in (Act.LEAVE, Act.ADD, *EXTRA_DATA, *OUTCOMES)
-        lacks_extra_data = act in EXTRA_DATA and not self._cluster.protocol.has_extra_data
+        lacks_method = not node.is_ours and act in (Act.LEAVE, Act.ADD, *EXTRA_DATA_ACTS, *OUTCOMES)
+        lacks_extra_data = act in EXTRA_DATA_ACTS and not self._cluster.protocol.is_etcd_rendezvous
         is_joining = node.call == Method.JOIN
         is_possible = (
             not node.call or act in (Act.RENEW, *on.QUESTIONS) or (act in (Act.LEAVE, Act.JOIN) and is_joining)
@@ -116,13 +116,13 @@ class Races:
         self._agents.call(node, Method.JOIN)
         if not node.gate.plan.has_hold and any(other.gate.overtaken for other in cluster.living):
             cluster.let_all_run()  # This join is to overtake a call, whether or not the members react.
-            cluster.advance(WAIT_S)
+            cluster.advance(BRIEF_WAIT_S)
             cluster.hold_all()
 
     def _let_calls_go_on(self) -> None:
         """Wait until each call has ended, is held, or has had its time to wait for others."""
         for call in self._calls:
-            node, seconds = call.node, WAIT_S if call.method == Act.LOAD else self._patience_s(call)
+            node, seconds = call.node, BRIEF_WAIT_S if call.method == Act.LOAD else self._patience_s(call)
             self._cluster.wait_until(lambda: node.gate.overtaken or call not in node.running, seconds)  # noqa: B023
 
     def _patience_s(self, call: on.Began) -> float:
@@ -132,7 +132,7 @@ class Races:
     def _watch_round(self) -> None:
         """If the faults were too few to end the round, let the heartbeat timeout pass, and look at the round."""
         cluster, members = self._cluster, self._whole.members
-        is_harmless = all(act in HARMLESS for act in self._acts) and all(node.is_ours for node in members)
+        is_harmless = all(act in HARMLESS_CALLS for act in self._acts) and all(node.is_ours for node in members)
         if cluster.is_simulated and is_harmless and self._history.must_last(self._whole):
             cluster.let_all_run()
             cluster.advance(cluster.protocol.ttl_s + LATE_EXPIRY_S)

@@ -47,7 +47,7 @@ class Recorder(Cluster):
         self.hosts = hosts
         self.is_simulated = hosts.is_simulated
         self.protocol = PROTOCOLS[job.backend](hosts.server, run_id, job, lambda: hosts.now)
-        self.history = HandlerHistory(job, self.protocol, lambda: hosts.now)
+        self.history = HandlerHistory(self.protocol)
         self.nodes = self.history.nodes
         self.recording = Recording(self.history)
         self.counts: Counter[str] = Counter()
@@ -85,8 +85,8 @@ class Recorder(Cluster):
         with self._resources:
             self.recording.end()
             for node in self.living:
-                self.history.record(on.Injected(self.now, Fault(FaultKind.KILL, node.name)))
-                self.history.record(on.Exited(self.now, node, self.hosts.reap(node), ""))
+                self._note(Fault(FaultKind.KILL, node.name))
+                self.history.record(on.Exited(self.now, node, node.host.reap(), ""))
 
     def start_node(self, name: str, spec: NodeSpec = NodeSpec(kind=NodeKind.HANDLER)) -> None:  # noqa: B008
         node = HandlerNode(name, spec.kind, spec.options)
@@ -148,7 +148,9 @@ class Recorder(Cluster):
         cut_off_at = min(node.faults.get(kind, math.inf) for kind in CUTS)
         return cut_off_at + node.join_timeout_s - self.now if method in on.QUESTIONS else math.inf
 
-    def await_end(self, call: on.Began, due_at: float) -> on.Ended | None:
+    def await_end(self, call: on.Began, due_at: float | None = None) -> on.Ended | None:
+        """By default, the call has as much time from now on as one that waits for no other node."""
+        due_at = self.now + CALL_S + self.most_slack_s if due_at is None else due_at
         self.wait_until(lambda: call not in call.node.running, due_at - self.now)
         self.history.record(on.Awaited(self.now, call.node, call, due_at))
         return self.history.end_of(call)
@@ -156,7 +158,7 @@ class Recorder(Cluster):
     def call(self, node: HandlerNode, method: str, *arguments: Any) -> on.Ended | None:
         """Make a call that waits for no other node. Meanwhile, the node's gate holds nothing."""
         node.turn.release()
-        return self.await_end(self.begin(node, method, *arguments), self.now + CALL_S + self.most_slack_s)
+        return self.await_end(self.begin(node, method, *arguments))
 
     def read_store(self) -> Snapshot:
         store = self.protocol.read_snapshot()
@@ -243,7 +245,7 @@ class Recorder(Cluster):
             elif what == "renewed":
                 self.history.record(on.Renewed(self.now, node))
             elif what == "killed":
-                self._note_kill(node)
+                self._note(Fault(FaultKind.KILL, node.name), "kills")
             else:
                 node.note_progress(what, value)
         self._receive_from_gates()
@@ -297,9 +299,12 @@ class Recorder(Cluster):
         if has_left and call.member and node.is_ours and not end.error:
             self.note_departure(node, call.time)
 
-    def _note_kill(self, node: HandlerNode) -> None:
-        self.counts["kills"] += 1
-        self.history.record(on.Injected(self.now, Fault(FaultKind.KILL, node.name)))
+    def _note(self, fault: Fault, *counts: str) -> None:
+        self.counts.update(counts)
+        self.history.record(on.Injected(self.now, fault))
+        if fault.kind in self.protocol.state_losses:
+            self.protocol.forget_rounds()
+            self.history.record(on.StateLost(self.now))
 
     def _note_forgotten_history(self) -> None:
         self.counts["cleared"] += 1
@@ -307,5 +312,5 @@ class Recorder(Cluster):
 
     def _reap(self, node: HandlerNode) -> None:
         output = "" if FaultKind.KILL in node.faults else self.hosts.output()
-        self.history.record(on.Exited(self.now, node, self.hosts.reap(node), output))
+        self.history.record(on.Exited(self.now, node, node.host.reap(), output))
         self.log(node.name, f"exit code {node.exit_code}")

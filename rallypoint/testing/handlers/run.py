@@ -8,6 +8,7 @@ from functools import partial
 from random import Random
 
 from rallypoint.testing import schedule as steps
+from rallypoint.testing import schedule_reader
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
 from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Target
 from rallypoint.testing.handlers import events as on
@@ -28,8 +29,6 @@ from rallypoint.testing.proxies.proxy import is_write
 from rallypoint.testing.results import Result
 from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import Call, Method, Step, Until, Wait
-from rallypoint.testing.schedule_reader import MAX_NODES
-from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.testing.traces.replay import RejectedError, replay, replay_each_worker
 
 SLOW_REQUEST_S = 0.8  # A node that needs longer until its next request is only polling.
@@ -54,7 +53,8 @@ class HandlerRun(JobRun):
         self.history.ledger = self.checker.ledger
         self.outsiders: list[str] = []
         """The nodes that do not join when it is their turn."""
-        self._agents = Agents(cluster, self.checker, self._start_replacement)
+        replacement = NodeSpec(kind=cluster.job.kind)
+        self._agents = Agents(cluster, self.checker, lambda: self._start(self.unused_name("R"), replacement))
         self._interface = Interface(cluster, self._agents)
         self._limits = Limits(cluster, self._agents)
         self._races = Races(cluster, self._agents)
@@ -118,16 +118,19 @@ class HandlerRun(JobRun):
         Nothing is compared after another violation. PyTorch's handler on its own backend records nothing, so beside it
         each of our nodes is compared alone, without the model of the store.
         """
-        cluster, deviation = self.cluster, ""
+        cluster, counts, deviation = self.cluster, self.cluster.counts, ""
         kinds = set() if self.checker.violation else {node.kind for node in cluster.nodes.values()}
         if kinds == {NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND}:
             calls = self._read_backend_calls()
-            cluster.counts["requests replayed"] = len(calls)
+            counts["requests replayed"] = len(calls)
             deviation = find_deviation(calls)
         elif NodeKind.HANDLER in kinds and (recorded := cluster.recording.read_traces()):
             try:
-                lacks_traces = len(kinds) > 1 or any(node.has_own_heartbeat for node in cluster.nodes.values())
-                self._replay(recorded, is_mixed=lacks_traces)
+                if len(kinds) > 1 or any(node.has_own_heartbeat for node in cluster.nodes.values()):
+                    counts["requests replayed alone"] = len(replay_each_worker(recorded.rules, recorded.histories))
+                else:
+                    size = replay(recorded.rules, recorded.histories)
+                    counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries
             except RejectedError as error:
                 deviation = describe_rejection(error, recorded)
         else:
@@ -146,13 +149,6 @@ class HandlerRun(JobRun):
         if self.cluster.living:
             self._backend_calls = read_at_one_moment(read)
         return self._backend_calls
-
-    def _replay(self, recorded: RecordedRun, *, is_mixed: bool) -> None:
-        if is_mixed:
-            self.cluster.counts["requests replayed alone"] = len(replay_each_worker(recorded.rules, recorded.histories))
-        else:
-            size, counts = replay(recorded.rules, recorded.histories), self.cluster.counts
-            counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries
 
     def leave(self, name: str) -> None:
         """Let a node leave, and then end it. One that cannot leave counts as killed."""
@@ -188,11 +184,8 @@ class HandlerRun(JobRun):
                 self.perform(steps.Advance(node.name, Until.WRITE))
         return any(node.turn.held and node.can_reach_store for node in self.cluster.living)
 
-    def take_turns_until(self, status: str) -> None:
-        """Let the nodes take turns until the run has this status, or until they have nothing more to do."""
-        self.take_turns_while(lambda: self.cluster.history.store.status != status)
-
     def take_turns_while(self, condition: Callable[[], bool]) -> None:
+        """Let the nodes take turns while the condition holds, or until they have nothing more to do."""
         for _ in range(MAX_TURNS):
             if not condition():
                 return
@@ -283,7 +276,7 @@ class HandlerRun(JobRun):
         self._agents.observe()
 
     def _start(self, name: str, spec: NodeSpec) -> None:
-        if name not in self.history.nodes and len(self.cluster.living) < MAX_NODES:
+        if name not in self.history.nodes and len(self.cluster.living) < schedule_reader.MAX_NODES:
             self.history.nodes[name] = Node(spec, self.cluster.now, name)
             self.cluster.start_node(name, spec)
 
@@ -320,9 +313,6 @@ class HandlerRun(JobRun):
             self.cluster.catch_up()
             if self.cluster.now - began_at > SLOW_REQUEST_S or self.checker.violation:
                 return
-
-    def _start_replacement(self) -> None:
-        self._start(self.unused_name("R"), NodeSpec(kind=self.cluster.job.kind))
 
     def _settle(self) -> None:
         if self.cluster.job.kind is not NodeKind.PYTORCH_HANDLER:

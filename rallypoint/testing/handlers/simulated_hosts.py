@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 from collections import deque
 from collections.abc import Iterator
@@ -55,6 +56,21 @@ class _NodeProcess(NetworkProcess):
     handler: _SimulatedHandler
     traces: dict[Path, list[str]]
 
+    def receive(self, message: Any) -> None:
+        Task(self, partial(self.handler.receive, message), "receiver")
+
+    def take_signal(self, number: int) -> None:
+        if number == signal.SIGSTOP:
+            self.pause()
+        elif number == signal.SIGCONT:
+            self.resume()
+        else:
+            self.send_signal(number)
+
+    def reap(self) -> int:
+        self.exit(-signal.SIGKILL)
+        return self.exit_code or 0
+
 
 def _current_node() -> _NodeProcess:
     process = current_process()
@@ -67,9 +83,8 @@ def _load_program(bug: str, subclass: Subclass | None) -> HandlerProgram:
     class ObservedTrace(MemoryTrace):
         def __init__(self, rules: Any, form: TraceFormat, root: str = "") -> None:
             node = _current_node()
-            super().__init__(
-                node, node.traces.setdefault(Path(f"{node.name}-{len(node.traces)}"), []), rules, form, root
-            )
+            lines = node.traces.setdefault(Path(f"{node.name}-{len(node.traces)}"), [])
+            super().__init__(node, lines, rules, form, root)
 
     program = HandlerProgram(subclass.modules if subclass else ())
     program.module("rallypoint.impl.core.trace").open_trace = ObservedTrace
@@ -92,7 +107,7 @@ class SimulatedHosts(Hosts):
         self._world = World(job.seed)
         self._network = Network(self._world)
         self._network.names["etcd"] = STORE_ADDRESS
-        self._processes: dict[HandlerNode, _NodeProcess] = {}
+        self._numbers = itertools.count()
         self._reports: deque[tuple[HandlerNode, str, Any]] = deque()
         super().__init__(GatedEtcd(self._network, self._advance))
         self.server.route = job.route
@@ -102,14 +117,13 @@ class SimulatedHosts(Hosts):
         return self._world.now
 
     def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
-        number = len(self._processes)
+        number = next(self._numbers)
         place = HIGHEST_PID - number if self._job.hosts is HostKind.FALLING_PIDS else number
         address = self._network.names[f"host{number + 2}"] = address_of(10, place)
-        process = self._processes[node] = _NodeProcess(self._network, node.name, address)
-        self._set_up_host(process, node)
-        gate = SimulatedNodeGate(
-            self.server, self._job, process, node, self._notify, partial(protocol.is_ordered, node)
-        )
+        process = _NodeProcess(self._network, node.name, address)
+        self._set_up_host(process, node, place)
+        gate = SimulatedNodeGate(self.server, self._job, node, self._notify, partial(protocol.is_ordered, node))
+        gate.add_client(process)
         ports = PORTS[: 1 if node.kind is NodeKind.PYTORCH_HANDLER else self._job.endpoints]
         config = configure(",".join(f"{STORE_ADDRESS}:{port}" for port in ports), address)
         process.environment, process.traces = dict(config.environment), {}
@@ -117,25 +131,8 @@ class SimulatedHosts(Hosts):
         process.on_death.append(partial(self._report, node, EXITED, None))
         self._program.prepare(process)
         Task(process, process.handler.serve)
-
-        def send(message: Any) -> None:
-            Task(process, partial(process.handler.receive, message), "receiver")
-
-        return NodeHost(address, process.pid, gate, send, lambda: process.traces)
-
-    def signal(self, node: HandlerNode, number: int) -> None:
-        process = self._processes[node]
-        if number == signal.SIGSTOP:
-            process.pause()
-        elif number == signal.SIGCONT:
-            process.resume()
-        else:
-            process.send_signal(number)
-
-    def reap(self, node: HandlerNode) -> int:
-        process = self._processes[node]
-        process.exit(-signal.SIGKILL)
-        return process.exit_code or 0
+        read_traces = process.traces.copy
+        return NodeHost(address, process.pid, gate, process.receive, process.take_signal, process.reap, read_traces)
 
     def receive_reports(self, timeout_s: float) -> Iterator[tuple[HandlerNode, str, Any]]:
         if timeout_s and not (self._reports or self._gate_events):
@@ -151,13 +148,13 @@ class SimulatedHosts(Hosts):
     def close(self) -> None:
         self._world.close()
 
-    def _set_up_host(self, process: _NodeProcess, node: HandlerNode) -> None:
+    def _set_up_host(self, process: _NodeProcess, node: HandlerNode, place: int) -> None:
         """PyTorch's handlers cannot tell nodes apart that are alike, and need clocks that agree (defect C-N)."""
         match self._job.hosts:
             case HostKind.ALIKE if node.is_ours:
                 process.hostname, process.pid, process.random = "container", 1, Random(0)
             case HostKind.FALLING_PIDS:
-                process.pid = HIGHEST_PID - len(self._processes)
+                process.pid = place - 1
             case HostKind.SKEWED_CLOCKS if node.is_ours:
                 process.wall_clock_offset = self._world.random.uniform(-MAX_SKEW_S, MAX_SKEW_S)
 

@@ -6,7 +6,7 @@ means that an example could have drawn it.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 from unittest import mock
@@ -112,19 +112,3 @@ def find_rules_without_effect(results: Sequence[Result], devices: int = MAX_NODE
     """
     rules = {name for result in results for name in result.effects if "=" not in name and devices >= MAX_NODES}
     return sorted(rule for rule in rules if not any(result.effects[rule] for result in results))
-
-
-def describe_untried(effects: Mapping[str, int], most_rules: int = 8) -> str:
-    """Say how much has taken effect, and name the rest, as in "node_joins(then=3|5)"."""
-    untried: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    for name in (name for name, count in effects.items() if not count):
-        rule, _, setting = name.partition(" ")
-        argument, _, value = setting.partition("=")
-        untried[rule][argument].append(value)
-    rules = [
-        rule if "" in arguments else f"{rule}({', '.join(f'{name}=' + '|'.join(it) for name, it in arguments.items())})"
-        for rule, arguments in sorted(untried.items())
-    ]
-    text = f"{sum(map(bool, effects.values()))} of {len(effects)} rules, values and faults have taken effect"
-    more = f", and values of {left} more rule{'s' * (left > 1)}" if (left := len(rules) - most_rules) > 0 else ""
-    return f"{text}; not tried: {', '.join(rules[:most_rules])}{more}" if rules else text
