@@ -141,7 +141,7 @@ class StoreClients(CallMachine):
                 self.ask("compare_set", key, b"", b"last")
 
     def clean_up(self):
-        """Delete all keys, so that late requests meet the world as it was at first.
+        """Delete all keys, so that late requests find the world as it was at first.
 
         ``discard_many`` is only for keys that no late request can write.
         """

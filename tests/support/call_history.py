@@ -1,4 +1,4 @@
-"""What a ``CallMachine`` records: each call, what its requests have met, and when etcd was disturbed."""
+"""What a ``CallMachine`` records: each call, the faults of its requests, and when etcd was disturbed."""
 
 import math
 from dataclasses import dataclass, field
@@ -65,7 +65,7 @@ class Disturbance(NamedTuple):
     start: float
     end: float
     recovery_s: float = RECOVERY_S
-    """A call must have got over the fault so long after it has first met it, even if the fault goes on."""
+    """A call must have got over the fault so long after it was first struck, even if the fault goes on."""
 
 
 @dataclass

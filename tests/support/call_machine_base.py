@@ -1,7 +1,7 @@
 """The base of the state machines of the store and the backend, in which situations are composed, and not listed.
 
 A step starts one call with any faults, or changes the world. A subclass adds a rule for each public call. Nothing is
-judged until the end: then the faults stop, all late requests arrive, and the history must keep call_promises.py.
+checked until the end: then the faults stop, all late requests arrive, and the history must keep call_promises.py.
 """
 
 import math
@@ -37,7 +37,7 @@ WEIGHTS = {
     }.items()
     for target, weight in zip((Target.NEXT, Target.WRITE, Target.WATCH), weights, strict=True)
 }
-"""How often each fault is drawn for any request, a write and a watch. Most can go wrong at a write."""
+"""How often each fault is chosen for any request, a write and a watch. Most can go wrong at a write."""
 FAULTS = {str(fault): fault for fault in WEIGHTS}
 """The faults that a story can name, by their texts."""
 TURNS = [[]] * 5 + [[f"next: held for {steps}"] for steps in ("1 step", "1 step", "2 steps", "4 steps")]
@@ -64,7 +64,7 @@ SECONDS = st.sampled_from([0.3, 2, 7, 40, 400])
 class CallMachine(RuleBasedStateMachine):
     """Clients call etcd. After each step, an observer without faults reads what has changed.
 
-    call_clients.py has the subclasses, which say how a client connects, what the observer reads, and who judges.
+    call_clients.py has the subclasses, which say how a client connects, what the observer reads, and what is checked.
     """
 
     api = "v2"

@@ -1,4 +1,4 @@
-"""What a TLA+ formula depends on, and a run of TLC in which the base revision's formulas meet today's steps."""
+"""What a TLA+ formula depends on, and a run of TLC that checks today's steps against the base revision's formulas."""
 
 from __future__ import annotations
 

@@ -2,8 +2,9 @@
 
 A promise is a function of the history and of its latest event. It is called for each event of the type that its second
 argument names, and yields its demands: whether each is met, and what was expected. Its decorator gives the invariant
-under which a violation is reported, and its clauses in spec/clauses.toml. No promise calls the model, except through
-``Compared``, so they also find a bug that the model and the live code share.
+under which a violation is reported, and its clauses in spec/clauses.toml. The report adds the event, unless the text
+has its own ", but". No promise calls the model, except through ``Compared``, so they also find a bug that the model and
+the live code share. ``is_ours`` limits a demand to our handler.
 
 ``events.py`` explains the events, ``expectations.py`` the cases of the manual, and ``margins.py`` its time limits.
 ``checker.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend

@@ -1,4 +1,4 @@
-"""A change cannot weaken the checks that judge it: ``review --since`` holds it to the base revision's promises."""
+"""A change cannot weaken its own checks: ``review --since`` holds it to the base revision's promises."""
 
 import shutil
 from dataclasses import replace
