@@ -7,6 +7,7 @@ it for as long as its formula, the definitions that it uses, the fairness and th
 from __future__ import annotations
 
 import importlib
+import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +23,7 @@ from rallypoint.model.verdicts import HOLDS, VIOLATED
 from rallypoint.spec.protocols import Protocol
 from rallypoint.tla.tools import tlc, values
 from rallypoint.tla.tools.manifest import TIMEOUT_S, Config
+from rallypoint.tla.tools.modules import read_source
 from rallypoint.tla.tools.output import TlcResult
 from tools.review import formulas
 from tools.review.changes import module_name
@@ -108,16 +110,34 @@ def _page_checks(configs: Sequence[Config], impact: Impact) -> Iterator[_Check]:
     """Yield a check for each changed one-page specification: a module whose ``Spec`` a configuration implements."""
     used = ((it.spec_dir, closure(it.spec_dir, it.module, *it.tlc_properties)) for it in configs)
     for page, folder in {module_of(it): folder for folder, found in used for it in found if it.name == "Spec"}.items():
-        before, after = ({it.meaning for it in closure(place, page, "Spec")} for place in (folder, impact.spec_dir))
+        before, after = (
+            ({it.meaning for it in closure(place, page, "Spec")}, _read_bounds(place, page))
+            for place in (folder, impact.spec_dir)
+        )
         yield _Check([page] if before != after else [], partial(_check_page, folder, impact.spec_dir))
+
+
+def _find_runnable(folder: Path, page: str) -> str:
+    """Return the module whose cfg file runs a one-page specification alone, or ""."""
+    return next((name for name in (page, f"MC{page}") if (folder / f"{name}.cfg").is_file()), "")
+
+
+def _read_bounds(folder: Path, page: str) -> set[str]:
+    """Return the constants and the constraints of that cfg file, with the definitions that they name."""
+    module = _find_runnable(folder, page)
+    cfg = read_source(folder / f"{module}.cfg") if module else ""
+    names = re.findall(r"(?:<-|CONSTRAINT) *(\w+)", cfg)
+    return {*re.findall(r"^CONST.*", cfg, re.M), *(it.meaning for it in closure(folder, module, *names))}
 
 
 def _check_page(old_folder: Path, folder: Path, names: Sequence[str]) -> Iterator[Weakening]:
     """Each step of today's version must be one of the old version, within the bounds of the old cfg file."""
     [page] = names
-    runnable = (name for name in (page, f"MC{page}") if (old_folder / f"{name}.cfg").is_file())
-    if not (module := next(runnable, "")) or not (folder / f"{module}.tla").is_file():
+    if not (module := _find_runnable(old_folder, page)) or not (folder / f"{module}.tla").is_file():
         yield Weakening(page, "it has changed, and no cfg file lets TLC compare it with its old version")
+        return
+    if _read_bounds(old_folder, page) != _read_bounds(folder, page):
+        yield Weakening(page, "the bounds within which TLC compares it with its old version have changed")
         return
     cfg = (old_folder / f"{module}.cfg").read_text(encoding="utf-8")
     job = tlc.Job(folder, module, f"{cfg}\nPROPERTY {BASE}Spec", timeout_s=TIMEOUT_S["full"])

@@ -183,6 +183,11 @@ def test_a_one_page_specification_must_not_allow_more(tmp_path):
     assert verdicts == {"AtomicRegister": "not checked"}
 
 
+def test_a_change_cannot_shrink_the_comparison_of_a_one_page_specification(tmp_path):
+    verdicts, _ = check(tmp_path, select(MANIFEST, ["store-discard"]), ("AtomicStore", "value <= 2", "value <= 0"))
+    assert verdicts == {"AtomicStore": "not checked"}
+
+
 @pytest.mark.parametrize(("old", "verdict"), [("ERROR", "holds"), ("ABSENT", "violated"), ("GONE", "not checked")])
 def test_an_old_predicate_judges_the_new_model(tmp_path, old, verdict):
     file = shutil.copytree(ROOT / "spec", tmp_path / "spec") / "register.py"
