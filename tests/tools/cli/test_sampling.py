@@ -49,6 +49,8 @@ def test_a_mistake_above_four_nodes_is_found_and_its_command_repeats_it(monkeypa
 
 def test_members_of_a_large_round_that_are_never_told_are_found(monkeypatch):
     monkeypatch.setattr(membership, "has_room", lambda rules, it: len(it.participants) < min(rules.max_workers, 5))
+    assert list(sample(ETCD).counterexample.runs) == ["AnswersAreTrue"]
+    monkeypatch.setitem(ETCD.properties.INVARIANTS, "AnswersAreTrue", lambda *_: True)
     assert list(sample(ETCD).counterexample.runs) == ["EventuallyTold"]
 
 
