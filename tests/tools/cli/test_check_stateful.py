@@ -31,5 +31,5 @@ def test_a_duplicate_rank_is_a_violation_that_shows_its_example(monkeypatch):
     monkeypatch.setattr(stateful, "run_machine", lambda *arguments: run_machine(*arguments, shrinks=False))
     row = checked_row()
     assert row.verdict == "violated"
-    assert "a rank occurs twice" in row.detail
+    assert "RankUnique: expected unique ranks" in row.detail
     assert "state.run_begins(" in row.detail
