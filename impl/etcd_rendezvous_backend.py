@@ -189,7 +189,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
                     case Get():
                         reply = read = self._read(deadline)
                     case Find():
-                        reply = self._find(request, absent_at, deadline)
+                        reply = self._find_until_answered(request, absent_at, deadline)
                     case FindConfirmation():
                         reply = self._find_confirmation(request, deadline)
                     case _:  # A helper keeps the creator's TTL.
@@ -214,6 +214,9 @@ class EtcdRendezvousBackend(RendezvousBackend):
         if isinstance(reply, Refusal) and reply.code not in CHANGED:
             raise _refusal(f"etcd refuses the key {self._key}: {reply.cause}")
         return reply
+
+    def _find_until_answered(self, wanted: Find, absent_at: int, deadline: float) -> Answer | Refusal:
+        return retry_with_backoff(lambda _: self._find(wanted, absent_at, deadline), deadline, writes=True)
 
     def _find(self, wanted: Find, absent_at: int, deadline: float) -> Answer | Refusal:
         """Look for a write in the current state, which needs no watch, and then in etcd's history."""
@@ -242,7 +245,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
             end = min(deadline, time.monotonic() + self._http.attempt_timeout + self._http.slack)
             try:
                 found = replacing_event(self._http, self._key, wanted.over, end)
-            except (HistoryLostError, OutOfTimeError):
+            except (EtcdUnavailable, HistoryLostError, OutOfTimeError):
                 found = self._read(deadline)
         return found if _holds(found, *texts) and found.node.created == wanted.over else _NOT_FOUND
 

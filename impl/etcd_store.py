@@ -6,7 +6,8 @@ and one read per ``get`` instead of a listing of the directory (defect S-I). ``m
 
 On the v2 API, a call whose message was lost can be *in doubt*, and then raises ``DistStoreError``. That happens if
 another client changes the key during the call, and etcd's history cannot tell what has happened, because etcd has had
-more than 1,000 events or a proxy lets no watch through. ``rallypoint explore store-in-doubt`` prints such a run.
+more than 1,000 events. ``rallypoint explore store-in-doubt`` prints such a run. If a proxy lets no watch through, the
+call cannot read that history, and times out.
 
 On the v2 API, a deleted key leaves a tombstone for two hours, so that a late request cannot create it again. This
 assumes that no request is delayed for more than one hour, and a call repeats a creation for at most one hour. PyTorch's

@@ -12,7 +12,7 @@ from rallypoint.impl.core.driver import ProtocolDriver
 from rallypoint.impl.core.retry import OutOfTimeError, retry_while_unavailable
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.store.exactly_once import IF_ABSENT, key_history, retry_until_answered
-from rallypoint.impl.store.retries import HistoryLostError
+from rallypoint.impl.store.retries import HistoryLostError, retry_with_backoff
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp
 from rallypoint.model.etcd import store as etcd
@@ -46,9 +46,16 @@ def _try_to_publish(http: EtcdHttp, node: str, key: str, value: str, deadline: f
     outcome = retry_until_answered(http, "PUT", node, {"value": text, **condition}, deadline)
     if isinstance(outcome.reply, Answer) or not outcome.unsure:
         return isinstance(outcome.reply, Answer)
-    try:  # If an earlier attempt has taken effect, a second write could undo a peer's later one.
+
+    def has_taken_effect(_: bool) -> bool:
+        now = retry_until_answered(http, "GET", node, {}, deadline).reply
+        if isinstance(now, Answer) and _read(now.node.value).get(key) == value:
+            return True
         first = next(key_history(http, node, reply.index, deadline), None)
         return first is not None and first.node.value == text
+
+    try:  # If an earlier attempt has taken effect, a second write could undo a peer's later one.
+        return retry_with_backoff(has_taken_effect, deadline, writes=False)
     except HistoryLostError:
         return False
 

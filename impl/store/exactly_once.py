@@ -1,7 +1,8 @@
 """Requests that are repeated until etcd's v2 API answers, and searches of its history for a write without a reply.
 
 All functions raise OutOfTimeError at the deadline, or UnusableError as ``EtcdHttp.call``. A search raises
-HistoryLostError if its event is not among the 1000 that etcd keeps, or if no watch gets through.
+HistoryLostError if its event is not among the 1000 that etcd keeps. It raises EtcdUnavailable if a watch fails, and can
+then be repeated.
 """
 
 from __future__ import annotations
@@ -86,15 +87,10 @@ def key_history(http: EtcdHttp, key: str, since: int, deadline: float, *, existe
 
 
 def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: bool) -> Answer | None:
-    """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while.
-
-    A proxy may let no watch through. So the history counts as lost when watches have missed an event for half of the
-    time that was left, although reads were answered.
-    """
+    """Return the key's first event from ``index`` on. Unless one is known to exist, return None after a while."""
     end = deadline if exists else min(deadline, time.monotonic() + HISTORY_WAIT_S)
-    patience_s = (deadline - time.monotonic()) / 2
     pauses_s = chain(BACKOFF_PAUSES_S, repeat(BACKOFF_PAUSES_S[-1]))
-    while (began := time.monotonic()) < end:
+    while time.monotonic() < end:
         event = None
         with suppress(EtcdUnavailable):
             event = http.watch(key, index, end, recursive=False)
@@ -105,13 +101,9 @@ def _event(http: EtcdHttp, key: str, index: int, deadline: float, *, exists: boo
             continue
         if isinstance(event, Refusal) and event.code == INDEX_CLEARED:
             raise _IndexClearedError(f"etcd's history of {key} after index {index} is gone")
+        if exists:  # The next search begins with a read. Unlike a watch, that leaves a member that hangs.
+            raise EtcdUnavailable(f"no watch has told the history of {key} after index {index}", maybe_applied=True)
         sleep_within(next(pauses_s), end)
-        if exists:
-            waited_s, turn = time.monotonic() - began, http.turn
-            retry_until_answered(http, "GET", key, {}, deadline)  # Unlike a watch, it leaves a member that hangs.
-            patience_s -= waited_s if http.turn == turn else 0
-            if patience_s <= 0:
-                raise HistoryLostError(f"no watch has told the history of {key} after index {index}")
     if end < deadline:
         return None
     raise OutOfTimeError("etcd did not tell the history of the key")

@@ -75,8 +75,8 @@ def test_the_first_reply_to_a_store_on_a_client_of_python_etcd_is_never_not_foun
     assert not any(call.error for call in state.calls)
 
 
-@pytest.mark.parametrize(("outage_s", "may_raise"), [(1, False), (45, True)])
-def test_a_silent_watch_leaves_a_write_in_doubt_only_shortly_before_the_timeout(outage_s, may_raise):
+@pytest.mark.parametrize("outage_s", [1, 45])
+def test_a_silent_watch_leaves_no_write_in_doubt(outage_s):
     state = V2StoreMachine()
     state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="silence", timeout=60, seed=0)
     state.set(client="B", key="a", value=b"1", faults=[])
@@ -87,7 +87,18 @@ def test_a_silent_watch_leaves_a_write_in_doubt_only_shortly_before_the_timeout(
     state.member_stalls(member=0, how="is down", seconds=outage_s)
     state.time_passes(seconds=400)
     state.teardown()
-    assert any("may or may not" in str(call.error) for call in state.calls) == may_raise
+    assert [call.error for call in state.calls if call.client == "A"] == [None]
+
+
+def test_a_deletion_during_an_outage_leaves_no_wait_without_its_key():
+    state = V2StoreMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    state.wait(client="A", faults=[], keys=["a", "ab?", "", "c", "é %2F\n", "b", "ab?c"], seconds=8000)
+    state.get(client="A", faults=[], key="")
+    state.member_stalls(how="is down", member=0, seconds=400)
+    state.write_many(client="A", faults=[], keys=[""], value=None)
+    state.teardown()
+    assert [call.error for call in state.calls if call.method == "wait"] == [None]
 
 
 def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypatch):

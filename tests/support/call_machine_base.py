@@ -260,8 +260,10 @@ class CallMachine(RuleBasedStateMachine):
         self._release_all()
         for call in self.running_calls():
             call.plan.faults.clear()
-        self._await_calls(RECOVERY_S + 2 * self.history.prompt_s if self.testbed.is_simulated else 0)
+        recovery_s = RECOVERY_S + 2 * self.history.prompt_s if self.testbed.is_simulated else 0
+        self._await_calls(recovery_s)
         self._deliver_late_requests()
+        self._await_calls(recovery_s)  # A deletion that has waited for its member would undo what ``end_waits`` writes.
         self.end_waits()
         self._await_calls(LONGEST_CALL_S if self.testbed.is_simulated else 2 * self.timeout)
         self._deliver_late_requests()

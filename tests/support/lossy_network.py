@@ -29,6 +29,8 @@ MESSAGES = {
 class LossyNetwork(FaultProxy):
     """An order lasts for one ``with`` block, so that it never hits a later call."""
 
+    pauses_s = 0.001, 0.1
+    """The pauses between the attempts of a client that has lost a message."""
     _loss = _interruption = None
     has_lost = False
     """Whether the message of the latest ``losing`` is lost by now."""
@@ -39,7 +41,7 @@ class LossyNetwork(FaultProxy):
         self._loss, self.has_lost = MESSAGES[message], False
         try:
             with pytest.MonkeyPatch.context() as patch:  # These two waits would take most of the test's time.
-                patch.setattr(retries, "BACKOFF_PAUSES_S", (0.001, 0.1))
+                patch.setattr(retries, "BACKOFF_PAUSES_S", self.pauses_s)
                 if message == "write":  # The client searches etcd's history for a write that cannot be there.
                     patch.setattr(exactly_once, "HISTORY_WAIT_S", 0.01)
                 yield

@@ -17,6 +17,7 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_store import EtcdStore
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S
 from rallypoint.testing.handlers.margins import MAX_REQUESTS_PER_S
 from rallypoint.testing.proxies.proxy import ProxyFault, is_write
 
@@ -24,6 +25,8 @@ TIMEOUT_S = 4
 
 
 class NetworkWithoutWatches(LossyNetwork):
+    pauses_s = BACKOFF_PAUSES_S
+
     def _decide(self, exchange, client):
         return ProxyFault.DROP_REQUEST if is_watch(exchange) else super()._decide(exchange, client)
 
@@ -143,7 +146,6 @@ def test_a_creator_that_cannot_look_up_its_token_succeeds_with_a_stale_one(netwo
 
 
 def assert_no_flood(network):
-    """A search gives up after half of the call's time."""
     assert any(map(is_watch, network.seen()))
     assert len(network.seen()) <= MAX_REQUESTS_PER_S * TIMEOUT_S / 2
 
