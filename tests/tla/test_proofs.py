@@ -262,6 +262,7 @@ def test_running_out_of_resources_is_not_checked(tmp_path: Path, monkeypatch: py
     ("old", "new", "message"),
     [
         ("rank |-> k - 1", "rank |-> k ^ 1", "does not support ^ (Meeting.tla, line"),
+        ("\nRankUnique ==", "\nNumberIsNew == TRUE\nRankUnique ==", "NumberIsNew already defined"),
         pytest.param("rank |-> k - 1", "rank |-> nothing", "SANY rejects MeetingProof.tla", marks=pytest.mark.slow),
         pytest.param(
             "TRUE /\\ UNCHANGED <<version, held, last>>",

@@ -122,7 +122,7 @@ class Module:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        tree = parse(path)
+        tree = parse(path, is_strict=True)
         self._nodes = {entry[0].text or "": entry[1] for entry in tree.iterfind("context/entry")}
         local = {uid.text for uid in tree.iterfind(".//LetInNode/opDefs/*/UID")}
         self._keys: dict[str, list[str]] = {}
@@ -226,8 +226,11 @@ def _is_other(node: Element) -> bool:
     return node.tag == "StringNode" and "".join(node.itertext()).strip() == OTHER and node.find("location") is None
 
 
-def parse(path: Path) -> Element:
-    """Return the XML that SANY makes of a module and of all that it uses. Raises UnusableError."""
+def parse(path: Path, *, is_strict: bool = False) -> Element:
+    """Return the XML that SANY makes of a module and of all that it uses. Raises UnusableError.
+
+    Of two definitions with one name, SANY keeps the first, and only complains. ``is_strict`` makes that an error.
+    """
     java, jar = find_java(), find_jar()
     options = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *archive_options(java, jar)]
     jvm = [str(java.path), *options, "-cp", str(jar.path)]
@@ -240,7 +243,8 @@ def parse(path: Path) -> Element:
             )
     except subprocess.TimeoutExpired as error:
         raise UnusableError(f"SANY did not finish in {PARSER_TIMEOUT_S} s", str(path), "try again") from error
-    if done.returncode or not done.stdout.startswith("<?xml"):
-        said = " ".join((done.stdout + done.stderr).split())[:600]
+    complaint = done.stderr.partition("\n*** ")[2]
+    if done.returncode or (is_strict and complaint) or not done.stdout.startswith("<?xml"):
+        said = " ".join((complaint or done.stdout + done.stderr).split())[:600]
         raise UnusableError(f"SANY rejects {path.name}: {said}", str(path), "correct the module")
     return ElementTree.fromstring(done.stdout)
