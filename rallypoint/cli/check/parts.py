@@ -99,7 +99,8 @@ def _plan_live(options: Options) -> Iterator[Task | Row]:
         if machine.needs_own_network() and no_network:
             yield not_checked("live", f"live jobs on {name}", no_network, subject_of_backend(name))
         else:
-            run = partial(validate_machine, name, options.machine_examples, options.seed, options.devices)
+            examples = max(1, options.machine_examples // 2)  # The part "stateful" applies the same rules.
+            run = partial(validate_machine, name, examples, options.seed, options.devices)
             yield Task(f"state machine and TLC, {name}", run, "live", priority=Priority.LONG)
 
 
