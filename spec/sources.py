@@ -1,14 +1,19 @@
-"""The files that the result of a check depends on. A stored result counts only while their checksum is the same."""
+"""Finds the project's files, and those that the result of a check depends on.
+
+A stored result counts only while their checksum is the same.
+"""
 
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
 import rallypoint.model
+from rallypoint.model.errors import UnusableError
 from rallypoint.spec.protocols import Protocol, of_module
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config
@@ -20,6 +25,14 @@ IS_CLONE = (ROOT / "tests").is_dir()
 
 _TESTED_FOLDERS = ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "examples")
 _TESTED_SUFFIXES = {".py", ".tla", ".cfg", ".toml", ".c", ".h", ".yaml", ".sbatch"}
+
+
+def put_clone_on_path(command: str) -> None:
+    """Make ``tools`` importable for this command. Raises UnusableError outside a clone."""
+    if not IS_CLONE:
+        todo = f"in a git clone, run `make setup`, and then `.venv/bin/{command}`"
+        raise UnusableError("this needs a clone of rallypoint", f"this one runs from {ROOT}", todo)
+    sys.path.insert(0, str(ROOT))
 
 
 def tla_modules(protocol: Protocol) -> list[str]:

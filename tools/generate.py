@@ -11,8 +11,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from rallypoint.cli.review.broken_code import explain
 from rallypoint.model.errors import UnusableError
+from tools.review.broken_code import explain
 
 # The functions import all else themselves, so that main() can report a typo in the code that they load.
 ROOT = Path(__file__).resolve().parents[1]

@@ -12,13 +12,13 @@ import click
 
 from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.check.stateful import check_examples
-from rallypoint.cli.shared.clone import put_clone_on_path
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, number_option
 from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.sources import put_clone_on_path
 from rallypoint.testing.campaign import search, summarize
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
@@ -29,15 +29,10 @@ from rallypoint.testing.handlers.machines import (
     PyTorchDynamicMachine,
     PyTorchEtcdMachine,
 )
-from rallypoint.testing.model_walks import walks
-from rallypoint.testing.model_walks.coverage import Coverage
-from rallypoint.testing.model_walks.paths import UNPLAYABLE
-from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.processes import network
 from rallypoint.testing.results import Violation, defect_of
 from rallypoint.testing.simulation import BACKENDS
 from rallypoint.testing.target import Target
-from rallypoint.testing.validation import model_coverage
 
 Tell: TypeAlias = Callable[[str], object]
 JOB_OPTIONS = ("--backend", "--endpoint", "--examples", "--device")
@@ -53,6 +48,7 @@ class Choices(NamedTuple):
     endpoint: str = ""
     examples: int | None = None
     devices: Devices | None = None
+    coverage: Path | None = None
 
     @property
     def options(self) -> set[str]:
@@ -67,12 +63,14 @@ class Part(NamedTuple):
     about: str
     sizes: Mapping[str, Any]
     """The size of this part in each profile that has it."""
-    play: Callable[[Any, Choices, Coverage, Tell], str]
+    play: Callable[[Any, Choices, Tell], str]
     """Runs the part in a given size, and returns a verdict."""
     listens: bool = False
     """Whether it needs a network of its own."""
     options: tuple[str, ...] = ()
     """The ``JOB_OPTIONS`` that this part accepts."""
+    is_own: bool = False
+    """Whether it is one of the project's own tests, which run only in a clone and only if they are named."""
 
 
 def _machine_part(about: str, machine: type[RendezvousMachine], sizes: Mapping[str, int] = EXAMPLES) -> Part:
@@ -82,23 +80,20 @@ def _machine_part(about: str, machine: type[RendezvousMachine], sizes: Mapping[s
     return Part(f"{machine.backend}: {about}", sizes, play, machine.needs_own_network(), options)
 
 
-def _with_seed(play: Callable[[Any, int, Coverage, Tell], str]) -> Callable[[Any, Choices, Coverage, Tell], str]:
-    return lambda size, choices, coverage, tell: play(size, choices.seed, coverage, tell)
-
-
-def _run_machine(
-    machine: type[RendezvousMachine], examples: int, choices: Choices, coverage: Coverage, tell: Tell
-) -> str:
+def _run_machine(machine: type[RendezvousMachine], examples: int, choices: Choices, tell: Tell) -> str:
     arguments = choices.examples or examples, choices.seed, choices.devices or find_devices("cpu", None)
     checked = check_examples(machine, "", *arguments, choices.endpoint, uses_tlc=machine.pytorch_node_joins is None)
-    coverage.merge(model_coverage(checked.seen.runs))
+    if choices.coverage:
+        from tools.walks.coverage import Coverage
+
+        Coverage(kinds=checked.seen.kinds).add_to(choices.coverage)
     [row] = checked.rows
     tell(f"{row.verdict}, {row.size}\n{row.detail}".strip(", \n"))
     return row.verdict
 
 
 def _pytorch_part(machine: type[RendezvousMachine]) -> Part:
-    def find_defect(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
+    def find_defect(examples: int, choices: Choices, tell: Tell) -> str:
         try:
             run_machine(machine, examples, choices.seed, shrinks=False)
         except Exception as error:
@@ -113,7 +108,7 @@ def _pytorch_part(machine: type[RendezvousMachine]) -> Part:
     return Part(about, dict.fromkeys(LONGER_PROFILES, 15), find_defect)
 
 
-def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) -> str:
+def _run_whole_jobs(examples: int, choices: Choices, tell: Tell) -> str:
     """Jobs whose workers import torch are slower, so by default they are fewer and run on one backend."""
     device, environment = (choices.devices.kind, choices.devices.environment) if choices.devices else ("", None)
     names = choices.backends or (("rallypoint-etcd3",) if choices.endpoint or device else BACKENDS)
@@ -122,9 +117,17 @@ def _run_whole_jobs(examples: int, choices: Choices, _: Coverage, tell: Tell) ->
     return summarize(results, tell)
 
 
+def _run_walks(profile: str, choices: Choices, tell: Tell) -> str:
+    put_clone_on_path("rallypoint live walks")
+    from tools.walks.profiles import play_profile
+
+    return play_profile(profile, choices.seed, choices.coverage, tell)
+
+
 def _run_mutants(*_: object) -> str:
     """Run the project's test of its own checks, which only a clone has."""
     put_clone_on_path("rallypoint live mutants")
+    from tools.mutants.faults import FAULTS
     from tools.mutants.kills import play_faults
 
     return play_faults(list(FAULTS), wide_console())
@@ -156,10 +159,8 @@ PARTS: Mapping[str, Part] = {
     ),
     "upstream": _pytorch_part(PyTorchEtcdMachine),
     "upstream-dynamic": _pytorch_part(PyTorchDynamicMachine),
-    "walks": Part(
-        "the model's own runs, step by step", {name: name for name in PROFILES}, _with_seed(walks.play_profile)
-    ),
-    "mutants": Part("mutants: the checks must catch each", {"only if it is named": None}, _run_mutants),
+    "walks": Part("the model's own runs, step by step", {it: it for it in PROFILES}, _run_walks, is_own=True),
+    "mutants": Part("mutants: the checks must catch each", {"ci": None}, _run_mutants, is_own=True),
 }
 
 
@@ -167,7 +168,7 @@ PARTS: Mapping[str, Part] = {
 @click.argument("parts", nargs=-1, metavar="[PART]...", type=click.Choice(list(PARTS)))
 @click.option("--profile", type=click.Choice(PROFILES), default="ci", show_default=True, help="How many jobs to run.")
 @click.option("--seed", default=1, show_default=True, help="The same seed gives the same jobs and walks.")
-@file_option("--coverage", "coverage", "Add the model coverage of this run to the table in this file.", read=True)
+@file_option("--coverage", "coverage", "In a clone, add the model coverage to the table in this file.", read=True)
 @click.option("--backend", "backend_names", multiple=True, help="Any backend of torchrun, or ft_launcher. Repeatable.")
 @click.option(
     "--endpoint",
@@ -191,14 +192,15 @@ def command(
 ) -> int:
     """Run jobs on a real etcd or TCPStore with real processes, inject faults, and check the invariants.
 
-    A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, walks or mutants.
-    The default is all parts of the profile, or jobs alone with --backend, --endpoint, --examples or --device.
+    A PART is ours, etcd3, c10d, etcd-v2, jobs, mixed, mixed-dynamic, cluster, and in a clone walks or mutants.
+    The default is all parts of the profile but the last two, or jobs alone with --backend, --endpoint, --examples or
+    --device.
     Each part reports what it did, and fails if that was too little.
     The exit code is 0 if all parts hold, else 1. docs/verification/tests.md says how to reproduce a failure.
     """
     started = time.monotonic()
     devices = find_devices(device or "cpu", nproc)
-    choices = Choices(seed, backend_names, endpoint, examples, devices if device else None)
+    choices = Choices(seed, backend_names, endpoint, examples, devices if device else None, coverage)
     if choices.options and not parts:
         parts = ("jobs",)
     for name in parts:
@@ -207,10 +209,14 @@ def command(
             raise click.UsageError(f"the part {name} does not take {min(refused)}; these do: {able}")
     if device:
         click.echo(devices.text)
-    seen = Coverage() if coverage is None else Coverage.load(coverage)
+    if coverage:
+        put_clone_on_path("rallypoint live --coverage FILE")
+        from tools.walks.coverage import Coverage
+
+        Coverage.load(coverage)  # An invalid file is refused before the run.
     rows, verdicts = [], []
     for name, part in PARTS.items():
-        if name in parts or (not parts and profile in part.sizes):
+        if name in parts or (not parts and profile in part.sizes and not part.is_own):
             click.echo(f"{name}: {part.about}")
             if not parts and part.listens and (why := network.why_unavailable()):
                 click.echo(f"  {NOT_CHECKED}: {why}")
@@ -218,22 +224,18 @@ def command(
                 continue
             begun = time.monotonic()
             with activity(f"running the part {name}"):
-                verdicts.append(_run_part(part, profile, choices, seen))
+                verdicts.append(_run_part(part, profile, choices))
             rows.append((name, part.about, round(time.monotonic() - begun), verdicts[-1]))
-            if coverage is not None:
-                seen.save(coverage)
-    if seen.possible:
-        click.echo("\n".join(["model coverage:", *seen.report(UNPLAYABLE)]))
     wide_console().print(table("", ("part", "what was run", "seconds", "verdict"), rows))
     click.echo(f"{verdicts.count(HOLDS)} of {len(rows)} parts hold, {time.monotonic() - started:.0f} s")
     return int(any(verdict != HOLDS for verdict in verdicts))
 
 
-def _run_part(part: Part, profile: str, choices: Choices, seen: Coverage) -> str:
+def _run_part(part: Part, profile: str, choices: Choices) -> str:
     """Run a part, and return its verdict. If the profile lacks the part, it runs in its smallest size."""
     size = part.sizes.get(profile, next(iter(part.sizes.values())))
     try:
-        return part.play(size, choices, seen, lambda text: click.echo("  " + printable(text, "\n")))
+        return part.play(size, choices, lambda text: click.echo("  " + printable(text, "\n")))
     except UnusableError as error:
         click.echo(f"  {printable(str(error))}")
         return NOT_CHECKED

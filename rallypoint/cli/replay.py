@@ -8,6 +8,7 @@ import shlex
 import time
 from collections.abc import Callable
 from dataclasses import asdict
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +22,10 @@ from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, No
 from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.session import replay_handlers
+from rallypoint.testing.handlers.subclasses import find_bugs
 from rallypoint.testing.model_walks import paths, walks
 from rallypoint.testing.model_walks.paths import ModelPath
 from rallypoint.testing.model_walks.walks import Walk
-from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.results import Result, Violation, defect_of, describe_count
 from rallypoint.testing.run import replay
@@ -166,8 +167,8 @@ def _check_handlers_exist(schedule: Schedule) -> None:
     job = schedule.job
     if job.backend not in PROTOCOLS:
         raise ValueError(f"job.backend: {job.backend!r:.40} is unknown (known: {', '.join(PROTOCOLS)})")
-    if job.bug and job.bug not in FAULTS:
-        raise ValueError(f"job.bug: {job.bug!r:.40} is unknown (known: {', '.join(FAULTS)})")
+    if job.bug and job.bug not in (bugs := import_module(find_bugs()).FAULTS):
+        raise ValueError(f"job.bug: {job.bug!r:.40} is unknown (known: {', '.join(bugs)})")
     if unknown := set(schedule.only) - set(HANDLER_INVARIANTS):
         raise ValueError(f"only: {min(unknown)!r:.40} is no invariant of bare handlers")
     kinds = {step.spec.kind for step in schedule.steps if isinstance(step, Start)}

@@ -97,7 +97,7 @@ class JobSpec(_PrintedBriefly):
     store_members: int = 1
     """For bare handlers: whether etcd has 1 or 3 members."""
     bug: str = ""
-    """For bare handlers: the name of a bug of ``testing/mutants/faults.py`` that is planted in ours."""
+    """For bare handlers: the name of a bug of ``tools/mutants/faults.py`` that is planted in ours."""
     workers: int = 1
     """For bare handlers on real hosts: how many workers of each member take part in the collectives."""
     route: EtcdRoute = EtcdRoute.DIRECT

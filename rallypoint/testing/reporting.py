@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -85,3 +87,13 @@ def _find_job_failures(error: BaseException) -> Iterator[BaseException]:
         yield error
     for member in getattr(error, "exceptions", ()):
         yield from _find_job_failures(member)
+
+
+@contextmanager
+def silence_logs() -> Iterator[None]:
+    """Silence the nodes of this process, because injected faults make them log a lot."""
+    logging.disable(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logging.disable(logging.NOTSET)

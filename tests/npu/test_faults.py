@@ -117,7 +117,7 @@ PAUSES = {
 PAUSES_IN_CI = ("without the watchdog", "after a failed collective")
 
 
-class Fault(NamedTuple):
+class WorkerFault(NamedTuple):
     code: str
     is_named: bool | None
     """It is None if that depends on which rank ends first."""
@@ -129,16 +129,16 @@ class Fault(NamedTuple):
 
 
 FAULTS = {
-    "raises": Fault("raise ValueError('a bad batch')", is_named=True, conf=""),
-    "raises as a device does": Fault("raise RuntimeError('out of memory')", is_named=None, conf=""),
-    "exits slowly": Fault("is_slow = True; sys.exit(3)", is_named=False, conf="", pause_s=900),
-    "stays away": Fault("time.sleep(900)", is_named=True),
-    "stalls": Fault("stall_device(900)", is_named=False),
-    "stalls until HCCL gives up": Fault("stall_device(900)", is_named=False, conf="", device_timeout_s=5),
-    "stays away until HCCL gives up": Fault("time.sleep(900)", True, "hang_timeout=600", device_timeout_s=5),
-    "stays away without a recorder": Fault("time.sleep(900)", is_named=False, conf="", device_timeout_s=5),
-    "stays away while the queues fill": Fault("time.sleep(900)", is_named=True, steps_ahead=10_000),
-    "is killed": Fault("os.kill(os.getpid(), signal.SIGKILL)", is_named=True, conf=""),
+    "raises": WorkerFault("raise ValueError('a bad batch')", is_named=True, conf=""),
+    "raises as a device does": WorkerFault("raise RuntimeError('out of memory')", is_named=None, conf=""),
+    "exits slowly": WorkerFault("is_slow = True; sys.exit(3)", is_named=False, conf="", pause_s=900),
+    "stays away": WorkerFault("time.sleep(900)", is_named=True),
+    "stalls": WorkerFault("stall_device(900)", is_named=False),
+    "stalls until HCCL gives up": WorkerFault("stall_device(900)", is_named=False, conf="", device_timeout_s=5),
+    "stays away until HCCL gives up": WorkerFault("time.sleep(900)", True, "hang_timeout=600", device_timeout_s=5),
+    "stays away without a recorder": WorkerFault("time.sleep(900)", is_named=False, conf="", device_timeout_s=5),
+    "stays away while the queues fill": WorkerFault("time.sleep(900)", is_named=True, steps_ahead=10_000),
+    "is killed": WorkerFault("os.kill(os.getpid(), signal.SIGKILL)", is_named=True, conf=""),
 }
 IN_CI = ("raises", "stays away")
 

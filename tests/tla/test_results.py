@@ -11,12 +11,12 @@ import pytest
 
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS
-from rallypoint.spec.results import find_uncompared
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.graph import RESULTS, Graph, compare
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
 from rallypoint.tla.tools.tlc import state_graph
 from rallypoint.tla.tools.values import State, canonical
+from tools.review.compared_results import find_uncompared
 
 SPACES = {
     "etcd": ("crash", "Min=1", "Crashes=0"),

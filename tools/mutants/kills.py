@@ -1,7 +1,7 @@
 """Injects each bug, and tabulates which checks detect it.
 
 There are three checks: what the callers of the handler observe, the replay in the model, and TLC. The bugs are in
-``rallypoint/testing/mutants/faults.py`` and ``trace_mutants.py``, and the job that runs with them is in ``scenes.py``.
+``faults.py`` and ``trace_mutants.py``, and the job that runs with them is in ``scenes.py``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from rich.table import Table
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.testing.mutants.faults import inject_fault, silence_logs
+from rallypoint.testing.reporting import silence_logs
 from rallypoint.testing.traces.files import Run
 from rallypoint.testing.traces.validation import Judged, Judgement, judge_runs
+from tools.mutants.faults import inject_fault
 from tools.mutants.scenes import Scene
 from tools.mutants.trace_mutants import TRACE_MUTANTS, mutated
 

@@ -29,8 +29,8 @@ from rallypoint.model.etcd import document as docs
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.proxies.gate import Gate, HeldRequest
 from rallypoint.testing.traces.files import Run, read_runs
-from rallypoint.testing.traces.ranks import find_rank_violations
 from rallypoint.testing.traces.record import Met
+from tools.mutants.ranks import find_rank_violations
 
 MIN_NODES = 2
 MAX_NODES = 3

@@ -17,11 +17,11 @@ from rallypoint.cli.shared import spaces
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.spec.results import find_uncompared
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import state_graphs
+from tools.review.compared_results import find_uncompared
 from tools.review.impact import evaluates, has_same_size
 from tools.review.plan import MAX_GRAPH_STATES, Plan, size
 from tools.review.results import GraphChange, Results

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.live import subject_of_backend
 from rallypoint.cli.check.rows import Checked, Seen, checking
@@ -14,7 +12,7 @@ from rallypoint.testing.handlers.machine_runner import find_violation, run_machi
 from rallypoint.testing.handlers.machines import MACHINES, MACHINES_FOR_TLC
 from rallypoint.testing.handlers.tried import find_rules_without_effect
 from rallypoint.testing.results import Result, Violation, describe_count
-from rallypoint.testing.validation import model_coverage, validate_requests
+from rallypoint.testing.validation import count_steps, validate_requests
 
 COUNTS = ("examples", "processes", "departures", "kills", "stops", "replies lost", "restarts", "events validated")
 
@@ -65,4 +63,4 @@ def check_examples(
             row.size = ", ".join([*sizes, describe_count(total.counts["groups"], f"{devices.collectives} groups")])
             row.detail = total.failure
     runs = total.replayed_runs if uses_tlc else []
-    return Checked([row], Seen(runs=runs, kinds=Counter(model_coverage(runs).kinds)))
+    return Checked([row], Seen(runs=runs, kinds=count_steps(runs)))

@@ -13,10 +13,8 @@ from types import ModuleType
 import click
 from rich.console import Console
 
-from rallypoint.cli.review.broken_code import explain
 from rallypoint.cli.review.clause_text import detail_lines, terminal_table, to_json, to_markdown
 from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
-from rallypoint.cli.shared.clone import put_clone_on_path
 from rallypoint.cli.shared.console import coloured, wide_console
 from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
 from rallypoint.model.errors import UnusableError
@@ -24,7 +22,7 @@ from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause
 from rallypoint.spec.protocols import MODELLED
-from rallypoint.spec.sources import IS_CLONE, ROOT
+from rallypoint.spec.sources import IS_CLONE, ROOT, put_clone_on_path
 from rallypoint.tla.tools.manifest import load_manifest
 
 LAST = ROOT / ".venv"
@@ -134,6 +132,8 @@ def command(
 
 def _import_review_of_changes() -> ModuleType:
     put_clone_on_path("rallypoint review --since main")
+    from tools.review.broken_code import explain
+
     try:  # The change may have broken any of these modules.
         for protocol in MODELLED:
             protocol.load()

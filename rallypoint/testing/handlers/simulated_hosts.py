@@ -20,7 +20,7 @@ from rallypoint.testing.handlers.hosts import EXITED, Configure, Hosts, address_
 from rallypoint.testing.handlers.node import HandlerNode, NodeHost
 from rallypoint.testing.handlers.process import HandlerProcess, observe_handlers
 from rallypoint.testing.handlers.protocol import Protocol
-from rallypoint.testing.handlers.subclasses import Subclass
+from rallypoint.testing.handlers.subclasses import Subclass, find_bugs, plant_bug
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_process
@@ -86,11 +86,10 @@ def _load_program(bug: str, subclass: Subclass | None) -> HandlerProgram:
             lines = node.traces.setdefault(Path(f"{node.name}-{len(node.traces)}"), [])
             super().__init__(node, lines, rules, form, root)
 
-    program = HandlerProgram(subclass.modules if subclass else ())
+    program = HandlerProgram([*(subclass.modules if subclass else ()), *([find_bugs()] if bug else ())])
     program.module("rallypoint.impl.core.trace").open_trace = ObservedTrace
     observe_handlers(ObservedTrace, program.module, lambda: _current_node().handler)
-    for patch in program.module("rallypoint.testing.mutants.faults").FAULTS[bug] if bug else ():
-        setattr(*patch)
+    plant_bug(bug, program.module)
     if subclass:
         subclass.install(program.module)
     return program

@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.spec.sources import put_clone_on_path
 from rallypoint.testing.cluster import NodeKind
 
 _PYTORCH = "torch.distributed.elastic.rendezvous"
@@ -68,3 +69,15 @@ def locate_subclass(subclass: type, backend: str, kind: NodeKind) -> Subclass:
         raise UnusableError("the nodes cannot import this class", where, todo)
     modules = (each.__module__ for each in subclass.__mro__ if each not in base.__mro__)
     return Subclass(path, subclass.__qualname__, tuple(dict.fromkeys(modules)), tuple(sys.path))
+
+
+def find_bugs() -> str:
+    """Return the name of the module with the bugs that the project's own tests plant. Only a clone has it."""
+    put_clone_on_path("rallypoint replay FILE")
+    return "tools.mutants.faults"
+
+
+def plant_bug(name: str, load: Callable[[str], Any]) -> None:
+    """Patch the modules that ``load`` returns with the bug of this name, if one is named."""
+    for patch in load(find_bugs()).FAULTS[name] if name else ():
+        setattr(*patch)

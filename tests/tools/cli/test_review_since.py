@@ -421,7 +421,7 @@ def test_each_changed_number_of_states_is_on_the_first_screen_however_large():
 
 
 def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):
-    monkeypatch.setattr("rallypoint.cli.shared.clone.IS_CLONE", False)
+    monkeypatch.setattr("rallypoint.spec.sources.IS_CLONE", False)
     assert main(["review", "--since", "main"]) == 2
     assert "run `make setup`" in capsys.readouterr().err
 

@@ -67,8 +67,7 @@ SOURCES = (
         f"rallypoint/{folder}/*.py"
         for folder in ("cli", "cli/conform", "cli/[!c]*", "defects", "testing/traces", "testing/proxies")
     ),
-    *(f"rallypoint/{folder}/*.py" for folder in ("testing/model_walks", "testing/mutants")),
-    "tools/mutants/*.py",
+    *("rallypoint/testing/model_walks/*.py", "tools/mutants/*.py", "tools/walks/*.py"),
     "tests/*.py",
     *sorted({f"{file.parent.relative_to(ROOT)}/*.py" for file in ROOT.glob("tests/*/**/*.py")}),
 )

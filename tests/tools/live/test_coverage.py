@@ -15,10 +15,11 @@ from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
 from rallypoint.model.walks import Graph
 from rallypoint.testing.model_walks import walks
-from rallypoint.testing.model_walks.coverage import Coverage, Row, possible_kinds
 from rallypoint.testing.model_walks.paths import UNPLAYABLE
-from rallypoint.testing.model_walks.walks import PROFILES, WalksResult, judged
 from rallypoint.testing.traces.record import MEET, Attempt, History, Record
+from rallypoint.testing.validation import list_steps
+from tools.walks.coverage import Coverage, Row, possible_kinds
+from tools.walks.profiles import PROFILES, CoveredResult, demand_coverage
 
 
 def recorded(rules: Rules) -> History:
@@ -37,12 +38,11 @@ def recorded(rules: Rules) -> History:
 
 
 def test_a_recorded_run_adds_its_kinds() -> None:
-    coverage = Coverage()
-    coverage.add_histories(Rules(1, 2), [recorded(Rules(1, 2))])
-    assert coverage.kinds["Create > read"] == 1  # The retry fails because the first write succeeded.
-    assert coverage.kinds["LastCallOver > freeze"] == 1
-    assert coverage.kinds["Confirm > member"] == 1
-    assert not [kind for kind in coverage.kinds if kind.startswith("Deadline")]
+    kinds = Counter(list_steps(Rules(1, 2), recorded(Rules(1, 2))))
+    assert kinds["Create > read"] == 1  # The retry fails because the first write succeeded.
+    assert kinds["LastCallOver > freeze"] == 1
+    assert kinds["Confirm > member"] == 1
+    assert not [kind for kind in kinds if kind.startswith("Deadline")]
 
 
 def test_what_is_possible_comes_from_the_model() -> None:
@@ -78,6 +78,7 @@ def test_coverage_is_saved_and_loaded_unchanged(tmp_path: Path) -> None:
     assert Coverage.load(path) == Coverage()
     one.save(path)
     assert Coverage.load(path) == one
+    assert one.add_to(path) == Coverage.load(path) == Coverage(one.rows, Counter({"A": 6}), one.possible)
 
 
 @pytest.mark.parametrize(
@@ -113,6 +114,6 @@ def test_an_invalid_table_is_named(text: str, tmp_path: Path) -> None:
 def test_a_run_below_the_floor_fails(seen: int, kinds: int, words: str | None) -> None:
     possible = [f"kind {number}" for number in range(20)]
     coverage = Coverage({"x": Row(10_000, seen)}, Counter(possible[:kinds]), set(possible))
-    result = judged(WalksResult(coverage=coverage), PROFILES["ci"])
+    result = demand_coverage(CoveredResult(coverage=coverage), PROFILES["ci"])
     assert result.verdict == (HOLDS if words is None else HARNESS_FAILED)
     assert result.failure == (None if words is None else f"too little was run: {words}")

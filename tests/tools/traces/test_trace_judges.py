@@ -23,7 +23,6 @@ from rallypoint.impl.transport.connections import ConnectionPool, Reply
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import active_version_key
 from rallypoint.model.verdicts import HOLDS
-from rallypoint.testing.mutants.faults import FAULTS
 from rallypoint.testing.traces.files import Run, read_runs
 from rallypoint.testing.traces.record import Attempt, Met
 from rallypoint.testing.traces.validation import judge_runs
@@ -32,6 +31,7 @@ from rallypoint.tla.tools.toolchain import Java
 from rallypoint.tla.tools.trace import Item, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 from tools.mutants import kills
+from tools.mutants.faults import FAULTS
 from tools.mutants.kills import MutantResult
 from tools.mutants.trace_mutants import TRACE_MUTANTS
 

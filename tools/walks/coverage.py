@@ -1,4 +1,4 @@
-"""Counts which parts of the etcd v2 model have been exercised on real nodes. Every live run adds to one table.
+"""Counts which parts of the etcd v2 model have been exercised on real nodes.
 
 There are two measures. The first is the share of the *transitions* of named configurations. It is exact, but only a
 generated walk can add to it, because only a walk knows the state of the whole system. The second is the *kinds of
@@ -16,12 +16,8 @@ from pathlib import Path
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.system import Step
-from rallypoint.model.etcd.variants import machine
-from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.walks import Graph
 from rallypoint.parsing import structure, typed_dict
-from rallypoint.testing.traces.record import MEET, Attempt, History, Record
-from rallypoint.testing.traces.replay import asking
 
 
 @dataclass(slots=True)
@@ -69,11 +65,6 @@ class Coverage:
         """Count the steps of a walk."""
         self.kinds.update(map(_kind, steps))
 
-    def add_histories(self, rules: Rules, histories: Iterable[History]) -> None:
-        """Count the steps of a recorded run, which the model must have accepted."""
-        for history in histories:
-            self.kinds.update(_kinds_of(rules, history))
-
     def never(self) -> list[str]:
         """Return the possible kinds of steps that have never been seen."""
         return sorted(self.possible - set(self.kinds))
@@ -95,6 +86,15 @@ class Coverage:
             known = self.rows.get(name)
             if known is None or (known.transitions, known.seen) < (row.transitions, row.seen):
                 self.rows[name] = row
+
+    def add_to(self, path: Path | None) -> Coverage:
+        """Add this table to the one in the file, if one is named, and return the sum."""
+        if path is None:
+            return self
+        total = Coverage.load(path)
+        total.merge(self)
+        total.save(path)
+        return total
 
     def save(self, path: Path) -> None:
         """Write the table as JSON."""
@@ -144,20 +144,3 @@ def possible_kinds(graphs: Iterable[Graph], avoid: Collection[str]) -> set[str]:
         for step in system.steps(graph.explorer.config, graph.explorer.decode(code))
         if step.action not in avoid
     }
-
-
-def _kinds_of(rules: Rules, history: History) -> Iterator[str]:
-    """Yield the kinds of the steps in one node's history. A request without a reply is not counted."""
-    worker: Worker | None = None
-    for item in history:
-        if isinstance(item, Attempt):
-            worker = item.worker
-        elif isinstance(item, Record) and item.kind == MEET and worker is not None and worker.pc in system.LINES:
-            event, ready = asking(rules, worker, item.request) or (None, worker)
-            if event is not None:
-                yield f"{event} > {ready.pc}"
-            if item.reply is None:
-                worker = machine.unanswered(rules, ready)
-            else:
-                worker = machine.step(rules, ready, item.reply)
-                yield f"{system.LINES[ready.pc].action} > {worker.pc}"

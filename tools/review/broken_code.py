@@ -7,7 +7,7 @@ from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
 
-_ROOT = Path(__file__).resolve().parents[3]
+_ROOT = Path(__file__).resolve().parents[2]
 
 
 def explain(error: Exception, consequence: str) -> UnusableError:

@@ -6,7 +6,6 @@ Each bug patches the node's own process, below the layer that records its trace.
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -142,13 +141,3 @@ def inject_fault(name: str | None) -> Iterator[None]:
         for patch in [] if name is None else FAULTS[name]:
             patches.enter_context(mock.patch.object(*patch))
         yield
-
-
-@contextlib.contextmanager
-def silence_logs() -> Iterator[None]:
-    """Silence the nodes of this process, because injected faults make them log a lot."""
-    logging.disable(logging.CRITICAL)
-    try:
-        yield
-    finally:
-        logging.disable(logging.NOTSET)

@@ -53,7 +53,7 @@ def find_uncompared(protocol: Protocol, root: Path = ROOT) -> list[str]:
     return [
         f"{caller} calls `{name}` of model/{protocol.name}/{homes[name]}, which is not compared with TLA+: return its "
         f"result from `results_of` in model/{protocol.name}/system.py and from ResultsOf in tla/{protocol.module}.tla, "
-        "or say in spec/results.py why no public call returns it."
+        "or say in tools/review/compared_results.py why no public call returns it."
         for name, caller in sorted(_calls_of_live_code(root, f"rallypoint.model.{protocol.name}").items())
         if name in homes and name not in compared and name not in NO_RESULTS[protocol.name]
     ]
