@@ -10,8 +10,7 @@ from pathlib import Path
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.definitions import Definition, parse_definitions
 from rallypoint.spec.protocols import MODELLED, Protocol
-from rallypoint.spec.sources import IS_CLONE, tla_modules
-from rallypoint.spec.sources import ROOT as ROOT  # noqa: PLC0414
+from rallypoint.spec.sources import IS_CLONE, ROOT, tla_modules
 from rallypoint.tla.tools.tables import read, typed
 
 CLAUSES = Path(__file__).with_name("clauses.toml")

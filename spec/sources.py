@@ -15,9 +15,7 @@ from pathlib import Path
 import rallypoint.model
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.protocols import Protocol, of_module
-from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import Config
-from rallypoint.tla.tools.modules import sources
 
 ROOT = Path(rallypoint.model.__path__[0]).resolve().parent
 """The folder that holds ``model/``, ``impl/`` and, in a clone, ``tests/``."""
@@ -39,12 +37,6 @@ def tla_modules(protocol: Protocol) -> list[str]:
     """Return the files of a protocol's specification, its main module first."""
     modules = sorted(file.stem for file in ROOT.glob(protocol.tla_file("*")))
     return [protocol.path("tla", f"{module}.tla") for module in modules if of_module(module) == protocol]
-
-
-@cache
-def module_files(module: str) -> tuple[str, ...]:
-    """Return the files of a TLA+ module and of all that it needs, or none if the module is missing."""
-    return tuple(of_module(module).path("tla", f"{name}.tla") for name in sources(SPEC_DIR, module))
 
 
 @cache

@@ -10,7 +10,7 @@ from rallypoint.model.etcd import pytorch, system, worker
 from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config
 from rallypoint.model.explorer import Explorer
-from rallypoint.spec.clauses import ROOT
+from rallypoint.spec.sources import ROOT
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.manifest import load_manifest
 from tools.diagrams import update, worker3_table, worker_table

@@ -17,7 +17,10 @@ from pathlib import Path
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition, parse_definitions
+from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sources import ROOT
+from rallypoint.tla import SPEC_DIR
+from rallypoint.tla.tools.modules import sources
 
 GIT_TIMEOUT_S = 60
 CONTEXT_LINES = 8
@@ -54,6 +57,12 @@ class Change:
         before, after = (side.text.splitlines() if side else [] for side in (self.before, self.after))
         lines = list(difflib.unified_diff(before, after, n=CONTEXT_LINES))[3:]  # Skip the header.
         return "\n".join(" ..." if line.startswith("@@") else line for line in lines)
+
+
+@cache
+def module_files(module: str) -> tuple[str, ...]:
+    """Return the files of a TLA+ module and of all that it needs, or none if the module is missing."""
+    return tuple(of_module(module).path("tla", f"{name}.tla") for name in sources(SPEC_DIR, module))
 
 
 def module_name(file: str) -> str:

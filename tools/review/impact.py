@@ -12,12 +12,12 @@ from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
 from rallypoint.spec.protocols import MODELLED, STORE, Protocol, of_module
-from rallypoint.spec.sources import ROOT, module_files, protocol_files
+from rallypoint.spec.sources import ROOT, protocol_files
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.graph import RESULTS
 from rallypoint.tla.tools.manifest import Config
 from tools.review.cautions import list_some
-from tools.review.changes import Change
+from tools.review.changes import Change, module_files
 from tools.review.formulas import closure, has_other_fairness, module_of
 from tools.review.pairs import pairing, twins_of
 

@@ -16,10 +16,9 @@ from dataclasses import dataclass, replace
 from rallypoint.cli.check.formal import is_refinement
 from rallypoint.spec.definitions import REST
 from rallypoint.spec.protocols import of_module
-from rallypoint.spec.sources import module_files
 from rallypoint.tla.tools.manifest import Config, Counts, changed
 from rallypoint.tla.tools.modules import settable
-from tools.review.changes import Change
+from tools.review.changes import Change, module_files
 from tools.review.impact import Impact, evaluates
 
 MAX_GRAPH_STATES = 50_000

@@ -14,10 +14,9 @@ from rallypoint.cli.check.rows import Row
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, NOT_CHECKED
 from rallypoint.spec.protocols import MODELLED, of_module
-from rallypoint.spec.sources import module_files
 from rallypoint.testing.processes.child import Child, ChildError, spawn
 from rallypoint.testing.processes.tree import end_with_parent
-from tools.review.changes import Change
+from tools.review.changes import Change, module_files
 from tools.review.impact import Impact
 from tools.review.results import Results
 

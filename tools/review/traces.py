@@ -13,8 +13,8 @@ from pathlib import Path
 from rallypoint.cli.check.rows import Row
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
 from rallypoint.spec.protocols import JOB, PROTOCOLS, Protocol
-from rallypoint.spec.sources import ROOT, module_files, tla_modules
-from tools.review.changes import Change
+from rallypoint.spec.sources import ROOT, tla_modules
+from tools.review.changes import Change, module_files
 from tools.review.drivers import live_protocols
 from tools.review.impact import Impact
 from tools.review.results import Results

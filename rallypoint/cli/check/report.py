@@ -28,8 +28,9 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as etcd_worker
 from rallypoint.model.etcd.document import TRANSITIONS
 from rallypoint.model.etcd3 import worker as etcd3_worker
-from rallypoint.spec.clauses import ROOT, Place, load_clauses, text_at
+from rallypoint.spec.clauses import Place, load_clauses, text_at
 from rallypoint.spec.sequence import STYLE, Event, figure
+from rallypoint.spec.sources import ROOT
 from rallypoint.spec.statechart import statechart
 from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.tla import SPEC_DIR

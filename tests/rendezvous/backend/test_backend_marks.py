@@ -15,9 +15,9 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRendezvousBackend as PyTorchBackend
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
+from rallypoint.impl.core.retry import BACKOFF_PAUSES_S
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_store import EtcdStore
-from rallypoint.impl.core.retry import BACKOFF_PAUSES_S
 from rallypoint.testing.handlers.margins import MAX_REQUESTS_PER_S
 from rallypoint.testing.proxies.proxy import ProxyFault, is_write
 

@@ -10,7 +10,7 @@ from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 
-from rallypoint.spec.clauses import ROOT
+from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools import manifest, tlc
 from rallypoint.tla.tools.graph import Graph, Moves
 from rallypoint.tla.tools.values import Fn, State

@@ -11,8 +11,8 @@ from mutate import Mutant, candidates
 from tla_mutants import TLA_MUTANTS, TlaMutant
 
 from rallypoint.model.etcd.rules import HARDENING
-from rallypoint.spec.clauses import ROOT
 from rallypoint.spec.protocols import of_module
+from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools import manifest, twin_etcd
 
 SOURCES = {
