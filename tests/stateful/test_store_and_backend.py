@@ -101,6 +101,16 @@ def test_a_deletion_during_an_outage_leaves_no_wait_without_its_key():
     assert [call.error for call in state.calls if call.method == "wait"] == [None]
 
 
+@pytest.mark.parametrize(("watch", "creations"), [([], 1), (["watch: reply lost", "next: held for 2 steps"], 2)])
+def test_a_deleted_state_is_created_again_only_if_its_history_does_not_arrive(watch, creations):
+    state = BackendMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0, pause_s=1.5)
+    state.set_state(client="A", state=b"z", faults=["write: reply lost", "next: held for 1 step", *watch])
+    state.state_vanishes()
+    state.teardown()
+    assert len({call.result for call in state.calls if call.method == "get_state"} - {None}) == creations
+
+
 def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypatch):
     register = module("rallypoint.model.register.operation")
     monkeypatch.setattr(register, "HARDENED", register.Rules(read_back=False, settle_first=False))
