@@ -60,7 +60,7 @@ def test_a_liveness_violation_of_a_newer_tlc_is_read():
 
 def test_the_OTHER_branch_is_read_from_the_output_of_a_newer_parser(monkeypatch):
     """The module has A == CASE x = 1 -> x' = 2 [] OTHER -> x' = 1."""
-    monkeypatch.setattr(syntax, "parse", lambda path: ElementTree.fromstring(stored("Case.xml")))
+    monkeypatch.setattr(syntax, "parse", lambda path, **options: ElementTree.fromstring(stored("Case.xml")))
     first, last = syntax.Module(Path("C.tla")).definition("A").body.operands
     assert first.operands[0].is_a("=")
     assert last.operands[0].is_a(syntax.OTHER)
