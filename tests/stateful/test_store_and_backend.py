@@ -111,6 +111,18 @@ def test_a_deleted_state_is_created_again_only_if_its_history_does_not_arrive(wa
     assert len({call.result for call in state.calls if call.method == "get_state"} - {None}) == creations
 
 
+def test_a_slow_read_does_not_extend_the_timeout_of_an_agents_writes():
+    state = V2StoreMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    state.member_stalls(how="hangs", member=0, seconds=400)
+    state.write_many(client="B", faults=[], keys=["c"], value=b"1")
+    state.time_passes(seconds=40)
+    state.member_stalls(how="hangs", member=0, seconds=400)  # The read is answered between the two hangs.
+    state.time_passes(seconds=400)
+    state.teardown()
+    assert [call.end - call.start < 81 for call in state.calls if call.client == "B"] == [True]
+
+
 def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypatch):
     register = module("rallypoint.model.register.operation")
     monkeypatch.setattr(register, "HARDENED", register.Rules(read_back=False, settle_first=False))
