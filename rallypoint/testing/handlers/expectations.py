@@ -10,6 +10,7 @@ from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory
 from rallypoint.testing.handlers.margins import OLD_STORE_LASTS_S, QUICK_S, RETRY_S
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.linearizability import Operation, find_unexplained
 from rallypoint.testing.schedule import Ending, Method
 
@@ -65,6 +66,31 @@ def must_close(history: HandlerHistory, call: on.Began) -> bool | None:
     last = history.last_departure(node, before=call)
     may_come_back = last is not None and last.method == Method.LEAVE and not last.arguments
     return None if call.method == "end_job" or may_come_back else last is None
+
+
+def was_in_closed_round(history: HandlerHistory, node: HandlerNode) -> bool:
+    """Return whether the run has been closed in a whole round of this node, and no member has gone since."""
+    return any(node in it.whole.members and history.must_last(it.whole, despite=it) for it in history.closers()[:1])
+
+
+def may_end(history: HandlerHistory, final: on.Snapshot) -> bool:
+    """Return whether something has happened to a member of this final round, or to the store, that may end it.
+
+    Nothing is promised beside PyTorch's nodes, or after a late write.
+    """
+    joins, since = history.joins_of(final.round), history.now
+    if len(joins) < max([1, *(it.world_size for it in joins)]) or not all(it.is_ours for it in history.nodes.values()):
+        return True
+    for join in joins:
+        node, call = join.node, join.node.join
+        since = max(0, min(since, call.time - history.protocol.ttl_s))
+        if node.member is not join or node.faults or node.troubled_until > since or history.was_away(node):
+            return True
+    members = {join.node.name for join in joins}
+    faults = (it.fault for it in history.of(on.Injected, since=since))
+    is_struck = any(it.node.name in members for it in history.of(on.Struck, since=since))
+    is_late = any(write.is_late for write in history.of(on.Wrote, since=since))
+    return is_struck or is_late or any(it.kind.is_of_store or it.node in members for it in faults)
 
 
 def outcomes_of(call: on.Began) -> tuple[str, ...]:

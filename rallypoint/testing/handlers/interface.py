@@ -84,9 +84,10 @@ class Interface:
         return self._cluster.begin(node, "await_key", key, seconds, thread=Thread.WORKER)
 
     def _end_wait_for_key(self, node: HandlerNode) -> None:
-        """If the node's round is whole, set the key that it waits for. If that is replaced, any wait has to end."""
+        """If the node's round is whole, set the key that it waits for. If it is replaced or has failed, waits end."""
         cluster, wait = self._cluster, node.running_in(Thread.WORKER)
-        if not (node.member and (members := cluster.read_whole_round())) or (wait and wait.member is not node.member):
+        members, has_failed = cluster.read_whole_round(), self._history.store.outcome == "failed"
+        if not (node.member and (members or has_failed)) or (wait and wait.member is not node.member):
             return
         if node not in members:
             cluster.await_end(wait or self._await_key(node, 2 * KEY_NEWS_S), cluster.now + KEY_NEWS_S)
@@ -126,7 +127,7 @@ class Interface:
             return
         if how is Ending.LEAVE:
             cluster.call(node, Method.LEAVE, True)
-        elif cluster.read_store().status != CLOSED:
+        elif cluster.read_store().status != CLOSED or how is Ending.FAILED:
             members = cluster.read_whole_round()
             if how in (Ending.SUCCEEDED, Ending.FAILED):
                 cluster.call(node, "end_job", how.value)

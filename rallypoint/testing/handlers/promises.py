@@ -7,6 +7,7 @@ has its own ", but". No promise calls the model, except through ``Compared``, so
 the live code share. ``is_ours`` limits a demand to our handler.
 
 ``events.py`` explains the events, ``expectations.py`` the cases of the manual, and ``margins.py`` its time limits.
+``interface.py`` and ``limits.py`` choose when to look, which gives events such as ``Awaited`` and ``RoundWatched``.
 ``checker.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
 are in tests/support/call_promises.py: ``calls_are_linearizable``, ``calls_survive_their_faults``,
 ``calls_keep_their_timeouts``, ``calls_end_promptly``, ``timeouts_raise_the_documented_error``, ``calls_do_not_flood``.
@@ -184,6 +185,13 @@ def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
         yield node.call, f"node {node.name} to go on waiting, but {node.last}"
 
 
+@promise("ToldForNothing", "H-STAYS V-STAYS D-STAYS")
+def a_round_ends_only_for_a_cause(history: History, change: on.Changed) -> Demands:
+    """Whatever happens to other nodes, a final round ends only for a cause at a member or at the store."""
+    if change.before.status == FINAL and change.store.status != CLOSED and change.store[:2] != change.before[:2]:
+        yield manual.may_end(history, change.before), "the round to stay, as nothing has happened to its members"
+
+
 @promise("ToldForNothing", "S-TIME D-WAITS")
 def a_wait_for_a_key_lasts_while_its_round_does(history: History, end: on.Ended) -> Demands:
     """While its round is whole, a worker's wait for a key lasts until its timeout."""
@@ -214,10 +222,18 @@ def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> 
             yield end.store.outcome == "failed", f"the outcome 'failed', and not {end.store.outcome!r}"
 
 
+@promise("ClosingCloses", "V-CLOSE D-CLOSE")
+def a_later_failure_becomes_the_outcome(history: History, end: on.Ended) -> Demands:
+    """Except on ``rallypoint-etcd``, a member that fails in a closed run still makes the job fail."""
+    is_later = end.call.ending is Ending.FAILED and end.call.store.status == CLOSED and not end.error
+    if is_later and history.protocol.failure_replaces_outcome and manual.was_in_closed_round(history, end.node):
+        yield end.store.outcome == "failed", f"the outcome 'failed', and not {end.store.outcome!r}"
+
+
 @promise("ClosingCloses", "H-SHUTDOWN V-CLOSE D-CLOSE")
 def nothing_else_closes_the_run(history: History, change: on.Changed) -> Demands:
     """No ``leave``, no timeout, and no node that the job has gone on without closes the run."""
-    if change.store.status == CLOSED != change.before.status:
+    if change.store.status == CLOSED and change.before.status != CLOSED:
         rights = {str(call): manual.must_close(history, call) is not False for call in history.closers()}
         yield any(rights.values()), f"the run to stay open after {' and '.join(rights) or 'no closing call'}"
 
@@ -264,12 +280,11 @@ def no_call_hides_that_the_run_is_closed(history: History, end: on.Ended) -> Dem
 def members_learn_how_the_run_has_ended(history: History, poll: on.Polled) -> Demands:
     """The members of a closed run must stop if the job has failed, and may otherwise finish their work."""
     is_closed, member = poll.store.status == CLOSED, poll.call.member
+    is_in_round = is_closed and member and member.round == poll.store.round
     if poll.call.method == Method.IS_CLOSED and not poll.error:
         yield poll.outcome == is_closed, str(is_closed)
-    elif is_closed and member and member.round == poll.store.round and poll.node.is_ours and not poll.error:
-        for closer in history.closers()[:1]:
-            if poll.node in closer.whole.members and history.must_last(closer.whole, despite=closer):
-                yield poll.outcome == (poll.store.outcome == "failed"), "1 exactly if the job has failed"
+    elif is_in_round and poll.node.is_ours and not poll.error and manual.was_in_closed_round(history, poll.node):
+        yield poll.outcome == (poll.store.outcome == "failed"), "1 exactly if the job has failed"
 
 
 @promise("ClosedExpires", "H-CLOSED V-CLOSE")
@@ -296,7 +311,7 @@ def no_call_gives_up_early(history: History, end: on.Ended) -> Demands:
 
 @promise("BoundedCalls", "H-TIME-LIMIT S-WAKE D-WAITS")
 def every_call_ends_in_time(history: History, wait: on.Awaited) -> Demands:
-    """Every call ends by its limit and a margin. A wait for a key ends when the key is set or its round is replaced."""
+    """Every call ends by its limit and a margin. A wait ends when its key is set, or its round is replaced or fails."""
     end, limit_s = history.end_of(wait.call), wait.due_at - wait.call.time
     is_in_time = end.time <= wait.due_at if end else not wait.node.is_alive
     yield is_in_time, f"{wait.call} to end within {limit_s:.1f} s, but {end or wait.node}"
