@@ -11,7 +11,9 @@ from planted_machines import find_failure
 from samples import slow_except
 
 from rallypoint.model.etcd import store as etcd
+from rallypoint.model.etcd import worker as etcd_worker
 from rallypoint.model.etcd3 import store as etcd3
+from rallypoint.model.etcd3 import worker as etcd3_worker
 from rallypoint.testing import CreateBackendMachine, Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.gates.simulated import HttpRequest
@@ -331,6 +333,43 @@ def test_a_standby_does_not_flood_etcd_if_a_lost_state_has_left_the_bell_of_its_
         state.run.perform(Wait(5))
 
     play(EtcdV2Machine, example, (1, 1))
+
+
+def test_a_standby_that_loses_its_lease_must_not_end_the_round(monkeypatch):
+    def example(state):
+        state.node_is_paused_beyond_its_lease("N2", ROUND)
+
+    play(EtcdMachine, example, (2, 2), late_nodes=1)
+    missing_keys = etcd_worker._missing_keys  # The standby takes its own key for that of a member.
+    monkeypatch.setattr(etcd_worker, "_missing_keys", lambda reply: tuple(f"{key}'" for key in missing_keys(reply)))
+    with pytest.raises(Violation, match="expected the round to stay"):
+        play(EtcdMachine, example, (2, 2), late_nodes=1)
+
+
+def test_a_failure_must_end_a_wait_for_a_key(plant):
+    def example(state):
+        state.worker_waits_for_a_key("N1", 1800, 0)
+        state.run_is_closed("N0", "failed")
+
+    play(Etcd3Machine, example, (2, 2))
+    plant("etcd3.rendezvous:Etcd3Rendezvous", "should_abort_wait", lambda *_: False)
+    with pytest.raises(Violation, match="expected await_key"):
+        play(Etcd3Machine, example, (2, 2))
+
+
+def test_a_failure_must_replace_a_success(monkeypatch):
+    def example(state):
+        state.run_is_closed("N0", "succeeded", fails=True)
+
+    def gives_in(rules, worker, reply):
+        closed = etcd3_worker.closed_marker(rules, reply.view)
+        return etcd3_worker._end_as_closed(worker, closed.outcome) if closed else row.react(rules, worker, reply)
+
+    play(Etcd3Machine, example, (2, 2))
+    row = etcd3_worker.TABLE["close_read"]
+    monkeypatch.setitem(etcd3_worker.TABLE, "close_read", row._replace(react=gives_in))
+    with pytest.raises(Violation, match="expected the outcome 'failed'"):
+        play(Etcd3Machine, example, (2, 2))
 
 
 def test_nodes_that_are_alike_need_their_random_ids(monkeypatch):
