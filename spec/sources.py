@@ -21,9 +21,6 @@ ROOT = Path(rallypoint.model.__path__[0]).resolve().parent
 """The folder that holds ``model/``, ``impl/`` and, in a clone, ``tests/``."""
 IS_CLONE = (ROOT / "tests").is_dir()
 
-_TESTED_FOLDERS = ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "examples")
-_TESTED_SUFFIXES = {".py", ".tla", ".cfg", ".toml", ".c", ".h", ".yaml", ".sbatch"}
-
 
 def put_clone_on_path(command: str) -> None:
     """Make ``tools`` importable for this command. Raises UnusableError outside a clone."""
@@ -66,17 +63,10 @@ def search_checksum(config: Config) -> str:
 
 @cache
 def _protocol_checksum(protocol: Protocol) -> str:
-    return _checksum(ROOT / file for file in protocol_files(protocol))
+    return checksum_files(ROOT / file for file in protocol_files(protocol))
 
 
-@cache
-def tests_checksum() -> str:
-    """Return the checksum of the package and its tests. The clauses are left out, because they only name tests."""
-    files = (file for folder in _TESTED_FOLDERS for file in (ROOT / folder).rglob("*"))
-    return _checksum(file for file in files if file.suffix in _TESTED_SUFFIXES and file.name != "clauses.toml")
-
-
-def _checksum(files: Iterable[Path]) -> str:
+def checksum_files(files: Iterable[Path]) -> str:
     digest = sha256()
     for file in sorted(files):
         if file.is_file():  # An editor's lock file may be a link that leads nowhere.

@@ -16,9 +16,9 @@ from rallypoint.testing.model_walks import walks
 from rallypoint.testing.model_walks.paths import UNPLAYABLE
 from rallypoint.testing.model_walks.player import Player
 from rallypoint.testing.model_walks.walks import WORKERS, Tour, WalksResult, with_player
-from rallypoint.testing.processes.parallel import run_in_processes
 from rallypoint.tla.tools.manifest import load_manifest
 from tools.walks.coverage import Coverage, Row, possible_kinds
+from tools.walks.shares import run_in_processes
 
 LARGE_TRANSITIONS = 20_000  # A configuration with more transitions than this is only in the deep profile.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import io
 import pickle
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,12 +18,6 @@ SHARDED = (
     "the state that was passed to rounds is sharded, so no single rank could hand it over. "
     "Call rounds() without a state, and build the model and load its checkpoint inside each round"
 )
-
-
-class Stateful(Protocol):
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class _Layout(NamedTuple):

@@ -7,18 +7,17 @@ its own protocol. The manifest says which searches a clause needs, but never wha
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from xml.etree import ElementTree
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, Place
 from rallypoint.spec.protocols import of_module
-from rallypoint.spec.sources import IS_CLONE, search_checksum, tests_checksum
+from rallypoint.spec.sources import IS_CLONE, search_checksum
 from rallypoint.tla.tools.manifest import Config
 
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
@@ -91,32 +90,6 @@ class Reviewed:
     clause: Clause
     places: Mapping[str, Place | None]
     evidence: Evidence
-
-
-def read_tests(file: Path) -> Outcomes:
-    """Read a JUnit file, without the tests that ran on other sources. Raises UnusableError if it is none."""
-    todo = "write it with `pytest --junitxml FILE`"
-    try:
-        cases = list(ElementTree.parse(file).getroot().iter("testcase"))
-    except (ElementTree.ParseError, OSError) as error:
-        raise UnusableError("no results of tests", f"{file}: {error}", todo) from error
-    if not cases:
-        raise UnusableError("no results of tests", f"{file} names no test", todo)
-    outcomes: dict[str, Counter[str]] = defaultdict(Counter)
-    for case in cases:
-        if case.find(f"properties/property[@name='sources'][@value='{tests_checksum()}']") is not None:
-            tags = {child.tag for child in case}
-            outcome = FAILED if tags & {"failure", "error"} else SKIPPED if "skipped" in tags else PASSED
-            outcomes[_test_name(case)][outcome] += 1
-    return dict(outcomes)
-
-
-def _test_name(case: ElementTree.Element) -> str:
-    """Return FILE::TEST. The tests of a class count as one, under the name of the class."""
-    module, _, last = case.get("classname", "").replace(".", "/").rpartition("/")
-    if last[:1].isupper():
-        return f"{module}.py::{last}"
-    return f"{module}/{last}.py::{case.get('name', '').partition('[')[0]}"
 
 
 def read_searches(file: Path, manifest: Iterable[Config]) -> Explored:

@@ -14,7 +14,7 @@ import click
 from rich.console import Console
 
 from rallypoint.cli.review.clause_text import detail_lines, terminal_table, to_json, to_markdown
-from rallypoint.cli.review.evidence import Reviewed, read_searches, read_tests, review
+from rallypoint.cli.review.evidence import Outcomes, Reviewed, read_searches, review
 from rallypoint.cli.shared.console import coloured, wide_console
 from rallypoint.cli.shared.options import FILE, file_option, json_option, write_json, write_text
 from rallypoint.model.errors import UnusableError
@@ -104,7 +104,7 @@ def command(
     chosen = _chosen(clauses.load_clauses(), ids, code)
     console, manifest = wide_console(), load_manifest()
     results, searches = results or _last("tests.xml"), searches or _last("explored.json")
-    outcomes = read_tests(results) if results else None
+    outcomes = _read_tests(results) if results else None
     explored = read_searches(searches, manifest) if searches else None
     reviewed = [review(clause, manifest, outcomes, explored) for clause in chosen]
     if ids:
@@ -128,6 +128,13 @@ def command(
         write_text(markdown, to_markdown(reviewed), "the matrix")
     write_json(json_file, {"clauses": list(map(to_json, reviewed)), "unresolved": lost, "gaps": gaps})
     return 1 if lost or (fail_on_gaps and gaps) else 0
+
+
+def _read_tests(file: Path) -> Outcomes:
+    put_clone_on_path("rallypoint review --tests FILE")
+    from tools.review.junit import read_tests
+
+    return read_tests(file)
 
 
 def _import_review_of_changes() -> ModuleType:

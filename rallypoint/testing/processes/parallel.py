@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from multiprocessing.connection import Connection, wait
@@ -24,8 +24,6 @@ Result = TypeVar("Result")
 
 AT_ONCE = 2 * (os.cpu_count() or 1)
 POLL_S = 0.2
-TIMEOUT_S = 7 * 3600.0
-"""The walks of the deep profile may take 6 hours."""
 CLEAN_UP_S = 60.0
 """An interrupted share has this long to end its nodes, its etcd and TLC."""
 INTERRUPT_INTERVAL_S = 6.0
@@ -143,22 +141,6 @@ def _explain(result: Result | ChildError, child: Child, share: object, seconds: 
         sys.stderr.write(f"share {share!r:.60}: {result}\n")
         return NoResultError("a process that ran a share of the run has died", child.describe_exit())
     return result
-
-
-def run_in_processes(
-    play: Callable[[Share], Result], shares: Iterable[Share], seconds: float = TIMEOUT_S
-) -> Iterator[Result]:
-    """Yield the results of ``run_as_completed`` in the order of the shares, and raise its first NoResultError."""
-    results: dict[int, Result] = {}
-    following = 0
-    with closing(run_as_completed(play, shares, seconds, AT_ONCE)) as completed:
-        for index, result in completed:
-            if isinstance(result, NoResultError):
-                raise result
-            results[index] = result
-            while following in results:
-                yield results.pop(following)
-                following += 1
 
 
 def _run_pool(

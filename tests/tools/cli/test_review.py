@@ -25,9 +25,10 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.spec import clauses, sources
 from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.tla.tools.manifest import load_manifest, select
+from tools.review import junit
 
 MANIFEST = load_manifest()
-SOURCES = f'<properties><property name="sources" value="{sources.tests_checksum()}"/></properties>'
+SOURCES = f'<properties><property name="sources" value="{junit.tests_checksum()}"/></properties>'
 CASE = '<testcase classname="tests.rendezvous.core.test_handler" name="{}">' + SOURCES + "{}</testcase>"
 RESULTS = f"""<testsuites><testsuite>
 {CASE.format("test_nothing_is_left_behind[one]", "")}
