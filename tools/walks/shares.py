@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 
-from rallypoint.testing.processes.parallel import AT_ONCE, NoResultError, Result, Share, run_as_completed
+from rallypoint.testing.processes.parallel import NoResultError, Result, Share, run_as_completed
 
+AT_ONCE = 2 * (os.cpu_count() or 1)
 TIMEOUT_S = 7 * 3600.0
 """The walks of the deep profile may take 6 hours."""
 

@@ -9,7 +9,7 @@ from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory
-from rallypoint.testing.handlers.margins import OLD_STORE_LASTS_S, QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import LATE_EXPIRY_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.linearizability import Operation, find_unexplained
 from rallypoint.testing.schedule import Ending, Method
@@ -91,6 +91,14 @@ def may_end(history: HandlerHistory, final: on.Snapshot) -> bool:
     is_struck = any(it.node.name in members for it in history.of(on.Struck, since=since))
     is_late = any(write.is_late for write in history.of(on.Wrote, since=since))
     return is_struck or is_late or any(it.kind.is_of_store or it.node in members for it in faults)
+
+
+def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
+    """Return whether a late write, or an earlier join that has given up on the store, can have left a lease."""
+    since = left.since - history.protocol.ttl_s - LATE_EXPIRY_S
+    ends = (end for end in history.of(on.Ended, left.node, since) if end.time < left.since)
+    has_given_up = any(end.call.method == Method.JOIN and end.error and end.was_troubled for end in ends)
+    return has_given_up or any(write.is_late for write in history.of(on.Wrote, left.node, since))
 
 
 def outcomes_of(call: on.Began) -> tuple[str, ...]:

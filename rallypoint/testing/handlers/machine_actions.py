@@ -151,8 +151,12 @@ class MachineActions(MachineBase):
         return frozenset(left_out.union(self.left_out))
 
     def _suits_pytorch(self) -> bool:
-        """PyTorch's handlers need watches that work, and clocks that agree."""
-        return not self.cluster.job.route.hinders_watches and self.cluster.job.hosts is not HostKind.SKEWED_CLOCKS
+        """PyTorch's handlers need watches that work, clocks that agree, and round numbers that are not reused.
+
+        After a loss of the state, a late write can bring back the address of an old round of that number (defect S-C).
+        """
+        job, is_state_lost = self.cluster.job, self.cluster.counts["race event=the state expires"]
+        return not (job.route.hinders_watches or job.hosts is HostKind.SKEWED_CLOCKS or is_state_lost)
 
     def _race(self, moves: Sequence[Move], losses: str, then: Then) -> list[str]:
         """Make the moves, and let the nodes go on. Return the names of the nodes that have come and stay."""
@@ -192,8 +196,8 @@ class MachineActions(MachineBase):
 
         PyTorch's node never creates the state anew, because it would keep the keys of earlier rounds (defect S-C).
         """
-        cluster = self.cluster
-        if who == notation.PYTORCH_NODE and not (cluster.counts["groups"] and cluster.read_store().status == ABSENT):
+        cluster, is_pytorch = self.cluster, who == notation.PYTORCH_NODE and self._suits_pytorch()
+        if is_pytorch and not (cluster.counts["groups"] and cluster.read_store().status == ABSENT):
             return self._start_pytorch_node()
         if who == notation.STALE_NODE:
             return self._leave_member_behind()
@@ -245,6 +249,8 @@ class MachineActions(MachineBase):
             if self.cluster.counts[count] == before:
                 return
         self.cluster.counts[f"race event={event}"] += 1
+        if not self._suits_pytorch():
+            self.usable_rules.discard("pytorch_node_joins")
 
     def _lose_for_a_while(self, nodes: list[str], fault: FaultKind, meanwhile: Then, then: Then) -> None:
         if fault not in self.cluster.supported_faults:  # A printed example has moved to the real cluster.

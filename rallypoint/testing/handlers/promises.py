@@ -412,9 +412,9 @@ def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.Meet
 @promise("LeavingLeaves", "H-CLEAN H-SHUTDOWN V-PROGRESS")
 def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> Demands:
     """A node that leaves gets no rank, and removes its lease, unless it has had to give up on the store."""
-    node, writes = left.node, history.of(on.Wrote, left.node, left.since)
+    node = left.node
     yield not (node.member or node.call == Method.JOIN), f"the node to have left, but {node}"
-    if left.time - left.since < QUICK_S and not any(write.is_late for write in writes):
+    if left.time - left.since < QUICK_S and not manual.may_keep_lease(history, left):
         yield not left.has_lease, f"node {node.name} to remove its lease, but the store still has {node.lease}"
 
 

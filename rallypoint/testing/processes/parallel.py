@@ -22,7 +22,6 @@ from rallypoint.testing.processes.imports import lasting_objects
 Share = TypeVar("Share")
 Result = TypeVar("Result")
 
-AT_ONCE = 2 * (os.cpu_count() or 1)
 POLL_S = 0.2
 CLEAN_UP_S = 60.0
 """An interrupted share has this long to end its nodes, its etcd and TLC."""
