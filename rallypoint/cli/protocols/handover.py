@@ -7,18 +7,6 @@ from rallypoint.model.training.handover.system import CALL, HALF_DONE, Config, S
 HEADINGS = ("worker", "all workers", "state after it")
 
 
-def request_text(request: None) -> str:
-    return ""
-
-
-def reply_text(reply: None) -> str:
-    return ""
-
-
-def is_theirs(config: Config, slot: int) -> bool:
-    return False
-
-
 def state_text(config: Config, state: State) -> str:
     return "; ".join(f"{slot}: {_describe(worker)}" for slot, worker in enumerate(state.store.workers))
 

@@ -4,21 +4,8 @@ from __future__ import annotations
 
 from rallypoint.model.agent.job.rules import Rules
 from rallypoint.model.agent.job.state import State
-from rallypoint.model.agent.job.system import Config
 
 HEADINGS = ("node", "rendezvous", "record after it")
-
-
-def request_text(request: None) -> str:
-    return ""
-
-
-def reply_text(reply: None) -> str:
-    return ""
-
-
-def is_theirs(config: Config, slot: int) -> bool:
-    return False
 
 
 def state_text(rules: Rules, state: State) -> str:

@@ -7,18 +7,6 @@ from rallypoint.model.agent.lifetime.system import Config, State
 HEADINGS = ("node", "clock", "state after it")
 
 
-def request_text(request: None) -> str:
-    return ""
-
-
-def reply_text(reply: None) -> str:
-    return ""
-
-
-def is_theirs(config: Config, slot: int) -> bool:
-    return False
-
-
 def state_text(config: Config, state: State) -> str:
     world, (member, _) = state.store, state.workers
     parts = [f"doubt {world.doubt}" if world.doubt else "no doubt", f"workers {member.pc}"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import ModuleType
+
 from rallypoint.cli.protocols import (
     ClientText,
     ModelText,
@@ -17,14 +19,31 @@ from rallypoint.cli.protocols import (
 from rallypoint.cli.protocols import Protocol as RunText
 from rallypoint.spec.protocols import Protocol
 
+
+class _WithoutRequests:
+    """Describes a model that has no requests and none of PyTorch's nodes, so its module only describes states."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self.HEADINGS, self.state_text = module.HEADINGS, module.state_text
+
+    def request_text(self, request: None) -> str:
+        return ""
+
+    def reply_text(self, reply: None) -> str:
+        return ""
+
+    def is_theirs(self, config: object, slot: int) -> bool:
+        return False
+
+
 _RUN_TEXTS: dict[str, RunText] = {"etcd": etcd, "etcd3": etcd3, "dynamic": dynamic}
 _CLIENT_TEXTS: dict[str, ClientText] = {"register": register, "store": store}
 _MODEL_TEXTS: dict[str, ModelText] = {
     **_RUN_TEXTS,
     **_CLIENT_TEXTS,
-    "job": job,
-    "lifetime": lifetime,
-    "handover": handover,
+    "job": _WithoutRequests(job),
+    "lifetime": _WithoutRequests(lifetime),
+    "handover": _WithoutRequests(handover),
 }
 
 
