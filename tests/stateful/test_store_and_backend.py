@@ -123,6 +123,20 @@ def test_a_slow_read_does_not_extend_the_timeout_of_an_agents_writes():
     assert [call.end - call.start < 81 for call in state.calls if call.client == "B"] == [True]
 
 
+def test_a_creator_whose_search_times_out_succeeds_with_a_stale_token():
+    state = BackendMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    held = "next: held for 1 step"
+    faults = ["write: late by 2 requests", held, "write: passes", held, "next: history forgotten", held]
+    state.set_state(client="A", state=b"z", faults=faults)
+    state.set_state(client="A", state=b"z", faults=[])
+    state.state_vanishes()
+    state.running_call_gets_a_twin(client="A")
+    state.member_stalls(how="hangs", member=0, seconds=7)
+    state.teardown()
+    assert [call.result[2] for call in state.calls if call.method == "set_state"] == [True, False, True]
+
+
 def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypatch):
     register = module("rallypoint.model.register.operation")
     monkeypatch.setattr(register, "HARDENED", register.Rules(read_back=False, settle_first=False))

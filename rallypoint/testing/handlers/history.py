@@ -136,7 +136,10 @@ class HandlerHistory:
         members = self.members_of(store.round)
         sizes = {len(members), store.live_members, *(node.member.world_size for node in members if node.member)}
         is_whole = store.status == FINAL and len(sizes) == 1 and all(node.can_reach_store for node in members)
-        return WholeRound(members if is_whole else [], now, not any(node.trouble_s(now) for node in members))
+        # Where the nodes decide who is lost, the write that removes a member after its absence may still be held.
+        may_remove = self.protocol.stretches_ttl and any(node.turn.held for node in self.nodes.values())
+        is_calm = not any(node.trouble_s(now) or (is_whole and may_remove and self.was_away(node)) for node in members)
+        return WholeRound(members if is_whole else [], now, is_calm)
 
     def must_last(self, whole: WholeRound, despite: on.Began | None = None) -> bool:
         """Return whether nothing has happened since that may end a round.
