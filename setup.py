@@ -1,4 +1,4 @@
-"""Makes an installation work without the links in rallypoint/. Everything else is in pyproject.toml.
+"""Makes an installation work without the links in rallypoint/, and in a used clone. The rest is in pyproject.toml.
 
 A ZIP archive, or a clone with core.symlinks=false, has a small text file in the place of each link.
 """
@@ -6,6 +6,7 @@ A ZIP archive, or a clone with core.symlinks=false, has a small text file in the
 import contextlib
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from setuptools import Distribution, find_packages, setup
@@ -38,4 +39,5 @@ class DistributionWithFolders(Distribution):
 
 if "editable_wheel" in sys.argv:
     restore_links()
-setup(distclass=DistributionWithFolders)
+with TemporaryDirectory() as folder:  # setuptools would also pack the modules that an earlier build has left in build/.
+    setup(distclass=DistributionWithFolders, options={"build": {"build_base": folder}})
