@@ -160,7 +160,7 @@ PARTS: Mapping[str, Part] = {
     "upstream": _pytorch_part(PyTorchEtcdMachine),
     "upstream-dynamic": _pytorch_part(PyTorchDynamicMachine),
     "walks": Part("the model's own runs, step by step", {it: it for it in PROFILES}, _run_walks, is_own=True),
-    "mutants": Part("mutants: the checks must catch each", {"ci": None}, _run_mutants, is_own=True),
+    "mutants": Part("the checks must catch each", {"ci": None}, _run_mutants, is_own=True),
 }
 
 

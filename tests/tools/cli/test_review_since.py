@@ -275,10 +275,15 @@ def test_a_bug_in_the_model_alone_is_found(clone):
     assert code == 1
     assert any("the model has changed, but" in warning for warning in report["warnings"])
     assert "B-OWN" in report["changes"][0]["clauses"]
-    started = [row for row in report["checks"] if row["detail"] != "it runs once the failures are corrected"]
-    assert verdicts({"checks": started}, "TLC") == {"holds"}
+    assert "OwnWriteIsSuccess is violated" in markdown
+
+
+@pytest.mark.slow
+def test_a_step_that_only_the_model_has_changed_fails_although_it_breaks_no_property(small_clone):
+    code, report, _ = review(small_clone, FORGET_TOKEN_IN_PYTHON)
+    assert code == 1
+    assert "violated" not in verdicts(report, "TLC")
     assert "violated" in verdicts(report, "TLC = model")
-    assert "The shortest violation is that of `OwnWriteIsSuccess`" in markdown
 
 
 @pytest.mark.slow
@@ -331,13 +336,11 @@ def test_a_weakened_invariant_fails_with_the_run_that_it_lets_through(clone):
 
 
 @pytest.mark.slow
-def test_a_formula_that_changes_without_its_predicate_passes_once_it_is_accepted(small_clone):
-    code, _, markdown = review(
-        small_clone, ("tla/Register.tla", "\nNoLostUpdate ==\n", "\nNoLostUpdate ==\n    /\\ N > 0\n")
-    )
+def test_a_formula_that_changes_without_its_predicate_passes_once_it_is_accepted(clone):
+    code, _, markdown = review(clone, ("tla/Register.tla", "\nNoLostUpdate ==\n", "\nNoLostUpdate ==\n    /\\ N > 0\n"))
     assert (code, "`--accept NoLostUpdate`" in markdown) == (1, True)
-    _, report, _ = review(small_clone, options=["--accept", "NoLostUpdate"])
-    assert not verdicts(report, "promises of the base")
+    code, _, markdown = review(clone, options=["--accept", "NoLostUpdate"])
+    assert code == 0, markdown
 
 
 @pytest.mark.slow
