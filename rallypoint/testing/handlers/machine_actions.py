@@ -13,7 +13,7 @@ from rallypoint.impl.core.options import OPTION_TABLE
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import EtcdRoute, Fault, FaultKind, HostKind, JobSpec, NodeKind, NodeSpec
-from rallypoint.testing.gates.faults import Symptom
+from rallypoint.testing.gates.faults import Fate, Symptom
 from rallypoint.testing.handlers import moves as notation
 from rallypoint.testing.handlers.events import ABSENT
 from rallypoint.testing.handlers.machine_base import ROUND, MachineBase, Then
@@ -144,6 +144,7 @@ class MachineActions(MachineBase):
         left_out = {word for rule, words in notation.LEFT_OUT.items() if getattr(self, rule) is None for word in words}
         left_out |= {word for word, (kind, _) in notation.FAULT_EVENTS.items() if kind not in cluster.supported_faults}
         left_out |= set(() if cluster.is_simulated else notation.ONLY_SIMULATED)
+        left_out |= set(() if "etcd" in self.backend else (Fate.LATE.value,))  # A gate sends late writes by HTTP.
         left_out |= set(() if self.kind is NodeKind.HANDLER else notation.ONLY_OURS)
         left_out |= set(() if cluster.protocol.is_etcd_rendezvous else notation.EXTRA_DATA)
         left_out |= set(notation.NEEDS_WATCHES if cluster.job.route.hinders_watches else ())
