@@ -67,8 +67,8 @@ def test_a_job_has_not_recovered_until_all_are_members_and_renew(backend, monkey
         "never_renewed": schedule((1, 1), "start ours", backend=backend, fault="never_renewed"),
         "never_told": schedule((1, 2), "start ours, run, start ours", backend=backend, fault="never_told", last_call=1),
     }
-    if backend == ETCD:
-        schedules = {bug: with_ttl(it, 4) for bug, it in schedules.items()}
+    if backend != C10D:  # A lease that ended within the test would break another promise first.
+        schedules = {bug: with_ttl(it, 15) for bug, it in schedules.items()}
     assert outcomes(schedules) == dict.fromkeys(schedules, "EventuallyFinal")
 
 
