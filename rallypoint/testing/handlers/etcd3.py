@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, ClassVar
 
 from rallypoint.impl.etcd3.client import view_of
 from rallypoint.impl.transport.etcd3_http import prefix_range
@@ -17,11 +17,9 @@ from rallypoint.testing.handlers.protocol import Protocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
 from rallypoint.testing.proxies.proxy import Exchange, is_write
 
-TTLS_S = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 s.
-
 
 class Etcd3(Protocol):
-    default_conf = TTLS_S
+    default_conf: ClassVar[dict[str, Any]] = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 s.
     answer_lag_s = 2.0  # A handler answers from what its watch has delivered.
     expiries = (FaultKind.EXPIRE_LEASE,)
     has_pytorch_handler = False

@@ -113,6 +113,10 @@ class SimulatedNodeGate(NodeInjector, SimulatedGate):
         if everywhere or not self.stalled_ports:
             self.stall(PORTS if everywhere else [self.port_in_use], Stall.LAGS if lags else Stall.HANGS)
 
+    def find_plan(self, request: InterceptedRequest) -> Plan | None:
+        """A stalled member gives no reply anyway. If it used up the pauses of a plan, no attempt could succeed."""
+        return None if self.port_in_use in self.stalled_ports else super().find_plan(request)
+
     def disturb_etcd(self, request: InterceptedRequest, fault: RequestFault) -> bool:
         if fault.fate is Fate.HISTORY_FORGOTTEN:
             self.etcd.clear_history()
