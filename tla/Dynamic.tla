@@ -694,7 +694,7 @@ LastCallOver(i) ==
     /\ Free
     /\ Move(i, store, [w[i] EXCEPT !.pc = "complete"])
 
-\* The nodes whose settings do not fit have outlived a heartbeat timeout. They are alive, so this node gives up.
+\* The nodes whose settings do not fit are still alive when their time is over, so this node gives up.
 OthersStay(i) ==
     /\ Runs(i)
     /\ i \notin Theirs

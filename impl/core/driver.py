@@ -160,7 +160,7 @@ class ProtocolDriver(Generic[R, W]):
             if machine.awaits_others(worker):
                 if others is None or others.version != worker.version or self.cut_off:
                     others = WaitForOthers(worker.version, began_at=now)
-                others, ends_at = wait_for_others(others, self._max_lease_ttl(), EXPIRY_LAG_S, now)
+                others, ends_at = wait_for_others(others, self._patience_s(), EXPIRY_LAG_S, now)
                 if now >= ends_at:
                     worker = self._enter_state(machine.others_stay(self.rules, worker), on_step)
                     continue
@@ -253,8 +253,8 @@ class ProtocolDriver(Generic[R, W]):
         """Return by what factor the heartbeat timeout is longer at the moment. A store's own TTL never changes."""
         return 1.0
 
-    def _max_lease_ttl(self) -> float:
-        """Return for how many seconds the store keeps the lease of a node that has died."""
+    def _patience_s(self) -> float:
+        """Return for how long ``awaits_others`` lasts: as long as the store keeps the lease of a node that has died."""
         return self.rules.keep_alive_ttl
 
     def _apply_local_event(self, worker: W) -> W | None:

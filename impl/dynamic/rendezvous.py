@@ -37,7 +37,7 @@ from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.core.run import MembershipStatus, may_close_store
 from rallypoint.model.core.size import SHARED_STATE
-from rallypoint.model.core.waiting import STORE_LINGER_S, LastCall, awaits_former_members
+from rallypoint.model.core.waiting import PYTORCH_ADDRESS_S, STORE_LINGER_S, LastCall, awaits_former_members
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import is_pytorch_node, participant_names
@@ -93,9 +93,10 @@ class Driver(ProtocolDriver[Rules, Worker]):
     def _heartbeat_scale(self) -> float:
         return self.client.heartbeat_scale()
 
-    def _max_lease_ttl(self) -> float:
-        """Return for how many seconds a dead node may count as alive. Its silence counts only while this node looks."""
-        return self.client.longest_ttl() + max(0.0, self.client.in_contact_since - self._entered_state_at)
+    def _patience_s(self) -> float:
+        """Return for how long ``awaits_others`` lasts. A node's silence counts only while this node looks."""
+        ttl = self.client.longest_ttl() + max(0.0, self.client.in_contact_since - self._entered_state_at)
+        return max(ttl, PYTORCH_ADDRESS_S) if self.worker.pc == "find" else ttl
 
     def evict_expired_nodes(self) -> View:
         """Remove lost nodes from the state, and return a view that is at most a second old."""

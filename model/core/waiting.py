@@ -10,6 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 
 PYTORCH_ARRIVAL_S = 2.0  # A node of PyTorch's ``etcd`` sleeps for a second while a round is opened.
+PYTORCH_ADDRESS_S = 300.0  # PyTorch's nodes wait up to this long for the address of rank 0, whose DNS may be slow.
 STORE_LINGER_S = 5.0  # The host of a store keeps it open for the nodes that have yet to see that the run is closed.
 
 

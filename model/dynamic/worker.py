@@ -377,7 +377,7 @@ def awaits_others(worker: Worker) -> bool:
 
 
 def others_stay(rules: Rules, worker: Worker) -> Worker:
-    """Give up, because the nodes that ``awaits_others`` waits for have outlived a TTL."""
+    """Give up, because the nodes that ``awaits_others`` waits for are still there after their time."""
     if worker.pc == "foreign":
         return replace(worker, pc="mismatch")
     return Worker(worker.id, "withdraw", seen=worker.seen, then="mismatch")
