@@ -22,8 +22,10 @@ class BrokenPromiseError(AssertionError):
 def calls_do_not_flood(history, oracle):
     """S-COST, B-OWN: No call sends more than 30 requests a second, after a burst of 100."""
     for call in oracle.our_calls:
-        if is_flood(len(call.requests), call.end - call.start):
-            yield f"{call} has sent {len(call.requests)} requests"
+        # A real gate counts a request for its client's latest call, also if that has ended and an earlier one goes on.
+        sent = sum(arrival <= call.end for arrival in call.requests.values())
+        if is_flood(sent, call.end - call.start):
+            yield f"{call} has sent {sent} requests"
 
 
 def calls_keep_their_timeouts(history, oracle):
