@@ -150,3 +150,13 @@ def test_a_backend_that_believes_a_refusal_after_a_lost_reply_is_found(monkeypat
 
 def test_the_list_of_promises_names_those_of_the_store_and_the_backend():
     assert [promise for promise in PROMISES if promise.__name__ not in promises.__doc__] == []
+
+
+def test_a_wait_gets_its_time_when_another_call_has_turned_its_client_to_a_stalled_member():
+    state = V2StoreMachine()
+    state.etcd_starts(members=3, is_old=False, has_leftovers=False, losses="silence", timeout=60, seed=0)
+    state.get(client="A", key="b", faults=["next: passes", "next: passes", "next: reply lost"])
+    state.member_stalls(member=1, how="is down", seconds=2)
+    state.member_stalls(member=1, how="lags", seconds=400)
+    state.write_many(client="A", keys=["../\uffff", "b"], value=b"1", faults=["write: reply lost"])
+    state.teardown()

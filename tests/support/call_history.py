@@ -35,6 +35,7 @@ class RecordedCall:
     """The requests whose replies it may have missed."""
     late: list = field(default_factory=list)
     """The writes among them that may arrive after it has given them up."""
+    has_reached_stall: bool = False
     foreign_events: range = range(0)
     """The numbers of the writes that other users of etcd have made during the call."""
 
@@ -101,6 +102,9 @@ class History:
         if held_s := now - since:
             recovery_s = RECOVERY_S if held_s > UNNOTICED_DELAY_S else held_s
             self.disturbances.append(Disturbance(call.client, since, now, recovery_s))
+        if is_member_stalled and not call.has_reached_stall:  # Another call may have turned the client to it only now.
+            call.has_reached_stall = True
+            self.disturbances.append(Disturbance(call.client, now, now, ATTEMPT_S))
         if is_member_stalled or held_s > ATTEMPT_S - UNNOTICED_DELAY_S:
             call.note_doubt(request)
 

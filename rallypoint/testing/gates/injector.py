@@ -148,6 +148,9 @@ class Injector(ABC):
         """Keep a write, so that it can arrive after so many other requests if its sender gives up on it."""
         self._late[request] = self._overtakers + overtakers
 
+    def drop_late_creations(self) -> None:
+        self._late = {it: due for it, due in self._late.items() if it.exchange.form.get("prevExist") != "false"}
+
     def deliver(self, *, only_due: bool) -> int:
         """Let the store perform the writes whose sender has given up on them, and return their number.
 

@@ -43,9 +43,8 @@ class Agents:
         elif method is Method.IS_CLOSED:
             self.poll(node, method)
         elif method is Method.JOIN:
-            if self._may_join(node):
-                self._cluster.begin(node, method, *[timeout_s] if timeout_s and node.is_ours else [])
-                self._cluster.wait_until_blocked(node)
+            self._join(node, *[timeout_s] if timeout_s and node.is_ours else [])
+            self._cluster.wait_until_blocked(node)
         elif self._cluster.call(node, method) and method is Method.CLOSE:
             self._ask_whether_closed()
 
@@ -156,18 +155,22 @@ class Agents:
         nodes = [node for node in nodes if node.is_alive]
         if not self._checker.accepts(on.Settled(cluster.now, nodes, had_time_to_renew=False)):
             for node in idle:
-                if node.is_ready and (node.member is None or node.is_told_to_join) and self._may_join(node):
-                    cluster.begin(node, Method.JOIN)
+                if node.is_ready and (node.member is None or node.is_told_to_join):
+                    self._join(node)
         elif idle:
             members = [node for node in nodes if node.is_ours and node.member]
             cluster.wait_until(lambda: all(node.has_renewed for node in members), cluster.protocol.ttl_s / 3)
         return on.Settled(cluster.now, nodes, had_time_to_renew=True)
 
-    def _may_join(self, node: HandlerNode) -> bool:
+    def _join(self, node: HandlerNode, *timeout_s: float) -> None:
         """PyTorch's agent stays in its round until all members have arrived, and its dynamic handler relies on that."""
-        if node.kind is not NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND or node.member is None:
-            return True
-        return node.member.round in self._history.gathered_rounds
+        history, member = self._history, node.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND and node.member
+        if member and member.round not in history.gathered_rounds:
+            return
+        if history.job.endpoints == 1 and history.has_used_up_handler(node):  # A new one knows no other member yet.
+            self._cluster.recover(node, FaultKind.HANG_ENDPOINT)
+            node.gate.can_fail_over = False
+        self._cluster.begin(node, Method.JOIN, *timeout_s)
 
     def _ask_whether_closed(self) -> None:
         for node in self._cluster.living:

@@ -177,6 +177,10 @@ class HandlerHistory:
             last.method == "end_wait" or (last.method == Method.LEAVE and bool(last.arguments))
         )
 
+    def has_used_up_handler(self, node: HandlerNode) -> bool:
+        last = self.last_departure(node)
+        return last is not None and (last.method == Method.SHUTDOWN or self.has_left_for_good(node))
+
     def has_handler(self, node: HandlerNode) -> bool:
         """Return whether the node is known to have created its handler, which it does in its first call."""
         return any(not end.error for end in self.of(on.Ended, node))

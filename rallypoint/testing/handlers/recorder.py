@@ -303,6 +303,8 @@ class Recorder(Cluster):
         self.counts.update(counts)
         self.history.record(on.Injected(self.now, fault))
         if fault.kind in self.protocol.state_losses:
+            for node in self.nodes.values():  # The manual lets no creation be delayed until the state has expired.
+                node.gate.drop_late_creations()
             self.protocol.forget_rounds()
             self.history.record(on.StateLost(self.now))
 
