@@ -48,9 +48,13 @@ class _InferredEtcd3(InferredStore):
         grants = (record for record in records if isinstance(record.request, Grant))
         self._granted = {grant.request.lease for grant in grants if grant.reply is None or not grant.index}
         """These may exist at any time: their grant got no reply, or found them there, which etcd says without index."""
-        self._created_keys = {
-            (node.key, node.created) for record in records for node in getattr(record.reply, "view", ())
-        }
+        shown = [
+            (it.index, node)
+            for it in sorted(records, key=lambda it: it.index)
+            for node in getattr(it.reply, "view", ())
+        ]
+        self._created_keys = {(node.key, node.created) for _, node in shown}
+        self._shown_until = defaultdict(int, {(node.key, node.modified): index for index, node in shown})
         self._unclaimed = sorted(_unclaimed(records).items()) if self.lost else []
 
     def _lost_writes(self, revision: int) -> list[Txn]:
@@ -92,11 +96,12 @@ class _InferredEtcd3(InferredStore):
         """Apply the request, at the recorded revision if it is a write.
 
         A lease that is granted again must have expired before. If the reply to that grant was lost, the expiry shows
-        only when one of the lease's keys is created anew.
+        only when one of the lease's keys is created anew. A key that is shown later was written after the expiry.
         """
         for put in getattr(record.request, "otherwise", ()):
             if (put.key, record.index) in self._created_keys and put.lease in self._granted:
-                store = etcd.expire(store, put.lease)
+                kept = (it for it in store.nodes if self._shown_until[it.key, it.modified] >= record.index)
+                store = replace(store, nodes=tuple(sorted({*etcd.expire(store, put.lease).nodes, *kept})))
         store = etcd.expire(store, record.request.lease) if isinstance(record.request, Grant) else store
         store = replace(store, leases=tuple({*store.leases, *self._granted}))
         before = store if _order(record) == LOOK else replace(store, revision=record.index - 1)
