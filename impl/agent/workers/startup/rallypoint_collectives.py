@@ -58,6 +58,7 @@ class Collectives:
         self._statuses: dict[str, dict[str, tuple[int, ...]]] = {backend: {} for backend in RECORDERS}
         self._known_calls: dict[Position, tuple[set[str], bool]] = {}
         self._transfers = _Transfers()
+        self._inherited_hook = sys.excepthook  # A fork has that of its parent's groups.
         self._forget_round()
 
     @property
@@ -86,7 +87,8 @@ class Collectives:
         stands_still = counts == self._counts and not is_exiting
         self._counts = counts
         # Groups can come and go between two questions, but the exception hook of ``init_process_group`` stays.
-        self._had_groups |= bool(counts) or getattr(sys.excepthook, "__module__", "") == C10D
+        has_new_hook = sys.excepthook is not self._inherited_hook
+        self._had_groups |= bool(counts) or (has_new_hook and getattr(sys.excepthook, "__module__", "") == C10D)
         device = next((kind for kind, module in DEVICES.items() if find_loaded(module, "_initialized")), "")
         # While the training advances, the recorders are read only when its count has doubled, to see which ones work.
         is_due = stands_still or self.total >= 2 * self._recorded_count or backends.keys() != self._records.keys()
