@@ -210,12 +210,8 @@ class EtcdStore(Store):
         """Delete the key, and return whether it existed."""
         return bool(self._run(key, Call("delete_key")))
 
-    def delete_many(self, keys: Iterable[Text]) -> None:
-        """Delete those of the keys that are there."""
-        self._write_many("delete", [(_bytes(key), Call("delete_key")) for key in _as_key_list(keys)])
-
     def discard_many(self, keys: Iterable[Text]) -> None:
-        """Do the same without tombstones, for rallypoint's own clean-up of keys that nobody writes any more."""
+        """Delete keys without tombstones, for rallypoint's own clean-up of keys that nobody writes any more."""
         self._write_many("delete", [(_bytes(key), Call("discard_many")) for key in _as_key_list(keys)])
 
     def num_keys(self) -> int:

@@ -18,7 +18,7 @@ In a model, a node has the id "SLOT.INCARNATION". It keeps its slot, and gets a 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields, replace
 from importlib import import_module
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -147,6 +147,13 @@ def steps(config: Any, state: Any) -> Iterator[Step]:
         if left is not None:
             successor = after(event.store, state.workers, left)
             yield Step(event.action, None, successor, event.request, event.reply, event.key)
+
+
+def answered_steps(table: Mapping[Any, Any], config: Any, state: Any, ttls: bool) -> Iterator[tuple[int | None, Step]]:
+    """Yield the ``fair_steps`` of a model in which only the requests of its ``table`` must happen."""
+    requests = {row.action for row in table.values()}
+    for step in steps(config, state):
+        yield step.slot if step.action in requests else None, step
 
 
 def fair_steps(config: Any, state: Any, ttls: bool) -> Iterator[tuple[int | None, Step]]:

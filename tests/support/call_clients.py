@@ -145,8 +145,12 @@ class StoreClients(CallMachine):
 
         ``discard_many`` is only for keys that no late request can write.
         """
-        method = "delete_many" if any(call.late for call in self.calls) else "discard_many"
-        self.ask(method, [key for key, value in self.seen.items() if value is not None])
+        keys = [key for key, value in self.seen.items() if value is not None]
+        if any(call.late for call in self.calls):
+            for key in keys:
+                self.ask("delete_key", key)
+        else:
+            self.ask("discard_many", keys)
 
 
 class RoundClients(StoreClients):

@@ -77,12 +77,9 @@ class StoreMachine(StoreClients):
         """Without this rule, far more calls would find a key than create one."""
         self.call(NEW_CLIENT, "delete_key", key)
 
-    @rule(client=ANY_CLIENT, keys=KEY_LISTS, value=st.none() | VALUES, faults=ANY_FAULTS)
+    @rule(client=ANY_CLIENT, keys=KEY_LISTS, value=VALUES, faults=ANY_FAULTS)
     def write_many(self, client, keys, value, faults):
-        if value is None:
-            self.call(client, "delete_many", keys, faults=faults)
-        else:
-            self.call(client, "multi_set", keys, [value + b"0" * n for n in range(len(keys))], faults=faults)
+        self.call(client, "multi_set", keys, [value + b"0" * n for n in range(len(keys))], faults=faults)
 
     @rule(client=ANY_CLIENT, key=KEYS, faults=READ_FAULTS)
     def get(self, client, key, faults):

@@ -472,7 +472,7 @@ def test_many_keys_are_written_and_deleted_with_few_requests(
     assert len(proxy.seen()) == requests
     assert store.multi_get(values) == list(values.values())
     before = len(proxy.seen())
-    store.delete_many(values)
+    store.discard_many(values)
     assert len(proxy.seen()) - before <= requests
     assert store.num_keys() == 0
 

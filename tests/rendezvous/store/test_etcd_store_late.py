@@ -314,7 +314,7 @@ def test_no_read_of_several_keys_is_older_than_a_deletion_before_it_on_v3(networ
     other.multi_set(["data", "flag"], ["old", "old"])
     call, data = store.client.call, {"key": as_base64(f"{prefix}/k/data")}
     outdated = [call("/kv/range", data, time.monotonic() + 20)]
-    other.delete_many(["data", "flag"])
+    other.discard_many(["data", "flag"])
     monkeypatch.setattr(store.client, "call", lambda *it: outdated.pop() if outdated and it[1] == data else call(*it))
     network.fault, network.picks = ProxyFault.DROP_REQUEST, lambda exchange: exchange.path.endswith("/txn")
     assert store.read_many(["flag", "data"]) == [None, None]
