@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, CLOSINGS, DEPARTURES, FINAL, Snapshot, WholeRound
-from rallypoint.testing.handlers.margins import QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import QUICK_S, RETRY_LAG_S, RETRY_S
 from rallypoint.testing.handlers.node import RESTARTS, HandlerNode
 from rallypoint.testing.schedule import Method
 
@@ -160,7 +160,8 @@ class HandlerHistory:
         cost_s = sum(protocol.ttl_s / 2 if strike.is_slow else RETRY_S * strike.is_lost for strike in strikes)
         cost_s += max((self.now - strike.time for strike in strikes if strike.is_held), default=0)
         beats_late = protocol.stretches_ttl and node.slack_s > RETRY_S
-        return cost_s <= protocol.safe_absence_s and not (node.has_hanging_endpoint or beats_late)
+        is_just_back = bool(self.of(on.Recovered, node, since - RETRY_LAG_S))  # Its absence adds to the faults.
+        return cost_s <= protocol.safe_absence_s and not (node.has_hanging_endpoint or beats_late or is_just_back)
 
     # --- nodes ------------------------------------------------------------------------------------------------------
 
