@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla.tools.manifest import load_manifest, select
-from rallypoint.tla.tools.tlc import state_graph
+from rallypoint.tla.tools.tlc import state_graphs
 from rallypoint.tla.tools.toolchain import class_archive, find_jar, find_java
 
 SAMPLE = "dead-participant"
@@ -28,7 +28,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=archive.parent) as place:
         classes, unfinished = Path(place, "classes"), Path(place, "archive")
         os.environ["JAVA_TOOL_OPTIONS"] = f'-XX:DumpLoadedClassList="{classes}"'
-        state_graph(select(load_manifest(), [SAMPLE])[0].job())
+        next(state_graphs([select(load_manifest(), [SAMPLE])[0].job()], 1))
         del os.environ["JAVA_TOOL_OPTIONS"]
         options = ["-Xshare:dump", f"-XX:SharedClassListFile={classes}", f"-XX:SharedArchiveFile={unfinished}"]
         subprocess.run([java.path, *options, "-cp", jar.path], timeout=300, check=True)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 import pytest
+from tlc_graphs import state_graph
 from toys import job
 
 from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.output import TlcResult
-from rallypoint.tla.tools.tlc import Job, Simulation, run_all, state_graph
+from rallypoint.tla.tools.tlc import Job, Simulation, run_all
 
 
 def _jobs() -> dict[str, Job]:

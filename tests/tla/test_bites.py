@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 
 import pytest
+from tlc_graphs import state_graph
 
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import system
@@ -17,7 +18,7 @@ from rallypoint.model.etcd.worker import Worker
 from rallypoint.model.relation import address_of
 from rallypoint.spec.etcd import INVARIANTS
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools import manifest, tlc
+from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools.twin_etcd import _document
 from rallypoint.tla.tools.values import canonical, show
 
@@ -79,7 +80,7 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
         constants={**base.constants, "Min": LOWEST, "Max": HIGHEST},
         specification="ByHandSpec",
     )
-    result, graph = tlc.state_graph(config.job(checking=False))
+    result, graph = state_graph(config.job(checking=False))
     assert graph is not None, result
     found = {}
     for state in graph.states:

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 from side_by_side import actions, apart, job
+from tlc_graphs import state_graph
 
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
@@ -11,7 +12,6 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import twin, twin_dynamic
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.tlc import state_graph
 
 CONFIGS = {it.name.removeprefix("dynamic-"): it for it in load_manifest(SPEC_DIR / "manifest_dynamic.toml")}
 SMALL = ("lost-reply", "closing", "other-bounds", "host-hangs", "host-returns", "pause", "lost-run", "reach-spare")

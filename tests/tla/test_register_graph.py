@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 from samples import slow_except
+from tlc_graphs import state_graph
 
 from rallypoint.model.explorer import Explorer
 from rallypoint.model.register.operation import HARDENED, UPSTREAM, Rules
@@ -17,7 +18,7 @@ from rallypoint.tla.tools import twin_register as register_twin
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config, load_manifest, select
 from rallypoint.tla.tools.output import TlcResult
-from rallypoint.tla.tools.tlc import run_all, state_graph
+from rallypoint.tla.tools.tlc import run_all
 from rallypoint.tla.tools.twin import model_graph
 
 pytestmark = pytest.mark.ci

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 import pytest
+from tlc_graphs import state_graph
 
 from rallypoint.cli.check.formal import check_tla
 from rallypoint.cli.check.parts import is_left_to_model
@@ -17,7 +18,7 @@ from rallypoint.tla.tools import twin_etcd3
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config, load_manifest, select
 from rallypoint.tla.tools.output import TlcResult
-from rallypoint.tla.tools.tlc import run_all, state_graph, state_graphs
+from rallypoint.tla.tools.tlc import run_all, state_graphs
 from rallypoint.tla.tools.twin import model_graph
 
 CONFIGS = {config.name: config for config in load_manifest() if config.module in twin.MODULES + twin_etcd3.MODULES}

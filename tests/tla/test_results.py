@@ -8,13 +8,13 @@ from functools import cache
 from importlib import import_module
 
 import pytest
+from tlc_graphs import state_graph
 
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.graph import RESULTS, Graph, compare
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
-from rallypoint.tla.tools.tlc import state_graph
 from rallypoint.tla.tools.values import State, canonical
 from tools.review.compared_results import find_uncompared
 

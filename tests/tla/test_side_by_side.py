@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 from side_by_side import apart, job
+from tlc_graphs import state_graph
 
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import HARDENING
@@ -14,7 +15,6 @@ from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import etcd3
 from rallypoint.spec.protocols import of_module
-from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools import twin_etcd as twin
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import Config, Constant, load_manifest
@@ -84,7 +84,7 @@ def sides(tmp_path_factory):
     def of(module):
         configs = [replace(it, name=name) for name, it in (small() if module == twin.MODULE else small3()).items()]
         formulas = [f"S!{name}" for name in predicates(module)]
-        result, graph = tlc.state_graph(job(configs, formulas, tmp_path_factory.mktemp(module)))
+        result, graph = state_graph(job(configs, formulas, tmp_path_factory.mktemp(module)))
         assert graph is not None, result
         return [(config, *side) for config, side in zip(configs, apart(graph, len(configs)), strict=True)]
 

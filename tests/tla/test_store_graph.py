@@ -5,6 +5,7 @@ from typing import get_args
 
 import pytest
 from samples import slow_except
+from tlc_graphs import state_graph
 
 from rallypoint.model.explorer import Explorer
 from rallypoint.model.store.calls import Name
@@ -17,7 +18,7 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import twin_store
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.tlc import run, run_all, state_graph
+from rallypoint.tla.tools.tlc import run, run_all
 from rallypoint.tla.tools.twin import model_graph
 
 pytestmark = pytest.mark.ci

@@ -146,7 +146,7 @@ class Config:
         return "\n".join(lines) + "\n"
 
     def job(self, *, workers: int = 1, checking: bool = True) -> Job:
-        """Return the TLC job for this configuration. ``state_graph(config.job(checking=False))`` gives its graph."""
+        """Return the TLC job for this configuration. Without ``checking``, TLC explores its whole graph."""
         return Job(
             self.spec_dir,
             self.module,

@@ -139,12 +139,6 @@ def run_all(
             unfinished.kill()
 
 
-def state_graph(job: Job) -> tuple[TlcResult, Graph | None]:
-    """Run one job and read its whole state graph, as ``state_graphs`` does."""
-    _, result, graph = next(state_graphs([job], 1))
-    return result, graph
-
-
 def state_graphs(
     jobs: Sequence[Job], parallel: int, wanted: Sequence[bool] | None = None
 ) -> Iterator[tuple[int, TlcResult, Graph | None]]:

@@ -10,8 +10,10 @@ from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 
+from tlc_graphs import state_graph
+
 from rallypoint.spec.sources import ROOT
-from rallypoint.tla.tools import manifest, tlc
+from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools.graph import Graph, Moves
 from rallypoint.tla.tools.values import Fn, State
 
@@ -38,7 +40,7 @@ def reference(config: manifest.Config, cache: Path = CACHE) -> Reference:
     job = config.job(checking=False)
     file = cache / sha256((config.source() + job.cfg).encode()).hexdigest()[:16]
     if not file.is_file():
-        result, graph = tlc.state_graph(job)
+        result, graph = state_graph(job)
         assert graph is not None, f"{config.name}: {result.reason}"
         cache.mkdir(parents=True, exist_ok=True)
         file.with_suffix(".part").write_bytes(pickle.dumps((graph, result.depth)))

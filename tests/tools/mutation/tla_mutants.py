@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from reference import Reference
+from tlc_graphs import state_graph
 
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
@@ -108,7 +109,7 @@ def judge_tla(mutant: TlaMutant, references: Sequence[Reference]) -> dict[str, s
         for name, text in mutant.texts().items():
             Path(place, f"{name}.tla").write_text(text, encoding="utf-8")
         for right in references:
-            result, graph = tlc.state_graph(_bounded(right, Path(place)))
+            result, graph = state_graph(_bounded(right, Path(place)))
             assert result.states, f"{mutant.name}: TLC did not start, which is no kill: {result.reason}"
             assert "not finished" not in result.reason, f"{mutant.name}: no kill: {result.reason}"
             if graph != right.graph:
