@@ -89,7 +89,7 @@ class Trace:
         self._lock = threading.Lock()
         self._meets = threading.local()
         self._heard: dict[Any, Any] = {}
-        self._last_poll_index = 0
+        self._last_asked_index = 0
         self._attempts: set[tuple[int, str]] = set()  # By process and id, because a fork has a file of its own.
         self._file: int | None = None
         self._open()
@@ -178,6 +178,8 @@ class Trace:
 
     def record_reply(self, number: int, reply: Any, index: int, reason: str = "") -> None:
         """Record the reply to the request of that line, or the reason why none came."""
+        if index and self.kind() == ASK:
+            self._last_asked_index = index
         self.line("reply", to=number, reply=encode_message(reply), index=index, reason=reason)
 
     def record_poll(self, request: Any, reply: Any, index: int) -> None:
@@ -202,10 +204,9 @@ class Trace:
 
     def _perform(self, client: Any, perform: Callable[..., Any], request: Any, deadline: float) -> Any:
         if isinstance(request, self._form.questions) and self.kind() == ASK:
-            before, heard = self._last_poll_index, perform(request, deadline)
-            # A poll is recorded only with its reply, so one that another thread's has overtaken has no place any more.
-            if self._last_poll_index == before or self._last_poll_index <= client.last_index:
-                self._last_poll_index = client.last_index
+            before, heard = self._last_asked_index, perform(request, deadline)
+            # A poll is recorded only with its reply, so it has no place any more if another thread has overtaken it.
+            if self._last_asked_index == before or self._last_asked_index <= client.last_index:
                 self.record_poll(request, heard, client.last_index)
             return heard
         number = self.record_request(request)
