@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from rallypoint.testing.cluster import Fault, FaultKind
+from rallypoint.testing.cluster import Fault, FaultKind, HostKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers import margins
 from rallypoint.testing.handlers.agents import POLL_S, Agents
@@ -111,6 +111,8 @@ class Limits:
         cluster, protocol = self._cluster, self._protocol
         is_stretched = protocol.stretches_ttl and any(node.slack_s or node.cuts for node in others)
         limit_s = (cluster.loss_s if is_stretched else protocol.ttl_s) + LATE_EXPIRY_S + protocol.answer_lag_s
+        if protocol.stretches_ttl and cluster.job.hosts is HostKind.SKEWED_CLOCKS:
+            limit_s += protocol.ttl_s / 3  # The others may have read the last heartbeat only with their next one.
         # On etcd's v3 API, the others learn of the loss from rank 0. Its agent would be asking all the time.
         for node in sorted(others, key=lambda node: node.member.rank if node.member else 0):
             self._poll(node, Method.COUNT_WAITING, on.PolledAfterLoss, silent_since + limit_s - cluster.now)
