@@ -264,12 +264,13 @@ class Survivor(NamedTuple):
     name: str
     before: Group
     after: Group
+    all_survivors: frozenset[str]
 
 
 def survivors(history: History) -> Iterator[Survivor]:
     for before, after in pairwise(complete_rounds(history)):
         names = frozenset(history.healthy_nodes(after.started_at)).intersection(before.nodes)
-        yield from (Survivor(name, before, after) for name in sorted(names))
+        yield from (Survivor(name, before, after, names) for name in sorted(names))
 
 
 def _was_held_up(history: History, name: str, member: Survivor) -> bool:
