@@ -106,9 +106,8 @@ class _InferredEtcd(InferredStore):
         queue, reached = [_Explanation(self.store, (), 0)], {etcd.forget_indices(self.store)}
         for each in queue:
             yield each.without(*_absent(each.store, record.request, _found(record)))
-            written = {lost.request.key for lost in each.writes}
             for lost in suspects if len(each.writes) < _MOST_LOST_WRITES else ():
-                for base in (each,) if lost.request.key in written else (each, each.without(lost.request.key)):
+                for base in (each, each.without(lost.request.key)):
                     after = etcd.apply(base.store, lost.request)[0]
                     if after is not base.store and (keys := etcd.forget_indices(after)) not in reached:
                         reached.add(keys)

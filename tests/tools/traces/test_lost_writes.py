@@ -63,6 +63,11 @@ def test_a_reply_that_none_of_many_writes_explains_is_rejected():
         replay(Rules(1, 1), [history((Get("/a"), Done("other"), 1)), creator])
 
 
+def test_a_lost_write_may_give_a_key_the_ttl_whose_end_lets_a_late_creation_succeed():
+    writers = [history(lost(Cas("/a", "0", "1", 5))), history(lost(Create("/a", "2", 5)))]
+    assert replay(Rules(1, 1), [history(written("/a", "0", 1), (Get("/a"), Done("2"), 4)), *writers]).lost == 2
+
+
 def test_one_reply_can_show_two_writes():
     writers = [history(lost(Put(key, ""))) for key in ("/d/a", "/d/b")]
     assert replay(Rules(1, 1), [history((List("/d"), Listing(("/d/a", "/d/b")), 2)), *writers]).lost == 2
