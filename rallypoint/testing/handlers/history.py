@@ -82,9 +82,8 @@ class HandlerHistory:
     def last_writer(self) -> HandlerNode | None:
         return next((write.node for write in reversed(self._events[on.Wrote]) if write.round is not None), None)
 
-    @property
-    def has_store_restarted(self) -> bool:
-        return any(it.fault.kind in RESTARTS for it in self.of(on.Injected))
+    def has_store_restarted(self, since: float = 0) -> bool:
+        return any(it.fault.kind in RESTARTS for it in self.of(on.Injected, since=since))
 
     @property
     def closed_rounds(self) -> set[int]:

@@ -41,7 +41,7 @@ OF_DYNAMIC = (
 
 def find_defects(history: HandlerHistory, invariant: str, node: HandlerNode, event: on.Event) -> list[str]:
     """Return the defects that can explain a violation for which this node is responsible."""
-    store, has_restarted, is_lost = history.store, history.has_store_restarted, bool(history.of(on.StateLost))
+    store, has_restarted, is_lost = history.store, history.has_store_restarted(), bool(history.of(on.StateLost))
     current = history.joins_of(store.round)
     earlier = {(join.host, join.port) for join in history.of(on.Joined) if join not in current}
     is_stale = any(it.rank == 0 and (it.host, it.port) in earlier and len(current) < it.world_size for it in current)

@@ -52,7 +52,7 @@ class Limits:
             return False
         for node in cluster.living:
             cluster.kill(node)
-        gone_at = cluster.now + ttl_s + LATE_EXPIRY_S + margins.ELECTION_S * history.has_store_restarted
+        gone_at = cluster.now + ttl_s + LATE_EXPIRY_S + margins.ELECTION_S * history.has_store_restarted()
         for closer in history.closers()[:1]:
             self._read_store_at(closer.time + ttl_s - margins.EARLY_EXPIRY_S - JUST_BEFORE_S)
         self._read_store_at(gone_at)

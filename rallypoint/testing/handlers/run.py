@@ -19,7 +19,7 @@ from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, FINAL
 from rallypoint.testing.handlers.interface import Interface
 from rallypoint.testing.handlers.limits import Limits
-from rallypoint.testing.handlers.margins import LATE_EXPIRY_S
+from rallypoint.testing.handlers.margins import ELECTION_S, LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.races import Races
 from rallypoint.testing.handlers.traces import describe_rejection, read_at_one_moment
@@ -291,7 +291,8 @@ class HandlerRun(JobRun):
         cluster.advance(seconds)
         cluster.hold_all()
         cluster.read_store()
-        if seconds >= cluster.protocol.ttl_s + LATE_EXPIRY_S:
+        lease_s = cluster.protocol.ttl_s + LATE_EXPIRY_S
+        if seconds >= lease_s and not cluster.history.has_store_restarted(since=cluster.now - lease_s - ELECTION_S):
             for node in (it for it in cluster.nodes.values() if it not in in_race):
                 has_lease = node.is_alive and bool(node.lease) and cluster.protocol.has_lease(node.lease)
                 cluster.history.record(on.LeaseRead(cluster.now, node, has_lease))
