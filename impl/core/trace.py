@@ -115,9 +115,9 @@ class Trace:
         head = {"event": event, "number": number, "monotonic": time.monotonic(), "wall": time.time()}
         line = json.dumps({**head, **fields}, separators=(",", ":")).encode() + b"\n"
         assert self._file is not None
+        self._number += 1  # A signal's handler can raise as soon as the write has returned.
         if os.write(self._file, line) < len(line):
             raise OSError(errno.ENOSPC, "only a part of a line could be written")
-        self._number += 1
         return number
 
     def line(self, event: str, **fields: Any) -> int:

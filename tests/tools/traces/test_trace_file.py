@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -112,6 +114,21 @@ def test_a_failed_write_to_the_trace_raises_no_error(tmp_path: Path) -> None:
     assert one.line("left", by="a", at="create") == 0
     [path] = tmp_path.iterdir()
     assert len(path.read_text().splitlines()) == 1
+
+
+def test_a_trace_stays_readable_if_signals_interrupt_its_writes(tmp_path: Path) -> None:
+    recorder = trace.Trace(str(tmp_path), Rules(1, 1), TRACE_FORMAT)
+    before = signal.signal(signal.SIGPROF, signal.default_int_handler)
+    try:
+        for _ in range(30):
+            with suppress(KeyboardInterrupt):
+                signal.setitimer(signal.ITIMER_PROF, 0.001)
+                while True:
+                    recorder.record_joined("1", 0, 1, "")
+    finally:
+        signal.signal(signal.SIGPROF, before)
+    [path] = tmp_path.iterdir()
+    assert len(read(path).history) == len(path.read_text().splitlines()) - 1
 
 
 def test_a_fork_goes_on_in_a_file_of_its_own(tmp_path: Path) -> None:
