@@ -117,6 +117,8 @@ def check_copy(folder: Path, name: str, *options: str) -> tuple[int, str | None]
 def test_rank_0_for_all_violates_RankUnique(name: str, module: str, old: str, new: str, tmp_path: Path) -> None:
     assert main(["tlc", name, "--write", str(tmp_path)]) == 0
     edit(tmp_path / f"{module}.tla", old, new)
+    # A false rank 0 can give a wrong answer before there are two.
+    edit(tmp_path / f"MC{name.title().replace('-', '')}.cfg", " AnswersAreTrue", "")
     assert check_copy(tmp_path, name) == (1, "RankUnique")
 
 
