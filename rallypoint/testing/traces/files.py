@@ -239,6 +239,8 @@ class _Reading:
             case "left" if event["at"] in self._protocol.machine.ENDED:
                 self._has_left = True
             case "left":  # To the other nodes this is a crash, because the attempt never continues.
+                for number in [number for number, (_, asked) in self.asked.items() if asked["by"] == event["by"]]:
+                    self.record(*self.asked.pop(number), reply=None, index=0)  # A signal has kept its reply out.
                 if self._attempts[event["by"]].pc not in self._protocol.closing:
                     self._has_left = True
                     self._add(line, Killed(self._records))

@@ -26,6 +26,7 @@ from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd.rules import Rules, active_version_key
 from rallypoint.model.etcd.worker import Worker
 from rallypoint.testing.traces.files import FIELDS, HEAD, Run, read, read_runs
+from rallypoint.testing.traces.protocols import of
 from rallypoint.testing.traces.record import ASK, Met, Record
 from rallypoint.testing.traces.replay import RejectedError, replay, replay_worker
 
@@ -129,6 +130,18 @@ def test_a_trace_stays_readable_if_signals_interrupt_its_writes(tmp_path: Path) 
         signal.signal(signal.SIGPROF, before)
     [path] = tmp_path.iterdir()
     assert len(read(path).history) == len(path.read_text().splitlines()) - 1
+
+
+def test_a_node_may_join_again_after_a_signal_has_kept_a_reply_out_of_its_trace(tmp_path: Path) -> None:
+    rules = Rules(1, 1)
+    recorder = trace.Trace(str(tmp_path), rules, TRACE_FORMAT)
+    for name in ("first", "second"):
+        worker = of(rules).starts(rules, Worker(name), name, False)[0]
+        recorder.record_attempt(worker)
+        recorder.record_request(of(rules).machine.want(rules, worker))
+        recorder.record_end()
+    [run] = read_runs([tmp_path])
+    assert replay(run.rules, run.histories).requests == 0
 
 
 def test_a_fork_goes_on_in_a_file_of_its_own(tmp_path: Path) -> None:
