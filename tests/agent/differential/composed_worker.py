@@ -19,6 +19,7 @@ from pathlib import Path
 
 SLOW_S = 4  # This is longer than any grace period of an agent, and much shorter than --shutdown-timeout.
 STEP_S = 0.1
+FORK_ENDS_S = 1  # Under either agent, a quick save would race with a fork that the same signal ends.
 COLLECTIVES = 20
 GIVE_UP_S = 30  # PyTorch's agent does not kill a script that outlives its shell.
 
@@ -154,7 +155,8 @@ class Trainer:
             end = time.monotonic() + SLOW_S
             while (left := end - time.monotonic()) > 0:
                 ctypes.PyDLL(None).usleep(int(left * 1e6))
-        if self.partner:
+        if self.partner and self.case["partner"] != "none":
+            time.sleep(FORK_ENDS_S)
             self.partner.use()
         if self.case["partner"] == "writer":
             Path("last").write_text("current")
