@@ -96,7 +96,7 @@ def test_a_deletion_during_an_outage_leaves_no_wait_without_its_key():
     state.wait(client="A", faults=[], keys=["a", "ab?", "", "c", "é %2F\n", "b", "ab?c"], seconds=8000)
     state.get(client="A", faults=[], key="")
     state.member_stalls(how="is down", member=0, seconds=400)
-    state.write_many(client="A", faults=[], keys=[""], value=None)
+    state.delete_key(client="A", faults=[], key="")
     state.teardown()
     assert [call.error for call in state.calls if call.method == "wait"] == [None]
 
