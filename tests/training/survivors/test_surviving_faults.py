@@ -89,7 +89,7 @@ def test_a_worker_that_hangs_in_its_second_round_is_named_and_replaced():
     job.hears("step", 2 * 10, round=job.last_round())
     job.goes_on("AB", lambda: job.order("B", "step", HANG))
     job.finishes("AB")
-    assert "a worker hung on 127.0.0.2" in job.log("A")
+    assert "a worker hung on 127.0.0.2" in job.log("A"), job.logs()
     assert [job.processes(node) for node in "AB"] == [2, 2]
 
 
