@@ -94,7 +94,9 @@ def may_end(history: HandlerHistory, final: on.Snapshot) -> bool:
 
 
 def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
-    """Return whether a late write, or an earlier join that has given up on the store, can have left a lease."""
+    """Return whether a late write, a join that has given up on the store, or a mixed round can have left a lease."""
+    if not all(node.is_ours for node in history.nodes.values()) and history.of(on.Joined, left.node):
+        return True  # For the sake of PyTorch's nodes, a member that joins again leaves its old keep-alive to the TTL.
     since = left.since - history.protocol.ttl_s - LATE_EXPIRY_S
     ends = (end for end in history.of(on.Ended, left.node, since) if end.time < left.since)
     has_given_up = any(end.call.method == Method.JOIN and end.error and end.was_troubled for end in ends)

@@ -112,9 +112,7 @@ class Interface:
         cluster = self._cluster
         node.turn.run_freely()
         cluster.await_end(join, cluster.now + join.deadline - join.time + 2 * WITHDRAWAL_S + cluster.most_slack_s)
-        # For the sake of PyTorch's nodes, a member that joins again leaves its old keep-alive to the TTL.
-        is_mixed = not all(each.is_ours for each in cluster.nodes.values())
-        if not (node.member or node.gate.dropped_replies or is_mixed):
+        if not (node.member or node.gate.dropped_replies):
             cluster.note_departure(node, join.deadline)
 
     def _end(self, node: HandlerNode, how: Ending) -> None:
