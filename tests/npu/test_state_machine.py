@@ -32,7 +32,7 @@ def test_nodes_have_several_workers_up_to_the_devices_of_the_machine(cann):
         state = EtcdMachine(session)
         state.run_begins(nnodes=(2, 2), late_nodes=0, then="complete a round", workers=4)
         state.world_size_agrees()
-        rows = state.cluster.history.of(Gathered)[-1].results[0].outcome["rows"]
+        rows = state.cluster.history.of(Gathered)[-1].results[0].outcome["rows"][0]
         state.teardown()
     assert [rank for _, rank, _ in rows] == list(range(cann.devices))
 

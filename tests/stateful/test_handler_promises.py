@@ -64,7 +64,7 @@ class Story:
     def node(self, kind=None):
         name = f"N{len(self.history.nodes)}"
         node = self.history.nodes[name] = HandlerNode(name, kind or self.history.job.kind)
-        node.start_on(SimpleNamespace(address=name, gate=SimpleNamespace(overtaken=())))
+        node.start_on(SimpleNamespace(address=name, gate=SimpleNamespace(overtaken=(), perform=None)))
         return node
 
     def find(self, state, leases=("/a", "/b")):
@@ -120,7 +120,8 @@ def test_a_correct_run_violates_nothing():
     ]:
         story.write(node, *states)
     story.join(first), story.join(second, rank=1)
-    ends = [story.end(story.begin(it, "gather"), {"rows": [[4, 0, 2], [4, 1, 2]], "sum": 3}) for it in (first, second)]
+    gathered = {"rows": [[[4, 0, 2], [4, 1, 2]]], "sum": 3}
+    ends = [story.end(story.begin(it, "gather"), gathered) for it in (first, second)]
     story.record(on.Gathered, first, ends)
     assert story.verdict == ""
     assert [story.checker.ledger.tally.checked(name) for name in ("JoinOnce", "Group", "ClosedExpires")] == [2, 2, 0]
@@ -315,7 +316,7 @@ def test_members_of_a_closed_round_finish_their_work_whatever_comes_later():
     assert story.verdict == ""
 
 
-@pytest.mark.parametrize("result", [{"rows": [[4, 0, 2]], "sum": 1}, CallError("RuntimeError", "closed by peer")])
+@pytest.mark.parametrize("result", [{"rows": [[[4, 0, 2]]], "sum": 1}, CallError("RuntimeError", "closed by peer")])
 def test_a_group_that_gathers_other_values_is_a_violation(result):
     story = Story()
     node = story.join(story.node(), world_size=1)

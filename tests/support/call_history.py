@@ -70,7 +70,7 @@ class Disturbance(NamedTuple):
 
 
 @dataclass
-class History:
+class CallHistory:
     members: int
     prompt_s: float
     """An undisturbed call takes no longer than this."""

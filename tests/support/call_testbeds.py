@@ -12,7 +12,7 @@ from collections import deque
 from contextlib import ExitStack, closing
 from functools import cache
 
-from call_history import History
+from call_history import CallHistory
 
 from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, Target
 from rallypoint.testing.gates.injector import Injector
@@ -43,7 +43,7 @@ class Testbed(Injector):
     def __init__(self, members, prompt_s):
         super().__init__()
         self.members = members
-        self.history = History(members, prompt_s)
+        self.history = CallHistory(members, prompt_s)
         self.connected = set()
         """The clients that are known to have had a reply of etcd."""
         self._senders = {}  # the call that has last used each origin of requests

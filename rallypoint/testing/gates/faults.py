@@ -44,6 +44,7 @@ class Fate(Enum):
     LOST = "lost"
     REPLY_LOST = "reply lost"
     """A watch with this fate begins, but its first event does not arrive."""
+    REPLY_DELAYED = "reply delayed"
     LATE = "late"
     """The sender takes the write for lost, and yet it arrives."""
     MEMBER_HANGS = "member hangs"
@@ -112,8 +113,8 @@ SYMPTOMS = tuple(symptom for symptom in Symptom if symptom is not Symptom.ANY)
 class RequestFault:
     target: Target
     fate: Fate
-    amount: int = 0
-    """For how many steps the request is held, how many requests overtake it, or for how many seconds a member stalls.
+    amount: float = 0
+    """For how many steps the request is held, how many requests overtake it, or how many seconds a delay lasts.
 
     A member without an amount stalls until it is told to recover.
     """

@@ -45,6 +45,10 @@ class InterceptedRequest(HeldRequest, ABC):
         """Let etcd perform it, and show the symptom in place of the reply."""
 
     @abstractmethod
+    def delay_reply(self, seconds: float) -> None:
+        """Let etcd perform it now, and send the reply later."""
+
+    @abstractmethod
     def perform_without_sender(self) -> tuple[int, bytes]:
         """Let etcd perform it, and return the status and the reply."""
 
@@ -87,7 +91,7 @@ class Injector(ABC):
     """
 
     def __init__(self) -> None:
-        self.overtaken: dict[InterceptedRequest, int] = {}
+        self.overtaken: dict[InterceptedRequest, float] = {}
         """The requests that are held while other calls go on, and for how many more steps."""
         self._late: dict[InterceptedRequest, float] = {}  # Each write is due when ``_overtakers`` reaches its number.
         self._overtakers = 0
@@ -192,6 +196,9 @@ class Injector(ABC):
         elif fault.fate is Fate.HELD:
             self.overtaken[request] = fault.amount
             self.report_strike(request, Strike(fault))
+        elif fault.fate is Fate.REPLY_DELAYED:
+            self.report_strike(request, Strike(fault))
+            request.delay_reply(fault.amount)
         elif fault.fate is not Fate.PASSES and self.disturb_etcd(request, fault):
             self.report_strike(request, Strike(fault))
             if fault.fate in STALLS:

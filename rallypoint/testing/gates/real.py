@@ -37,9 +37,12 @@ class RealGate(Gate):
         if request := vars(self._serving).pop("request", None):
             request.exchange = exchange  # Now it tells whether the reply is dropped.
             self.injector.note_performed(request, status, reply)
+            self._closing.wait(request.reply_delay_s)
 
 
 class _RealRequest(InterceptedRequest):
+    reply_delay_s = 0.0
+
     def __init__(self, gate: RealGate, exchange: Exchange, client: socket.socket) -> None:
         super().__init__(exchange)
         self.origin = self._gate = gate
@@ -63,6 +66,10 @@ class _RealRequest(InterceptedRequest):
         else:
             self._gate.injector.note_performed(self, *self.perform_without_sender())
             self.fail(symptom)
+
+    def delay_reply(self, seconds: float) -> None:
+        self.reply_delay_s = seconds
+        self.release()
 
     def perform_without_sender(self) -> tuple[int, bytes]:
         exchange = self.exchange

@@ -17,7 +17,7 @@ from rallypoint.impl.transport.etcd_http import Node
 from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.gates.faults import HISTORY_EVENTS, Stall, Symptom, Target
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
-from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Order, Predicate, ProxyFault, parse_exchange
+from rallypoint.testing.proxies.proxy import MEMBER_LISTS, ProxyFault, parse_exchange
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import CLUSTER_ID, OldKeys, SimulatedEtcd, is_local_read
 from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
@@ -126,7 +126,6 @@ class SimulatedGate:
         self.silent_connections: set[Socket] = set()
         self.reply_losses: dict[Socket, Callable[[], None]] = {}
         """What happens in place of a connection's next reply."""
-        self.orders: list[Order] = []
         self._member_lists = member_lists
         self._ports = ports
         self._processes: list[NetworkProcess] = []
@@ -137,9 +136,6 @@ class SimulatedGate:
     def add_client(self, process: NetworkProcess) -> None:
         self._processes.append(process)
         self.etcd.gates[process] = self
-
-    def order(self, fault: ProxyFault, when: Predicate, *, nth: int = 1, seconds: float = 0.0) -> None:
-        self.orders.append(Order(fault, when, range(nth, nth + 1), seconds))
 
     def cut(self) -> None:
         for file in [file for process in self._processes for file in process.files]:
@@ -199,17 +195,14 @@ class SimulatedGate:
             self.injector.perform_late(request)
 
     def follow(self, request: _SimulatedRequest, decision: ProxyFault | bytes | None) -> None:
-        connection, order = request.connection, request.order
-        decision = decision or (order.fault if order else None)
+        connection = request.connection
         if isinstance(decision, bytes):
             connection.transmit(decision)
         elif decision is ProxyFault.DROP_REQUEST or request.is_abandoned:
             connection.reset()
         else:
             if decision is ProxyFault.DROP_REPLY:
-                self.reply_losses.setdefault(connection, connection.reset)
                 request.exchange = replace(request.exchange, fault=decision)
-            connection.next_delay += order.seconds if order else 0
             self.injector.note_performed(request, *self.etcd.perform_now(request.http, connection))
 
 
@@ -221,7 +214,6 @@ class _SimulatedRequest(InterceptedRequest):
         self.exchange = _parse_exchange(http.method, http.target, http.body.encode())
         self.origin = self.connection = connection
         self.endpoint = f"{STORE_ADDRESS}:{connection.port}"
-        self.order = next((order for order in gate.orders if order.picks(self.exchange)), None)
         self._gate = gate
         self._is_decided = False
 
@@ -246,6 +238,10 @@ class _SimulatedRequest(InterceptedRequest):
         if self.kind is Target.WATCH:
             self._gate.injector.let_pass(self)
         self.release(drop_reply=True)
+
+    def delay_reply(self, seconds: float) -> None:
+        self.connection.next_delay += seconds
+        self.release()
 
     def perform_without_sender(self) -> tuple[int, bytes]:
         return self._gate.etcd.perform_now(self.http)

@@ -333,3 +333,6 @@ class Compared(Event):
     """The model has been given the requests and the replies so far."""
 
     deviation: str
+    requests: int
+    has_joins: bool
+    """Whether any of these nodes has completed a join."""

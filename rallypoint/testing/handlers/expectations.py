@@ -95,12 +95,18 @@ def may_end(history: HandlerHistory, final: on.Snapshot) -> bool:
 
 def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
     """Return whether a late write, a join that has given up on the store, or a mixed round can have left a lease."""
-    if not all(node.is_ours for node in history.nodes.values()) and history.of(on.Joined, left.node):
-        return True  # For the sake of PyTorch's nodes, a member that joins again leaves its old keep-alive to the TTL.
-    since = left.since - history.protocol.ttl_s - LATE_EXPIRY_S
-    ends = (end for end in history.of(on.Ended, left.node, since) if end.time < left.since)
+    node, since = left.node, left.since - history.protocol.ttl_s - LATE_EXPIRY_S
+    ends = (end for end in history.of(on.Ended, node, since) if end.time < left.since)
     has_given_up = any(end.call.method == Method.JOIN and end.error and end.was_troubled for end in ends)
-    return has_given_up or any(write.is_late for write in history.of(on.Wrote, left.node, since))
+    is_late = any(write.is_late for write in history.of(on.Wrote, node, since))
+    return has_given_up or is_late or _has_old_keep_alive_of_mixed_round(history, node)
+
+
+def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNode) -> bool:
+    """For the sake of PyTorch's members, a node that joins again leaves its old keep-alive to the TTL (H-CLEAN)."""
+    rounds = (it.document for it in history.of(on.Wrote) if node.lease in it.document.get("keep_alives", ()))
+    is_mixed = any(len(it.get("owners", ())) < len(it["participants"]) for it in rounds)
+    return is_mixed and node.join is not None and not history.of(on.Joined, node, node.join.time)
 
 
 def outcomes_of(call: on.Began) -> tuple[str, ...]:

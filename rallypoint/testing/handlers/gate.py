@@ -12,7 +12,7 @@ from rallypoint.testing.gates.injector import Injector, InterceptedRequest, Stri
 from rallypoint.testing.gates.real import RealGate
 from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
 from rallypoint.testing.handlers.node import HandlerNode, TraceLengths
-from rallypoint.testing.proxies.gate import HeldRequest, is_renewal
+from rallypoint.testing.proxies.gate import is_renewal
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, V3_WATCH, Exchange, Predicate, ProxyFault, is_write
 from rallypoint.testing.schedule import Method
 
@@ -28,8 +28,11 @@ class AppliedWrite(NamedTuple):
     """Whether its sender had given up on it."""
 
 
-GateEvent: TypeAlias = HeldRequest | AppliedWrite | Exchange | Strike
-"""A request that waits for its turn, a write that has taken effect, a long poll that has begun, or a fault."""
+GateEvent: TypeAlias = InterceptedRequest | AppliedWrite | Exchange | Strike | None
+"""A request that waits for its turn, a write that has taken effect, a long poll that has begun, or a fault.
+
+None says that a join has sent a request that need not wait.
+"""
 Report: TypeAlias = Callable[[HandlerNode, GateEvent], None]
 
 
@@ -40,10 +43,11 @@ class NodeInjector(Injector):
         Injector.__init__(self)
         self.plan = Plan()
         """A plan that names no call is for the node's heartbeats, and for what else it sends between its calls."""
-        self.is_ordered = is_ordered
+        self.reply_plan = Plan()
+        """These faults outlast the node's calls. They strike only requests whose order matters, in their turn."""
+        self._is_ordered = is_ordered
         self.requests = 0
         """Deletions do not count, because a clean-up rightly sends many at once."""
-        self.dropped_replies = 0
         self._node = node
         self._report = report
 
@@ -72,11 +76,20 @@ class NodeInjector(Injector):
         node, exchange = self._node, request.exchange
         if request.kind is Target.WATCH and exchange.path != V3_WATCH:
             self._report(node, exchange)
-        elif node.call == Method.JOIN and not (node.asked or is_renewal(exchange)) and self.is_ordered(exchange):
-            self._report(node, request)
-            if not node.turn.runs_freely:
+        elif node.call == Method.JOIN and not (node.asked or is_renewal(exchange)) and self._is_ordered(exchange):
+            must_wait = not node.turn.runs_freely
+            self._report(node, request if must_wait else None)
+            if must_wait:
                 return
-        request.release()
+        self.perform(request)
+
+    def perform(self, request: InterceptedRequest) -> None:
+        """Release a request whose turn has come."""
+        is_exposed = self.reply_plan.faults and not request.is_abandoned and self._is_ordered(request.exchange)
+        if is_exposed and (fault := self.reply_plan.take_fault(request.kind)) and fault.fate is not Fate.PASSES:
+            self._inject(request, fault, self.reply_plan)
+        else:
+            request.release()
 
     def report_arrival(self, request: InterceptedRequest) -> None:
         self.requests += request.exchange.method != "DELETE"
@@ -85,10 +98,8 @@ class NodeInjector(Injector):
         self._report(self._node, strike)
 
     def report_write(self, request: InterceptedRequest, status: int, reply: bytes, *, is_late: bool) -> None:
-        is_reply_lost = request.exchange.fault is ProxyFault.DROP_REPLY
-        self.dropped_replies += is_reply_lost
         if status < 300 and not is_renewal(request.exchange):
-            lost_at = self._node.trace_lengths() if is_reply_lost else None
+            lost_at = self._node.trace_lengths() if request.exchange.fault is ProxyFault.DROP_REPLY else None
             self._report(self._node, AppliedWrite(request.exchange, reply, lost_at, is_late))
 
 

@@ -112,7 +112,7 @@ class Interface:
         cluster = self._cluster
         node.turn.run_freely()
         cluster.await_end(join, cluster.now + join.deadline - join.time + 2 * WITHDRAWAL_S + cluster.most_slack_s)
-        if not (node.member or node.gate.dropped_replies):
+        if not node.member:
             cluster.note_departure(node, join.deadline)
 
     def _end(self, node: HandlerNode, how: Ending) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from rallypoint.testing.cluster import FaultKind, NodeKind
+from rallypoint.testing.gates.injector import InterceptedRequest
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.backend_calls import BackendCall
 from rallypoint.testing.handlers.margins import HANG_LAG_S, JOIN_TIMEOUT_S, MAX_SLACK_S, RETRY_LAG_S, SLACK_PER_REPLY
-from rallypoint.testing.proxies.gate import HeldRequest
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.schedule import Method
 
@@ -38,29 +38,25 @@ class NodeHost(NamedTuple):
 class Turn:
     """Where a node's ``next_rendezvous`` stands. Unless it runs freely, each of its requests waits for its turn."""
 
+    perform: Callable[[InterceptedRequest], object] = InterceptedRequest.release
     runs_freely: bool = False
-    held: HeldRequest | None = None
+    held: InterceptedRequest | None = None
     held_since: float = 0.0
-    loses_reply: bool = False
     long_poll: Exchange | None = None
 
-    def hold(self, request: HeldRequest, now: float) -> None:
+    def hold(self, request: InterceptedRequest, now: float) -> None:
         self.held, self.held_since, self.long_poll = request, now, None
 
     def watch(self, long_poll: Exchange | None) -> None:
         self.long_poll = long_poll
 
-    def lose_reply(self) -> None:
-        self.loses_reply = True
-
     def forget(self) -> None:
-        self.held, self.long_poll, self.loses_reply = None, None, False
+        self.held = self.long_poll = None
 
     def release(self) -> None:
         if (held := self.held) is not None:
-            loses_reply = self.loses_reply
             self.forget()
-            held.release(drop_reply=loses_reply)
+            self.perform(held)
 
     def run_freely(self) -> None:
         self.runs_freely = True
@@ -98,7 +94,7 @@ class HandlerNode:
     backend_calls: dict[int, BackendCall] = field(default_factory=dict)  # of PyTorch's handler to our backend
 
     def start_on(self, host: NodeHost) -> None:
-        self.host = host
+        self.host, self.turn = host, Turn(host.gate.perform)
 
     def note_progress(self, what: str, value: Any) -> None:
         """Take a report of the process that concerns no promise, and so is no event."""

@@ -89,6 +89,7 @@ def rounds_count_up(history: History, join: on.Joined) -> Demands:
 def the_live_code_follows_the_model(history: History, compared: on.Compared) -> Demands:
     """The model accepts every request and reply, and returns the same ranks."""
     yield not compared.deviation, compared.deviation.removeprefix("expected ")
+    yield compared.requests or not compared.has_joins, "requests to compare with the model, but none is recorded"
 
 
 # --- the workers, and the store of a round ------------------------------------------------------------------------
@@ -100,7 +101,7 @@ def the_workers_form_one_group(history: History, group: on.Gathered) -> Demands:
     nodes, workers = len(group.results), len(group.results) * history.job.workers
     for end in group.results:
         rows = [[end.call.member and end.call.member.number, rank, workers] for rank in range(workers)]
-        expected = {"rows": rows, "sum": nodes * (nodes + 1) // 2}
+        expected = {"rows": [rows] * history.job.workers, "sum": nodes * (nodes + 1) // 2}
         yield end.outcome == expected, f"each [round, rank, world size] and the sum of rank + 1, {expected}, but {end}"
 
 

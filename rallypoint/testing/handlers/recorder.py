@@ -15,7 +15,7 @@ from typing import Any
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, HostKind, JobSpec, LogLine, NodeKind, NodeSpec, Worker
 from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Target
-from rallypoint.testing.gates.injector import Strike
+from rallypoint.testing.gates.injector import InterceptedRequest, Strike
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import CLOSED, Snapshot, Thread
 from rallypoint.testing.handlers.gate import AppliedWrite
@@ -27,7 +27,6 @@ from rallypoint.testing.handlers.process import HandlerConfig, Invocation
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.handlers.traces import Recording
-from rallypoint.testing.proxies.gate import HeldRequest
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.schedule import Method
 
@@ -211,7 +210,6 @@ class Recorder(Cluster):
         """Read the store, and let the nodes whose waits have ended come to their next requests."""
         self._receive(0)
         self.read_store()
-        self.counts["replies dropped"] = sum(node.gate.dropped_replies for node in self.nodes.values())
         for node in self.living:
             if node.turn.held or node.is_paused:
                 since = node.turn.held_since if node.turn.held else node.faults[FaultKind.PAUSE]
@@ -263,18 +261,20 @@ class Recorder(Cluster):
                     if not node.running_in(Thread.WORKER):  # Otherwise it may be the watch of the worker.
                         node.turn.forget()
                     node.turn.watch(event)
-                case HeldRequest() if node.call == Method.JOIN and not (node.turn.runs_freely or node.asked):
+                case InterceptedRequest() if node.call == Method.JOIN and not (node.turn.runs_freely or node.asked):
                     if not node.is_ours:  # The heartbeat of PyTorch's handler can change the state, too.
                         node.turn.release()
                     node.turn.hold(event, self.now)
                 case _:
                     node.turn.watch(None)
-                    event.release()
+                    if event:
+                        node.gate.perform(event)
 
     def _on_strike(self, node: HandlerNode, strike: Strike) -> None:
         fate = strike.fault.fate
         is_lost = fate in (*LOSSES, *STALLS)
         self.counts.update(["faults of requests", *(f"race fault={kind.value}" for kind in strike.kinds)])
+        self.counts["replies dropped"] += fate is Fate.REPLY_LOST
         self.history.record(on.Struck(self.now, node, fate is Fate.HELD, is_lost, strike.is_slow, fate in STALLS))
         if is_lost and strike.fault.target is Target.WATCH:
             node.turn.watch(None)

@@ -120,6 +120,8 @@ class HandlerRun(JobRun):
         """
         cluster, counts, deviation = self.cluster, self.cluster.counts, ""
         kinds = set() if self.checker.violation else {node.kind for node in cluster.nodes.values()}
+        if kinds <= {NodeKind.PYTORCH_HANDLER}:
+            return ""
         if kinds == {NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND}:
             calls = self._read_backend_calls()
             counts["requests replayed"] = len(calls)
@@ -133,9 +135,9 @@ class HandlerRun(JobRun):
                     counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries
             except RejectedError as error:
                 deviation = describe_rejection(error, recorded)
-        else:
-            return ""
-        cluster.history.record(on.Compared(cluster.now, deviation))
+        nodes = [it for it in cluster.nodes.values() if it.kind is cluster.job.kind and it not in self._expired_nodes]
+        requests = counts["requests replayed"] + counts["requests replayed alone"]
+        cluster.history.record(on.Compared(cluster.now, deviation, requests, any(it.has_joined for it in nodes)))
         return deviation
 
     def _read_backend_calls(self) -> list[BackendCall]:

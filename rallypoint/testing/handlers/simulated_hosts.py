@@ -44,11 +44,11 @@ class _SimulatedHandler(HandlerProcess):
         store.set_timeout(timedelta(seconds=seconds))
         try:
             rows = [list(map(int, store.get(f"row/{other}").split())) for other in range(size)]
-            return {"rows": rows, "sum": int(store.get("sum"))}
+            return {"rows": [rows], "sum": int(store.get("sum"))}
         finally:
             store.set_timeout(usual_timeout)
 
-    def _run_workers(self, seconds: float, idle_s: float = 0.0) -> list[list[int]]:
+    def _run_workers(self, seconds: float, idle_s: float = 0.0) -> list[list[list[int]]]:
         return list(self._run_collectives(seconds, idle_s)["rows"])
 
 
