@@ -102,7 +102,7 @@ class Effects:
         return self.attempts[name] < MAX_ATTEMPTS
 
     def wants_rule(self, rule: str) -> bool:
-        return any(self.wants(name) for name in self.counts if name.startswith(f"{rule} "))
+        return any(self.wants(name) for name in self.counts if name.partition(" ")[0] == rule)
 
 
 def find_rules_without_effect(results: Sequence[Result], devices: int = MAX_NODES) -> list[str]:
