@@ -236,6 +236,8 @@ class Meet:
     """Let the simulated bare handlers that have options of their own join, ``gap_s`` apart, and time their calls."""
 
     gap_s: float = 0
+    has_false_start: bool = False
+    """Whether the node that completes the minimum first leaves again for a moment."""
 
 
 @dataclass(frozen=True)

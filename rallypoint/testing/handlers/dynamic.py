@@ -65,6 +65,7 @@ class Dynamic(Protocol):
     default_conf: ClassVar[dict[str, Any]] = {"keep_alive_interval": 1, "keep_alive_max_attempt": 3}
     default_heartbeat: ClassVar[dict[str, str]] = {"keep_alive_interval": "3", "keep_alive_max_attempt": "3"}
     standby_times_out = False
+    ends_last_call_early = True
     operations_beyond_deadline = 2  # These are a heartbeat that is under way, and the call's own operation.
     safe_share_of_ttl = 1 / 2  # A heartbeat can lose a race with the writes of other nodes.
     forming_s = 1 + USUAL_SLACK_S  # A node that has waited for long polls once a second.

@@ -293,9 +293,12 @@ class RoundWatched(NodeEvent):
 
 @dataclass(frozen=True, eq=False)
 class MeetingEnded(NodeEvent):
-    """New nodes have joined a run that had no others, and have had the time to meet or to time out."""
+    """All nodes of a run have joined from the time ``since`` on, and have had the time to meet or to time out."""
 
     nodes: Sequence[AnyNode]
+    since: float
+    had_members: bool
+    """Whether they come from an earlier round."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -109,6 +109,18 @@ def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNod
     return is_mixed and node.join is not None and not history.of(on.Joined, node, node.join.time)
 
 
+def last_call_of(history: HandlerHistory, node: HandlerNode) -> float:
+    return float({**history.protocol.conf, **node.options}["last_call_timeout"])
+
+
+def round_is_due_at(history: HandlerHistory, meeting: on.MeetingEnded) -> float:
+    """Return when the round of a meeting must begin. It has at least MIN nodes."""
+    job, arrivals = history.job, sorted(max(node.join.time, meeting.since) for node in meeting.nodes)
+    is_early = meeting.had_members and history.protocol.ends_last_call_early
+    last_call_ends_at = arrivals[job.min_nodes - 1] + last_call_of(history, meeting.node)
+    return float(min([last_call_ends_at, *arrivals[job.max_nodes - 1 :], *arrivals[-1:] * is_early]))
+
+
 def outcomes_of(call: on.Began) -> tuple[str, ...]:
     """Return the outcomes with which a call may close the run. An empty text stands for none."""
     if call.method == "end_job":

@@ -9,11 +9,20 @@ from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import POLL_S, Agents
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, Thread
-from rallypoint.testing.handlers.margins import CALL_S, JOIN_TIMEOUT_S, KEY_NEWS_S, NEWS_S, WITHDRAWAL_S
+from rallypoint.testing.handlers.margins import (
+    CALL_S,
+    JOIN_TIMEOUT_S,
+    KEY_NEWS_S,
+    NEWS_S,
+    OLD_STORE_LASTS_S,
+    WITHDRAWAL_S,
+)
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.schedule import Ask, AwaitKey, AwaitTimeout, End, Ending, Idle, Leave, Method
 
 SHORT_WAIT_S = 3.0
+KEYS_PER_MEMBER = 25
+"""Before a long idle time, each member writes so many keys, which must outlast it."""
 HEAD_START_S = 0.05
 """A second thread has begun its call within this time, unless it is a real one."""
 
@@ -58,12 +67,17 @@ class Interface:
             for node in cluster.living:
                 cluster.recover(node, FaultKind.CUT_STORE)
         ends_at = cluster.now + step.seconds
+        writers = [node for node in members if node.is_ours and step.seconds > OLD_STORE_LASTS_S]
+        for node in writers:
+            cluster.call(node, "set_keys", *_keys_of(node))
         if step.seconds >= SHORT_WAIT_S and members[-1].is_ours:
-            cluster.call(members[-1], "await_key", "missing", SHORT_WAIT_S)
+            cluster.call(members[-1], "await_key", "missing", False, SHORT_WAIT_S)
         cluster.advance(ends_at - cluster.now)
         for node in cluster.living:
             if cluster.read_whole_round() == members and (node in members or (node.is_ours and not node.member)):
                 self._poll(node, Method.COUNT_WAITING, on.PolledWhileIdle, cluster.loss_s + NEWS_S)
+        for node in writers:
+            cluster.call(writers[0], "has_keys", *_keys_of(node))
         watch_round(cluster, members, "a time in which no node has failed or left", waiting)
         cluster.counts["idle rounds"] += 1
         cluster.hold_all()
@@ -80,8 +94,9 @@ class Interface:
             self._end_wait_for_key(node)
 
     def _await_key(self, node: HandlerNode, seconds: float) -> on.Began:
-        key = f"key {len(self._history.calls('await_key'))}"
-        return self._cluster.begin(node, "await_key", key, seconds, thread=Thread.WORKER)
+        number = len(self._history.calls("await_key"))
+        uses_clone = bool((number + self._history.job.seed) % 2)
+        return self._cluster.begin(node, "await_key", f"key {number}", uses_clone, seconds, thread=Thread.WORKER)
 
     def _end_wait_for_key(self, node: HandlerNode) -> None:
         """If the node's round is whole, set the key that it waits for. If it is replaced or has failed, waits end."""
@@ -92,7 +107,7 @@ class Interface:
         if node not in members:
             cluster.await_end(wait or self._await_key(node, 2 * KEY_NEWS_S), cluster.now + KEY_NEWS_S)
         elif wait:
-            cluster.call(next(it for it in reversed(members) if it.is_ours), "set_key", wait.arguments[0])
+            cluster.call(next(it for it in reversed(members) if it.is_ours), "set_keys", wait.arguments[0])
             cluster.await_end(wait, cluster.now + KEY_NEWS_S + cluster.trouble_s(node))
 
     def _leave(self, node: HandlerNode) -> None:
@@ -154,6 +169,10 @@ class Interface:
         cluster.note_departure(node, call.time)
         cluster.counts.update(["waits ended by a second thread", "departures"])
         return True
+
+
+def _keys_of(node: HandlerNode) -> list[str]:
+    return [f"{node.name}/{number}" for number in range(KEYS_PER_MEMBER)]
 
 
 def outlast_faults(cluster: HandlerCluster) -> None:

@@ -34,8 +34,8 @@ class Limits:
         if cluster.read_store().status == CLOSED or cluster.job.route.hinders_watches:
             return
         match step:
-            case Meet(gap_s):
-                self._meet([node for node in ready.values() if "join_timeout" in node.options], gap_s)
+            case Meet():
+                self._meet([it for it in cluster.living if it.can_reach_store and "join_timeout" in it.options], step)
             case Absence(name) if name in ready:
                 self._be_absent(ready[name], step)
             case Outage(name) if name in ready and "join_timeout" in ready[name].options:
@@ -61,26 +61,46 @@ class Limits:
         cluster.counts["reuses"] += 1
         return True
 
-    def _meet(self, nodes: list[HandlerNode], gap_s: float) -> None:
+    def _meet(self, nodes: list[HandlerNode], step: Meet) -> None:
         """Try ``last_call_timeout`` and ``join_timeout``, unless the nodes must first wait for others' heartbeats."""
-        cluster = self._cluster
-        is_timed = not (any(node.last for node in nodes) or self._protocol.must_await_heartbeats())
-        if not nodes or any(node.call or node.member for node in cluster.living if node not in nodes):
+        cluster, began_at, job = self._cluster, self._cluster.now, self._cluster.job
+        if not any(it.is_ready for it in nodes) or any(
+            it.call or it.member for it in cluster.living if it not in nodes
+        ):
             return
+        had_members, is_new = any(node.member for node in nodes), not any(node.last for node in nodes)
+        is_timed = not self._protocol.must_await_heartbeats() if is_new else self._have_just_met(nodes)
         joins = []
-        for node in nodes:
-            node.turn.run_freely()
+        cluster.let_all_run()
+        for count, node in enumerate([it for it in nodes if not it.call], 1):
+            if step.has_false_start and count == job.min_nodes < job.max_nodes:
+                self._start_in_vain(node)
             joins.append(cluster.begin(node, Method.JOIN))
-            cluster.advance(gap_s)
+            cluster.advance(step.gap_s)
         cluster.wait_until(
             lambda: not any(it.call for it in nodes), joins[-1].deadline + margins.FORMING_S - cluster.now
         )
         cluster.counts["meetings"] += 1
         if is_timed:
-            self._history.record(on.MeetingEnded(cluster.now, nodes[0], nodes))
+            self._history.record(on.MeetingEnded(cluster.now, nodes[0], nodes, began_at, had_members))
             if self._protocol.standby_times_out or not any(node.member for node in nodes):
                 for join in (it for it in joins if not it.node.member):
                     cluster.await_end(join, join.deadline + margins.FORMING_S)
+
+    def _have_just_met(self, nodes: list[HandlerNode]) -> bool:
+        """Return whether their last meeting was timed, and nothing has happened since but the end of other nodes."""
+        meetings = [it for it in self._history.of(on.MeetingEnded) if nodes[0] in it.nodes]
+        faults = self._history.of(on.Injected, since=meetings[-1].time) if meetings else ()
+        return bool(meetings) and all(it.fault.kind is FaultKind.KILL for it in faults)
+
+    def _start_in_vain(self, node: HandlerNode) -> None:
+        """Let the node begin a last call, and then leave for long enough that the others notice."""
+        cluster = self._cluster
+        join = cluster.begin(node, Method.JOIN)
+        cluster.advance(margins.FORMING_S / 2)
+        cluster.call(node, "interrupt")
+        cluster.await_end(join)
+        cluster.advance(margins.FORMING_S)
 
     def _be_absent(self, node: HandlerNode, step: Absence) -> None:
         """Try the heartbeat timeout. A member that can turn to another endpoint must outlast twice that."""

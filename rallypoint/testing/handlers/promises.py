@@ -105,16 +105,16 @@ def the_workers_form_one_group(history: History, group: on.Gathered) -> Demands:
         yield end.outcome == expected, f"each [round, rank, world size] and the sum of rank + 1, {expected}, but {end}"
 
 
-@promise("Group", "H-STORE S-ONCE S-WAKE")
+@promise("Group", "H-STORE H-LASTS S-ONCE S-WAKE")
 def a_round_has_a_store_of_its_own(history: History, end: on.Ended) -> Demands:
     """The nodes of a round share one store, also when the round is over, and no other round sees its keys."""
-    if end.call.method in ("count_in_store", "set_key"):
-        yield not manual.has_failed(history, end), "the store to work"
+    if end.call.method in ("count_in_store", "set_keys", "has_keys"):
+        yield not manual.has_failed(history, end) and end.outcome is not False, "the store to work and keep its keys"
     if end.call.method == "count_in_store" and end.outcome and not end.error:
         totals = manual.possible_totals(history, end)
         yield end.outcome[1] in totals, f"a total of {' or '.join(map(str, totals))} beside the round's number"
     if end.call.method == "await_key" and not end.error:
-        keys = [call.arguments for call in history.calls("set_key")]
+        keys = [call.arguments for call in history.calls("set_keys")]
         yield end.call.arguments[:1] in keys, "a wait for a key that nobody has set to fail"
 
 
@@ -397,13 +397,12 @@ def nodes_that_arrive_together_meet(history: History, meeting: on.MeetingEnded) 
     yield members == size, f"{size} of {arrived} nodes to become members, but {members} have"
 
 
-@promise("BoundedCalls", "H-REJOIN D-RESTARTS")
+@promise("BoundedCalls", "H-REJOIN H-LAST-CALL V-LAST-CALL D-LAST-CALL D-RESTARTS")
 def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.MeetingEnded) -> Demands:
     """A round begins when MAX nodes have joined, or ``last_call_timeout`` after MIN have, and not before."""
-    job, protocol, arrivals = history.job, history.protocol, [node.join.time for node in meeting.nodes if node.join]
-    last_call_s = float({**protocol.conf, **meeting.node.options}["last_call_timeout"])
+    protocol, last_call_s = history.protocol, manual.last_call_of(history, meeting.node)
     for join in (node.member for node in meeting.nodes if node.member):
-        late_s = join.time - min([arrivals[job.min_nodes - 1] + last_call_s, *arrivals[job.max_nodes - 1 :]])
+        late_s = join.time - manual.round_is_due_at(history, meeting)
         yield 0 <= late_s <= protocol.forming_s, f"a last call of {last_call_s:g} s, but {join}, {late_s:+.1f} s off"
     if any(node.member for node in meeting.nodes) and not protocol.standby_times_out:
         for node in meeting.nodes:

@@ -47,6 +47,8 @@ class Protocol(ABC):
     failure_replaces_outcome: ClassVar[bool] = True
     """Whether a member's failure still becomes the outcome of a run that is closed."""
     standby_times_out: ClassVar[bool] = True
+    ends_last_call_early: ClassVar[bool] = False
+    """Whether members that join again wait only for the nodes that they know of."""
     operations_beyond_deadline: ClassVar[int] = 0
     """How many unanswered operations a call can still wait for when its deadline has passed."""
     safe_share_of_ttl: ClassVar[float] = 2 / 3
