@@ -10,6 +10,7 @@ import pytest
 from planted_machines import find_failure
 from samples import slow_except
 
+from rallypoint.model.dynamic import rules as dynamic_rules
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as etcd_worker
 from rallypoint.model.etcd3 import store as etcd3
@@ -355,6 +356,65 @@ def test_a_failure_must_end_a_wait_for_a_key(plant):
     plant("etcd3.rendezvous:Etcd3Rendezvous", "should_abort_wait", lambda *_: False)
     with pytest.raises(Violation, match="expected await_key"):
         play(Etcd3Machine, example, (2, 2))
+
+
+def test_a_failure_must_end_a_wait_on_a_clone_of_the_store(plant):
+    def example(state):
+        state.worker_waits_for_a_key("N1", 1800, 0)
+        state.run_is_closed("N0", "failed")
+
+    def deaf_clone(clone, store):
+        copy = clone(store)
+        copy.should_abort = lambda: False
+        return copy
+
+    play(EtcdV2Machine, example, (2, 2))
+    plant("dynamic.kv:RoundStore", "clone", deaf_clone)
+    with pytest.raises(Violation, match="expected await_key"):
+        play(EtcdV2Machine, example, (2, 2))
+
+
+def test_a_last_call_must_begin_anew_after_a_false_start(plant):
+    def example(state):
+        state.guests_outlast_their_timeouts(2, 8, 0, 14, "pause", false_start=True)
+
+    ends = {}
+    play(Etcd3Machine, example)
+    plant(DRIVER, "_time_last_call", lambda time, driver, worker: ends.setdefault(worker.id, time(driver, worker)))
+    with pytest.raises(Violation, match="expected a last call of 8 s"):
+        play(Etcd3Machine, example)
+
+
+def test_members_that_join_again_must_not_wait_for_a_node_that_has_left(monkeypatch):
+    def example(state):
+        state.guests_outlast_their_timeouts(3, 8, 0, 14, "pause", leavers=1)
+
+    play(EtcdV2Machine, example)
+    monkeypatch.setattr(dynamic_rules.Rules, "all_expected", lambda *_: False)
+    with pytest.raises(Violation, match="expected a last call of 8 s"):
+        play(EtcdV2Machine, example)
+
+
+def test_all_keys_of_a_round_must_outlast_hours(plant):
+    def renew_the_first_lease(renew, leases, *arguments):
+        leases._renewals = 0
+        return renew(leases, *arguments)
+
+    play(Etcd3Machine, lambda _: None, hours=3)
+    plant("etcd3.leases:RoundLeases", "renew", renew_the_first_lease)
+    with pytest.raises(Violation, match="keep its keys"):
+        play(Etcd3Machine, lambda _: None, hours=3)
+
+
+def test_a_former_member_of_a_mixed_round_must_remove_its_newer_lease(plant):
+    def example(state):
+        state.pytorch_node_joins(then=ROUND)
+        state.node_runs_ahead(node="N0", requests=6, then=0)
+        plant("etcd.rendezvous:EtcdRendezvous", "_revoke_lease", lambda *_: None)
+        state.node_leaves(node="N0", then=0)
+
+    with pytest.raises(Violation, match=r"expected node N0 to remove its lease.*/waiter_"):
+        play(EtcdMachine, example)
 
 
 def test_a_failure_must_replace_a_success(monkeypatch):
