@@ -28,6 +28,8 @@ from rallypoint.impl.store.v2 import AgentKeyValue
 CLONE = "C"
 """This client has a clone of a store, and passes its arguments in the other types that a store takes."""
 PREFIX = "/store"
+LONGEST_DELAY_S = 3400
+"""On the v2 API, the manual lets no request be delayed for more than an hour."""
 TTL_HOURS = 250
 """The backend's state lives for longer than all the shorter skips of one example together."""
 
@@ -141,7 +143,7 @@ class StoreClients(CallMachine):
                 self.ask("compare_set", key, b"", b"last")
 
     def clean_up(self):
-        """Delete all keys, so that late requests find the world as it was at first.
+        """Delete all keys, so that late requests find the world as it was at first, and as late as they may come.
 
         ``discard_many`` is only for keys that no late request can write.
         """
@@ -149,6 +151,7 @@ class StoreClients(CallMachine):
         if any(call.late for call in self.calls):
             for key in keys:
                 self.ask("delete_key", key)
+            self.wait_for(max(0, LONGEST_DELAY_S - self.testbed.now) * self.testbed.is_simulated)
         else:
             self.ask("discard_many", keys)
 

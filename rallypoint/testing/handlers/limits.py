@@ -112,6 +112,10 @@ class Limits:
         cluster.let_all_run()
         if self._protocol.stretches_ttl and node.slack_s:  # After a slow heartbeat, a node sends the next one later.
             cluster.advance(ttl_s)
+        if step.is_brief:  # It does most harm just before a heartbeat.
+            since = cluster.now
+            cluster.wait_until(lambda: self._history.of(on.Renewed, node, since), ttl_s)
+            cluster.advance(0.9 * ttl_s / 3)
         cluster.counts["absences"] += 1
         began_at, absence = cluster.now, f"{step.kind.value!r} of node {node.name}"
         cluster.inject(Fault(step.kind, node.name))

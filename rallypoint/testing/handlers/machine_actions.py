@@ -228,7 +228,7 @@ class MachineActions(MachineBase):
             act = Act.IS_CLOSED
         if node.kind is not self.kind:
             act = Act.JOIN
-            faults = [notation.PYTORCH_FAULT if notation.PYTORCH_FAULT in faults else "next: held for 1 step"]
+            faults = [notation.HELD_WRITE if notation.HELD_WRITE in faults else "next: held for 1 step"]
         self.run.perform(steps.Begin(name, Act(act), ", ".join(faults), skipped * bool(faults), losses, entry or "a=1"))
         if act == Act.JOIN:
             self.run.take_turns_while(lambda: bool(node.call and node.gate.plan.has_hold and not node.gate.overtaken))

@@ -298,6 +298,8 @@ class Recorder(Cluster):
         has_left = call.method == Method.LEAVE or (call.method == Method.SHUTDOWN and store.status != CLOSED)
         if has_left and call.member and node.is_ours and not end.error:
             self.note_departure(node, call.time)
+        elif end.error == "KeyboardInterrupt":
+            self.note_departure(node, self.history.calls("interrupt", node=node)[-1].time)
 
     def _note(self, fault: Fault, *counts: str) -> None:
         self.counts.update(counts)
