@@ -159,7 +159,8 @@ class HandlerHistory:
         cost_s = sum(protocol.ttl_s / 2 if strike.is_slow else RETRY_S * strike.is_lost for strike in strikes)
         cost_s += max((self.now - strike.time for strike in strikes if strike.is_held), default=0)
         beats_late = protocol.stretches_ttl and node.slack_s > RETRY_S
-        is_just_back = bool(self.of(on.Recovered, node, since - RETRY_LAG_S))  # Its absence adds to the faults.
+        lately = since - RETRY_LAG_S  # An absence of the node or of etcd that has just ended adds to the faults.
+        is_just_back = bool(self.of(on.Recovered, node, lately)) or self.has_store_restarted(lately)
         return cost_s <= protocol.safe_absence_s and not (node.has_hanging_endpoint or beats_late or is_just_back)
 
     # --- nodes ------------------------------------------------------------------------------------------------------
