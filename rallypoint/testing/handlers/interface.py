@@ -53,8 +53,7 @@ class Interface:
     def idle(self, step: Idle) -> None:
         """Let time pass in a whole round, and then ask each node how many wait."""
         cluster = self._cluster
-        if step.outage_s:
-            outlast_faults(cluster)
+        outlast_faults(cluster)
         members = cluster.read_whole_round()
         if not members or not all(node.can_reach_store for node in cluster.living):
             return
@@ -176,9 +175,12 @@ def _keys_of(node: HandlerNode) -> list[str]:
 
 
 def outlast_faults(cluster: HandlerCluster) -> None:
-    """Wait until each recent fault has either cost its node the lease, or can no longer add to the next one."""
+    """Lose no more replies, and wait until each recent fault has either cost its node the lease, or is over."""
+    for node in cluster.living:
+        node.gate.reply_plan.faults.clear()
     calm_at = max((node.troubled_until for node in cluster.living), default=0)
     cluster.advance(min(cluster.protocol.ttl_s, calm_at - cluster.now))
+    cluster.catch_up()
 
 
 def watch_round(

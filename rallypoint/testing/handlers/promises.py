@@ -151,8 +151,8 @@ def a_loss_is_noticed_in_time(history: History, poll: on.PolledAfterLoss) -> Dem
 @promise("EventuallyTold", "H-TOLD V-TOLD")
 def a_waiting_node_is_noticed(history: History, poll: on.PolledWhileIdle) -> Demands:
     """Members learn of each waiting node that their round has room for."""
-    waiting = sum(node.call == Method.JOIN for node in history.living)
-    if (least := min(waiting, history.job.max_nodes - len(poll.call.whole.members))) and not poll.error:
+    waiting, members = sum(node.call == Method.JOIN for node in history.living), len(poll.call.whole.members)
+    if members and (least := min(waiting, history.job.max_nodes - members)) and not poll.error:
         yield poll.outcome >= least, f"at least {least}"
 
 
