@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, CLOSINGS, DEPARTURES, FINAL, Snapshot, WholeRound
-from rallypoint.testing.handlers.margins import QUICK_S, RETRY_LAG_S, RETRY_S
+from rallypoint.testing.handlers.margins import QUICK_S, RETRY_S
 from rallypoint.testing.handlers.node import RESTARTS, HandlerNode
 from rallypoint.testing.schedule import Method
 
@@ -138,6 +138,7 @@ class HandlerHistory:
         # Where the nodes decide who is lost, the write that removes a member after its absence may still be held.
         may_remove = self.protocol.stretches_ttl and any(node.turn.held for node in self.nodes.values())
         is_calm = not any(node.trouble_s(now) or (is_whole and may_remove and self.was_away(node)) for node in members)
+        is_calm &= all(node.has_renewed for node in members if node.is_ours)
         return WholeRound(members if is_whole else [], now, is_calm)
 
     def must_last(self, whole: WholeRound, despite: on.Began | None = None) -> bool:
@@ -159,9 +160,7 @@ class HandlerHistory:
         cost_s = sum(protocol.ttl_s / 2 if strike.is_slow else RETRY_S * strike.is_lost for strike in strikes)
         cost_s += max((self.now - strike.time for strike in strikes if strike.is_held), default=0)
         beats_late = protocol.stretches_ttl and node.slack_s > RETRY_S
-        lately = since - RETRY_LAG_S  # An absence of the node or of etcd that has just ended adds to the faults.
-        is_just_back = bool(self.of(on.Recovered, node, lately)) or self.has_store_restarted(lately)
-        return cost_s <= protocol.safe_absence_s and not (node.has_hanging_endpoint or beats_late or is_just_back)
+        return cost_s <= protocol.safe_absence_s and not (node.has_hanging_endpoint or beats_late)
 
     # --- nodes ------------------------------------------------------------------------------------------------------
 

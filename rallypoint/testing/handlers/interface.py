@@ -13,6 +13,7 @@ from rallypoint.testing.handlers.margins import (
     CALL_S,
     JOIN_TIMEOUT_S,
     KEY_NEWS_S,
+    LATE_EXPIRY_S,
     NEWS_S,
     OLD_STORE_LASTS_S,
     WITHDRAWAL_S,
@@ -180,6 +181,8 @@ def outlast_faults(cluster: HandlerCluster) -> None:
         node.gate.reply_plan.faults.clear()
     calm_at = max((node.troubled_until for node in cluster.living), default=0)
     cluster.advance(min(cluster.protocol.ttl_s, calm_at - cluster.now))
+    members = [node for node in cluster.living if node.is_ours and node.member and node.can_reach_store]
+    cluster.wait_until(lambda: all(node.has_renewed for node in members), cluster.protocol.ttl_s + LATE_EXPIRY_S)
     cluster.catch_up()
 
 

@@ -133,12 +133,13 @@ class HandlerNode:
                 self._note_fault(FaultKind.HANG_ENDPOINT, event.time)
                 self.troubled_until = max(self.troubled_until, event.time + HANG_LAG_S)
             case on.Struck() if event.is_lost:
-                self.cuts += 1
+                self.cuts, self.has_renewed = self.cuts + 1, False
                 self.slack_s = MAX_SLACK_S if event.is_slow else self.slack_s
                 lag_s = HANG_LAG_S if event.is_slow else RETRY_LAG_S
                 self.troubled_until = max(self.troubled_until, event.time + lag_s)
             case on.Delayed() if event.is_overtaken:
                 self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
+                self.has_renewed = False
             case on.Delayed():
                 self.slack_s = max(self.slack_s, min(MAX_SLACK_S, SLACK_PER_REPLY * event.seconds))
 
