@@ -94,12 +94,14 @@ def may_end(history: HandlerHistory, final: on.Snapshot) -> bool:
 
 
 def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
-    """Return whether a late write, a join that has given up on the store, or a mixed round can have left a lease."""
+    """Return whether a late write, a call that has given up on the store, or a mixed round can have left a lease."""
     node, since = left.node, left.since - history.protocol.ttl_s - LATE_EXPIRY_S
     ends = (end for end in history.of(on.Ended, node, since) if end.time < left.since)
     has_given_up = any(end.call.method == Method.JOIN and end.error and end.was_troubled for end in ends)
-    is_late = any(write.is_late for write in history.of(on.Wrote, node, since))
-    return has_given_up or is_late or _has_old_keep_alive_of_mixed_round(history, node)
+    writes = history.of(on.Wrote, node, since)
+    leased_at = max((write.time for write in writes if write.lease), default=since)
+    has_given_up |= any(it.has_lease and it is not left for it in history.of(on.Left, node, leased_at))
+    return has_given_up or any(write.is_late for write in writes) or _has_old_keep_alive_of_mixed_round(history, node)
 
 
 def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNode) -> bool:
