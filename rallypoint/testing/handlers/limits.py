@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from rallypoint.testing.cluster import Fault, FaultKind, HostKind
+from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers import margins
 from rallypoint.testing.handlers.agents import POLL_S, Agents
@@ -126,17 +126,19 @@ class Limits:
             cluster.advance(ttl_s / 2 + LATE_EXPIRY_S)
             watch_round(cluster, members, f"{absence} for {away_s:.1f} s")
         else:
-            cluster.advance(safe_s)
+            others = [other for other in members if other is not node]
+            cluster.advance(ttl_s / 6)
+            for other in others:  # Where the nodes decide who is lost, they time a silence from when they see it begin.
+                cluster.call(other, Method.COUNT_WAITING)
+            cluster.advance(began_at + safe_s - cluster.now)
             watch_round(cluster, members, f"the first {safe_s:.1f} s of {absence}")
-            self._await_news_of_loss([other for other in members if other is not node], began_at)
+            self._await_news_of_loss(others, began_at)
             self._recover([node], step.kind)
 
     def _await_news_of_loss(self, others: list[HandlerNode], silent_since: float) -> None:
         cluster, protocol = self._cluster, self._protocol
         is_stretched = protocol.stretches_ttl and any(node.slack_s or node.cuts for node in others)
         limit_s = (cluster.loss_s if is_stretched else protocol.ttl_s) + LATE_EXPIRY_S + protocol.answer_lag_s
-        if protocol.stretches_ttl and cluster.job.hosts is HostKind.SKEWED_CLOCKS:
-            limit_s += protocol.ttl_s / 3  # The others may have read the last heartbeat only with their next one.
         # On etcd's v3 API, the others learn of the loss from rank 0. Its agent would be asking all the time.
         for node in sorted(others, key=lambda node: node.member.rank if node.member else 0):
             self._poll(node, Method.COUNT_WAITING, on.PolledAfterLoss, silent_since + limit_s - cluster.now)

@@ -6,7 +6,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from itertools import chain, product
 
 from rallypoint.impl.etcd3.trace import TRACE_FORMAT
@@ -96,16 +96,21 @@ class _InferredEtcd3(InferredStore):
         """Apply the request, at the recorded revision if it is a write.
 
         A lease that is granted again must have expired before. If the reply to that grant was lost, the expiry shows
-        only when one of the lease's keys is created anew. A key that is shown later was written after the expiry.
+        only when one of the lease's keys is missing, or is created anew.
         """
         for put in getattr(record.request, "otherwise", ()):
             if (put.key, record.index) in self._created_keys and put.lease in self._granted:
-                kept = (it for it in store.nodes if self._shown_until[it.key, it.modified] >= record.index)
-                store = replace(store, nodes=tuple(sorted({*etcd.expire(store, put.lease).nodes, *kept})))
+                store = self._expire(record, store, put.lease)
         store = etcd.expire(store, record.request.lease) if isinstance(record.request, Grant) else store
         store = replace(store, leases=tuple({*store.leases, *self._granted}))
         before = store if _order(record) == LOOK else replace(store, revision=record.index - 1)
         return etcd.apply(before, record.request)
+
+    def _expire(self, record: Record, store: Store, lease: str) -> Store:
+        """End a lease. A late grant may have brought it back, so a key that is shown later was written after that."""
+        own = (it for it in store.nodes if it.lease == lease and lease in self._granted)
+        kept = (it for it in own if self._shown_until[it.key, it.modified] >= record.index)
+        return replace(expired := etcd.expire(store, lease), nodes=tuple(sorted({*expired.nodes, *kept})))
 
     def same(self, record: Record, reply: Reply) -> bool:
         return _without_leases(reply) == _without_leases(record.reply)
@@ -125,7 +130,7 @@ class _InferredEtcd3(InferredStore):
         """
         for store in (*self._after_late(Delete, record), self.store):
             ended = set(_expired_leases(store, record)) & set(store.leases)
-            yield reduce(etcd.expire, ended, store), 0 if store is self.store else 1, len(ended)
+            yield reduce(partial(self._expire, record), ended, store), 0 if store is self.store else 1, len(ended)
 
     def _refusing(self, record: Record) -> Iterator[tuple[Store, int, int]]:
         """Yield the same for a failed comparison, whose reply does not say what had changed."""
