@@ -299,7 +299,7 @@ class Recorder(Cluster):
         if has_left and call.member and node.is_ours and not end.error:
             self.note_departure(node, call.time)
         elif end.error == "KeyboardInterrupt":
-            self.note_departure(node, self.history.calls("interrupt", node=node)[-1].time)
+            self.note_departure(node, self.history.calls("interrupt", node=node, since=call.time)[0].time)
 
     def _note(self, fault: Fault, *counts: str) -> None:
         self.counts.update(counts)
