@@ -20,7 +20,7 @@ from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.gates.simulated import HttpRequest
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.simulated_hosts import _load_program
-from rallypoint.testing.schedule import Absence, Act, Begin, Conclude, Leave, Recover, Wait
+from rallypoint.testing.schedule import Absence, Act, Begin, Conclude, Idle, Leave, Recover, Wait
 
 pytestmark = pytest.mark.ci
 DRIVER, V2_CLIENT, V3_CLIENT = "core.driver:ProtocolDriver", "etcd.client:EtcdV2", "etcd3.client:EtcdV3"
@@ -376,7 +376,7 @@ def test_a_failure_must_end_a_wait_on_a_clone_of_the_store(plant):
 
 def test_a_last_call_must_begin_anew_after_a_false_start(plant):
     def example(state):
-        state.guests_outlast_their_timeouts(2, 8, 0, 14, "pause", false_start=True)
+        state.guests_outlast_their_timeouts(2, 8, 0, 14, "pause")
 
     ends = {}
     play(Etcd3Machine, example)
@@ -387,7 +387,7 @@ def test_a_last_call_must_begin_anew_after_a_false_start(plant):
 
 def test_members_that_join_again_must_not_wait_for_a_node_that_has_left(monkeypatch):
     def example(state):
-        state.guests_outlast_their_timeouts(3, 8, 0, 14, "pause", leavers=1)
+        state.guests_outlast_their_timeouts(3, 8, 0, 14, "pause")
 
     play(EtcdV2Machine, example)
     monkeypatch.setattr(dynamic_rules.Rules, "all_expected", lambda *_: False)
@@ -415,6 +415,17 @@ def test_a_former_member_of_a_mixed_round_must_remove_its_newer_lease(plant):
 
     with pytest.raises(Violation, match=r"expected node N0 to remove its lease.*/waiter_"):
         play(EtcdMachine, example)
+
+
+@pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine])
+def test_a_round_without_faults_must_last_from_its_first_moment(plant, machine):
+    with closing(machine()) as state:
+        state.run_begins((1, 1), 0, 0, "simulated")
+        plant(DRIVER, "renew", lambda *_: True)
+        state.run.take_turns_while(lambda: not state.cluster.nodes["N0"].member)
+        state.run.perform(Idle(7))
+        with pytest.raises(Violation, match="expected the round to"):
+            state.zero_promises_are_broken()
 
 
 def test_a_failure_must_replace_a_success(monkeypatch):

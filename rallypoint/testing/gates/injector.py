@@ -67,6 +67,7 @@ class Strike:
 
     fault: RequestFault
     """Its target is the kind of the request."""
+    plan: Plan
     symptom: Symptom | None = None
     """What the client has seen of a loss."""
 
@@ -192,15 +193,15 @@ class Injector(ABC):
 
     def _inject(self, request: InterceptedRequest, fault: RequestFault, plan: Plan) -> None:
         if fault.fate in LOSSES:
-            self._lose(request, Strike(fault, plan.choose_symptom(has_connected=self.has_connected(request))))
+            self._lose(request, Strike(fault, plan, plan.choose_symptom(has_connected=self.has_connected(request))))
         elif fault.fate is Fate.HELD:
             self.overtaken[request] = fault.amount
-            self.report_strike(request, Strike(fault))
+            self.report_strike(request, Strike(fault, plan))
         elif fault.fate is Fate.REPLY_DELAYED:
-            self.report_strike(request, Strike(fault))
+            self.report_strike(request, Strike(fault, plan))
             request.delay_reply(fault.amount)
         elif fault.fate is not Fate.PASSES and self.disturb_etcd(request, fault):
-            self.report_strike(request, Strike(fault))
+            self.report_strike(request, Strike(fault, plan))
             if fault.fate in STALLS:
                 request.arrive()
             else:

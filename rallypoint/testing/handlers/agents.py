@@ -159,7 +159,7 @@ class Agents:
                     self._join(node)
         elif idle:
             members = [node for node in nodes if node.is_ours and node.member]
-            cluster.wait_until(lambda: all(node.has_renewed for node in members), cluster.protocol.ttl_s / 3)
+            cluster.wait_until(lambda: all(node.keeps_renewing for node in members), cluster.protocol.ttl_s / 3)
         return on.Settled(cluster.now, nodes, had_time_to_renew=True)
 
     def _join(self, node: HandlerNode, *timeout_s: float) -> None:

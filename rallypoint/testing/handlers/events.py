@@ -50,7 +50,7 @@ class WholeRound(NamedTuple):
     members: Sequence[AnyNode]
     since: float
     is_calm: bool
-    """Whether all of them had got over their earlier faults, and had renewed their leases since."""
+    """Whether all of them had got over their earlier faults, if any, and had renewed their leases since."""
 
 
 class CallError(NamedTuple):

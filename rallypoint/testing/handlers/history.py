@@ -138,7 +138,7 @@ class HandlerHistory:
         # Where the nodes decide who is lost, the write that removes a member after its absence may still be held.
         may_remove = self.protocol.stretches_ttl and any(node.turn.held for node in self.nodes.values())
         is_calm = not any(node.trouble_s(now) or (is_whole and may_remove and self.was_away(node)) for node in members)
-        is_calm &= all(node.has_renewed for node in members if node.is_ours)
+        is_calm &= not any(node.is_recovering for node in members if node.is_ours)
         return WholeRound(members if is_whole else [], now, is_calm)
 
     def must_last(self, whole: WholeRound, despite: on.Began | None = None) -> bool:

@@ -82,7 +82,8 @@ class HandlerNode:
     member: on.Joined | None = None  # It is None again when the node joins anew, leaves or dies.
     has_joined: bool = False
     lease: str = ""
-    has_renewed: bool = False  # whether it has renewed its lease since it joined or was last disturbed
+    has_renewed: bool = False  # whether it has renewed its lease since it joined
+    is_recovering: bool = False  # whether a fault has struck it since it last renewed its lease
     exit_code: int | None = None
     faults: dict[FaultKind, float] = field(default_factory=dict)  # those that last, each with its beginning
     cuts: int = 0  # how often it has lost a connection or a message
@@ -120,7 +121,7 @@ class HandlerNode:
             case on.Wrote() if event.lease:
                 self.lease = event.lease
             case on.Renewed():
-                self.has_renewed = True
+                self.has_renewed, self.is_recovering = True, False
             case on.Exited():
                 self.exit_code, self.running, self.member = event.code, (), None
             case on.Injected() if not (event.fault.kind is FaultKind.KILL and event.fault.at_request):
@@ -128,18 +129,18 @@ class HandlerNode:
             case on.Recovered():
                 ended = (FaultKind.PAUSE,) if event.kind is FaultKind.PAUSE else (*CUTS, *ENDPOINT_FAULTS)
                 self.faults = {kind: since for kind, since in self.faults.items() if kind not in ended}
-                self.has_renewed = False
+                self.is_recovering = True
             case on.Struck() if event.is_stall:
                 self._note_fault(FaultKind.HANG_ENDPOINT, event.time)
                 self.troubled_until = max(self.troubled_until, event.time + HANG_LAG_S)
             case on.Struck() if event.is_lost:
-                self.cuts, self.has_renewed = self.cuts + 1, False
+                self.cuts, self.is_recovering = self.cuts + 1, True
                 self.slack_s = MAX_SLACK_S if event.is_slow else self.slack_s
                 lag_s = HANG_LAG_S if event.is_slow else RETRY_LAG_S
                 self.troubled_until = max(self.troubled_until, event.time + lag_s)
             case on.Delayed() if event.is_overtaken:
                 self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
-                self.has_renewed = False
+                self.is_recovering = True
             case on.Delayed():
                 self.slack_s = max(self.slack_s, min(MAX_SLACK_S, SLACK_PER_REPLY * event.seconds))
 
@@ -148,7 +149,7 @@ class HandlerNode:
             self.faults.setdefault(kind, now)
         self.cuts += kind in (FaultKind.RESET, FaultKind.LOSE_REQUEST, *CUTS, *ENDPOINT_FAULTS)
         self.slack_s = MAX_SLACK_S if kind in (FaultKind.HANG_STORE, *ENDPOINT_FAULTS) else self.slack_s
-        self.has_renewed &= kind not in RESTARTS
+        self.is_recovering |= kind in RESTARTS
 
     def running_in(self, thread: on.Thread) -> on.Began | None:
         return next((call for call in self.running if call.thread is thread), None) if self.running else None
@@ -162,6 +163,10 @@ class HandlerNode:
     def asked(self) -> str:
         """The method that runs in the second thread, if any."""
         return call.method if (call := self.running_in(on.Thread.SECOND)) else ""
+
+    @property
+    def keeps_renewing(self) -> bool:
+        return self.has_renewed and not self.is_recovering
 
     @property
     def is_told_to_join(self) -> bool:

@@ -189,16 +189,18 @@ def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
 @promise("ToldForNothing", "H-STAYS V-STAYS D-STAYS")
 def a_round_ends_only_for_a_cause(history: History, change: on.Changed) -> Demands:
     """Whatever happens to other nodes, a final round ends only for a cause at a member or at the store."""
-    if change.before.status == FINAL and change.store.status != CLOSED and change.store[:2] != change.before[:2]:
-        yield manual.may_end(history, change.before), "the round to stay, as nothing has happened to its members"
+    before, store = change.before, change.store
+    if before.status == FINAL and store.status != CLOSED and (store.status, store.round) != (FINAL, before.round):
+        yield manual.may_end(history, before), "the round to stay, as nothing has happened to its members"
 
 
 @promise("ToldForNothing", "S-TIME D-WAITS")
 def a_wait_for_a_key_lasts_while_its_round_does(history: History, end: on.Ended) -> Demands:
     """While its round is whole, a worker's wait for a key lasts until its timeout."""
     if end.call.method == "await_key" and end.error and end.node in end.call.whole.members:
-        stores = {change.store[:3] for change in history.of(on.Changed, since=end.call.time)}  # without waiters
-        if stores <= {end.call.store[:3]} and history.whole_round().members == end.call.whole.members:
+        stores = [end.call.store, *(change.store for change in history.of(on.Changed, since=end.call.time))]
+        is_unchanged = len({(store.status, store.round, store.live_members) for store in stores}) == 1
+        if is_unchanged and history.whole_round().members == end.call.whole.members:
             yield end.time >= end.call.deadline - RETRY_S / 2, "the wait to last until its timeout"
 
 
@@ -215,7 +217,8 @@ def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> 
         return
     must, is_alone = manual.must_close(history, end.call), history.closers() == [end.call]
     if end.outcome is False:
-        yield (end.was_troubled and not end.is_quick) or not (must or (is_closed and is_alone)), "True"
+        may_have_given_up, has_closed = end.was_troubled and not end.is_quick, is_closed and is_alone
+        yield may_have_given_up or not (must or has_closed), "True, as the node has had to close the run or has done so"
     elif must or end.call.method == "end_job":
         yield is_closed, "the run to be closed"
         has_failure = how in (Ending.FAILED, Ending.SHUTDOWN_ON_FAILURE) and end.node.is_ours and end.call.member
@@ -386,7 +389,7 @@ def the_job_recovers(history: History, settled: on.Settled) -> Demands:
     if float(history.protocol.conf["last_call_timeout"]):  # Without one, MIN nodes can leave the others out forever.
         yield len(members) >= min(len(nodes), history.job.max_nodes), f"{goal} only {len(members)} nodes are members"
     if settled.had_time_to_renew:
-        yield all(node.has_renewed for node in members if node.is_ours), f"{goal} a lease is not renewed"
+        yield all(node.keeps_renewing for node in members if node.is_ours), f"{goal} a lease is not renewed"
 
 
 @promise("EventuallyFinal", "H-REJOIN V-PROGRESS")
@@ -399,7 +402,10 @@ def nodes_that_arrive_together_meet(history: History, meeting: on.MeetingEnded) 
 
 @promise("BoundedCalls", "H-REJOIN H-LAST-CALL V-LAST-CALL D-LAST-CALL D-RESTARTS")
 def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.MeetingEnded) -> Demands:
-    """A round begins when MAX nodes have joined, or ``last_call_timeout`` after MIN have, and not before."""
+    """A round begins just when MAX nodes have joined, or ``last_call_timeout`` after MIN have.
+
+    In the dynamic protocol, members that join again begin as soon as all nodes that they know of are there.
+    """
     protocol, last_call_s = history.protocol, manual.last_call_of(history, meeting.node)
     for join in (node.member for node in meeting.nodes if node.member):
         late_s = join.time - manual.round_is_due_at(history, meeting)

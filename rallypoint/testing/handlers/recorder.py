@@ -273,8 +273,10 @@ class Recorder(Cluster):
     def _on_strike(self, node: HandlerNode, strike: Strike) -> None:
         fate = strike.fault.fate
         is_lost = fate in (*LOSSES, *STALLS)
-        self.counts.update(["faults of requests", *(f"race fault={kind.value}" for kind in strike.kinds)])
-        self.counts["replies dropped"] += fate is Fate.REPLY_LOST
+        if strike.plan is node.gate.reply_plan:
+            self.counts["replies dropped"] += is_lost
+        else:
+            self.counts.update(["faults of requests", *(f"race fault={kind.value}" for kind in strike.kinds)])
         self.history.record(on.Struck(self.now, node, fate is Fate.HELD, is_lost, strike.is_slow, fate in STALLS))
         if is_lost and strike.fault.target is Target.WATCH:
             node.turn.watch(None)
