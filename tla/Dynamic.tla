@@ -214,13 +214,15 @@ ByRank(d) ==
         ELSE [k \in 1 .. Count(d) |-> (CHOOSE p \in d.participants : Position(p) = k)[1]]
 
 \* Remove the nodes in the set gone. The last call ends if fewer than low participants stay. A complete round stays
-\* complete until its last participant is removed, which starts the next round.
+\* complete until its last participant is removed, which starts the next round. A round that has no size gets it now.
+\* Without its highest rank, it would look like a whole round of fewer nodes.
 Without(d, gone, low) ==
     LET stay == {p \in d.participants : p[1] \notin gone}
         after == [d EXCEPT !.participants = stay, !.waiting = @ \ gone, !.spares = @ \ gone, !.beating = @ \ gone,
                            !.last_call = @ /\ Cardinality(stay) >= low]
     IN  IF gone \cap d.beating = {} THEN d
         ELSE IF d.complete /\ stay = {} THEN [after EXCEPT !.round = @ + 1, !.complete = FALSE, !.size = 0]
+        ELSE IF d.complete /\ d.size = 0 /\ stay # d.participants THEN [after EXCEPT !.size = Count(d)]
         ELSE after
 
 \* Add a participant. The Min-th one starts the last call.
@@ -324,8 +326,8 @@ IsBroken(x, d) ==
 \* A node joins only nodes that have the same --nnodes. PyTorch's nodes do not say what theirs is.
 BoundsAgreed(x, d) == d.bounds \in {None, <<MinOf(x.id), MaxOf(x.id)>>} \/ \A id \in d.beating \ {x.id} : IsPlain(id)
 
-\* A node takes its rank only if the round still has all its participants. If PyTorch's handler has completed the round,
-\* its size is unknown, and only a gap in the ranks or too few nodes can show a loss.
+\* A node takes its rank only if the round still has all its participants. PyTorch's handler records no size. If it has
+\* also removed a participant, only a gap in the ranks or too few nodes can show that.
 Roster(x, d) ==
     IF d.size > 0 THEN Count(d) = d.size
     ELSE Count(d) >= MinOf(x.id) /\ \A p \in d.participants : p[2] < Count(d)

@@ -13,7 +13,11 @@ EXTENDS Dynamic
 CONSTANT
     Sharing     \* TORCH_DISABLE_SHARE_RDZV_TCP_STORE is not set: a node keeps the first address that it gets
 
-Sanitized(x, v) == Without(v.document, v.lost, MinOf(x.id))
+\* The handler removes nodes as ours does, but records no size.
+PlainWithout(x, d, gone) ==
+    LET after == Without(d, gone, MinOf(x.id)) IN IF d.size > 0 THEN after ELSE [after EXCEPT !.size = 0]
+
+Sanitized(x, v) == PlainWithout(x, v.document, v.lost)
 
 Begun(id, operation) == [At(id, "sync", NoView) EXCEPT !.then = operation]
 
@@ -37,7 +41,7 @@ Changed(x, d) ==
     CASE x.pc = "add" -> IF Count(d) + 1 = MaxOf(x.id) THEN Completed(Joined(d, x.id), 0) ELSE Joined(d, x.id)
       [] x.pc = "ask" -> Asked(d, x.id)
       [] x.pc = "spare" -> Spared(d, {x.id})
-      [] x.pc \in {"remove", "unask", "unspare"} -> WithoutMe(x, d)
+      [] x.pc \in {"remove", "unask", "unspare"} -> PlainWithout(x, d, {x.id})
       [] x.pc = "complete" -> Completed(d, 0)
       [] x.pc = "close" -> Closed(d, "")
       [] x.pc = "keep" -> d     \* with its heartbeat it writes that others are dead

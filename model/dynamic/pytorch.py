@@ -11,7 +11,7 @@ about to write (see ``CHANGES``), or "sync" while it only reads. After the join,
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias, cast
 
@@ -41,9 +41,15 @@ Decision: TypeAlias = NodeState | Literal["join", ""]
 """What an operation asks for: a change to write, an end state, the operation "join", or nothing but waiting."""
 
 
+def _without(rules: Rules, now: Document, gone: Collection[str]) -> Document:
+    """Remove nodes. PyTorch's handler records no size."""
+    after = docs.remove_nodes(now, gone, rules.min_workers)
+    return after if now.size else after._replace(size=0)
+
+
 def _sanitized(rules: Rules, view: View) -> Document:
     """Return the shared state without the lost nodes. Unlike ours, a node that was paused may remove itself, too."""
-    return docs.remove_nodes(view.document, view.lost, rules.min_workers)
+    return _without(rules, view.document, view.lost)
 
 
 # --- operations ---------------------------------------------------------------------------------------------------
@@ -89,7 +95,7 @@ def _add(rules: Rules, now: Document, me: str) -> Document:
 
 
 def _gone(rules: Rules, now: Document, me: str) -> Document:
-    return docs.remove_nodes(now, (me,), rules.min_workers)
+    return _without(rules, now, (me,))
 
 
 CHANGES: dict[NodeState, Callable[[Rules, Document, str], Document]] = {

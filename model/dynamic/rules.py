@@ -42,7 +42,7 @@ class Rules:
         ranks = sorted(rank for _, rank in now.participants)
         if now.size:
             return len(ranks) == now.size
-        # A node of PyTorch has completed the round, and recorded no size. Only a gap or too few ranks reveal a loss.
+        # PyTorch's nodes record no size. If one has also removed a participant, only a gap or too few ranks show that.
         return ranks == list(range(max(len(ranks), self.min_workers)))
 
     # TLA+: Confirmed

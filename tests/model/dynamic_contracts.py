@@ -78,6 +78,12 @@ def a_round_ends_with_its_last_participant(size: int, gone: int, number: int) ->
     assert docs.remove_nodes(before, NAMES[:gone], 1) == (rest if gone < size else Document(number + 1))
 
 
+def a_round_of_pytorch_gets_its_size_when_it_loses_a_node(size: int, gone: int) -> None:
+    ranked = tuple((name, rank) for rank, name in enumerate(NAMES[:size]))
+    before = Document(0, True, participants=ranked, waiting=("w",), beating=(*NAMES[:size], "w"))
+    assert docs.remove_nodes(before, ("w", *NAMES[size - gone : size]), 1).size == (size if 0 < gone < size else 0)
+
+
 def closing_keeps_the_nodes(places: Places, has_failed: bool) -> None:
     outcome = "failed" if has_failed else ""
     assert docs.close_run(document_of(places), outcome) == document_of(places, closed=True, outcome=outcome)
@@ -141,6 +147,7 @@ CONTRACTS = (
     Contract(ranks_follow_the_names, {"places": _places, "size": _three}),
     Contract(members_are_listed_by_rank, {"first": _three}),
     Contract(a_round_ends_with_its_last_participant, {"size": _few, "gone": _few, "number": _three}),
+    Contract(a_round_of_pytorch_gets_its_size_when_it_loses_a_node, {"size": _few, "gone": _two}),
     Contract(closing_keeps_the_nodes, {"places": _places, "has_failed": st.booleans()}),
     Contract(pytorch_nodes_are_known_by_their_suffix, {"node": _three}),
     Contract(a_swap_compares, {"seen": _three, "keeps_lost": st.booleans()}),
@@ -170,6 +177,13 @@ PLANTS = (
         "reuses the round's number",
         after(lambda it: it._replace(round=0)),
         "a_round_ends_with_its_last_participant",
+    ),
+    Plant(
+        docs,
+        "remove_nodes",
+        "records no size",
+        after(lambda it: it._replace(size=0)),
+        "a_round_of_pytorch_gets_its_size_when_it_loses_a_node",
     ),
     Plant(docs, "complete_round", "leaves no size", after(lambda it: it._replace(size=0)), _RANKS),
     Plant(docs, "participant_names", "names all that live", instead(lambda it: it.beating), _RANKS),

@@ -116,7 +116,10 @@ def last_call_of(history: HandlerHistory, node: HandlerNode) -> float:
 
 
 def round_is_due_at(history: HandlerHistory, meeting: on.MeetingEnded) -> float:
-    """Return when the round of a meeting must begin. It has at least MIN nodes."""
+    """Return when the round of a meeting must begin. It has at least MIN nodes.
+
+    In the dynamic protocol, members that join again end the last call as soon as all nodes are there.
+    """
     job, arrivals = history.job, sorted(max(node.join.time, meeting.since) for node in meeting.nodes)
     is_early = meeting.had_members and history.protocol.ends_last_call_early
     last_call_ends_at = arrivals[job.min_nodes - 1] + last_call_of(history, meeting.node)

@@ -114,7 +114,7 @@ class HandlerHistory:
     def members_of(self, number: int | None) -> list[HandlerNode]:
         return [node for node in self.nodes.values() if node.member and node.member.round == number]
 
-    def sizes_of(self, number: int) -> list[int]:
+    def sizes_of(self, number: int | None) -> list[int]:
         """Return the sizes with which the store has had this round as a final one."""
         finals = (change.store for change in self._events[on.Changed] if change.store.status == FINAL)
         return [state.size for state in (*self._events[on.Wrote], *finals) if state.round == number and state.size]

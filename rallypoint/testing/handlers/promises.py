@@ -33,8 +33,15 @@ from rallypoint.testing.schedule import Ending, Method
 @promise("WorldBounds", "H-WORLD V-RANKS D-ROUND", corrupts=True)
 def the_world_size_is_the_size_of_the_round(history: History, join: on.Joined) -> Demands:
     """A world size is the number of the round's nodes in the store."""
-    if sizes := history.sizes_of(join.round):  # A round that PyTorch's node completes may shrink before ours reads it.
-        yield join.world_size in (sizes if join.node.is_ours else sizes[:1]), f"the world size {sizes[0]}"
+    if sizes := history.sizes_of(join.round):
+        yield join.world_size == sizes[0], f"the world size {sizes[0]}"
+
+
+@promise("WorldAgree", "D-ROUND", corrupts=True)
+def a_final_round_keeps_its_size(history: History, write: on.Wrote) -> Demands:
+    """No write makes a round that has lost a member look like a whole one of fewer nodes."""
+    if write.size and history.job.kind is NodeKind.HANDLER:
+        yield write.size == (size := history.sizes_of(write.round)[0]), f"the round to keep its size of {size}"
 
 
 @promise("WorldBounds", "H-BOUNDS V-BOUNDS D-ROUND")
@@ -402,10 +409,7 @@ def nodes_that_arrive_together_meet(history: History, meeting: on.MeetingEnded) 
 
 @promise("BoundedCalls", "H-REJOIN H-LAST-CALL V-LAST-CALL D-LAST-CALL D-RESTARTS")
 def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.MeetingEnded) -> Demands:
-    """A round begins just when MAX nodes have joined, or ``last_call_timeout`` after MIN have.
-
-    In the dynamic protocol, members that join again begin as soon as all nodes that they know of are there.
-    """
+    """A round begins just when MAX nodes have joined, or when the last call that began with MIN nodes is over."""
     protocol, last_call_s = history.protocol, manual.last_call_of(history, meeting.node)
     for join in (node.member for node in meeting.nodes if node.member):
         late_s = join.time - manual.round_is_due_at(history, meeting)
