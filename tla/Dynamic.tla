@@ -215,14 +215,15 @@ ByRank(d) ==
 
 \* Remove the nodes in the set gone. The last call ends if fewer than low participants stay. A complete round stays
 \* complete until its last participant is removed, which starts the next round. A round that has no size gets it now.
-\* Without its highest rank, it would look like a whole round of fewer nodes.
+\* Without its highest rank, it would look like a whole round of fewer nodes. Only PyTorch's nodes complete a round
+\* without a size, and saying so keeps this case out of the proof.
 Without(d, gone, low) ==
     LET stay == {p \in d.participants : p[1] \notin gone}
         after == [d EXCEPT !.participants = stay, !.waiting = @ \ gone, !.spares = @ \ gone, !.beating = @ \ gone,
                            !.last_call = @ /\ Cardinality(stay) >= low]
     IN  IF gone \cap d.beating = {} THEN d
         ELSE IF d.complete /\ stay = {} THEN [after EXCEPT !.round = @ + 1, !.complete = FALSE, !.size = 0]
-        ELSE IF d.complete /\ d.size = 0 /\ stay # d.participants THEN [after EXCEPT !.size = Count(d)]
+        ELSE IF Theirs # {} /\ d.complete /\ d.size = 0 /\ stay # d.participants THEN [after EXCEPT !.size = Count(d)]
         ELSE after
 
 \* Add a participant. The Min-th one starts the last call.
