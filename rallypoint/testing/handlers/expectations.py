@@ -9,7 +9,7 @@ from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory
-from rallypoint.testing.handlers.margins import LATE_EXPIRY_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import JUST_BEFORE_S, LATE_EXPIRY_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.linearizability import Operation, find_unexplained
 from rallypoint.testing.schedule import Ending, Method
@@ -109,6 +109,12 @@ def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNod
     rounds = (it.document for it in history.of(on.Wrote) if node.lease in it.document.get("keep_alives", ()))
     is_mixed = any(len(it.get("owners", ())) < len(it["participants"]) for it in rounds)
     return is_mixed and node.join is not None and not history.of(on.Joined, node, node.join.time)
+
+
+def has_left_a_ttl_ago(history: HandlerHistory, node: HandlerNode) -> bool:
+    """Return whether a living node is idle, and no call of it has ended a join or a membership within a TTL."""
+    ends = history.of(on.Ended, node, history.now - history.protocol.ttl_s - LATE_EXPIRY_S + JUST_BEFORE_S)
+    return node.is_alive and not (node.member or node.call or any(end.is_departure for end in ends))
 
 
 def last_call_of(history: HandlerHistory, node: HandlerNode) -> float:

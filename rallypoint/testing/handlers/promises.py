@@ -431,7 +431,7 @@ def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> De
 @promise("LeavingLeaves", "H-CLEAN V-PROGRESS")
 def a_node_that_has_left_renews_nothing(history: History, read: on.LeaseRead) -> Demands:
     """The lease of a node that has left ends with its TTL at the latest."""
-    if read.node.is_ours and read.node.is_alive and not (read.node.member or read.node.call):
+    if read.node.is_ours and manual.has_left_a_ttl_ago(history, read.node):
         yield not read.has_lease, f"the lease of a node that has left to end, but {read.node} with {read.node.lease}"
 
 
