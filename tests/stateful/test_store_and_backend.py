@@ -1,7 +1,7 @@
 """The state machines of the store and the backend can fail. To repeat a failure, paste its story into a test here."""
 
 import pytest
-from call_machines import BackendMachine, V2StoreMachine
+from call_machines import BackendMachine, V2StoreMachine, V3StoreMachine
 from call_promises import PROMISES, BrokenPromiseError
 from call_stories import run_examples
 from call_testbeds import SimulatedTestbed
@@ -160,3 +160,30 @@ def test_a_wait_gets_its_time_when_another_call_has_turned_its_client_to_a_stall
     state.member_stalls(member=1, how="lags", seconds=400)
     state.write_many(client="A", keys=["../\uffff", "b"], value=b"1", faults=["write: reply lost"])
     state.teardown()
+
+
+@pytest.mark.parametrize("machine", [V2StoreMachine, V3StoreMachine])
+@pytest.mark.parametrize(("one_endpoint", "lost_replies"), [(True, 1), (False, 2)])
+def test_a_wait_gets_its_time_when_lost_replies_turn_its_client_back_to_a_stalled_member(
+    machine, one_endpoint, lost_replies
+):
+    state = machine()
+    state.etcd_starts(3, False, has_leftovers=False, losses="silence", timeout=60, seed=0, one_endpoint=one_endpoint)
+    state.get(client="C", key="b", faults=[])
+    faults = ["next: member hangs for 40 seconds", *["write: reply lost"] * lost_replies]
+    state.write_many(client="C", keys=["a", "b"], value=b"1", faults=faults)
+    state.teardown()
+    assert [len(call.reached_stall_at) for call in state.calls if call.method == "get"] == [2]
+
+
+def test_a_client_that_is_slow_to_leave_a_stalled_member_is_found(monkeypatch):
+    def next_endpoint(self, failed, seconds, is_outage):
+        return self._configured[(self.turn + 1) // 3 % 3]
+
+    monkeypatch.setattr(module("rallypoint.impl.transport.etcd_endpoints").Endpoints, "_next_endpoint", next_endpoint)
+    state = V2StoreMachine()
+    state.etcd_starts(members=3, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    state.member_stalls(member=0, how="hangs", seconds=40)
+    state.set(client="A", key="a", value=b"1", faults=[])
+    with pytest.raises(BrokenPromiseError, match="calls_end_promptly"):
+        state.teardown()

@@ -35,7 +35,8 @@ class RecordedCall:
     """The requests whose replies it may have missed."""
     late: list = field(default_factory=list)
     """The writes among them that may arrive after it has given them up."""
-    has_reached_stall: bool = False
+    reached_stall_at: list[float] = field(default_factory=list)
+    """When its requests have reached a stalled member."""
     foreign_events: range = range(0)
     """The numbers of the writes that other users of etcd have made during the call."""
 
@@ -102,9 +103,8 @@ class CallHistory:
         if held_s := now - since:
             recovery_s = RECOVERY_S if held_s > UNNOTICED_DELAY_S else held_s
             self.disturbances.append(Disturbance(call.client, since, now, recovery_s))
-        if is_member_stalled and not call.has_reached_stall:  # Another call may have turned the client to it only now.
-            call.has_reached_stall = True
-            self.disturbances.append(Disturbance(call.client, now, now, ATTEMPT_S))
+        if is_member_stalled and request.exchange.path != "/health":  # That is asked while another request waits.
+            call.reached_stall_at.append(now)
         if is_member_stalled or held_s > ATTEMPT_S - UNNOTICED_DELAY_S:
             call.note_doubt(request)
 
@@ -119,9 +119,16 @@ class CallHistory:
                 call.note_doubt(list(call.requests)[-1])
 
     def find_recovery(self, call):
-        """Return the time from which no fault excuses a delay of this call."""
-        met = [it for it in self.disturbances if it.start <= call.end and call.start <= it.end]
-        ends = (max(call.start, it.start) + it.recovery_s for it in met if it.client in (None, call.client))
+        """Return the time from which no fault excuses a delay of this call.
+
+        The call may begin at a stalled member, and each failure of any call may turn the client to that member again.
+        The next request that the member keeps is then a fault, too. A further one is not: the client must move on.
+        """
+        faults = [it for it in self.disturbances if it.client in (None, call.client)]
+        met = [it for it in faults if it.start <= call.end and call.start <= it.end]
+        ends = [max(call.start, it.start) + it.recovery_s for it in met]
+        for turned_at in call.start, *(it.start for it in met if it.recovery_s >= RECOVERY_S):
+            ends += [time + ATTEMPT_S for time in call.reached_stall_at if time >= turned_at][:1]
         return max(ends, default=call.start)
 
     def __str__(self):
