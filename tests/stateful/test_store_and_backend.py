@@ -39,6 +39,28 @@ def test_a_backend_without_marks_is_found(monkeypatch):
         create_equal_states()
 
 
+def test_a_lost_creation_without_a_mark_is_not_confused_with_an_equal_state_of_an_earlier_run(monkeypatch):
+    register = module("rallypoint.model.register.operation")
+    monkeypatch.setattr(register, "HARDENED", register.Rules(marks=False))  # As on rallypoint-etcd-v2.
+    state = BackendMachine()
+    state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    state.set_state(client="A", state=b"x", faults=[])
+    state.state_vanishes()
+    state.set_state(client="B", state=b"x", faults=["write: passes", "write: lost"])  # It first removes an old key.
+    state.teardown()
+
+
+def test_an_old_etcd_has_forgotten_its_first_event(monkeypatch):
+    backends = module("rallypoint.impl.etcd_rendezvous_backend")
+    key_history = backends.key_history
+    monkeypatch.setattr(backends, "key_history", lambda http, key, _, deadline: key_history(http, key, 0, deadline))
+    state = BackendMachine()
+    state.etcd_starts(members=1, is_old=True, has_leftovers=False, losses="reset", timeout=60, seed=0)
+    state.set_state(client="A", state=b"x", faults=["write: lost"])
+    with pytest.raises(BrokenPromiseError, match="calls_survive_their_faults"):
+        state.teardown()
+
+
 def test_a_write_that_was_never_sent_to_an_advertised_member_is_not_in_doubt():
     state = BackendMachine()
     state.etcd_starts(3, is_old=False, has_leftovers=False, losses="reset", timeout=60, seed=0, one_endpoint=True)

@@ -107,8 +107,8 @@ class CallMachine(RuleBasedStateMachine):
                 self._connect_to_one_member(client)
         if has_leftovers:
             self.leave_leftovers()
-        if is_old:
-            self.testbed.add_foreign_events(HISTORY_EVENTS)
+        if is_old:  # With one event less, an etcd without leftovers would still have its whole history.
+            self.testbed.add_foreign_events(HISTORY_EVENTS + 1)
         self._observe_changes()
 
     @rule(events=st.sampled_from([HISTORY_EVENTS, HISTORY_EVENTS // 2]))
