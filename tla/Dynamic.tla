@@ -295,6 +295,9 @@ CanAnswer(s, r, v) ==
       [] r.what \in Writes -> TRUE
       [] OTHER -> r.seen \in {NoView, v} => IsFound(s, r)
 
+\* Is r a swap that would remove another node which is no longer lost in the view v of this node?
+IsOutdated(r, id, v) == r.what = "swap" /\ ~(r.seen.beating \subseteq {id} \cup r.document.beating \cup v.lost)
+
 \* The store after the request.
 Apply(s, r) ==
     CASE r.what = "swap" /\ r.seen = s.document ->
@@ -640,13 +643,15 @@ Arrive(i, s, x) ==
     ELSE Move(i, WithRound(s, [OfRound(s, x.version) EXCEPT !.here = @ \cup {x.rank}]), [x EXCEPT !.pc = "exchange"])
 
 \* Node i sends its next request r, the store becomes s, and the node handles the reply. Here "\E x \in {e}" means "LET
-\* x == e", but makes TLC compute e only once.
+\* x == e", but makes TLC compute e only once. If a lost node has come back, node i decides anew and does not write,
+\* unless it has written before it could hear of that.
 Perform(i) ==
     /\ Reaches(i)
     /\ Free
     /\ \E x \in {Addressed(w[i])} : \E r \in {Want(x)}, v \in Views(store, x) :
           /\ CanAnswer(store, r, v)
-          /\ \E s \in {Apply(store, r)} : \E after \in {Step(x, Reply(s, r, v))} : Arrive(i, s, after)
+          /\ \E s \in {Apply(store, r), IF i \notin Theirs /\ IsOutdated(r, x.id, v) THEN store ELSE Apply(store, r)} :
+                \E after \in {Step(x, Reply(s, r, v))} : Arrive(i, s, after)
 
 \* Node i runs our handler, and has this pc.
 IsAt(i, pc) == w[i].pc = pc /\ i \notin Theirs

@@ -21,6 +21,9 @@ Answered(e) == e.kind \in {"meet", "tend", "look", "told"}
 Swaps(r) == r.what = "swap" /\ r.seen = store.document
 Changes(r) == IF Swaps(r) THEN changes + 1 ELSE changes
 
+\* The request as the store has seen it. An outdated swap that has left the document as it was is only a read.
+Sent(e) == IF IsOutdated(e.ask, e.id, e.view) /\ e.view.document = e.ask.seen THEN Await(NoView) ELSE e.ask
+
 \* A member that has asked how many wait.
 Noticed(e) ==
     LET x == IF e.let_go THEN LetGo(Me(e)) ELSE Me(e)
@@ -46,9 +49,9 @@ WrongValue(e) ==
                LET due == Reply(store, e.ask, e.view) IN due.found /\ due.address = e.address, "value")
 
 WrongAnswer(e) ==
-    Unless(e.life = life /\ e.changes = Changes(e.ask), "index") \cup
+    Unless(e.life = life /\ e.changes = Changes(Sent(e)), "index") \cup
     IF e.ask.what \in {"confirm", "publish"} THEN {}
-    ELSE Unless(e.view = Reply(Apply(store, e.ask), e.ask, e.view).view /\ e.id \notin e.view.lost, "view")
+    ELSE Unless(e.view = Reply(Apply(store, Sent(e)), e.ask, e.view).view /\ e.id \notin e.view.lost, "view")
          \cup Unless(e.found \/ CanAnswer(Empty, e.ask, e.view), "end of the wait") \cup WrongValue(e)
 
 \* A batch consists of the nodes that it has moved to another round or to another list.
@@ -101,7 +104,7 @@ Explain(e) ==
     /\ Right(w, Wrong(e) \cup IF Answered(e) THEN WrongAnswer(e) ELSE {})
     /\ \E x \in Afterwards(e) :
           /\ Right(w, Unless(e.after \in {"", x.pc}, "state after it"))
-          /\ Move(e.slot, IF Answered(e) THEN Apply(store, e.ask) ELSE store, x)
+          /\ Move(e.slot, IF Answered(e) THEN Apply(store, Sent(e)) ELSE store, x)
     /\ changes' = IF Answered(e) THEN e.changes ELSE changes
     /\ late' = IF e.kind = "lost" THEN late \cup {e.ask} ELSE late
     /\ said' = IF e.ask.what \in {"confirm", "publish"} THEN said \cup {e.ask} ELSE said

@@ -38,7 +38,10 @@ class Await:
 
 @dataclass(frozen=True, slots=True)
 class Swap:
-    """Compare-and-set: write ``document`` if the shared state is still ``seen``. Then return the view."""
+    """Compare-and-set: write ``document`` if the shared state is still ``seen``. Then return the view.
+
+    A node does not write once the swap ``is_outdated``, and only returns its view.
+    """
 
     seen: Document
     document: Document
@@ -165,6 +168,13 @@ def views(store: Store, node: str, known: View | None) -> Iterator[View]:
         for lost in combinations(silent, count):
             if already_lost.issubset(lost):
                 yield View(store.document, lost)
+
+
+def is_outdated(request: Request, node: str, view: View) -> bool:
+    """Return whether this is a swap that would remove another node which is no longer lost in this node's view."""
+    if not isinstance(request, Swap):
+        return False
+    return not set(request.seen.beating) <= {node, *request.document.beating, *view.lost}
 
 
 def enabled(store: Store, request: Request, view: View) -> bool:

@@ -220,6 +220,11 @@ def _joining_moves(handler: Any, rules: Any, store: Store, worker: Worker) -> It
             after, reply = stores.apply(store, request, view)
             after, answered = agent.arrived(after, handler.step(rules, worker, reply))
             yield Move(handler.action(worker), after, answered, request=request, reply=reply)
+            if handler is machine and after != store and stores.is_outdated(request, worker.id, view):
+                # The node has heard the lost one again. In the move above, it has written before it could.
+                yield Move(
+                    machine.action(worker), store, machine.step(rules, worker, view), request=request, reply=view
+                )
     if isinstance(request, stores.WRITES):
         after, _ = stores.apply(store, request, View(store.document))
         yield Move("LoseReply", after, worker, cost="lost_replies", request=request)

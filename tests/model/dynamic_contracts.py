@@ -104,6 +104,14 @@ def a_swap_compares(seen: int, keeps_lost: bool) -> None:
     assert stores.apply(store, request, view) == (written if seen == 1 else (store, view))
 
 
+def a_swap_is_outdated_if_it_removes_a_node_that_is_back(keeps_other: bool, is_lost: bool, keeps_author: bool) -> None:
+    seen = Document(beating=("a", "b"))
+    request = Swap(seen, Document(beating=("a",) * keeps_author + ("b",) * keeps_other))
+    view = View(seen, ("b",) * is_lost)
+    assert stores.is_outdated(request, "a", view) == (not keeps_other and not is_lost)
+    assert not stores.is_outdated(Await(view), "a", view)
+
+
 def confirmations_count_in_their_round(confirmed: list[tuple[int, int]], wanted: list[int]) -> None:
     """A gather ends when each wanted rank has confirmed this round. Order and repetitions do not matter."""
     store, view = Store(), View(Document())
@@ -204,6 +212,13 @@ PLANTS = (
         "swaps blindly",
         lambda right: lambda store, swap, view: right(store, Swap(store.document, swap.document), view),
         "a_swap_compares",
+    ),
+    Plant(
+        stores,
+        "is_outdated",
+        "counts the author's own withdrawal",
+        lambda right: lambda request, node, view: right(request, "", view),
+        "a_swap_is_outdated_if_it_removes_a_node_that_is_back",
     ),
     Plant(
         stores,

@@ -111,12 +111,6 @@ def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNod
     return is_mixed and node.join is not None and not history.of(on.Joined, node, node.join.time)
 
 
-def closing_lag_of(history: HandlerHistory, end: on.Ended) -> float:
-    """A handler that answers from its last reply also lags by the time for which a fault has delayed that reply."""
-    lag_s = history.protocol.closing_lag_s
-    return lag_s and lag_s + end.node.trouble_s(end.call.time)
-
-
 def has_left_a_ttl_ago(history: HandlerHistory, node: HandlerNode) -> bool:
     """Return whether a living node is idle, and no call of it has ended a join or a membership within a TTL."""
     ends = history.of(on.Ended, node, history.now - history.protocol.ttl_s - LATE_EXPIRY_S + JUST_BEFORE_S)

@@ -281,7 +281,7 @@ def no_call_hides_that_the_run_is_closed(history: History, end: on.Ended) -> Dem
     if end.call.method == Method.IS_CLOSED and end.outcome is True:
         yield history.closed_rounds, "False"
     elif end.call.method == Method.IS_CLOSED and end.node.is_ours and end.is_quick and not end.node.is_cut_off:
-        yield end.call.time < history.closed_at + manual.closing_lag_of(history, end), "True"
+        yield end.call.time < history.closed_at + history.protocol.closing_lag_s, "True"
     elif end.error == "RendezvousClosedError" and end.node.is_ours and not history.has_left_for_good(end.node):
         has_succeeded = end.store.status == CLOSED and {it.ending for it in history.closers()} == {Ending.SUCCEEDED}
         yield not has_succeeded, "JobSucceededError after the job's success"

@@ -130,8 +130,10 @@ class _InferredState(InferredStore):
 
     def answer(self, store: Store, record: Record) -> tuple[Store, Any]:
         """Apply the request, with any node lost that the reply reports as lost. Only a write advances the index."""
-        request = Await() if isinstance(record.request, Poll) else record.request
-        lost = getattr(view_of(record.reply), "lost", ())
+        request, found = record.request, view_of(record.reply)
+        is_dropped = found and stores.is_outdated(request, record.by, found) and found.document == request.seen
+        request = Await() if isinstance(request, Poll) or is_dropped else request
+        lost = getattr(found, "lost", ())
         view = View(
             store.document, tuple(node for node in store.document.beating if node in lost and node != record.by)
         )
