@@ -262,13 +262,20 @@ class Recorder(Cluster):
                         node.turn.forget()
                     node.turn.watch(event)
                 case InterceptedRequest() if node.call == Method.JOIN and not (node.turn.runs_freely or node.asked):
-                    if not node.is_ours:  # The heartbeat of PyTorch's handler can change the state, too.
-                        node.turn.release()
-                    node.turn.hold(event, self.now)
+                    self._hold_for_turn(node, event)
                 case _:
                     node.turn.watch(None)
                     if event:
                         node.gate.perform(event)
+
+    def _hold_for_turn(self, node: HandlerNode, request: InterceptedRequest) -> None:
+        """PyTorch's handler fails at its backend's ``read_timeout``, so a request that it repeats is not held again."""
+        is_repeated = not node.is_ours and node.turn.held is not None and node.turn.held.is_abandoned
+        if not node.is_ours:  # Its heartbeat can change the state, too.
+            node.turn.release()
+        node.turn.hold(request, self.now)
+        if is_repeated:
+            node.turn.release()
 
     def _on_strike(self, node: HandlerNode, strike: Strike) -> None:
         fate = strike.fault.fate
