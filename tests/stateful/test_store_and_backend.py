@@ -50,6 +50,21 @@ def test_a_lost_creation_without_a_mark_is_not_confused_with_an_equal_state_of_a
     state.teardown()
 
 
+def test_a_client_that_takes_a_closed_connection_for_an_unsent_request_is_found(monkeypatch):
+    def add():
+        state = V2StoreMachine()
+        state.etcd_starts(members=1, is_old=False, has_leftovers=False, losses="closed", timeout=60, seed=0)
+        state.add(client="A", key="a", amount=1, faults=["write: reply lost"])
+        state.teardown()
+
+    add()
+    connections = module("rallypoint.impl.transport.connections")
+    either = connections.NotConnectedError | connections.ClosedWithoutReplyError
+    monkeypatch.setattr(module("rallypoint.impl.transport.etcd_endpoints"), "NotConnectedError", either)
+    with pytest.raises(BrokenPromiseError, match="calls_are_linearizable"):
+        add()
+
+
 def test_an_old_etcd_has_forgotten_its_first_event(monkeypatch):
     backends = module("rallypoint.impl.etcd_rendezvous_backend")
     key_history = backends.key_history

@@ -43,6 +43,8 @@ FAULTS = {str(fault): fault for fault in WEIGHTS}
 TURNS = [[]] * 5 + [[f"next: held for {steps}"] for steps in ("1 step", "1 step", "2 steps", "4 steps")]
 TURNS.append(["next: held for 1 step", "next: history forgotten"])
 """What follows a fault. Half of them give other calls a turn before the caller can react."""
+SKIPS = [["next: passes"] * count for count in (0, 0, 0, 0, 0, 1, 1, 2, 3)] + [["write: passes"] * n for n in (1, 2)]
+"""What comes before the first fault. A call without faults has up to three writes for one key."""
 
 
 def _draw_faults(first_targets, later_targets, seed):
@@ -51,7 +53,7 @@ def _draw_faults(first_targets, later_targets, seed):
     for index in range(random.choice([0, 0, 0, 1, 1, 1, 2, 3, 4])):
         faults = [fault for fault in WEIGHTS if fault.target in (later_targets if index else first_targets)]
         texts += [*map(str, random.choices(faults, [WEIGHTS[fault] for fault in faults])), *random.choice(TURNS)]
-    return ["next: passes"] * random.choice([0, 0, 0, 0, 0, 1, 1, 2, 3]) + texts if texts else []
+    return random.choice(SKIPS) + texts if texts else []
 
 
 SEEDS = st.binary(min_size=4, max_size=4)  # Hypothesis needs longer to draw each fault than the simulator to inject it.

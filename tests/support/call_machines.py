@@ -180,6 +180,12 @@ class BackendMachine(BackendClients):
     def state_vanishes(self):
         self.call("operator", "delete_state")
 
+    @rule(client=ANY_CLIENT, state=STATES, faults=ANY_FAULTS)
+    def state_is_created_anew(self, client, state, faults):
+        """A creation has the most requests of all calls. Without this rule, few examples would have a second one."""
+        self.state_vanishes()
+        self.set_state(client, state, faults)
+
     @rule(beyond_ttl=st.sampled_from([False, True]))
     def hours_pass(self, beyond_ttl):
         with self.step("hours pass"):

@@ -73,6 +73,8 @@ class Symptom(Enum):
     """What a client sees in place of a reply."""
 
     RESET = "reset"
+    CLOSED = "closed"
+    """The connection ends in order."""
     SILENCE = "silence"
     ERROR = "error"
     NO_LEADER = "no leader"
@@ -88,7 +90,7 @@ class Symptom(Enum):
 
     @property
     def is_reply(self) -> bool:
-        return self not in (Symptom.RESET, Symptom.SILENCE)
+        return self not in (Symptom.RESET, Symptom.CLOSED, Symptom.SILENCE)
 
     def reply_to(self, exchange: Exchange) -> tuple[str, str]:
         """Return the status and the body that etcd or a proxy sends in place of the result."""

@@ -57,7 +57,7 @@ class InterceptedRequest(HeldRequest, ABC):
         self.has_failed = symptom is not Symptom.SILENCE
         if symptom.is_reply:
             self.answer(*symptom.reply_to(self.exchange))
-        elif symptom is Symptom.RESET:
+        elif self.has_failed:
             self.refuse()
 
 

@@ -20,7 +20,7 @@ from rallypoint.testing.gates.injector import Injector, InterceptedRequest
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, ProxyFault, parse_exchange
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import CLUSTER_ID, OldKeys, SimulatedEtcd, is_local_read
-from rallypoint.testing.simulation.network import Network, NetworkProcess, Socket
+from rallypoint.testing.simulation.network import Control, Network, NetworkProcess, Socket
 
 PORTS = (2379, 2479, 2579)
 RESTART_S = 0.6
@@ -225,14 +225,19 @@ class _SimulatedRequest(InterceptedRequest):
     def arrive(self) -> None:
         self._gate.receive(self)
 
+    def fail(self, symptom: Symptom) -> None:
+        if symptom in (Symptom.SILENCE, Symptom.CLOSED):
+            self._gate.silent_connections.add(self.connection)
+        if symptom is Symptom.CLOSED:
+            self._is_decided = True
+            self.connection.transmit(Control.FIN)
+        super().fail(symptom)
+
     def lose_reply(self, symptom: Symptom, on_loss: Callable[[], None]) -> None:
         def lose() -> None:
             on_loss()
-            if symptom is Symptom.SILENCE:
-                self._gate.silent_connections.add(self.connection)
-            else:
-                self._is_decided = False
-                self.fail(symptom)
+            self._is_decided = False
+            self.fail(symptom)
 
         self._gate.reply_losses[self.connection] = lose
         if self.kind is Target.WATCH:
