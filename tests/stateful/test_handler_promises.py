@@ -14,7 +14,7 @@ from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, 
 from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PROMISES, PromiseChecker
-from rallypoint.testing.handlers.etcd import Etcd
+from rallypoint.testing.handlers.etcd import EtcdProtocol
 from rallypoint.testing.handlers.events import CallError
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.history import HandlerHistory
@@ -40,7 +40,7 @@ class Story:
     def __init__(self, kind=OURS, tolerated=()):
         self.now, self.state, self.leases = 0.0, None, ("/a", "/b")
         job = JobSpec("rallypoint-etcd", 1, 3, kind=kind)
-        self.protocol = Etcd(SimpleNamespace(prefix="/p", get=self._get), "x", job, lambda: self.now)
+        self.protocol = EtcdProtocol(SimpleNamespace(prefix="/p", get=self._get), "x", job, lambda: self.now)
         self.history = HandlerHistory(self.protocol)
         self.checker = PromiseChecker(self.history, (), tolerated)
 
@@ -69,7 +69,7 @@ class Story:
 
     def find(self, state, leases=("/a", "/b")):
         self.state, self.leases = state, leases
-        self.record(on.Changed, self.history.store, self.protocol.read_snapshot())
+        self.record(on.Changed, self.history.store, self.protocol.read_run())
 
     def write(self, node, before, after, *, is_reply_lost=False, key=STATE_KEY):
         form = {"value": json.dumps(after), **({"prevValue": json.dumps(before)} if before else {})}
@@ -80,7 +80,7 @@ class Story:
 
     def begin(self, node, method="next_rendezvous", *arguments, deadline=math.inf):
         moment = node.member, self.history.store, self.history.whole_round()
-        return self.record(on.Began, node, method, arguments, on.Thread.MAIN, deadline, *moment)
+        return self.record(on.Began, node, method, arguments, on.CallingThread.MAIN, deadline, *moment)
 
     def end(self, call, outcome=None):
         return self.record(on.Ended, call.node, call, outcome, self.history.store, False)

@@ -8,7 +8,7 @@ from handler_jobs import ETCD, schedule
 
 from rallypoint.model.etcd import store as etcd
 from rallypoint.testing.cluster import JobSpec, NodeKind
-from rallypoint.testing.handlers.etcd import Etcd, ends_long_poll
+from rallypoint.testing.handlers.etcd import EtcdProtocol, ends_long_poll
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.proxies.proxy import Exchange
@@ -60,7 +60,7 @@ def new_node(kind=OURS):
 
 
 def protocol():
-    return Etcd(SimpleNamespace(prefix="/p"), "x", JOB)
+    return EtcdProtocol(SimpleNamespace(prefix="/p"), "x", JOB)
 
 
 def request(key, method="PUT", **form):

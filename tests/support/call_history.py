@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Plan, Symptom, Target
+from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Plan, RequestKind, Symptom
 from rallypoint.testing.handlers.margins import ATTEMPT_S
 from rallypoint.testing.linearizability import Operation
 
@@ -47,7 +47,7 @@ class RecordedCall:
     def note_doubt(self, request):
         """Note a request that the call may give up, and that etcd may perform afterwards."""
         self.unanswered.append(request)
-        self.late += [request] * (request.kind is Target.WRITE)
+        self.late += [request] * (request.kind is RequestKind.WRITE)
 
     def as_operation(self, apply, **fields):
         """Return an operation that takes effect during this call. If the call has raised, it may be later, or never."""

@@ -16,7 +16,16 @@ from call_testbeds import RealTestbed, SimulatedTestbed
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, Fate, Plan, RequestFault, Stall, Symptom, Target
+from rallypoint.testing.gates.faults import (
+    HISTORY_EVENTS,
+    STALLS,
+    Fate,
+    Plan,
+    RequestFault,
+    RequestKind,
+    Stall,
+    Symptom,
+)
 from rallypoint.testing.handlers.margins import ATTEMPT_S
 
 CLIENTS = ("A", "B", "C")
@@ -35,7 +44,7 @@ WEIGHTS = {
         **{(Fate.LATE, requests): (0, 3, 0) for requests in (1, 2, 3, 5, 10, 30)},
         **dict.fromkeys([(Fate.MEMBER_HANGS, 7), (Fate.MEMBER_HANGS, 40), (Fate.MEMBER_LAGS, 7)], (0.5, 0.5, 1)),
     }.items()
-    for target, weight in zip((Target.NEXT, Target.WRITE, Target.WATCH), weights, strict=True)
+    for target, weight in zip((RequestKind.NEXT, RequestKind.WRITE, RequestKind.WATCH), weights, strict=True)
 }
 """How often each fault is chosen for any request, a write and a watch. Most can go wrong at a write."""
 FAULTS = {str(fault): fault for fault in WEIGHTS}
@@ -57,8 +66,8 @@ def _draw_faults(first_targets, later_targets, seed):
 
 
 SEEDS = st.binary(min_size=4, max_size=4)  # Hypothesis needs longer to draw each fault than the simulator to inject it.
-ANY_FAULTS = SEEDS.map(partial(_draw_faults, {Target.NEXT, Target.WRITE}, set(Target)))
-READ_FAULTS = SEEDS.map(partial(_draw_faults, *[{Target.NEXT, Target.WATCH}] * 2))
+ANY_FAULTS = SEEDS.map(partial(_draw_faults, {RequestKind.NEXT, RequestKind.WRITE}, set(RequestKind)))
+READ_FAULTS = SEEDS.map(partial(_draw_faults, *[{RequestKind.NEXT, RequestKind.WATCH}] * 2))
 ANY_CLIENT = st.sampled_from([*CLIENTS, NEW_CLIENT, NEW_CLIENT])
 SECONDS = st.sampled_from([0.3, 2, 7, 40, 400])
 

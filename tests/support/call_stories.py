@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import RuleStrategy, run_state_machine_as_test
 
-from rallypoint.testing.gates.faults import SYMPTOMS, Fate, Target
+from rallypoint.testing.gates.faults import SYMPTOMS, Fate, RequestKind
 from rallypoint.testing.reporting import silence_logs
 
 SETTINGS = settings(
@@ -79,7 +79,7 @@ def _list_effects(machine):
             values = getattr(getattr(strategy, "wrapped_strategy", strategy), "elements", ())
             yield from (f"{rule.function.__name__} {name}={value}" for value in values)
     for fault in (fault for fault, weight in WEIGHTS.items() if weight and fault.fate is not Fate.PASSES):
-        yield f"requests {'read' if fault.target is Target.NEXT else fault.target.value}={fault.fate.value}"
+        yield f"requests {'read' if fault.target is RequestKind.NEXT else fault.target.value}={fault.fate.value}"
     yield from (f"requests symptom={symptom.value}" for symptom in SYMPTOMS)
 
 

@@ -14,7 +14,7 @@ from functools import cache
 
 from call_history import CallHistory
 
-from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, Target
+from rallypoint.testing.gates.faults import HISTORY_EVENTS, STALLS, RequestKind
 from rallypoint.testing.gates.injector import Injector
 from rallypoint.testing.gates.real import RealGate
 from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
@@ -95,7 +95,7 @@ class Testbed(Injector):
         return True
 
     def let_pass(self, request):
-        if request.kind is Target.WRITE and request.is_abandoned:
+        if request.kind is RequestKind.WRITE and request.is_abandoned:
             self.postpone(request, 0)
         request.release()
 

@@ -21,7 +21,7 @@ HISTORY_EVENTS = 1000
 """The v2 API remembers so many events."""
 
 
-class Target(str, Enum):
+class RequestKind(str, Enum):
     """The kind of request for which a fault waits."""
 
     NEXT = "next"
@@ -31,11 +31,12 @@ class Target(str, Enum):
     WATCH = "watch"
 
     @staticmethod
-    def of(exchange: Exchange) -> Target:
+    def of(exchange: Exchange) -> RequestKind:
         if is_watch(exchange) or exchange.path == V3_WATCH:
-            return Target.WATCH
+            return RequestKind.WATCH
         has_changes = b"request_put" in exchange.body or b"request_delete" in exchange.body
-        return Target.WRITE if is_write(exchange) and (has_changes or exchange.path != "/v3/kv/txn") else Target.READ
+        is_change = is_write(exchange) and (has_changes or exchange.path != "/v3/kv/txn")
+        return RequestKind.WRITE if is_change else RequestKind.READ
 
 
 class Fate(Enum):
@@ -113,7 +114,7 @@ SYMPTOMS = tuple(symptom for symptom in Symptom if symptom is not Symptom.ANY)
 
 @dataclass(frozen=True, slots=True)
 class RequestFault:
-    target: Target
+    target: RequestKind
     fate: Fate
     amount: float = 0
     """For how many steps the request is held, how many requests overtake it, or how many seconds a delay lasts.
@@ -129,14 +130,14 @@ class RequestFault:
 
 FAULTS = {
     str(fault): fault
-    for target in (Target.NEXT, Target.WRITE, Target.WATCH)
+    for target in (RequestKind.NEXT, RequestKind.WRITE, RequestKind.WATCH)
     for fault in (
         *(RequestFault(target, Fate.HELD, steps) for steps in (1, 2)),
         *(
             RequestFault(target, it)
             for it in (Fate.PASSES, Fate.LOST, Fate.REPLY_LOST, Fate.HISTORY_FORGOTTEN, *STALLS)
         ),
-        *(RequestFault(target, Fate.LATE, count) for count in (1, 2, 3, 5, 1000) if target is not Target.WATCH),
+        *(RequestFault(target, Fate.LATE, count) for count in (1, 2, 3, 5, 1000) if target is not RequestKind.WATCH),
     )
 }
 """The faults that a schedule can name, by their texts."""
@@ -175,12 +176,12 @@ class Plan:
     def drop_holds(self) -> None:
         self.faults = deque(fault for fault in self.faults if fault.fate is not Fate.HELD)
 
-    def take_fault(self, kind: Target) -> RequestFault | None:
+    def take_fault(self, kind: RequestKind) -> RequestFault | None:
         """Return the fault that strikes a request of this kind. Only a write can be late, so any other one is lost."""
-        if not self.faults or self.faults[0].target not in (Target.NEXT, kind):
+        if not self.faults or self.faults[0].target not in (RequestKind.NEXT, kind):
             return None
         fault = replace(self.faults.popleft(), target=kind)
-        return RequestFault(kind, Fate.LOST) if fault.fate is Fate.LATE and kind is not Target.WRITE else fault
+        return RequestFault(kind, Fate.LOST) if fault.fate is Fate.LATE and kind is not RequestKind.WRITE else fault
 
     def choose_symptom(self, *, has_connected: bool) -> Symptom:
         """Return the symptom of one loss. A client rightly gives up if its very first reply is "not found"."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
-from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Plan, RequestFault, Symptom, Target
+from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Plan, RequestFault, RequestKind, Symptom
 from rallypoint.testing.proxies.gate import HeldRequest
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, Exchange
 
@@ -28,8 +28,8 @@ class InterceptedRequest(HeldRequest, ABC):
     """Whether its sender has been told that it has failed."""
 
     @cached_property
-    def kind(self) -> Target:
-        return Target.of(self.exchange)
+    def kind(self) -> RequestKind:
+        return RequestKind.of(self.exchange)
 
     @property
     @abstractmethod
@@ -174,7 +174,7 @@ class Injector(ABC):
         """Let the store perform a request whose sender has given up on it, and return whether it is accepted."""
         status, reply = request.perform_without_sender()
         is_accepted = status < 300 and (request.exchange.path != "/v3/kv/txn" or bool(_SUCCEEDED.search(reply)))
-        if is_accepted and request.kind is Target.WRITE:
+        if is_accepted and request.kind is RequestKind.WRITE:
             self._late.pop(request, None)
             self.report_write(request, status, reply, is_late=True)
         return is_accepted
@@ -182,7 +182,7 @@ class Injector(ABC):
     def note_performed(self, request: InterceptedRequest, status: int, reply: bytes) -> None:
         """The store has performed a request while its sender was waiting. A gate calls this."""
         self._late.pop(request, None)
-        is_write = request.kind is Target.WRITE
+        is_write = request.kind is RequestKind.WRITE
         if is_write:
             self.report_write(request, status, reply, is_late=False)
         if self.overtakes(request.exchange):
@@ -212,7 +212,7 @@ class Injector(ABC):
     def _lose(self, request: InterceptedRequest, strike: Strike) -> None:
         assert strike.symptom is not None
         if strike.fault.fate is Fate.REPLY_LOST:
-            has_begun = request.kind is Target.WATCH and strike.symptom.is_reply  # No other reply can follow then.
+            has_begun = request.kind is RequestKind.WATCH and strike.symptom.is_reply  # No other reply can follow then.
             symptom = Symptom.RESET if has_begun else strike.symptom
             request.lose_reply(symptom, partial(self.report_strike, request, replace(strike, symptom=symptom)))
             return

@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 from operator import methodcaller
 from urllib.parse import quote, urlencode
 
-from rallypoint.testing.gates.faults import Symptom, Target
+from rallypoint.testing.gates.faults import RequestKind, Symptom
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
 from rallypoint.testing.proxies.gate import Gate
 from rallypoint.testing.proxies.proxy import Exchange, is_gone
@@ -59,7 +59,7 @@ class _RealRequest(InterceptedRequest):
 
     def lose_reply(self, symptom: Symptom, on_loss: Callable[[], None]) -> None:
         on_loss()
-        if self.kind is not Target.WRITE:
+        if self.kind is not RequestKind.WRITE:
             self.fail(symptom)
         elif symptom is Symptom.RESET:
             self.release(drop_reply=True)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from rallypoint.impl.transport.etcd3_http import Answer, read_answer
 from rallypoint.impl.transport.etcd_http import Node
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.gates.faults import HISTORY_EVENTS, Stall, Symptom, Target
+from rallypoint.testing.gates.faults import HISTORY_EVENTS, RequestKind, Stall, Symptom
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, ProxyFault, parse_exchange
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
@@ -191,7 +191,7 @@ class SimulatedGate:
     def _receive_after_hang(self, request: _SimulatedRequest) -> None:
         if not request.is_abandoned:
             self.receive(request)
-        elif request.kind is not Target.WATCH and request.exchange.path not in MEMBER_LISTS:
+        elif request.kind is not RequestKind.WATCH and request.exchange.path not in MEMBER_LISTS:
             self.injector.perform_late(request)
 
     def follow(self, request: _SimulatedRequest, decision: ProxyFault | bytes | None) -> None:
@@ -240,7 +240,7 @@ class _SimulatedRequest(InterceptedRequest):
             self.fail(symptom)
 
         self._gate.reply_losses[self.connection] = lose
-        if self.kind is Target.WATCH:
+        if self.kind is RequestKind.WATCH:
             self._gate.injector.let_pass(self)
         self.release(drop_reply=True)
 

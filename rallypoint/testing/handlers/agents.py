@@ -21,7 +21,7 @@ MONITOR_INTERVAL_S = 0.1
 POLL_S = 0.25
 
 
-class Agents:
+class HandlerAgents:
     """``start_replacement`` starts one more node. The ``checker`` only says when to stop trying."""
 
     def __init__(

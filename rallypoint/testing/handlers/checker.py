@@ -71,7 +71,7 @@ class PromiseChecker:
             self._promises[promise.about].append(promise)
         history.listeners.append(self._check)
 
-    def accepts(self, event: on.Event) -> bool:
+    def accepts(self, event: on.HandlerEvent) -> bool:
         """Return whether an event would meet all demands. ``only`` does not count here, so it changes no step."""
         return all(is_met for _, is_met, _ in self._demands(event, HANDLER_INVARIANTS))
 
@@ -79,12 +79,14 @@ class PromiseChecker:
         for kind, checked in self._promises.items():
             self._promises[kind] = [each for each in checked if each.invariant not in invariants]
 
-    def _demands(self, event: on.Event, invariants: Collection[str]) -> Iterator[tuple[HandlerPromise, object, str]]:
+    def _demands(
+        self, event: on.HandlerEvent, invariants: Collection[str]
+    ) -> Iterator[tuple[HandlerPromise, object, str]]:
         for promise in self._promises[type(event)]:
             for is_met, expected in promise.check(self.history, event) if promise.invariant in invariants else ():
                 yield promise, is_met, expected
 
-    def _check(self, event: on.Event) -> None:
+    def _check(self, event: on.HandlerEvent) -> None:
         for promise, is_met, expected in () if self.violation else self._demands(event, self.ledger.tally.counts):
             number = event.store.round if isinstance(event, on.Polled) else getattr(event, "round", None)
             is_corrupted = promise.invariant in (*AGREEMENTS, "ToldForNothing") and number in self.corrupted_rounds
@@ -99,14 +101,14 @@ class PromiseChecker:
                 self.violation = demand
                 return
 
-    def _find_responsible(self, promise: HandlerPromise, event: on.Event) -> on.AnyNode:
+    def _find_responsible(self, promise: HandlerPromise, event: on.HandlerEvent) -> on.AnyNode:
         if isinstance(event, on.Joined) and promise.invariant in AGREEMENTS and not promise.corrupts:
             return next((it.node for it in self.history.joins_of(event.round) if it.node.is_ours), event.node)
         if isinstance(event, on.NodeEvent):
             return event.node
         return self.history.last_writer if isinstance(event, on.Changed | on.Aged) else None
 
-    def _explain(self, demand: Demand, event: on.Event, expected: str) -> Demand:
+    def _explain(self, demand: Demand, event: on.HandlerEvent, expected: str) -> Demand:
         """A demand that does not say what has happened instead leaves that to its event."""
         problem = f"expected {expected}" if ", but " in expected else f"expected {expected}, but {event}"
         if isinstance(event, on.Settled):

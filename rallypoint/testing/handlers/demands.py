@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeAlias, get_type_hints
 
-from rallypoint.testing.handlers.events import Event
+from rallypoint.testing.handlers.events import HandlerEvent
 from rallypoint.testing.handlers.history import HandlerHistory
 
 Demands: TypeAlias = Iterator[tuple[object, str]]
@@ -15,7 +15,7 @@ Check: TypeAlias = Callable[[HandlerHistory, Any], Demands]
 class HandlerPromise(NamedTuple):
     invariant: str
     clauses: list[str]
-    about: type[Event]
+    about: type[HandlerEvent]
     check: Check
     corrupts: bool
     """Whether a node of PyTorch that breaks it spoils its round for the other nodes."""

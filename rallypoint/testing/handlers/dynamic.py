@@ -20,12 +20,12 @@ from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
 from rallypoint.testing.cluster import FaultKind, HostKind
-from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, Snapshot
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
 from rallypoint.testing.handlers.known_defects import OF_DYNAMIC
 from rallypoint.testing.handlers.margins import CLOSE_TIMEOUT_S, STATE_TTL_S, USUAL_SLACK_S
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Importer, OnRound, Protocol
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, HandlerProtocol, Importer, OnRound
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
 from rallypoint.testing.proxies.proxy import Exchange, is_write
 from rallypoint.testing.proxies.tcpstore import StoreProxy
@@ -59,7 +59,7 @@ def create_dynamic_handler(
     return handler
 
 
-class Dynamic(Protocol):
+class DynamicProtocol(HandlerProtocol):
     key_prefix: ClassVar[str]
     pytorch_backend: ClassVar[str]
     default_conf: ClassVar[dict[str, Any]] = {"keep_alive_interval": 1, "keep_alive_max_attempt": 3}
@@ -105,14 +105,14 @@ class Dynamic(Protocol):
     @abstractmethod
     def _read_state(self) -> Document: ...
 
-    def read_snapshot(self) -> Snapshot:
+    def read_run(self) -> StoredRun:
         state = self._read_state()
         if state == NOTHING:
-            return Snapshot(ABSENT)
+            return StoredRun(ABSENT)
         status = CLOSED if state.closed else FINAL if state.complete else "joinable"
         waiting = len(state.waiting) if len(state.participants) < self.job.max_nodes else 0
         number = self._round_offset + state.round
-        return Snapshot(status, number, len(state.participants), waiting, str(state), state.size)
+        return StoredRun(status, number, len(state.participants), waiting, str(state), state.size)
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
         """Return True for writes, except heartbeats and those of a group. A node reads all the time."""
@@ -171,10 +171,10 @@ class TcpStoreGate(NodeGate, StoreProxy):
     """The gate of one node in front of a TCPStore."""
 
 
-class DynamicOnTcpStore(Dynamic):
+class DynamicOnTcpStore(DynamicProtocol):
     key_prefix = "torch.rendezvous."
     pytorch_backend = "c10d_rendezvous_backend"
-    default_conf: ClassVar[dict[str, Any]] = {**Dynamic.default_conf, "is_host": False}
+    default_conf: ClassVar[dict[str, Any]] = {**DynamicProtocol.default_conf, "is_host": False}
     state_losses = (FaultKind.STORE_RESTART,)
     server_type = OwnTcpStore
     gate_type = TcpStoreGate
@@ -196,7 +196,7 @@ class DynamicOnTcpStore(Dynamic):
         return super().can_gather(node) and (node.is_ours or not node.cuts)
 
 
-class DynamicOnEtcd(Dynamic):
+class DynamicOnEtcd(DynamicProtocol):
     key_prefix = STATE_PREFIX + "/"
     pytorch_backend = "etcd_rendezvous_backend"
     expiries = state_losses = (FaultKind.STORE_EXPIRE_STATE,)

@@ -15,11 +15,11 @@ from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import WRITES
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, Snapshot
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.known_defects import OF_ETCD
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Importer, OnRound, Protocol
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, HandlerProtocol, Importer, OnRound
 from rallypoint.testing.handlers.servers import OwnEtcd
 from rallypoint.testing.proxies.gate import is_renewal
 from rallypoint.testing.proxies.proxy import Exchange
@@ -55,7 +55,7 @@ def ends_long_poll(watch: Exchange, changed_key: str, index: int) -> bool:
     return watch.form.get("recursive") == "true" and changed_key.startswith(watch.key + "/")
 
 
-class Etcd(Protocol):
+class EtcdProtocol(HandlerProtocol):
     default_conf = TTLS_S
     known_defects = OF_ETCD
     is_etcd_rendezvous = True
@@ -86,18 +86,18 @@ class Etcd(Protocol):
         handler._rdzv_impl.setup_kv_store = lambda number: on_round(number) or set_up_store(number)
         return handler
 
-    def read_snapshot(self) -> Snapshot:
+    def read_run(self) -> StoredRun:
         entry = self.server.get(self._state_key)
         if entry is None:
-            return Snapshot(ABSENT)
+            return StoredRun(ABSENT)
         state = json.loads(entry.value)
         number = int(state.get("version", 0))
         if state["status"] != FINAL:
-            return Snapshot(state["status"], number, text=entry.value)
+            return StoredRun(state["status"], number, text=entry.value)
         directory = self.server.get(f"{self._root}/rdzv/v_{number}")
         lost = set(state["keep_alives"]) - {child.key for child in (directory.children if directory else ())}
         size = len(state["participants"])
-        return Snapshot(FINAL, number, size - len(lost), int(state["num_workers_waiting"]), entry.value, size)
+        return StoredRun(FINAL, number, size - len(lost), int(state["num_workers_waiting"]), entry.value, size)
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
         """Return True except for renewals, requests to a round's store, and those of PyTorch's constructor."""
@@ -126,11 +126,11 @@ class Etcd(Protocol):
         return facts
 
     def forming_round_expiry(self) -> tuple[float, float] | None:
-        snapshot = self.read_snapshot()
-        state = json.loads(snapshot.text or "{}")
+        stored = self.read_run()
+        state = json.loads(stored.text or "{}")
         is_in_last_call = len(state.get("participants", ())) >= self.job.min_nodes
-        if snapshot.status in (docs.SETUP, docs.FROZEN) or (snapshot.status == docs.JOINABLE and is_in_last_call):
-            return self._state_written_at, float(self.conf[f"{snapshot.status}_ttl"])
+        if stored.status in (docs.SETUP, docs.FROZEN) or (stored.status == docs.JOINABLE and is_in_last_call):
+            return self._state_written_at, float(self.conf[f"{stored.status}_ttl"])
         return None
 
     def read_extra_data(self, round_number: int) -> Mapping[str, str]:
@@ -150,7 +150,7 @@ class Etcd(Protocol):
     def expire(self, kind: FaultKind, lease: str) -> bool:
         key = {FaultKind.STORE_EXPIRE_STATE: self._state_key, FaultKind.STORE_EXPIRE_RUN: self._root}.get(kind, lease)
         entry = self.server.get(key)
-        if entry is None or entry.ttl is None or (key == self._state_key and self.read_snapshot().status == CLOSED):
+        if entry is None or entry.ttl is None or (key == self._state_key and self.read_run().status == CLOSED):
             return False
         self._changes.append((key, self.server.delete(key)))
         return True

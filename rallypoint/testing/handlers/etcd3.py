@@ -10,15 +10,15 @@ from rallypoint.impl.transport.etcd3_http import prefix_range
 from rallypoint.model.etcd3 import worker as model
 from rallypoint.model.etcd3.store import Await, View
 from rallypoint.testing.cluster import FaultKind
-from rallypoint.testing.handlers.events import ABSENT, CLOSED, Snapshot
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.handlers.servers import OwnEtcd3
 from rallypoint.testing.proxies.proxy import Exchange, is_write
 
 
-class Etcd3(Protocol):
+class Etcd3Protocol(HandlerProtocol):
     default_conf: ClassVar[dict[str, Any]] = {"keep_alive_ttl": 2, "closed_ttl": 5}  # etcd grants no lease below 2 s.
     answer_lag_s = 2.0  # A handler answers from what its watch has delivered.
     expiries = (FaultKind.EXPIRE_LEASE,)
@@ -31,15 +31,15 @@ class Etcd3(Protocol):
         self.conf["etcd_prefix"] = self.server.prefix
         self._rules = model.Rules(1, 1, root=f"{self.server.prefix}/run_{self.run_id}/rdzv3")
 
-    def read_snapshot(self) -> Snapshot:
+    def read_run(self) -> StoredRun:
         view = self._read(model.root_prefix(self._rules))
         if (closed := model.closed_marker(self._rules, view)) is not None:
-            return Snapshot(CLOSED, int(closed.version), text=str(closed))
+            return StoredRun(CLOSED, int(closed.version), text=str(closed))
         if (found := model.find_document(self._rules, view)) is None:
-            return Snapshot(ABSENT)
+            return StoredRun(ABSENT)
         entry, state = found
         live = {model.worker_key(self._rules, name) for name in state.members} & {each.key for each in view}
-        return Snapshot(state.status, entry.created, len(live), state.waiting, entry.value, len(state.members))
+        return StoredRun(state.status, entry.created, len(live), state.waiting, entry.value, len(state.members))
 
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:
         """Return True for writes, except those to a round's store. A node reads through a watch."""

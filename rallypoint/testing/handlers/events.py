@@ -21,7 +21,7 @@ DEPARTURES = (Method.JOIN, Method.LEAVE, Method.SHUTDOWN)
 """A member that calls one of these gives up its round."""
 
 
-class Snapshot(NamedTuple):
+class StoredRun(NamedTuple):
     """What the store holds of a run."""
 
     status: str
@@ -62,7 +62,7 @@ class CallError(NamedTuple):
         return f"{self.name}: {self.text}" if self.text else self.name
 
 
-class Thread(Enum):
+class CallingThread(Enum):
     MAIN = "main"
     SECOND = "second"
     """It makes the calls that come while the main thread is busy."""
@@ -71,12 +71,12 @@ class Thread(Enum):
 
 
 @dataclass(frozen=True, eq=False)
-class Event:
+class HandlerEvent:
     time: float
 
 
 @dataclass(frozen=True, eq=False)
-class NodeEvent(Event):
+class NodeEvent(HandlerEvent):
     node: AnyNode
 
 
@@ -89,11 +89,11 @@ class Began(NodeEvent):
 
     method: str
     arguments: tuple[Any, ...]
-    thread: Thread
+    thread: CallingThread
     deadline: float
     """The manual lets the call give up at this time."""
     member: Joined | None
-    store: Snapshot
+    store: StoredRun
     whole: WholeRound
 
     @property
@@ -111,7 +111,7 @@ class Ended(NodeEvent):
     call: Began
     outcome: Any
     """What the call has returned, or a ``CallError``."""
-    store: Snapshot
+    store: StoredRun
     was_troubled: bool
     """Whether a fault may have delayed the call."""
 
@@ -180,11 +180,11 @@ class Exited(NodeEvent):
 
 
 @dataclass(frozen=True, eq=False)
-class Changed(Event):
+class Changed(HandlerEvent):
     """The test has read the store, and has found a change."""
 
-    before: Snapshot
-    store: Snapshot
+    before: StoredRun
+    store: StoredRun
 
     def __str__(self) -> str:
         return f"the run was {self.before}, and is {self.store}"
@@ -194,7 +194,7 @@ class Changed(Event):
 
 
 @dataclass(frozen=True, eq=False)
-class Injected(Event):
+class Injected(HandlerEvent):
     fault: Fault
 
 
@@ -225,11 +225,11 @@ class Delayed(NodeEvent):
     """Whether a race has held the request, which may then have been a heartbeat or a watch."""
 
 
-class HistoryForgotten(Event):
+class HistoryForgotten(HandlerEvent):
     """etcd has forgotten its past events."""
 
 
-class StateLost(Event):
+class StateLost(HandlerEvent):
     """The store has lost the run's state, and with it the numbers of the rounds."""
 
 
@@ -302,11 +302,11 @@ class MeetingEnded(NodeEvent):
 
 
 @dataclass(frozen=True, eq=False)
-class Aged(Event):
+class Aged(HandlerEvent):
     """No node has touched the state ``before``, until just before its TTL was over or until it was ``is_due`` to go."""
 
-    before: Snapshot
-    store: Snapshot
+    before: StoredRun
+    store: StoredRun
     ttl_s: float
     is_due: bool
 
@@ -319,7 +319,7 @@ class TimePassed(NodeEvent):
 
 
 @dataclass(frozen=True, eq=False)
-class Settled(Event):
+class Settled(HandlerEvent):
     """These nodes have acted as their agents would, for as long as a job may take to recover."""
 
     nodes: Sequence[AnyNode]
@@ -327,12 +327,12 @@ class Settled(Event):
 
 
 @dataclass(frozen=True, eq=False)
-class ExtraDataRead(Event):
+class ExtraDataRead(HandlerEvent):
     stored: Mapping[str, str]
 
 
 @dataclass(frozen=True, eq=False)
-class Compared(Event):
+class Compared(HandlerEvent):
     """The model has been given the requests and the replies so far."""
 
     deviation: str

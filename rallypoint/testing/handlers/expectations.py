@@ -73,7 +73,7 @@ def was_in_closed_round(history: HandlerHistory, node: HandlerNode) -> bool:
     return any(node in it.whole.members and history.must_last(it.whole, despite=it) for it in history.closers()[:1])
 
 
-def may_end(history: HandlerHistory, final: on.Snapshot) -> bool:
+def may_end(history: HandlerHistory, final: on.StoredRun) -> bool:
     """Return whether something has happened to a member of this final round, or to the store, that may end it.
 
     Nothing is promised beside PyTorch's nodes, or after a late write.

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from rallypoint.testing.cluster import JobSpec, NodeKind
-from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Stall, Target
+from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, RequestKind, Stall
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest, Strike
 from rallypoint.testing.gates.real import RealGate
 from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
@@ -74,7 +74,7 @@ class NodeInjector(Injector):
 
     def let_pass(self, request: InterceptedRequest) -> None:
         node, exchange = self._node, request.exchange
-        if request.kind is Target.WATCH and exchange.path != V3_WATCH:
+        if request.kind is RequestKind.WATCH and exchange.path != V3_WATCH:
             self._report(node, exchange)
         elif node.call == Method.JOIN and not (node.asked or is_renewal(exchange)) and self._is_ordered(exchange):
             must_wait = not node.turn.runs_freely
@@ -142,7 +142,7 @@ class SimulatedNodeGate(NodeInjector, SimulatedGate):
         self.reply_losses.clear()  # Otherwise the next event of a watch could still be lost.
 
     def decide(self, request: InterceptedRequest) -> None:
-        is_change = request.kind is Target.WRITE and not is_renewal(request.exchange)
+        is_change = request.kind is RequestKind.WRITE and not is_renewal(request.exchange)
         if is_change and self._node.kind is not NodeKind.PYTORCH_HANDLER:
             self.postpone(request, math.inf)
         super().decide(request)

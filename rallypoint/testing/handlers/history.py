@@ -10,31 +10,31 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rallypoint.testing.handlers import events as on
-from rallypoint.testing.handlers.events import ABSENT, CLOSED, CLOSINGS, DEPARTURES, FINAL, Snapshot, WholeRound
+from rallypoint.testing.handlers.events import ABSENT, CLOSED, CLOSINGS, DEPARTURES, FINAL, StoredRun, WholeRound
 from rallypoint.testing.handlers.margins import QUICK_S, RETRY_S
 from rallypoint.testing.handlers.node import RESTARTS, HandlerNode
 from rallypoint.testing.schedule import Method
 
 if TYPE_CHECKING:
-    from rallypoint.testing.handlers.protocol import Protocol
+    from rallypoint.testing.handlers.protocol import HandlerProtocol
 
-_Event = TypeVar("_Event", bound=on.Event)
+_Event = TypeVar("_Event", bound=on.HandlerEvent)
 _TIME = attrgetter("time")
 
 
 class HandlerHistory:
     """Events are only ever added. Each goes to the node that it concerns, and then to the ``listeners``."""
 
-    def __init__(self, protocol: Protocol) -> None:
+    def __init__(self, protocol: HandlerProtocol) -> None:
         self.job = protocol.job
         self.protocol = protocol
         self.nodes: dict[str, HandlerNode] = {}
-        self.listeners: list[Callable[[on.Event], object]] = []
+        self.listeners: list[Callable[[on.HandlerEvent], object]] = []
         self._events: defaultdict[type, list[Any]] = defaultdict(list)
         self._calls: defaultdict[str, list[on.Began]] = defaultdict(list)
         self._ends: dict[on.Began, on.Ended] = {}
 
-    def record(self, event: on.Event) -> None:
+    def record(self, event: on.HandlerEvent) -> None:
         self._events[type(event)].append(event)
         if isinstance(event, on.Began):
             self._calls[event.method].append(event)
@@ -73,10 +73,10 @@ class HandlerHistory:
     # --- the store --------------------------------------------------------------------------------------------------
 
     @property
-    def store(self) -> Snapshot:
+    def store(self) -> StoredRun:
         """What the store held when the test last read it."""
         changes: list[on.Changed] = self._events[on.Changed]
-        return changes[-1].store if changes else Snapshot(ABSENT)
+        return changes[-1].store if changes else StoredRun(ABSENT)
 
     @property
     def last_writer(self) -> HandlerNode | None:

@@ -18,7 +18,7 @@ from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.testing.handlers.gate import GateEvent
 from rallypoint.testing.handlers.node import HandlerNode, NodeHost
 from rallypoint.testing.handlers.process import HandlerConfig, serve_calls
-from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.processes.fork_server import ForkServer
 from rallypoint.testing.processes.tree import send_signal
 
@@ -49,7 +49,7 @@ class Hosts(ABC):
     def now(self) -> float: ...
 
     @abstractmethod
-    def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
+    def start(self, node: HandlerNode, protocol: HandlerProtocol, configure: Configure) -> NodeHost:
         """Start a gate and a process for the node, on an address of its own."""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class RealHosts(Hosts):
     def now(self) -> float:
         return time.monotonic() - self._created_at
 
-    def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
+    def start(self, node: HandlerNode, protocol: HandlerProtocol, configure: Configure) -> NodeHost:
         folder = self._resources.enter_context(TemporaryDirectory(prefix="rallypoint-live-"))
         gate = protocol.gate_type(self.server.address, node, self._notify, partial(protocol.is_ordered, node))
         self._resources.callback(gate.close)

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers import events as on
-from rallypoint.testing.handlers.agents import POLL_S, Agents
+from rallypoint.testing.handlers.agents import POLL_S, HandlerAgents
 from rallypoint.testing.handlers.cluster import HandlerCluster
-from rallypoint.testing.handlers.events import CLOSED, Thread
+from rallypoint.testing.handlers.events import CLOSED, CallingThread
 from rallypoint.testing.handlers.margins import (
     CALL_S,
     JOIN_TIMEOUT_S,
@@ -29,7 +29,7 @@ HEAD_START_S = 0.05
 
 
 class Interface:
-    def __init__(self, cluster: HandlerCluster, agents: Agents) -> None:
+    def __init__(self, cluster: HandlerCluster, agents: HandlerAgents) -> None:
         self._cluster = cluster
         self._history = cluster.history
         self._poll = agents.poll
@@ -96,11 +96,11 @@ class Interface:
     def _await_key(self, node: HandlerNode, seconds: float) -> on.Began:
         number = len(self._history.calls("await_key"))
         uses_clone = bool((number + self._history.job.seed) % 2)
-        return self._cluster.begin(node, "await_key", f"key {number}", uses_clone, seconds, thread=Thread.WORKER)
+        return self._cluster.begin(node, "await_key", f"key {number}", uses_clone, seconds, thread=CallingThread.WORKER)
 
     def _end_wait_for_key(self, node: HandlerNode) -> None:
         """If the node's round is whole, set the key that it waits for. If it is replaced or has failed, waits end."""
-        cluster, wait = self._cluster, node.running_in(Thread.WORKER)
+        cluster, wait = self._cluster, node.running_in(CallingThread.WORKER)
         members, has_failed = cluster.read_whole_round(), self._history.store.outcome == "failed"
         if not (node.member and (members or has_failed)) or (wait and wait.member is not node.member):
             return

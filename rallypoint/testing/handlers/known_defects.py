@@ -39,7 +39,7 @@ OF_DYNAMIC = (
 )
 
 
-def find_defects(history: HandlerHistory, invariant: str, node: HandlerNode, event: on.Event) -> list[str]:
+def find_defects(history: HandlerHistory, invariant: str, node: HandlerNode, event: on.HandlerEvent) -> list[str]:
     """Return the defects that can explain a violation for which this node is responsible."""
     store, has_restarted, is_lost = history.store, history.has_store_restarted(), bool(history.of(on.StateLost))
     current = history.joins_of(store.round)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers import margins
-from rallypoint.testing.handlers.agents import POLL_S, Agents
+from rallypoint.testing.handlers.agents import POLL_S, HandlerAgents
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED
 from rallypoint.testing.handlers.interface import outlast_faults, watch_round
@@ -22,7 +22,7 @@ from rallypoint.testing.schedule import Absence, Act, Meet, Method, Outage, Stan
 
 
 class Limits:
-    def __init__(self, cluster: HandlerCluster, agents: Agents) -> None:
+    def __init__(self, cluster: HandlerCluster, agents: HandlerAgents) -> None:
         self._cluster = cluster
         self._history = cluster.history
         self._protocol = cluster.protocol

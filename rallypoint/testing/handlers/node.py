@@ -107,7 +107,7 @@ class HandlerNode:
             case "backend call":
                 self.backend_calls.update([value])
 
-    def note(self, event: on.Event) -> None:
+    def note(self, event: on.HandlerEvent) -> None:
         match event:
             case on.Began():
                 self.running += (event,)
@@ -115,7 +115,7 @@ class HandlerNode:
                 self.member = None if event.method in on.DEPARTURES else self.member
             case on.Ended() if event.call in self.running:
                 self.running = tuple(call for call in self.running if call is not event.call)
-                self.last = event if event.call.thread is on.Thread.MAIN else self.last
+                self.last = event if event.call.thread is on.CallingThread.MAIN else self.last
             case on.Joined():
                 self.member, self.has_joined, self.has_renewed = event, True, False
             case on.Wrote() if event.lease:
@@ -151,18 +151,18 @@ class HandlerNode:
         self.slack_s = MAX_SLACK_S if kind in (FaultKind.HANG_STORE, *ENDPOINT_FAULTS) else self.slack_s
         self.is_recovering |= kind in RESTARTS
 
-    def running_in(self, thread: on.Thread) -> on.Began | None:
+    def running_in(self, thread: on.CallingThread) -> on.Began | None:
         return next((call for call in self.running if call.thread is thread), None) if self.running else None
 
     @property
     def call(self) -> str:
         """The method that runs in the main thread, if any."""
-        return call.method if (call := self.running_in(on.Thread.MAIN)) else ""
+        return call.method if (call := self.running_in(on.CallingThread.MAIN)) else ""
 
     @property
     def asked(self) -> str:
         """The method that runs in the second thread, if any."""
-        return call.method if (call := self.running_in(on.Thread.SECOND)) else ""
+        return call.method if (call := self.running_in(on.CallingThread.SECOND)) else ""
 
     @property
     def keeps_renewing(self) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, TypeAlias
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.testing.cluster import FaultKind, JobSpec
-from rallypoint.testing.handlers.events import Snapshot
+from rallypoint.testing.handlers.events import StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
 from rallypoint.testing.handlers.margins import CLOSING_LIMIT_S, FORMING_S, JUST_BEFORE_S
 from rallypoint.testing.handlers.node import HandlerNode
@@ -28,7 +28,7 @@ PYTORCH_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
 
 
 @dataclass(eq=False)
-class Protocol(ABC):
+class HandlerProtocol(ABC):
     """One run, as it looks from outside its nodes."""
 
     server: Any
@@ -116,7 +116,7 @@ class Protocol(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def read_snapshot(self) -> Snapshot: ...
+    def read_run(self) -> StoredRun: ...
 
     @abstractmethod
     def is_ordered(self, node: HandlerNode, exchange: Exchange) -> bool:

@@ -6,7 +6,7 @@ import math
 
 from rallypoint.testing.gates.faults import Plan, Symptom, parse_faults
 from rallypoint.testing.handlers import events as on
-from rallypoint.testing.handlers.agents import Agents
+from rallypoint.testing.handlers.agents import HandlerAgents
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.interface import watch_round
 from rallypoint.testing.handlers.margins import ATTEMPT_S, CALL_S, LATE_EXPIRY_S
@@ -26,7 +26,7 @@ HARMLESS_CALLS = (Act.RENEW, Act.ADD, *on.QUESTIONS, *EXTRA_DATA_ACTS)
 
 
 class Races:
-    def __init__(self, cluster: HandlerCluster, agents: Agents) -> None:
+    def __init__(self, cluster: HandlerCluster, agents: HandlerAgents) -> None:
         self._cluster = cluster
         self._history = cluster.history
         self._agents = agents

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, HostKind, JobSpec, LogLine, NodeKind, NodeSpec, Worker
-from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, Target
+from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, RequestKind
 from rallypoint.testing.gates.injector import InterceptedRequest, Strike
 from rallypoint.testing.handlers import events as on
-from rallypoint.testing.handlers.events import CLOSED, Snapshot, Thread
+from rallypoint.testing.handlers.events import CLOSED, CallingThread, StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.history import HandlerHistory
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
@@ -125,15 +125,16 @@ class Recorder(Cluster):
 
     # --- calls ------------------------------------------------------------------------------------------------------
 
-    def begin(self, node: HandlerNode, method: str, *arguments: Any, thread: Thread | None = None) -> on.Began:
+    def begin(self, node: HandlerNode, method: str, *arguments: Any, thread: CallingThread | None = None) -> on.Began:
         """Begin a call of ``HandlerProcess``. By default, it runs in the main thread unless that is busy."""
-        method, thread = getattr(method, "value", method), thread or (Thread.SECOND if node.call else Thread.MAIN)
+        method = getattr(method, "value", method)
+        thread = thread or (CallingThread.SECOND if node.call else CallingThread.MAIN)
         store, deadline = self.read_store(), self.now + self._limit_s(node, method, arguments)
         whole = self.history.whole_round()
         call = on.Began(self.now, node, method, arguments, thread, deadline, node.member, store, whole)
         self.history.record(call)
         self.counts["joins"] += method == Method.JOIN
-        node.host.send(Invocation(len(self._calls), method, arguments, thread is Thread.MAIN))
+        node.host.send(Invocation(len(self._calls), method, arguments, thread is CallingThread.MAIN))
         self._calls.append(call)
         return call
 
@@ -159,8 +160,8 @@ class Recorder(Cluster):
         node.turn.release()
         return self.await_end(self.begin(node, method, *arguments))
 
-    def read_store(self) -> Snapshot:
-        store = self.protocol.read_snapshot()
+    def read_store(self) -> StoredRun:
+        store = self.protocol.read_run()
         self._receive_from_gates()
         if store != (before := self.history.store):
             self.counts["closings"] += store.status == CLOSED != before.status
@@ -258,7 +259,7 @@ class Recorder(Cluster):
                 case Strike():
                     self._on_strike(node, event)
                 case Exchange():
-                    if not node.running_in(Thread.WORKER):  # Otherwise it may be the watch of the worker.
+                    if not node.running_in(CallingThread.WORKER):  # Otherwise it may be the watch of the worker.
                         node.turn.forget()
                     node.turn.watch(event)
                 case InterceptedRequest() if node.call == Method.JOIN and not (node.turn.runs_freely or node.asked):
@@ -285,7 +286,7 @@ class Recorder(Cluster):
         else:
             self.counts.update(["faults of requests", *(f"race fault={kind.value}" for kind in strike.kinds)])
         self.history.record(on.Struck(self.now, node, fate is Fate.HELD, is_lost, strike.is_slow, fate in STALLS))
-        if is_lost and strike.fault.target is Target.WATCH:
+        if is_lost and strike.fault.target is RequestKind.WATCH:
             node.turn.watch(None)
         elif fate is Fate.HISTORY_FORGOTTEN:
             self._note_forgotten_history()
@@ -296,7 +297,7 @@ class Recorder(Cluster):
         end = on.Ended(self.now, node, call, outcome, store, was_troubled)
         if outcome:
             self.log(node.name, f"{call.method}: {outcome}")
-        if call.thread is Thread.MAIN:
+        if call.thread is CallingThread.MAIN:
             node.turn.forget()
         node.gate.end_plan_of(call.method)
         self.counts["timeouts"] += end.error == "RendezvousTimeoutError"

@@ -10,9 +10,9 @@ from random import Random
 from rallypoint.testing import schedule as steps
 from rallypoint.testing import schedule_reader
 from rallypoint.testing.cluster import Fault, FaultKind, NodeKind, NodeSpec
-from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, Target
+from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, RequestKind
 from rallypoint.testing.handlers import events as on
-from rallypoint.testing.handlers.agents import Agents
+from rallypoint.testing.handlers.agents import HandlerAgents
 from rallypoint.testing.handlers.backend_calls import BackendCall, find_deviation
 from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PromiseChecker
 from rallypoint.testing.handlers.cluster import HandlerCluster
@@ -54,7 +54,7 @@ class HandlerRun(JobRun):
         self.outsiders: list[str] = []
         """The nodes that do not join when it is their turn."""
         replacement = NodeSpec(kind=cluster.job.kind)
-        self._agents = Agents(cluster, self.checker, lambda: self._start(self.unused_name("R"), replacement))
+        self._agents = HandlerAgents(cluster, self.checker, lambda: self._start(self.unused_name("R"), replacement))
         self._interface = Interface(cluster, self._agents)
         self._limits = Limits(cluster, self._agents)
         self._races = Races(cluster, self._agents)
@@ -76,7 +76,7 @@ class HandlerRun(JobRun):
 
     @property
     def waiting_for_keys(self) -> list[str]:
-        return [node.name for node in self.cluster.living if node.running_in(on.Thread.WORKER)]
+        return [node.name for node in self.cluster.living if node.running_in(on.CallingThread.WORKER)]
 
     def result(self) -> Result:
         result = super().result()
@@ -255,8 +255,10 @@ class HandlerRun(JobRun):
             case steps.Reuse():
                 self._reuse_run_id()
             case steps.Delay(name, writes, lag, attempts) if name in nodes and "etcd" in self.cluster.job.backend:
-                late = [RequestFault(Target.WRITE, Fate.LATE, lag + attempt) for attempt in range(attempts)]
-                nodes[name].gate.plan = Plan(Method.JOIN, [*late, RequestFault(Target.WRITE, Fate.PASSES)] * writes)
+                late = [RequestFault(RequestKind.WRITE, Fate.LATE, lag + attempt) for attempt in range(attempts)]
+                nodes[name].gate.plan = Plan(
+                    Method.JOIN, [*late, RequestFault(RequestKind.WRITE, Fate.PASSES)] * writes
+                )
                 self.cluster.counts["delays"] += 1
             case steps.Deliver():
                 self.cluster.deliver_late_requests(only_due=False)

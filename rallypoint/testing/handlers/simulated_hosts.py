@@ -19,7 +19,7 @@ from rallypoint.testing.handlers.gate import GateEvent, SimulatedNodeGate
 from rallypoint.testing.handlers.hosts import EXITED, Configure, Hosts, address_of
 from rallypoint.testing.handlers.node import HandlerNode, NodeHost
 from rallypoint.testing.handlers.process import HandlerProcess, observe_handlers
-from rallypoint.testing.handlers.protocol import Protocol
+from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.handlers.subclasses import Subclass, find_bugs, plant_bug
 from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.handler_program import HandlerProgram
@@ -115,7 +115,7 @@ class SimulatedHosts(Hosts):
     def now(self) -> float:
         return self._world.now
 
-    def start(self, node: HandlerNode, protocol: Protocol, configure: Configure) -> NodeHost:
+    def start(self, node: HandlerNode, protocol: HandlerProtocol, configure: Configure) -> NodeHost:
         number = next(self._numbers)
         place = HIGHEST_PID - number if self._job.hosts is HostKind.FALLING_PIDS else number
         address = self._network.names[f"host{number + 2}"] = address_of(10, place)

@@ -54,7 +54,7 @@ class Recording:
         """The nodes are about to be ended, which is no part of their run."""
         self._has_ended = True
 
-    def _note_departure(self, event: on.Event) -> None:
+    def _note_departure(self, event: on.HandlerEvent) -> None:
         if (isinstance(event, on.Exited) and not self._has_ended) or (
             isinstance(event, on.Ended) and event.is_departure
         ):
