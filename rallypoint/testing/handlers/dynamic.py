@@ -201,6 +201,7 @@ class DynamicOnEtcd(DynamicProtocol):
     pytorch_backend = "etcd_rendezvous_backend"
     expiries = state_losses = (FaultKind.STORE_EXPIRE_STATE,)
     stretches_ttl = True
+    closing_lag_s = 1.0
     server_type = OwnEtcd
 
     @property

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
+from threading import Event
 from unittest import mock
 
 import pytest
@@ -348,3 +349,30 @@ def test_neither_the_nodes_nor_the_store_grow_with_the_rounds():
         (objects, keys), (later_objects, later_keys) = sizes_after(10), sizes_after(100)
         assert later_objects - objects < 100
         assert later_keys - keys < 10
+
+
+@isolated(100)
+def test_a_delayed_write_of_the_leader_removes_no_member_that_has_come_back():
+    with stage(C10D) as run, ThreadPoolExecutor() as pool:
+        member, standby = (run.make(nodes=(1, 1)) for _ in range(2))
+        meet(member)
+        pool.submit(standby.next_rendezvous)
+        name, remover, is_held, may_arrive = client_of(member).node, client_of(standby), Event(), Event()
+        set_state = remover._set_state
+
+        def delay_removal(state):
+            if name not in wire.document_of(state).beating:
+                is_held.set()
+                may_arrive.wait(LONG)
+            return set_state(state)
+
+        try:
+            with mock.patch.object(remover, "_set_state", delay_removal):
+                with client_of(member)._lock:  # This keeps the member from sending heartbeats.
+                    assert is_held.wait(LONG)
+                before = run.state().get_state()
+                assert wait_until(lambda: run.state().get_state() != before, LONG)
+                may_arrive.set()
+                assert not wait_until(lambda: name not in document(run).beating, 1)
+        finally:
+            member.set_closed()
