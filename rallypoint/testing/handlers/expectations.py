@@ -9,7 +9,7 @@ from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory
-from rallypoint.testing.handlers.margins import JUST_BEFORE_S, LATE_EXPIRY_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import JUST_BEFORE_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.linearizability import Operation, find_unexplained
 from rallypoint.testing.schedule import Ending, Method
@@ -95,7 +95,7 @@ def may_end(history: HandlerHistory, final: on.StoredRun) -> bool:
 
 def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
     """Return whether a late write, a call that has given up on the store, or a mixed round can have left a lease."""
-    node, since = left.node, left.since - history.protocol.ttl_s - LATE_EXPIRY_S
+    node, since = left.node, left.since - history.protocol.lease_gone_s
     ends = (end for end in history.of(on.Ended, node, since) if end.time < left.since)
     has_given_up = any(end.call.method == Method.JOIN and end.error and end.was_troubled for end in ends)
     writes = history.of(on.Wrote, node, since)
@@ -113,7 +113,7 @@ def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNod
 
 def has_left_a_ttl_ago(history: HandlerHistory, node: HandlerNode) -> bool:
     """Return whether a living node is idle, and no call of it has ended a join or a membership within a TTL."""
-    ends = history.of(on.Ended, node, history.now - history.protocol.ttl_s - LATE_EXPIRY_S + JUST_BEFORE_S)
+    ends = history.of(on.Ended, node, history.now - history.protocol.lease_gone_s + JUST_BEFORE_S)
     return node.is_alive and not (node.member or node.call or any(end.is_departure for end in ends))
 
 

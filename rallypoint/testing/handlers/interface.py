@@ -13,7 +13,6 @@ from rallypoint.testing.handlers.margins import (
     CALL_S,
     JOIN_TIMEOUT_S,
     KEY_NEWS_S,
-    LATE_EXPIRY_S,
     NEWS_S,
     OLD_STORE_LASTS_S,
     WITHDRAWAL_S,
@@ -182,7 +181,7 @@ def outlast_faults(cluster: HandlerCluster) -> None:
     calm_at = max((node.troubled_until for node in cluster.living), default=0)
     cluster.advance(min(cluster.protocol.ttl_s, calm_at - cluster.now))
     members = [node for node in cluster.living if node.is_ours and node.member and node.can_reach_store]
-    cluster.wait_until(lambda: not any(node.is_recovering for node in members), cluster.protocol.ttl_s + LATE_EXPIRY_S)
+    cluster.wait_until(lambda: not any(node.is_recovering for node in members), cluster.protocol.lease_gone_s)
     cluster.catch_up()
 
 

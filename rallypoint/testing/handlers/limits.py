@@ -205,7 +205,7 @@ class Limits:
                 if moment > cluster.now:
                     self._read_store_at(moment)
                     self._history.record(on.Aged(cluster.now, before, self._history.store, ttl_s, is_due))
-        self._read_store_at(paused_at + self._protocol.ttl_s + LATE_EXPIRY_S)
+        self._read_store_at(paused_at + self._protocol.lease_gone_s)
         self._recover(nodes, FaultKind.PAUSE)
 
     def _read_store_at(self, moment: float) -> None:

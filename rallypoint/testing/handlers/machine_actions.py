@@ -18,7 +18,6 @@ from rallypoint.testing.handlers import moves as notation
 from rallypoint.testing.handlers.events import ABSENT
 from rallypoint.testing.handlers.machine_base import ROUND, MachineBase, Then
 from rallypoint.testing.handlers.machine_steps import RACE
-from rallypoint.testing.handlers.margins import LATE_EXPIRY_S
 from rallypoint.testing.handlers.moves import Move, check_word
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import HandlerRun
@@ -94,7 +93,7 @@ class MachineActions(MachineBase):
         if are_alone:
             for node in sorted(self.cluster.living, key=lambda node: node.member is not None):
                 self.run.perform(steps.Leave(node.name))
-            self.run.perform(steps.Wait(self.cluster.protocol.ttl_s + LATE_EXPIRY_S))
+            self.run.perform(steps.Wait(self.cluster.protocol.lease_gone_s))
         ours = {own: it for own, it in OPTION_TABLE.items() if self.backend.removeprefix("rallypoint-") in it.backends}
         known = {name for own, option in ours.items() for name in (own, *option.aliases)}
         conf = ",".join(f"{name}={seconds}" for name, seconds in options.items() if name in known)
@@ -258,7 +257,7 @@ class MachineActions(MachineBase):
             fault = FaultKind.CUT_STORE
         for node in nodes:
             self.run.perform(Fault(fault, node))
-        back_at = self.cluster.now + self.cluster.protocol.ttl_s + LATE_EXPIRY_S
+        back_at = self.cluster.now + self.cluster.protocol.lease_gone_s
         if self.cluster.most_slack_s < self.cluster.protocol.ttl_s:  # Otherwise the answer takes long.
             self.run.perform(steps.Call(nodes[0], Method.COUNT_WAITING))
         self.run.perform(steps.Wait(round(max(0.0, back_at - self.cluster.now), 1)))

@@ -14,7 +14,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.events import StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
-from rallypoint.testing.handlers.margins import CLOSING_LIMIT_S, FORMING_S, JUST_BEFORE_S
+from rallypoint.testing.handlers.margins import CLOSING_LIMIT_S, FORMING_S, JUST_BEFORE_S, LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.traces.files import Source
@@ -79,6 +79,11 @@ class HandlerProtocol(ABC):
     def ttl_s(self) -> float:
         """After this time, a silent node is lost."""
         return float(self.conf["keep_alive_ttl"])
+
+    @property
+    def lease_gone_s(self) -> float:
+        """After this time, a lease that nobody renews must be gone, even if etcd is late."""
+        return self.ttl_s + LATE_EXPIRY_S
 
     @property
     def safe_absence_s(self) -> float:

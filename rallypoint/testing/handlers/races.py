@@ -9,7 +9,7 @@ from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import HandlerAgents
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.interface import watch_round
-from rallypoint.testing.handlers.margins import ATTEMPT_S, CALL_S, LATE_EXPIRY_S
+from rallypoint.testing.handlers.margins import ATTEMPT_S, CALL_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import EXTRA_DATA_ROUND
 from rallypoint.testing.schedule import Act, Begin, Method
@@ -135,7 +135,7 @@ class Races:
         is_harmless = all(act in HARMLESS_CALLS for act in self._acts) and all(node.is_ours for node in members)
         if cluster.is_simulated and is_harmless and self._history.must_last(self._whole):
             cluster.let_all_run()
-            cluster.advance(cluster.protocol.ttl_s + LATE_EXPIRY_S)
+            cluster.advance(cluster.protocol.lease_gone_s)
             cluster.hold_all()
             if self._history.must_last(self._whole):
                 cluster.counts["rounds that had to survive"] += 1

@@ -174,8 +174,11 @@ class Recorder(Cluster):
         members = self.history.whole_round().members
         return [] if any(node.call for node in members) else members
 
+    def has_lease(self, node: HandlerNode) -> bool:
+        return bool(node.lease) and self.protocol.has_lease(node.lease)
+
     def note_departure(self, node: HandlerNode, since: float) -> None:
-        self.history.record(on.Left(self.now, node, since, bool(node.lease) and self.protocol.has_lease(node.lease)))
+        self.history.record(on.Left(self.now, node, since, self.has_lease(node)))
 
     # --- time and turns ---------------------------------------------------------------------------------------------
 

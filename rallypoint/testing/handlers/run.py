@@ -19,7 +19,7 @@ from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, FINAL
 from rallypoint.testing.handlers.interface import Interface
 from rallypoint.testing.handlers.limits import Limits
-from rallypoint.testing.handlers.margins import ELECTION_S, LATE_EXPIRY_S
+from rallypoint.testing.handlers.margins import ELECTION_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.races import Races
 from rallypoint.testing.handlers.traces import describe_rejection, read_at_one_moment
@@ -159,8 +159,8 @@ class HandlerRun(JobRun):
         cluster, node = self.cluster, self.cluster.nodes[name]
         self.perform(steps.Leave(name))
         has_left = node.is_ready
-        if node.is_ours and has_left and node.lease and cluster.protocol.has_lease(node.lease):
-            self.perform(Wait(cluster.protocol.ttl_s + LATE_EXPIRY_S))  # This checks that it no longer renews.
+        if node.is_ours and has_left and cluster.has_lease(node):
+            self.perform(Wait(cluster.protocol.lease_gone_s))  # This checks that it no longer renews.
         self.perform(Fault(FaultKind.KILL, name))
         cluster.counts["kills"] -= has_left and not node.is_alive
 
@@ -295,10 +295,10 @@ class HandlerRun(JobRun):
         cluster.advance(seconds)
         cluster.hold_all()
         cluster.read_store()
-        lease_s = cluster.protocol.ttl_s + LATE_EXPIRY_S
+        lease_s = cluster.protocol.lease_gone_s
         if seconds >= lease_s and not cluster.history.has_store_restarted(since=cluster.now - lease_s - ELECTION_S):
             for node in (it for it in cluster.nodes.values() if it not in in_race):
-                has_lease = node.is_alive and bool(node.lease) and cluster.protocol.has_lease(node.lease)
+                has_lease = node.is_alive and cluster.has_lease(node)
                 cluster.history.record(on.LeaseRead(cluster.now, node, has_lease))
 
     def _reuse_run_id(self) -> None:
